@@ -38,7 +38,7 @@ TTL_S = 86_400.0
 LEAST_TOKENS = 8  # of an answer worth keeping
 SURE = 16  # tokens that agree where a session follows an answer, so that no other is looked for
 MOST_CREDIT = 32
-STRAY_DRAFTS = 3  # where nothing agrees just now
+STRAY_DRAFTS = 3  # where hardly anything agrees just now
 
 
 class Others(Protocol):
@@ -143,6 +143,8 @@ class _Following:
         if same < GRAM:
             trusted = min(self.credit, STRAY_DRAFTS)
             place = passages.near(place, text[length - 1]) if trusted and place else 0
+            if not passages.agreement(text, length, place):  # within a name or a number, which may well go on
+                trusted = 0
         self.place, self.length = place, length
         return passages.after(place, min(count, trusted)), same
 

@@ -66,6 +66,7 @@ class Cohorts:
         self._alone = _Cohort()
         self._home: dict[str, _Cohort] = {}
         self._votes = 0
+        self._loads: dict[bool, Load] = {}  # of members and of newcomers, until a step ends, or a session comes or goes
 
     def __len__(self) -> int:
         return len(self._home)
@@ -82,7 +83,9 @@ class Cohorts:
         if previous is not None:
             previous.discard(session_id)
         home = self._alone if alone else self._choose(previous)
-        self._home[session_id] = home
+        if home is not previous:
+            self._home[session_id] = home
+            self._loads.clear()
         if home.gathering_since is None:
             home.gathering_since = now
         if draft_deadline is None:
@@ -99,6 +102,7 @@ class Cohorts:
     def remove(self, session_id: str) -> None:
         """A session is over, or has left this verifier."""
         home = self._home.pop(session_id, None)
+        self._loads.clear()
         if home is not None:
             home.discard(session_id)
 
@@ -166,8 +170,12 @@ class Cohorts:
     def load(self, session_id: str) -> Load:
         """What the next round of a session will share its step with, if the others go on as they do."""
         home = self._home.get(session_id)
-        members = sum(self.sizes) - (home is not None and home is not self._alone)
-        others = members / self.count
+        member = home is not None and home is not self._alone
+        if member not in self._loads:
+            self._loads[member] = self._load((sum(self.sizes) - member) / self.count)
+        return self._loads[member]
+
+    def _load(self, others: float) -> Load:
         network_s = self.network_s.get(0.0)
         return Load(
             seconds=lambda rows: self.curve.seconds(rows) + network_s,
@@ -183,6 +191,7 @@ class Cohorts:
 
     def observe_step(self, sessions: int, rows: int, seconds: float) -> None:
         """A verify step took so long."""
+        self._loads.clear()
         if sessions > 0 and rows > 0:
             self.curve.observe(rows, seconds)
             if rows <= 16 * sessions:  # a prefill says nothing about the rows of a round

@@ -9,6 +9,9 @@ starts with START, loses what an asked round cost, gains what it accepted, never
 by UPKEEP a round. Nothing is asked for from an empty purse. Whatever is drafted, n rounds lose at most
 START + n · UPKEEP tokens, and the cost of one round, against plain decoding.
 
+Text that is guessed well but for a name at its beginning would empty the purse at once, and then wait long for the
+upkeep. So a session that has little stakes half of it at most on the rows of one round.
+
 A session that does not ask probes after FIRST_PAUSE rounds, twice as many after each probe in vain up to LAST_PAUSE,
 once its purse can pay for it: so after at most max(LAST_PAUSE, 2 · MOST_LOST / UPKEEP) rounds.
 
@@ -19,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Protocol
 
@@ -110,14 +113,14 @@ class Survival:
 
     def add(self, *, asked: int, drafted: int, verified: int, accepted: int) -> None:
         """A proposal of ``drafted`` tokens came, of ``asked``; of ``verified`` ones, ``accepted`` were."""
-        assert accepted <= verified <= drafted <= asked, (asked, drafted, verified, accepted)
+        assert accepted <= verified <= drafted <= asked <= POSITIONS, (asked, drafted, verified, accepted)
         self.fade(1.0)
         clipped = accepted == verified < drafted  # the next one was there, and nobody looked at it
-        unit, most = self._unit, min(asked, POSITIONS)
-        self._reached[min(drafted + 1, most)] += unit
-        self._drafted[min(drafted, most)] += unit
-        self._stake[min(accepted + (not clipped), most)] += unit
-        self._passed[min(accepted, most)] += unit
+        unit = self._unit
+        self._reached[drafted + (drafted < asked)] += unit
+        self._drafted[drafted] += unit
+        self._stake[accepted + (accepted < asked and not clipped)] += unit
+        self._passed[accepted] += unit
         self._further = ()
 
     def fade(self, proposals: float) -> None:
@@ -154,7 +157,7 @@ START, PURSE = 1.25, 8.0
 UPKEEP = 0.0125
 MOST_LOST = 5.0  # tokens that one round is held to have cost at most, and a probe to cost
 FIRST_PAUSE, LAST_PAUSE = 8, 64
-REVIEW = 4  # rounds for which a choice of K holds
+REVIEW, LAST_REVIEW = 4, 32  # rounds for which a choice of K holds: of a session alone, and of one among very many
 MARGIN = 0.02  # tokens a round that asking must gain over not asking
 CURIOUS = 3  # proposals accepted as a whole, after which one token more is asked for: nobody else tells what it does
 FADING = 0.5  # of a proposal's memory, per round without one
@@ -163,7 +166,7 @@ UNKNOWN_WEIGHT, OWN_WEIGHT = 4.0, 4.0
 LONG_MEMORY, MEMORY = 500.0, 25.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Load:
     """What a session's round shares its step with. ``seconds`` is the time of a step by all its rows; 0: not known."""
 
@@ -173,19 +176,21 @@ class Load:
     wait_s: float = 0.0  # their drafts are waited for anyway
     sharing: float = 1.0  # sessions, this one too, that share the time their drafts take
     priced: bool = False  # a token per ``plain_s`` is what time is worth already, whatever this session does
+    plain_s: float = field(init=False)  # of a round in which the session asks for nothing
+    _steps_s: dict[float, float] = field(init=False, default_factory=dict)  # the sessions of a step ask much the same
+
+    def __post_init__(self) -> None:
+        self.plain_s = self.wait_s + self.step_s(1)
 
     def step_s(self, rows: float) -> float:
         """Seconds of a step in which the session has so many rows."""
-        return self.seconds(self.rows + rows)
+        if rows not in self._steps_s:
+            self._steps_s[rows] = self.seconds(self.rows + rows)
+        return self._steps_s[rows]
 
     def round_s(self, draft_s: float, rows: float) -> float:
         """Seconds of a round with so many rows of the session's, whose drafts take ``draft_s``."""
         return max(self.wait_s, draft_s / self.sharing) + self.step_s(rows)
-
-    @property
-    def plain_s(self) -> float:
-        """Seconds of a round in which the session asks for nothing."""
-        return self.wait_s + self.step_s(1)
 
 
 class DrafterRecord:
@@ -213,7 +218,7 @@ class Payoff:
         self._pause = FIRST_PAUSE
         self._quiet = 0  # rounds since the last question
         self._whole = 0  # proposals in a row of which all that was asked for was accepted
-        self._plan, self._most, self._old = (0, False), 0, 0  # see _planned
+        self._plan, self._most, self._holds = (0, False), 0, 0  # see _planned
         self.prices = 0.0, 0.0  # seconds in which a token is committed (0: not known), and that a row adds to a step
 
     def choose(self, most: int, load: Load) -> int:
@@ -224,9 +229,17 @@ class Payoff:
         if not self.stopped:
             k, pays = self._planned(most, load)
             if pays and self.purse > 0:
-                return min(most, k + 1) if self._whole >= CURIOUS else k
+                return self._staked(min(most, k + 1) if self._whole >= CURIOUS else k, load)
             self.stopped, self._quiet = True, 0
         return self._probe(most, load)
+
+    def _staked(self, k: int, load: Load) -> int:
+        """``k``, or as many draft tokens as half of a small purse pays the rows of; one at least."""
+        row_s = self.prices[1]
+        if self.purse >= PURSE / 2 or not row_s:
+            return k
+        purse_s = self.purse * load.plain_s / (load.tokens + 1)
+        return max(1, int(min(k, purse_s / 2 / row_s)))
 
     def _probe(self, most: int, load: Load) -> int:
         """What a session asks for that does not, as a rule."""
@@ -235,7 +248,7 @@ class Payoff:
         if self._quiet + 1 < self._pause:
             self.rests = True
             return 0
-        k = self._best(most, load)[0]
+        k = self._staked(self._planned(most, load)[0], load)
         price = self._price(k, load)
         probes = self._quiet >= self._pause and self.purse >= price and not self.rests
         self.rests = not probes and self.purse + UPKEEP < price
@@ -247,9 +260,8 @@ class Payoff:
         """What came of a round that waited ``draft_s`` for the answer to a question; ``missed``: it did not come."""
         times = self.record.times
         if not missed:
-            seen = {"asked": asked, "drafted": drafted, "verified": verified, "accepted": accepted}
-            self.record.observe(**seen, draft_s=draft_s)
-            self._own.add(**seen)
+            self.record.observe(asked=asked, drafted=drafted, verified=verified, accepted=accepted, draft_s=draft_s)
+            self._own.add(asked=asked, drafted=drafted, verified=verified, accepted=accepted)
         spent_s = draft_s if missed else times.seconds(asked)
         gained = accepted - self._lost(spent_s, verified, load)
         self.purse = min(PURSE, self.purse + gained)
@@ -259,7 +271,7 @@ class Payoff:
         if self.stopped and gained <= 0:
             self._pause = min(LAST_PAUSE, 2 * self._pause)
         elif self.stopped:  # one good probe in bad text may be luck: the estimate has a say, another comes soon
-            self._pause = FIRST_PAUSE
+            self._pause, self._holds = FIRST_PAUSE, 0
             self.stopped = self.purse <= 0 or not self._best(asked, load)[1]
 
     def value(self, k: int, load: Load) -> float:
@@ -271,10 +283,15 @@ class Payoff:
         return tuple(self._own.accepted(position) for position in range(k))
 
     def _planned(self, most: int, load: Load) -> tuple[int, bool]:
-        """The best K as it was found at most REVIEW rounds ago; the purse is looked at in each."""
-        if self._old >= REVIEW or self._most != most:
-            self._plan, self._most, self._old = self._best(most, load), most, 0
-        self._old += 1 if self.prices[0] else REVIEW  # nobody knows yet what anything costs
+        """The best K as it was found some rounds ago; the purse is looked at in each.
+
+        The more a step commits, the less one session's K matters to it, and the more it costs to review them all.
+        """
+        if self._holds <= 0 or self._most != most:
+            self._plan, self._most = self._best(most, load), most
+            known = bool(self.prices[0])  # what anything costs
+            self._holds = min(LAST_REVIEW, REVIEW + int(load.tokens / 4)) if known else 0
+        self._holds -= 1
         return self._plan
 
     def _best(self, most: int, load: Load) -> tuple[int, bool]:

@@ -228,3 +228,9 @@ def test_a_missed_answer_costs_what_was_waited_and_says_nothing_of_the_drafts() 
     assert payoff.purse == pytest.approx(START - MOST_LOST + UPKEEP)
     assert record.survival.gains(4) == before
     assert payoff.choose(4, load()) == 0
+
+
+def test_a_name_at_the_beginning_of_a_known_text_does_not_end_the_drafting() -> None:
+    known = Simulated(Payoff(experienced(0.9, cheap)), lambda position: 8 * (position > 2), cheap, row=0.18).run(128)
+    assert known.asked.count(0) < 20
+    assert known.speedup > 2
