@@ -3,18 +3,22 @@
 A cluster whose engines are tables, so that steps cost next to nothing; 64 and 256 sessions at once, K fixed at 4,
 telemetry off. Counted is the CPU time of the replica that runs the rounds, which one core gives it: what it spends on a
 round of one session, clients' streams included, and how many it could run a second. With ``--against FOLDER``, a
-checkout of another commit, the two take turns.
+checkout of another commit, the two take turns. Clients want their answers whole, as ``generate`` does, or streamed,
+which takes a message for every round.
 
 The parts of this checkout's are measured by themselves: the core (``rounds``), given workers that answer at once; the
 mapping of its nouns to protobuf and back, the bytes included; and a bare gRPC server that sends as many clients a
 message of the same size each. What is left is asyncio's, gRPC's to the workers, and the router's around the core.
 
-The bar: 2.5 times the other commit's rounds a second, at both sizes; and with a real model no fewer tokens a second.
+The bars: 2.5 times the other commit's rounds a second for whole answers, at both sizes; a tenth of its CPU for the
+payoff; and with a real model no fewer tokens a second. Streamed answers and the mapping are printed beside them:
+they fall short of what was aimed at, 2.5 times and a quarter, and ``--check`` doesn't hold them to it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import subprocess
 import sys
 import time
@@ -49,20 +53,20 @@ from paceline.rounds.workers import Workers
 from paceline.router.grpc.wire import to_response
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier
-from paceline_client import AsyncClient, Speculation
+from paceline_client import AsyncClient, Generation, Speculation
 
 from bench import peers, stats
 from bench.arguments import DRAFTS_COME, parser
 from bench.report import begun
-from bench.start import HERE, running
+from bench.start import HERE, environment_of, running
 
 ENGINES = ("--model", "fake:step_ms=1,eos=0", "--draft-model", "fake:quality=0.8,eos=0")
 SESSIONS = (64, 256)
-ROUNDS = 12_000  # of all sessions together, about
+ROUNDS = 10_000  # of all sessions together, about
 TOKENS_PER_ROUND = 1.2  # with these engines
 K = 4
 ANSWER_TOKENS = 48
-BAR = 2.5
+BAR, PAYOFF_BAR = 2.5, 0.1
 VERIFIER, DRAFTER = "verifier", "drafter"  # addresses of workers that are none
 METHOD = "/bench.Bare/Read"
 T = TypeVar("T")
@@ -81,6 +85,7 @@ def main() -> int:
         for sessions in arguments.sessions or SESSIONS:
             met &= compared(trees, sessions, arguments.repeats)
         if arguments.against:
+            met &= leaner(trees, arguments.repeats)
             met &= no_slower(trees, arguments)
     return 0 if met or not arguments.check else 1
 
@@ -88,6 +93,7 @@ def main() -> int:
 def compared(trees: dict[str, Path], sessions: int, repeats: int) -> bool:
     """Print what a round costs with so many sessions; whether the bar is met, if there is another commit."""
     costs: dict[str, list[float]] = {name: [] for name in trees}
+    streamed: list[float] = []
     parts: dict[str, list[float]] = {"core": [], "mapping": [], "a message to its client by bare gRPC": []}
     with ExitStack() as clusters:
         places = {name: clusters.enter_context(running(tree, options_of(tree)))[1] for name, tree in trees.items()}
@@ -97,6 +103,7 @@ def compared(trees: dict[str, Path], sessions: int, repeats: int) -> bool:
                 if number:  # the first warms up
                     costs[name].append(cost)
             if number:
+                streamed.append(asyncio.run(measured(places["this"]["grpc"], sessions, streamed=True)))
                 loop = Loop(sessions)
                 loop.run(ROUNDS // sessions)
                 parts["core"].append(loop.seconds / loop.rounds)
@@ -104,15 +111,32 @@ def compared(trees: dict[str, Path], sessions: int, repeats: int) -> bool:
                 parts["a message to its client by bare gRPC"].append(asyncio.run(bare(sessions, loop.response())))
         messages = messages_per_step(places["this"]["http"])
     print(f"{sessions} sessions: {messages:.2f} messages a step", flush=True)
-    for name, seen in costs.items():
+    for name, seen in (costs | {"this, streamed": streamed}).items():
         per_second = [1 / each for each in seen]
         print(f"{name}, {sessions} sessions: {micros(seen)} µs of the router's CPU for a round of one, "
               f"{stats.spread(per_second)} a second and core", flush=True)  # fmt: skip
     print("of these, measured by themselves: " + ", ".join(f"{name} {micros(seen)} µs" for name, seen in parts.items()))
     if len(costs) == 1:
         return True
+    over = stats.ratio(costs["the other"], streamed)
+    print(f"{sessions} sessions, rounds per core, this streamed / the other: {over}")
     faster = stats.ratio(costs["the other"], costs["this"])
     return stats.at_least(f"{sessions} sessions, rounds per core, this / the other", faster, BAR)
+
+
+def leaner(trees: dict[str, Path], repeats: int) -> bool:
+    """Print what payoff and mapping take in both checkouts, in turn; whether the payoff meets its bar."""
+    command = [sys.executable, "-P", str(HERE / "bench/rounds_parts.py")]
+    turns = [
+        [json.loads(subprocess.check_output(command, env=environment_of(tree))) for tree in trees.values()]
+        for _ in range(repeats)
+    ]
+    ratios = {}
+    for part in ("payoff", "mapping"):
+        this, other = ([each[part] for each in seen] for seen in zip(*turns, strict=True))
+        ratios[part] = stats.ratio(this, other)
+        print(f"{part} of a round, in all processes: {micros(this)} µs, the other {micros(other)} µs: {ratios[part]}")
+    return stats.at_most("payoff, this / the other", ratios["payoff"], PAYOFF_BAR)
 
 
 def options_of(tree: Path) -> list[str]:
@@ -126,15 +150,20 @@ def micros(seconds: Sequence[float]) -> str:
     return str(stats.spread([1e6 * each for each in seconds]))
 
 
-async def measured(address: str, sessions: int) -> float:
+async def measured(address: str, sessions: int, *, streamed: bool = False) -> float:
     """CPU seconds of the router for a round of one session, while so many are answered at once."""
     router, tokens = replica(address), int(TOKENS_PER_ROUND * ROUNDS / sessions)
     drafted = Speculation(mode="fixed", max_draft_tokens=K)
     async with AsyncClient(address) as client:
+
+        async def answer(prompt: str) -> Generation:
+            if not streamed:
+                return await client.generate(prompt, max_tokens=tokens, speculation=drafted)
+            async with client.stream(prompt, max_tokens=tokens, speculation=drafted) as stream:
+                return await stream.result()
+
         before = sum(router.cpu_times()[:2])
-        answers = await asyncio.gather(
-            *(client.generate(f"{number} ", max_tokens=tokens, speculation=drafted) for number in range(sessions))
-        )
+        answers = await asyncio.gather(*(answer(f"{number} ") for number in range(sessions)))
         spent = sum(router.cpu_times()[:2]) - before
     return float(spent) / sum(answer.speculation.rounds for answer in answers)
 

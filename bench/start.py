@@ -130,10 +130,9 @@ def running(folder: Path, asked: list[str]) -> Iterator[tuple[psutil.Process, di
 
     Raises RuntimeError if it gets not so far.
     """
-    path = os.pathsep.join(str(folder / part) for part in ("services", "clients/python"))
     command = [sys.executable, "-m", "paceline.cli.main", "up", "--http-port", "0", "--grpc-port", "0", *asked]
     process = psutil.Popen(
-        command, cwd=folder, env={**os.environ, "PYTHONPATH": path},
+        command, cwd=folder, env=environment_of(folder),
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:
@@ -149,6 +148,11 @@ def running(folder: Path, asked: list[str]) -> Iterator[tuple[psutil.Process, di
         except subprocess.TimeoutExpired:
             process.kill()
             process.communicate()
+
+
+def environment_of(folder: Path) -> dict[str, str]:
+    """In which Python finds a checkout's code."""
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(str(folder / part) for part in ("services", "clients/python"))}
 
 
 def cpu(process: psutil.Process) -> float:

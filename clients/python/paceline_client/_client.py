@@ -15,7 +15,7 @@ import grpc
 from paceline.v1 import generation_pb2
 from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 
-from paceline_client._config import DEFAULT_TIMEOUT_S, MODELS_TIMEOUT_S, Config, channel_options
+from paceline_client._config import DEFAULT_TIMEOUT_S, MODELS_TIMEOUT_S, WHOLE, Config, channel_options
 from paceline_client._errors import TRUNCATED, Failure, PacelineError, StreamClosedError, error_of, failure_of
 from paceline_client._options import GenerateOptions, build_request, check_timeout, check_traceparent
 from paceline_client._resume import Exchange
@@ -213,13 +213,15 @@ class Client:
     def generate(self, prompt: str | Sequence[int] | None = None, **options: Unpack[GenerateOptions]) -> Generation:
         """Generate an answer and return it whole. ``GenerateOptions`` lists the options.
 
+        Rounds come 16 at a time, so an error's ``received`` may lack the last few; ``stream`` gets each at once.
+
         Args:
             prompt: text, tokenized as it is, or token ids; None with ``messages``.
 
         Raises:
             PacelineError: see ``paceline_client._errors`` for the tree.
         """
-        with self.stream(prompt, **options) as stream:
+        with self._stream(prompt, options, *WHOLE) as stream:
             return stream.result()
 
     def stream(self, prompt: str | Sequence[int] | None = None, **options: Unpack[GenerateOptions]) -> Stream:
@@ -228,6 +230,9 @@ class Client:
         Raises:
             InvalidRequestError: an argument is wrong. All else is raised on reading.
         """
+        return self._stream(prompt, options)
+
+    def _stream(self, prompt: str | Sequence[int] | None, options: GenerateOptions, *more: tuple[str, str]) -> Stream:
         timeout = options.get("timeout")
         exchange = Exchange(
             build_request(prompt, options),
@@ -236,7 +241,7 @@ class Client:
             now=self._clock(),
             random=self._random,
         )
-        metadata = self._config.metadata(check_traceparent(options.get("traceparent", "")))
+        metadata = self._config.metadata(check_traceparent(options.get("traceparent", ""))) + more
         return Stream(exchange, self._targets, metadata, self._sleep, self._clock)
 
     def models(self, *, timeout: float = MODELS_TIMEOUT_S) -> tuple[Model, ...]:
@@ -469,13 +474,15 @@ class AsyncClient:
     ) -> Generation:
         """Generate an answer and return it whole. ``GenerateOptions`` lists the options.
 
+        Rounds come 16 at a time, so an error's ``received`` may lack the last few; ``stream`` gets each at once.
+
         Args:
             prompt: text, tokenized as it is, or token ids; None with ``messages``.
 
         Raises:
             PacelineError: see ``paceline_client._errors`` for the tree.
         """
-        async with self.stream(prompt, **options) as stream:
+        async with self._stream(prompt, options, *WHOLE) as stream:
             return await stream.result()
 
     def stream(self, prompt: str | Sequence[int] | None = None, **options: Unpack[GenerateOptions]) -> AsyncStream:
@@ -486,6 +493,11 @@ class AsyncClient:
         Raises:
             InvalidRequestError: an argument is wrong. All else is raised on reading.
         """
+        return self._stream(prompt, options)
+
+    def _stream(
+        self, prompt: str | Sequence[int] | None, options: GenerateOptions, *more: tuple[str, str]
+    ) -> AsyncStream:
         timeout = options.get("timeout")
         exchange = Exchange(
             build_request(prompt, options),
@@ -494,7 +506,7 @@ class AsyncClient:
             now=self._clock(),
             random=self._random,
         )
-        metadata = self._config.metadata(check_traceparent(options.get("traceparent", "")))
+        metadata = self._config.metadata(check_traceparent(options.get("traceparent", ""))) + more
         return AsyncStream(exchange, self._targets, metadata, self._sleep, self._clock)
 
     async def models(self, *, timeout: float = MODELS_TIMEOUT_S) -> tuple[Model, ...]:

@@ -15,6 +15,8 @@ from paceline_client._retry import RetryPolicy
 DEFAULT_ADDRESS = "127.0.0.1:9000"
 DEFAULT_TIMEOUT_S = 600.0
 MODELS_TIMEOUT_S = 10.0
+ROUNDS_KEY = "paceline-rounds-per-message"  # metadata, not a field: older routers pass over it
+WHOLE = ((ROUNDS_KEY, "16"),)  # of a call whose answer is wanted whole
 
 # A gRPC target URI is handed on as it is; its grammar is gRPC's.
 _URI = re.compile(r"(?:dns|ipv4|ipv6|unix|unix-abstract|xds):\S+")

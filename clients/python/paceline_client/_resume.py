@@ -157,15 +157,21 @@ class Exchange:
             self.resumes += self._resuming
             self._resuming = False  # further ones on this stream only move the session
         elif event == "tokens":
-            chunk = self.assembly.add(response.tokens)
-            if chunk is not None and chunk.tokens:
-                self._retry.progress(now)
-            return chunk
+            return self._round(response.tokens, now)
+        elif event == "rounds":  # only who wants no chunks asks for these
+            for each in response.rounds.rounds:
+                self._round(each, now)
         elif event == "completed":
             self.assembly.complete(response.completed)
             self._retry.progress(now)
             self.done = True
         return None  # an event this client has no name for comes from a newer server and may be left out
+
+    def _round(self, message: generation_pb2.Tokens, now: float) -> Chunk | None:
+        chunk = self.assembly.add(message)
+        if chunk is not None and chunk.tokens:
+            self._retry.progress(now)
+        return chunk
 
     def _final(self, failure: Failure) -> PacelineError:
         if isinstance(error := error_of(failure, self.received), DeadlineExceededError):

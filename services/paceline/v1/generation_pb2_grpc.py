@@ -53,6 +53,8 @@ class GenerationServiceServicer:
         """Generates one answer: Started, then Tokens as rounds commit them, then Completed.
         One that is lost before that goes on with a resume: at once if the status is UNAVAILABLE and the trailing metadata
         say paceline-retry-after-ms: 0, for then this router is about to stop.
+        A caller who has no use for single rounds says so by metadata, paceline-rounds-per-message: 1 to 64. Rounds after
+        the first then come as Rounds, which spares both sides most of what an answer costs them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

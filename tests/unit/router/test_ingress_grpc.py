@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,6 +19,7 @@ from paceline.runtime.status import RETRY_AFTER_KEY
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
+from paceline_client._config import ROUNDS_KEY
 
 from tests.unit.router.scripted_router import MODEL, Round, ScriptedRouter
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, longer_and_longer
@@ -264,3 +265,21 @@ async def test_a_malformed_trace_counts_as_none() -> None:
             call = wire.stub.Generate(generation.GenerateRequest(text="x"), metadata=(("traceparent", parent),))
             assert [_ async for _ in call]
     assert {request.trace.traceparent for request in router.requests} == {""}
+
+
+@pytest.mark.parametrize("fail", [None, errors.Leaving("about to stop")])
+async def test_rounds_come_together_if_asked_and_none_is_held_back_at_the_end(fail: Exception | None) -> None:
+    router, told = ScriptedRouter(rounds=[Round(letter) for letter in "abcdef"], fail=fail), []
+    async with served(router) as wire:
+        with suppress(grpc.aio.AioRpcError):
+            async for each in wire.stub.Generate(generation.GenerateRequest(text="x"), metadata=((ROUNDS_KEY, "3"),)):
+                text = each.tokens.text + "".join(one.text for one in each.rounds.rounds)
+                told.append(text or each.WhichOneof("event"))
+    assert told == ["started", "a", "bcd", "ef", *([] if fail else ["completed"])]
+
+
+@pytest.mark.parametrize("count", ["0", "65", "many", "-1"])
+async def test_rounds_of_a_message_are_bounded(count: str) -> None:
+    async with served(ScriptedRouter()) as wire:
+        error = await failure(wire.stub.Generate(generation.GenerateRequest(text="x"), metadata=((ROUNDS_KEY, count),)))
+    assert "expected a whole number from 1 to 64" in str(error.details())

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 
 import grpc
+from paceline_client._config import ROUNDS_KEY
 
-from paceline.nouns.errors import DeadlineExceeded
-from paceline.nouns.requests import Request
+from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, PacelineError
+from paceline.nouns.requests import Committed, Event, Request
 from paceline.router.auth import Keys
 from paceline.router.backend import Backend
 from paceline.router.context import headers_of, trace_of
-from paceline.router.grpc.wire import from_generate, refuse_unknown, to_model, to_response
+from paceline.router.grpc.wire import from_generate, refuse_unknown, to_model, to_response, to_rounds
 from paceline.router.limits import longest_context
 from paceline.runtime.calls import SLOW_READER_S, Context, Gate, abort, writing
 from paceline.runtime.server import WorkerServer
@@ -20,6 +21,9 @@ from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
 SERVICE_NAME = generation.DESCRIPTOR.services_by_name["GenerationService"].full_name
+MAX_ROUNDS = 64  # in one message: with all log probabilities about 1 MB
+
+Write = Callable[[generation.GenerateResponse], Awaitable[None]]
 
 
 class GenerationService(generation_grpc.GenerationServiceServicer):
@@ -34,13 +38,13 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
     async def Generate(self, message: generation.GenerateRequest, context: Context) -> None:  # noqa: N802
         """One answer. Written rather than yielded: a cancelled call then closes the router's generator at once."""
         try:
-            request = self._request(message, context)
+            headers = headers_of(context.invocation_metadata() or ())
+            request, together = self._request(message, headers, context), _rounds_per_message(headers)
             async with (
                 writing(context, self._slow_reader_s) as write,  # who stops reading must not hold a session for ever
                 aclosing(self._backend.generate(request)) as events,
             ):
-                async for event in events:
-                    await write(to_response(event))
+                await _send(events, write, together)
         except TimeoutError:
             await abort(context, DeadlineExceeded(f"the client read nothing for {self._slow_reader_s:g} s"))
         except Exception as error:  # noqa: BLE001 - told to the caller as a status; a bug is logged
@@ -58,8 +62,7 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             await abort(context, error)
             raise  # abort always raises
 
-    def _request(self, message: generation.GenerateRequest, context: Context) -> Request:
-        headers = _metadata(context)
+    def _request(self, message: generation.GenerateRequest, headers: Mapping[str, str], context: Context) -> Request:
         caller = self._keys.caller_of(headers)
         timeout_s = context.time_remaining()
         if timeout_s is not None and timeout_s <= 0:
@@ -91,5 +94,36 @@ def grpc_ingress(
     )
 
 
-def _metadata(context: Context) -> dict[str, str]:
-    return headers_of(context.invocation_metadata() or ())
+def _rounds_per_message(headers: Mapping[str, str]) -> int:
+    asked = headers.get(ROUNDS_KEY, "1")
+    if asked not in map(str, range(1, MAX_ROUNDS + 1)):
+        raise InvalidRequest(ROUNDS_KEY, expected=f"a whole number from 1 to {MAX_ROUNDS}", got=asked)
+    return int(asked)
+
+
+async def _send(events: AsyncIterator[Event], write: Write, together: int) -> None:
+    """Write an answer's events in their order, so many rounds in a message.
+
+    The first round goes alone: it shows the client that the request gets on, and may be large with a prompt's scores.
+    """
+    held: list[Committed] = []
+    holding = False
+
+    async def flush() -> None:
+        if held:
+            await write(to_rounds(held))
+            held.clear()
+
+    try:
+        async for event in events:
+            if holding and isinstance(event, Committed):
+                held.append(event)
+                if len(held) == together:
+                    await flush()
+            else:
+                await flush()
+                await write(to_response(event))
+                holding = together > 1 and isinstance(event, Committed)
+    except PacelineError:
+        await flush()  # the client resumes after all that was committed
+        raise

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
@@ -171,8 +173,19 @@ def to_response(event: Event) -> generation.GenerateResponse:
     if isinstance(event, Started):
         return generation.GenerateResponse(started=_started(event))
     if isinstance(event, Committed):
-        return _committed(event)
+        response = generation.GenerateResponse()
+        _committed(event, response.tokens)
+        return response
     return generation.GenerateResponse(completed=_completed(event))
+
+
+def to_rounds(events: Iterable[Committed]) -> generation.GenerateResponse:
+    """Several rounds as one message."""
+    response = generation.GenerateResponse()
+    add = response.rounds.rounds.add
+    for event in events:
+        _committed(event, add())
+    return response
 
 
 def _started(event: Started) -> generation.Started:
@@ -189,10 +202,9 @@ def _started(event: Started) -> generation.Started:
     )
 
 
-def _committed(event: Committed) -> generation.GenerateResponse:
+def _committed(event: Committed, tokens: generation.Tokens) -> None:
     """Field by field, as in ``nouns.wire``: there is one for every round."""
-    response, verdict = generation.GenerateResponse(), event.verdict
-    tokens = response.tokens
+    verdict = event.verdict
     tokens.index = event.index
     tokens.token_ids.extend(verdict.tokens)
     tokens.sources.extend(verdict.sources)  # type: ignore[arg-type]  # the values are the same
@@ -211,7 +223,6 @@ def _committed(event: Committed) -> generation.GenerateResponse:
     if verdict.logprobs or verdict.prompt_logprobs:
         tokens.logprobs.extend(to_logprobs(verdict.logprobs))
         tokens.prompt_logprobs.extend(to_logprobs(verdict.prompt_logprobs))
-    return response
 
 
 def _completed(event: Completed) -> generation.Completed:
