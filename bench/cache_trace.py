@@ -18,8 +18,9 @@ points fewer, which is what the resistance costs.
 
 With ``--requests`` so many of the first workload's prompts are answered too, by two verifiers of the demo model, a few
 at a time: with affinity and tiers below the engines, with tiers alone, and with neither. A block becomes ``--tokens``
-tokens. The sample is of prompts that fit the model's context: those whose first two blocks are asked for most often, in
-their order, for among the first few of a trace hardly any repeats another. Printed is how long the first token takes.
+tokens. Among the first few prompts of a trace hardly any repeats another. So the sample is, of those that fit the
+context, the first four with each of the commonest beginnings, in their order: more beginnings than the engines have
+room for. Printed is how long the first token takes, and how much of the prompts was not computed.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ SEED = 1
 # With a model
 CONTEXT = 8192 - 64  # tokens of a prompt, at most
 ENGINE_PROMPTS = 2  # as long as the longest: what an engine has room for
+REPEATS = 4  # of a beginning, in the sample
 SERVER_BYTES = 2 << 30
 
 Prompt = Sequence[bytes]
@@ -179,24 +181,26 @@ async def answered(prompts: list[Prompt], arguments: Namespace) -> None:
                 model=arguments.model, verifiers=2, drafts=0, threads=arguments.threads, settings=settings
             )
             async with cluster(spec, affinity=affinity) as router:
-                seconds = await first_tokens(router, sample, arguments.together)
+                seconds, cached = zip(*await first_tokens(router, sample, arguments.together), strict=True)
         mean_ms = 1e3 * sum(seconds) / len(sample)
-        print(f"  {name}: first token after {stats.millis(seconds)} ms, {mean_ms:.3g} on average", flush=True)
+        print(f"  {name}: first token after {stats.millis(seconds)} ms, {mean_ms:.0f} on average; "
+              f"{100 * sum(cached) / total:.0f} % of the tokens were there", flush=True)  # fmt: skip
 
 
-async def first_tokens(router: Router, prompts: Sequence[Sequence[int]], together: int) -> list[float]:
-    """Seconds each took, in their order."""
+async def first_tokens(router: Router, prompts: Sequence[Sequence[int]], together: int) -> list[tuple[float, int]]:
+    """Seconds each took and its tokens that were cached, in their order."""
     places = asyncio.Semaphore(together)
 
-    async def ask(prompt: Sequence[int], done: Callable[[], None]) -> float:
+    async def ask(prompt: Sequence[int], done: Callable[[], None]) -> tuple[float, int]:
         async with places:
             sampling = SamplingRequest(temperature=0.0, max_tokens=2, ignore_eos=True)
-            began, first_s = time.monotonic(), 0.0
+            began, first_s, cached = time.monotonic(), 0.0, 0
             async for event in router.generate(Request(tokens=tuple(prompt), sampling=sampling, speculation=OFF)):
                 if isinstance(event, Committed):
                     first_s = first_s or time.monotonic() - began
+                    cached += event.verdict.cached
             done()
-            return first_s
+            return first_s, cached
 
     with progress("prompts", len(prompts)) as done:
         return list(await asyncio.gather(*(ask(prompt, done) for prompt in prompts)))
@@ -205,13 +209,13 @@ async def first_tokens(router: Router, prompts: Sequence[Sequence[int]], togethe
 def repeated(prompts: Sequence[Prompt], most: int) -> list[Prompt]:
     """Prompts that begin as many others do, in their order."""
     beginnings = Counter(tuple(prompt[:2]) for prompt in prompts)
-    chosen, count = set[tuple[bytes, ...]](), 0
-    for beginning, size in beginnings.most_common():
-        if count >= most:
-            break
-        chosen.add(beginning)
-        count += size
-    return [prompt for prompt in prompts if tuple(prompt[:2]) in chosen][:most]
+    left = {beginning: REPEATS for beginning, _ in beginnings.most_common(-(-most // REPEATS))}
+    sample = []
+    for prompt in prompts:
+        if left.get(beginning := tuple(prompt[:2])):
+            left[beginning] -= 1
+            sample.append(prompt)
+    return sample[:most]
 
 
 def spelled(prompt: Prompt, tokens: int) -> list[int]:

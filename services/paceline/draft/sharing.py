@@ -21,7 +21,7 @@ from typing import NamedTuple
 from paceline.cache.blocks import Damaged, seal, unseal
 from paceline.cache.continuations import Continuation, Whose
 from paceline.cache.redis.shards import Shards
-from paceline.cache.redis.store import RedisAnswers
+from paceline.cache.redis.store import ANSWER, RedisNotes
 from paceline.runtime.complaints import Complaints
 
 log = logging.getLogger(__name__)
@@ -63,7 +63,7 @@ class SharedAnswers:
     def __init__(self, url: str, *, budget_s: float, ttl_s: float) -> None:
         self.counts = SharingCounts()
         self._shards = Shards(url, budget_s=budget_s)
-        self._answers = RedisAnswers(self._shards, ttl_s=ttl_s)
+        self._answers = RedisNotes(self._shards, ANSWER, ttl_s=ttl_s)
         self._waiting: deque[_Told | _Sought] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._work = asyncio.Event()

@@ -99,8 +99,8 @@ class Keeping:
         """What follows for a service's configuration."""
         if service == "draft":
             return {"continuation.redis": self.redis}
-        if service != "verifier":
-            return {}
+        if service == "router":
+            return {"affinity_redis": self.redis}
         folder = {"cache.folder": self._section.folder, "cache.folder_bytes": self._folder_bytes}
         return {"cache.redis": self.redis, **(folder if self._folder_bytes else {})}
 

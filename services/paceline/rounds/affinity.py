@@ -1,8 +1,8 @@
 """Where a prompt's beginning was computed lately, so that sessions with the same one go there.
 
 A router remembers which verifiers it gave sessions that begin alike, by a hash chained over pieces of their prompts.
-What a verifier has forgotten since, or has from other routers, it doesn't know: a wrong guess costs what the session
-would have cost anywhere.
+Other routers tell what they did through an index (``router.placements``). What a verifier has forgotten since nobody
+knows: a wrong guess costs what the session would have cost anywhere.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import takewhile
+
+from paceline.rounds.workers import NOWHERE
 
 PIECE = 64  # tokens
 REMEMBERED = 65_536  # beginnings
@@ -46,9 +48,13 @@ class Affinity:
         while len(self._placed) > REMEMBERED:
             self._placed.popitem(last=False)
 
-    def tokens(self, keys: Sequence[bytes]) -> dict[str, int]:
-        """By verifier, how many tokens of a session with these beginnings it has probably computed."""
+    def tokens(self, keys: Sequence[bytes], told: Mapping[str, int] = NOWHERE) -> dict[str, int]:
+        """By verifier, how many tokens of a session with these beginnings it has probably computed.
+
+        Args:
+            told: the same, as other routers know it.
+        """
         lengths: dict[str, int] = {}
         for count, key in enumerate(takewhile(self._placed.__contains__, keys), 1):
             lengths |= dict.fromkeys(self._placed[key], count * PIECE)
-        return lengths
+        return lengths | {address: tokens for address, tokens in told.items() if tokens > lengths.get(address, 0)}

@@ -157,6 +157,7 @@ class SessionSpec:
     deadline: float = float("inf")  # in the caller's clock
     trace: Trace = NO_TRACE  # of the request's span
     arrived: float | None = None  # when the request did, in the caller's clock; None: when it is submitted
+    computed: Mapping[str, int] = field(default_factory=dict)  # tokens of the prompt, by verifier, as others tell
 
 
 # What comes out ---------------------------------------------------------------------------------------------------
@@ -497,7 +498,7 @@ class Rounds:
             session.longest,
             avoid=session.refused | session.failed_on,
             suspect_since=now - self.policy.silence_s,
-            computed=self._affinity.tokens(session.beginnings),
+            computed=self._affinity.tokens(session.beginnings, session.spec.computed),
         )
 
     def _find_verifier(self, session: Session, now: float) -> None:
@@ -514,7 +515,7 @@ class Rounds:
         if found is None:
             self._without_verifier(session, now)
             return
-        chosen_for = self._affinity.tokens(session.beginnings).get(found.address, 0)
+        chosen_for = self._affinity.tokens(session.beginnings, session.spec.computed).get(found.address, 0)
         if self.policy.affinity:
             self._affinity.placed(session.beginnings, found.address)
         session.verifier = self._open(session, found, "")

@@ -26,6 +26,7 @@ from paceline.rounds.workers import Workers
 from paceline.router.admission import Admission, Places, Ticket, Work, most_work
 from paceline.router.backend import TokenReader
 from paceline.router.driver import Driver
+from paceline.router.placements import Placements
 from paceline.router.resolve import resolve, texts_of
 from paceline.router.spans import NoSpans, RouterSpans
 from paceline.runtime.config import RouterConfig
@@ -163,6 +164,7 @@ class Router:
             rng=self._rng,
         )
         self._texts = texts or TextPool()
+        self._placements = Placements(config.affinity_redis) if config.affinity and config.affinity_redis else None
         self._places = Places(config.max_sessions, config.max_waiting)
         self._admission = Admission(self._places, clock)
         self._mail: dict[str, Mailbox] = {}
@@ -198,6 +200,8 @@ class Router:
     async def _start(self, timeout_s: float) -> None:
         workers, everybody = self._workers, len(self.config.verifiers) + len(self.config.drafts)
         self._driver.start()
+        if self._placements is not None:
+            await self._placements.start()
         if not await self._driver.until(lambda: workers.up(Side.VERIFIER) > 0, timeout_s):
             await self.close()
             raise Unavailable(f"no target verifier reached ({self._driver.unreached(Side.VERIFIER)})")
@@ -217,6 +221,8 @@ class Router:
             mailbox.fail(why)
             self._rounds.cancel(session_id, self._clock())
         await self._driver.close()
+        if self._placements is not None:
+            await self._placements.aclose()
         self._texts.close()
 
     # Answers ----------------------------------------------------------------------------------------------------
@@ -332,7 +338,10 @@ class Router:
                     encoded = await self._texts.encode(codec, texts, model.context_length)
             except TimeoutError:
                 raise DeadlineExceeded("the deadline passed while the prompt was encoded") from None
-        return resolve(request, encoded, model, codec, config=self.config, workers=self._workers, rng=self._rng)
+        spec, finish = resolve(request, encoded, model, codec, config=self.config, workers=self._workers, rng=self._rng)
+        if self._placements is not None and len(self._workers.verifiers) > 1:
+            spec = replace(spec, computed=await self._placements.find(spec.tenant, spec.prompt))
+        return spec, finish
 
     def _submit(self, spec: SessionSpec, model: VerifierInfo) -> Mailbox:
         """Run a session's rounds; its events come by the mailbox."""
@@ -348,6 +357,9 @@ class Router:
             self._rounds.cancel(session_id, now)
         mailbox = self._mail[session_id] = Mailbox(partial(self._behind, session_id))
         self._rounds.submit(spec, model, now)
+        session = self._rounds.sessions.get(session_id)
+        if self._placements is not None and session is not None and session.verifier is not None:
+            self._placements.note(spec.tenant, spec.prompt, session.verifier.worker)
         self._driver.flush()
         return mailbox
 

@@ -279,6 +279,9 @@ class RouterConfig(Closed):
     affinity: bool = True
     """Whether sessions go where their prompt's beginning was computed lately, unless that verifier is busier by more
     than it is worth."""
+    affinity_redis: str = ""
+    """Redis or Valkey in which routers note for each other where prompts went: redis://, rediss:// or unix://, with
+    user and password. Empty: each goes by its own history."""
     request_timeout_s: float = Field(600.0, gt=0)
     """Deadline of a request that brings none."""
     leave_s: float = Field(20.0, ge=0)

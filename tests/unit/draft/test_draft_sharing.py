@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 from paceline.cache.continuations import Continuation, Whose, contexts_of
-from paceline.cache.redis.store import RedisAnswers
+from paceline.cache.redis import store
 from paceline.draft.sharing import MOST_TOKENS, WAITING, SharedAnswers
 
 from tests.redis_servers import reaching, serving
@@ -59,7 +59,7 @@ async def test_what_is_damaged_is_nobodys_answer() -> None:
         first, *others = map(ANN.key_of, ANSWER.contexts)
         shared.tell(ANN, ANSWER)
         await until(lambda: shared.counts.told)
-        answers = RedisAnswers(shards)
+        answers = store.RedisNotes(shards, store.ANSWER)
         (whole,) = await answers.find([first])
         assert whole is not None
         assert await answers.keep({first: (bytes(whole[:-1]) + b"?",)})

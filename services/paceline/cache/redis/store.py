@@ -16,7 +16,7 @@ from paceline.cache.redis.wire import VALUE_HEADER_BYTES, Question, Reply, about
 from paceline.cache.store import Place
 from paceline.nouns.workers import CacheTier
 
-RECORD, PLACE, ANSWER = b"plr:", b"plp:", b"pla:"
+RECORD, PLACE, ANSWER, VERIFIER = b"plr:", b"plp:", b"pla:", b"plv:"
 """What keys begin with."""
 SHOWN_BYTES = 24
 """Of a key that Redis gets to see: no two share so many, and with more an index's entry would take over 128 bytes."""
@@ -129,20 +129,21 @@ class RedisIndex:
         await self._places.ask(b"UNLINK", keys)
 
 
-class RedisAnswers:
-    """Answers that draft workers tell each other (``cache.continuations``), in records of some hundred bytes.
+class RedisNotes:
+    """What processes tell each other, in values of some hundred bytes at most.
 
     Args:
-        ttl_s: how long an answer stays; None: until the server needs the room.
+        kind: ANSWER, of draft workers (``cache.continuations``), or VERIFIER, of routers (``router.placements``).
+        ttl_s: how long one stays; None: until the server needs the room.
     """
 
-    def __init__(self, shards: Shards, *, ttl_s: float | None = None) -> None:
-        self._answers = _Keyspace(shards, ANSWER, ttl_s)
+    def __init__(self, shards: Shards, kind: bytes, *, ttl_s: float | None = None) -> None:
+        self._notes = _Keyspace(shards, kind, ttl_s)
 
     async def find(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         """Records in the order of their keys, by one concurrent round trip per shard; None for a miss."""
-        return await self._answers.get(keys)
+        return await self._notes.get(keys)
 
     async def keep(self, records: Mapping[bytes, Record]) -> bool:
         """Whether all were taken in."""
-        return await self._answers.write(records, Traffic.SMALL)
+        return await self._notes.write(records, Traffic.SMALL)
