@@ -9,7 +9,8 @@ from paceline.nouns.errors import PacelineError
 from paceline.nouns.messages import DraftResult, StepReport, VerifyResult
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.requests import Committed, Completed, Event, Started
-from paceline.nouns.workers import Side
+from paceline.nouns.workers import Member, Side
+from paceline.rounds.membership import MembershipChange
 from paceline.rounds.rounds import Open, Rounds, SessionSpec
 from paceline.rounds.workers import Workers
 
@@ -34,6 +35,7 @@ class Cluster:
         workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=policy.retry_max_s)
         self.rounds = Rounds(policy, workers)
         self.outcomes: dict[str, Outcome] = {}
+        self._members: set[tuple[Side, str]] = set()  # whom the router calls
         self._tick_at: float | None = None
         self.links: dict[tuple[Side, str], Connection] = {}
         for index in range(scenario.verifiers):
@@ -52,10 +54,11 @@ class Cluster:
         if scenario.features:
             self._lay_feature_lines()
 
-    def run(self) -> list[Outcome]:
-        """Returns what each client saw. Raises AssertionError if anything hangs."""
+    def run(self, listed: str | None = None) -> list[Outcome]:
+        """Returns what each client saw; all workers are ``listed`` at first. Raises AssertionError if anything
+        hangs."""
+        self.register(listed)
         for side, address in self.links:
-            self._connect(side, address)
             if side is Side.VERIFIER:
                 self._beat(address)
         for index in range(self.scenario.sessions):
@@ -94,7 +97,7 @@ class Cluster:
         outcome = self.outcomes[session_id] = Outcome(spec, asked_at=self.world.now)
         if rng.random() < self.scenario.cancels:
             self.world.after(rng.uniform(0, 0.4), partial(self._leave, outcome))
-        model = next(iter(self.rounds.workers.verifiers.values())).info
+        model = self.rounds.workers.resolve("")
         self.rounds.submit(spec, model, self.world.now)
         self._flush()
 
@@ -215,10 +218,28 @@ class Cluster:
     def _add(self, side: Side, worker: SimVerifier | SimDraft) -> None:
         self.links[side, worker.address] = Connection(self.world, worker, self.scenario.weather, "router")
 
+    def register(self, listed: str | None = None) -> None:
+        """The registry lists all workers, or those named, with ! after who drains."""
+        names = [address for _, address in self.links] if listed is None else listed.split()
+        self.world.note(f"listed: {' '.join(names)}")
+        sides = {address: side for side, address in self.links}
+        members = (Member(sides[name.rstrip("!")], name.rstrip("!"), name.endswith("!")) for name in names)
+        self._change(self.rounds.workers.membership.listed(members))
+
+    def _change(self, change: MembershipChange) -> None:
+        for key in change.forget:
+            self._members.remove(key)
+            self.rounds.forget(*key)
+        for key in change.connect:
+            assert key not in self._members
+            self._members.add(key)
+            self._connect(*key)
+
     def _connect(self, side: Side, address: str) -> None:
         link = self.links[side, address]
-        if not link.worker.alive or link.up:
+        if not link.worker.alive or link.up or (side, address) not in self._members:
             return
+        self.rounds.workers.membership.up((side, address))
         router_id = link.connect()
         self.world.note(f"{address} up as {router_id}, {link.worker.info.incarnation}")
         if isinstance(link.worker, SimVerifier):
@@ -246,6 +267,7 @@ class Cluster:
         down = self.rounds.verifier_down if side is Side.VERIFIER else self.rounds.draft_worker_down
         down(address, self.world.now)
         self._flush()
+        self._change(self.rounds.workers.membership.down((side, address)))
         self.world.after(away_s, partial(self._connect, side, address))
 
     def _crash(self, side: Side, address: str) -> None:
@@ -295,6 +317,11 @@ class Cluster:
 
     def _plan_trouble(self) -> None:
         rng = self.world.rng
+        for _ in range(self.scenario.lists):
+            listed = " ".join(rng.choice(("", address, f"{address}!")) for _, address in self.links)
+            self.world.after(rng.uniform(0, self.scenario.trouble_s), partial(self.register, listed))
+        if self.scenario.lists:
+            self.world.after(self.scenario.trouble_s, self.register)
         for _ in range(self.scenario.departures):
             side, address = rng.choice(list(self.links))
             self.world.after(rng.uniform(0, self.scenario.trouble_s), partial(self._depart, side, address))

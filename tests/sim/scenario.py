@@ -37,6 +37,7 @@ class Scenario:
     verifier_faults: int = 0  # crashes and broken streams
     draft_faults: int = 0
     departures: int = 0  # so many times a worker is told to leave, and another comes in its place
+    lists: int = 0  # so many times the registry lists any of the workers; in the end, all
     verifier_room: int = 64  # sessions that a verifier takes
     cost: Cost = CHEAP
     kv_tokens: int = 65536  # of each verifier
@@ -133,5 +134,6 @@ def scenario_of(seed: int) -> Scenario:
         Scenario(features=True, feature_breaks=0.02, feature_room=260, draft_faults=3, verifier_faults=2, amnesia=2),
         Scenario(kv_tokens=512, sessions=12, output=(50, 250), verifier_faults=1, features=True, cancels=0.1),
         Scenario(verifiers=3, sessions=10, departures=6, verifier_room=5, verifier_faults=1, draft_faults=1),
+        Scenario(verifiers=3, sessions=10, lists=12, departures=3, verifier_faults=3, draft_faults=2, trouble_s=0.4),
     )
     return kinds[seed % len(kinds)]

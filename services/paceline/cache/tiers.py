@@ -132,7 +132,7 @@ class Tier:
         self._written: OrderedDict[bytes, None] = OrderedDict()  # lately, or about to be
         self._queue: deque[tuple[ChainedKey, Buffer | None]] = deque()  # None: to be forgotten
         self._queued, self._waiting_bytes = 0, waiting_bytes
-        self._work = asyncio.Event()
+        self._work, self.idle = asyncio.Event(), asyncio.Event()  # idle: no record waits to be written
 
     def state(self) -> CacheTier:
         """See Store."""
@@ -196,6 +196,7 @@ class Tier:
         self.remember(link.key)
         self._queue.append((link, record))
         self._queued += len(record)
+        self.idle.clear()
         self._work.set()
 
     async def write(self) -> None:
@@ -215,6 +216,7 @@ class Tier:
                     self.forget([link.key])
                 self._queued -= len(record)
             self._work.clear()
+            self.idle.set()
             await self._work.wait()
 
     def remember(self, key: bytes) -> None:
@@ -400,6 +402,15 @@ class Tiers:
         self._hits[owner] += len(links)
         parts = [record for link in links for record in link.records]
         self._used_again(list(zip(parts, self.memory.use([record.key for record in parts]), strict=True)))
+
+    async def write_out(self, links: Sequence[ChainedKey]) -> None:
+        """Have the stores hold what memory has of these blocks, whatever the policy; returns when they do."""
+        for link in links:
+            for each, record in zip(link.records, self.memory.use([part.key for part in link.records]), strict=True):
+                if record is not None:
+                    self._put(each, record)
+            for tier in self.tiers:  # block by block, or most would find the queue full
+                await tier.idle.wait()
 
     async def run(self) -> None:
         """Write what waits, until cancelled. No store waits for another."""

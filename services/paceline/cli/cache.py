@@ -23,7 +23,7 @@ from paceline.cache.redis.address import Address
 from paceline.cache.redis.look import usage
 from paceline.cache.store import Place
 from paceline.cli.asking import PromptOptions, answer, read_prompts
-from paceline.cli.drain import HINTS, require_address, token_option
+from paceline.cli.drain import HINTS, require_address, tls_option, token_option, trust_by
 from paceline.cli.errors import BadInput, Failure, told
 from paceline.cli.status import COUNTERS, HTTP, TIMEOUT_S, ask, cache_line, tiers_of
 from paceline.cli.terminal.progress import Step, counting, showing
@@ -86,10 +86,18 @@ def capture(arguments: tuple[str, ...]) -> None:
 @click.option("--api-key", metavar="KEY", help="An admin's. [default: $PACELINE_API_KEY]")
 @click.option("--verifier", metavar="HOST:PORT", help="Tell how each tier of this one fares, and each tenant, instead.")
 @token_option
+@tls_option
 @_json
 @told
 def stats(
-    folder: Path | None, *, http: str, api_key: str | None, verifier: str | None, cluster_token_file: str, as_json: bool
+    folder: Path | None,
+    *,
+    http: str,
+    api_key: str | None,
+    verifier: str | None,
+    cluster_token_file: str,
+    tls_folder: str,
+    as_json: bool,
 ) -> None:
     """Tell how much there is in FOLDER, how old it is, and how much of it was of use.
 
@@ -99,7 +107,7 @@ def stats(
     if folder is not None and verifier is not None:
         raise InvalidRequest("FOLDER", expected="a folder or --verifier", got="both")
     if verifier is not None:
-        _tell_tiers(asyncio.run(_described(verifier, Trust.load(cluster_token_file))), as_json=as_json)
+        _tell_tiers(asyncio.run(_described(verifier, trust_by(cluster_token_file, tls_folder))), as_json=as_json)
         return
     if folder is not None:
         held = _held(folder)

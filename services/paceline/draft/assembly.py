@@ -184,10 +184,15 @@ def _hidden(name: str, config: DraftConfig, progress: Progress) -> Offered:
     if given.threads and "model" not in config.drafters:
         torch.set_num_threads(given.threads)
     dtype = torch.float32 if given.dtype == "float32" else torch.bfloat16
-    slow = native.slow(dtype, torch.device("cpu"))
+    if given.device not in {"cpu", *(name for n in range(torch.cuda.device_count()) for name in ("cuda", f"cuda:{n}"))}:
+        raise InvalidRequest("hidden.device", expected="cpu, or a GPU that this machine has", got=given.device)
+    device = torch.device(given.device)
+    slow = native.slow(dtype, device)
     if slow is not None:
         progress(f"{WARNING}{slow}")
-    loaded = load_drafter(folder, models.resolve(target, progress), tokens=given.context_tokens, dtype=dtype)
+    loaded = load_drafter(
+        folder, models.resolve(target, progress), tokens=given.context_tokens, dtype=dtype, device=device
+    )
     drafter = loaded.drafter
     progress(f"drafter {name}: {folder} for {target}, up to {found.draft_tokens} tokens, {loaded.kernels} kernels")
     model = common.ModelDescription(

@@ -9,6 +9,8 @@ from paceline.draft.assembly import assemble, besides, describe
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
+from paceline.nouns.workers import Side
+from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.config import DraftConfig
@@ -47,7 +49,8 @@ async def serve(config: DraftConfig, place: Reservation, progress: Progress) -> 
         beside=besides(offered),
         observe=spans if metrics is None else both(spans, metrics.run_ended),
     )
-    server = server_at(place, trust_of(config), SERVICE_NAME, add_to(service))
+    trust = trust_of(config)
+    server = server_at(place, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
     return await serve_until_stopped(
         "draft",
         config,
@@ -56,4 +59,5 @@ async def serve(config: DraftConfig, place: Reservation, progress: Progress) -> 
         model_id=worker.model_id(""),
         shut_down=tracing.shutdown,
         pages={} if metrics is None else {"/metrics": metrics.text},
+        announce=partial(announce, config, trust, Side.DRAFT),
     )

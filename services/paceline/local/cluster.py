@@ -29,7 +29,7 @@ from paceline.local.supervisor import Supervisor
 from paceline.nouns.errors import NotFound, Unavailable
 from paceline.runtime import trust
 from paceline.runtime.config import RouterConfig
-from paceline.runtime.ports import require_free
+from paceline.runtime.ports import is_everywhere, require_free
 from paceline.runtime.process import ReadyLine
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
@@ -277,4 +277,4 @@ class LocalCluster(LocalWorkers):
 def _reachable(address: str) -> str:
     """An address to call, of one that may stand for all interfaces."""
     host, _, port = address.rpartition(":")
-    return f"127.0.0.1:{port}" if host in {"0.0.0.0", "[::]"} else address  # noqa: S104  # nothing is bound here
+    return f"127.0.0.1:{port}" if is_everywhere(host) else address

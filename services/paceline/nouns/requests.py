@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from paceline.nouns.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
@@ -118,6 +119,7 @@ class Request:
     resume: Resume | None = None
     tenant: str = ""
     quota: Quota = Quota()  # the tenant's, as it is now
+    charge: Callable[[int], object] = field(default=lambda _: None, compare=False)  # is told of the tokens it takes
     timeout_s: float | None = None
     trace: Trace = NO_TRACE
 

@@ -14,6 +14,15 @@ class Side(Enum):
 
 
 @dataclass(frozen=True, slots=True)
+class Member:
+    """A worker as a registry lists it."""
+
+    side: Side
+    address: str  # host:port
+    draining: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class VerifierInfo:
     """What a verifier said of itself."""
 

@@ -26,10 +26,12 @@ verifier has, so a round that was lost on the way is noticed, and its session op
 
     a verifier is   and gets new ones     and those it has
     up              yes                   stay
+    cordoned        if nobody else can    stay
     suspect         if nobody else can    move as soon as another of their class has room
     leaving         no                    move between two rounds, once another of their class has opened them
     down            no                    are opened on another, or wait for one
 
+It is cordoned while its registry says that it drains (``membership``).
 It is suspect when nothing came for ``silence_s``, though it sends heartbeats; leaving once it has said so; down when
 its connection is lost. A leaving one keeps a session until another has opened it: if all refuse, rounds go on there.
 Draft workers are up, leaving or down. Sessions go from a leaving one at once; a round that waits for its drafts goes on
@@ -437,6 +439,12 @@ class Rounds:
             self._leave_draft_worker(self.sessions[session_id], now, release=False)
         self._dispatch(now)
 
+    def forget(self, side: Side, address: str) -> None:
+        """A worker that is down is a member no more."""
+        self.workers.forget(side, address)
+        if side is Side.VERIFIER:
+            self.cohorts.pop(address, None)
+
     def verifier_leaving(self, address: str, now: float) -> None:
         """A verifier is leaving: its sessions go on there until others have opened them."""
         verifier = self.workers.verifiers[address]
@@ -504,7 +512,7 @@ class Rounds:
     def _find_verifier(self, session: Session, now: float) -> None:
         """Open the session on the best verifier. Without one it looks again later, or ends if it must."""
         kept, session.kept = session.kept, None
-        if kept is not None and self.workers.verifiers[kept.worker].up:
+        if kept is not None and (there := self.workers.verifiers.get(kept.worker)) is not None and there.up:
             self._stay(session, kept, now)
             return
         error = self._hopeless(session)

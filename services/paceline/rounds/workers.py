@@ -10,9 +10,11 @@ from paceline.nouns.errors import NotFound, quoted
 from paceline.nouns.messages import StepReport
 from paceline.nouns.requests import Model
 from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
 
 SESSION_TOKENS = 512  # of a prompt: as dear to a verifier as one more answer
+MAX_DEPARTED = 64  # models
 NOWHERE: Mapping[str, int] = {}
 
 
@@ -83,6 +85,8 @@ class Workers:
     def __init__(self, *, draft_deadline_s: float, breaker_max_s: float) -> None:
         self.verifiers: dict[str, KnownVerifier] = {}
         self.draft_workers: dict[str, KnownDraftWorker] = {}
+        self.membership = Membership()
+        self._departed: dict[str, KnownVerifier] = {}  # by model, the last one forgotten
         self._draft_deadline_s = draft_deadline_s
         self._breaker_max_s = breaker_max_s
 
@@ -115,6 +119,14 @@ class Workers:
         lost = frozenset(worker.sessions)
         worker.sessions.clear()
         return lost
+
+    def forget(self, side: Side, address: str) -> None:
+        """A worker that is down won't be back. Its model stays known: clients wait for one that is away."""
+        worker = self.of(side).pop(address, None)
+        if isinstance(worker, KnownVerifier):
+            self._departed[worker.info.model_id] = worker
+            if len(self._departed) > MAX_DEPARTED:
+                del self._departed[next(iter(self._departed))]
 
     def up(self, side: Side) -> int:
         """How many workers of a kind are up."""
@@ -150,7 +162,8 @@ class Workers:
 
         def preference(verifier: KnownVerifier) -> tuple[float, ...]:
             load = len(verifier.sessions) - computed.get(verifier.address, 0) / SESSION_TOKENS
-            return verifier.heard_at <= suspect_since, load / (verifier.info.max_sessions or 1_000_000), load
+            suspect, cordoned = verifier.heard_at <= suspect_since, verifier.address in self.membership.cordoned
+            return suspect, cordoned, load / (verifier.info.max_sessions or 1_000_000), load
 
         return min(same or able, key=preference, default=None)
 
@@ -167,7 +180,12 @@ class Workers:
             for worker in self.draft_workers.values()
             if worker.serving and worker.room and (drafter := worker.info.drafter_for(wanted, verifier)) is not None
         ]
-        return min(able, key=lambda pair: (not pair[0].breaker.closed, len(pair[0].sessions)), default=None)
+
+        def preference(pair: tuple[KnownDraftWorker, DrafterInfo]) -> tuple[int, ...]:
+            worker = pair[0]
+            return not worker.breaker.closed, worker.address in self.membership.cordoned, len(worker.sessions)
+
+        return min(able, key=preference, default=None)
 
     def better_draft_exists(self, than: str, verifier: VerifierInfo, wanted: str) -> bool:
         """Whether another draft worker, with a closed breaker, could take sessions of this one."""
@@ -194,7 +212,7 @@ class Workers:
     def models(self) -> list[Model]:
         """Every model seen, with how many serve it just now. Told as the one serving with most room has it."""
         names = dict.fromkeys(verifier.info.model_id for verifier in self.verifiers.values())
-        return [self._model(name) for name in names]
+        return [self._model(name) for name in names or self._departed]
 
     def resolve(self, name: str) -> VerifierInfo:
         """The description of a model; empty names the only one.
@@ -205,7 +223,7 @@ class Workers:
         known = [model.model_id for model in self.models()]
         if not name and len(known) == 1:
             name = known[0]
-        if name not in known:
+        if name not in known and name not in self._departed:
             listed = ", ".join(known) or "none yet"
             raise NotFound(f"model: expected one of {listed}, got {quoted(name)}")
         return self._first(name).info
@@ -216,7 +234,7 @@ class Workers:
 
     def _first(self, name: str) -> KnownVerifier:
         named = [each for each in self.verifiers.values() if each.info.model_id == name]
-        return min(named, key=lambda each: (not each.serving, -each.info.context_length))
+        return min(named or [self._departed[name]], key=lambda each: (not each.serving, -each.info.context_length))
 
     def _model(self, name: str) -> Model:
         info = self._first(name).info

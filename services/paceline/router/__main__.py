@@ -13,18 +13,16 @@ import uuid
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from paceline.nouns.errors import InvalidRequest, PacelineError
-from paceline.router.auth import load_keys
+from paceline.router.serve.assembly import checked
 from paceline.router.serve.home import Home, RayFailed
 from paceline.runtime import command, process
 from paceline.runtime.command import EXIT_AGAIN, EXIT_FAILED, EXIT_USAGE
 from paceline.runtime.config import RouterConfig, load
-from paceline.runtime.ports import Reservation, host_of
-from paceline.runtime.trust import Trust
+from paceline.runtime.ports import Reservation
 
 DESCRIPTION = "A router: terminates clients (gRPC, OpenAI-compatible HTTP) and runs their rounds."
 STOP_DEADLINE_S = 20.0
@@ -46,7 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         for number in process.obeyed(signal.SIGTERM, signal.SIGINT):
             signal.signal(number, _raise_stopped)
-        return _serve(_checked(load(RouterConfig, options.config, options.overrides)), held=options.ports_held)
+        return _serve(checked(load(RouterConfig, options.config, options.overrides)), held=options.ports_held)
     except InvalidRequest as error:
         command.tell("router", str(error))
         return EXIT_USAGE
@@ -60,24 +58,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
 
 
-def _checked(config: RouterConfig) -> RouterConfig:
-    """The configuration, as far as it can be checked before Ray is started."""
-    if not config.verifiers:
-        raise InvalidRequest("verifiers", expected="at least one verifier, host:port", got=[])
-    load_keys(config)
-    trust = Trust.load(config.cluster_token_file)
-    for address in (*config.verifiers, *config.drafts):
-        trust.require("a worker", host_of(address))
-    files = {name: getattr(config, name) for name in ("api_keys_file", "cluster_token_file")}
-    return config.model_copy(update={name: str(Path(path).absolute()) for name, path in files.items() if path})
-
-
 def _serve(config: RouterConfig, *, held: bool) -> int:
     """Args: held: whether the parent process holds the ports."""
     with ExitStack() as stack:
         reserve = partial(Reservation, held=held)
         grpc_port = stack.enter_context(closing(reserve("grpc_port", config.grpc_host, config.grpc_port)))
         http_port = stack.enter_context(closing(reserve("http_port", config.http_host, config.http_port)))
+        if config.health_port is not None:
+            stack.enter_context(closing(reserve("health_port", config.grpc_host, config.health_port)))
         home = stack.enter_context(Home())
         stack.callback(_ignore_signals)
         with command.loading():

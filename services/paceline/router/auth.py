@@ -7,9 +7,11 @@ hold secrets:
     sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08: initech
     pk-ops-5678: {tenant: ops, admin: true}
     pk-live-9012: {tenant: umbrella, weight: 3, max_sessions: 64, max_waiting: 32}
+    pk-free-3456: {tenant: acme, requests_per_minute: 60, tokens_per_minute: 20000}
 
 Admins also see what all tenants do together (``/internal/status``). A tenant of weight 3 has three times the share of
-one that doesn't say; its keys must agree on that and on its bounds. A router takes the file over when it changes.
+one that doesn't say; its keys must agree on that and on its bounds, while rates are each key's own (``rates``).
+A router takes the file over when it changes.
 """
 
 from __future__ import annotations
@@ -31,6 +33,8 @@ from pydantic import Field, ValidationError
 from paceline.nouns.errors import InvalidRequest, Unauthenticated
 from paceline.nouns.requests import Quota
 from paceline.router.context import bearer_key
+from paceline.router.rates import RateLimit
+from paceline.runtime.certificates import version_of
 from paceline.runtime.config import Closed, RouterConfig
 from paceline.runtime.ports import is_loopback
 
@@ -39,6 +43,7 @@ log = logging.getLogger(__name__)
 DEFAULT_TENANT = "default"
 MAX_KEYS = 100_000
 MAX_WEIGHT = 1000
+MAX_RATE = 10**12
 FOLLOW_S = 2.0  # how often the file is looked at
 _OTHERS_READ, _OTHERS_WRITE = 0o004, 0o002
 _KEY = re.compile(r"[\x21-\x7e]{8,512}")  # what fits in a header
@@ -53,6 +58,7 @@ class Caller:
     tenant: str
     admin: bool = False
     quota: Quota = field(default_factory=Quota)
+    rate: RateLimit = field(default_factory=RateLimit)
 
 
 EVERYBODY = Caller(DEFAULT_TENANT, admin=True)
@@ -97,11 +103,11 @@ class Keys:
         """Take over what the keys file says whenever it changes, until cancelled. One that is wrong changes nothing."""
         seen = None  # it may have changed since it was first read
         while True:
-            now = _version(config.api_keys_file)
+            now = version_of(config.api_keys_file)
             if now != seen:
                 seen = now
                 try:
-                    self._callers = await asyncio.to_thread(_load, config)
+                    self._callers = await asyncio.to_thread(_reload, config, self._callers or {})
                 except InvalidRequest as error:
                     log.error("the API keys stay as they were: %s", error)
             await asyncio.sleep(every_s)
@@ -121,7 +127,7 @@ def load_keys(config: RouterConfig) -> Keys:
         return Keys(_load(config))
     for name in ("grpc_host", "http_host"):
         host = getattr(config, name)
-        if not is_loopback(host):
+        if not (is_loopback(host) or config.insecure or config.ingress_tls.ca_file):
             raise InvalidRequest(
                 "api_keys_file",
                 expected=f"a file of API keys, as {name} is not on loopback",
@@ -161,13 +167,9 @@ def _digest(key: str) -> str:
     return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()
 
 
-def _version(path: str) -> tuple[int, ...]:
-    """Another one whenever the file, its mode or its owner is; none while there is no file."""
-    try:
-        stat = os.stat(path)
-    except OSError:
-        return ()
-    return stat.st_ino, stat.st_ctime_ns
+def _reload(config: RouterConfig, before: Mapping[str, Caller]) -> dict[str, Caller]:
+    """Keys whose entries are as before keep what they have used of their rates."""
+    return {key: before[key] if before.get(key) == caller else caller for key, caller in _load(config).items()}
 
 
 def _load(config: RouterConfig) -> dict[str, Caller]:
@@ -225,6 +227,8 @@ class _Entry(Closed):
     weight: int = Field(1, ge=1, le=MAX_WEIGHT)
     max_sessions: int | None = Field(None, ge=1)
     max_waiting: int | None = Field(None, ge=0)
+    requests_per_minute: int | None = Field(None, ge=1, le=MAX_RATE)
+    tokens_per_minute: int | None = Field(None, ge=1, le=MAX_RATE)
 
 
 def _parse(pairs: Mapping[Any, Any], config: RouterConfig) -> dict[str, Caller]:
@@ -240,7 +244,8 @@ def _parse(pairs: Mapping[Any, Any], config: RouterConfig) -> dict[str, Caller]:
         if caller is None:
             expected = (
                 "a tenant of at most 64 letters, digits and . _ -, or {tenant: …} with admin: true, "
-                f"weight: 1 to {MAX_WEIGHT}, max_sessions: 1 or more, max_waiting: 0 or more"
+                f"weight: 1 to {MAX_WEIGHT}, max_sessions: 1 or more, max_waiting: 0 or more, "
+                "requests_per_minute and tokens_per_minute: 1 or more"
             )
             raise InvalidRequest(where, expected=expected, got=value, hint=f"in {path}")
         digest = _digest_of(key)
@@ -262,7 +267,8 @@ def _caller_of(value: object, config: RouterConfig) -> Caller | None:
         entry = _Entry.model_validate(bounds | dict(given))
     except ValidationError:
         return None
-    return Caller(entry.tenant, entry.admin, Quota(entry.weight, entry.max_sessions, entry.max_waiting))
+    quota = Quota(entry.weight, entry.max_sessions, entry.max_waiting)
+    return Caller(entry.tenant, entry.admin, quota, RateLimit(entry.requests_per_minute, entry.tokens_per_minute))
 
 
 def _digest_of(key: object) -> str | None:

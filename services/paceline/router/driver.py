@@ -6,16 +6,20 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import aclosing
+from functools import partial
 from typing import Any
 
 from paceline.nouns.errors import PacelineError, Unavailable
 from paceline.nouns.messages import DraftResult, StepReport, VerifyResult
 from paceline.nouns.requests import Event
 from paceline.nouns.workers import CacheTier, Side, VerifierInfo
+from paceline.registry.sources import members
 from paceline.rounds.counters import WorkerState
+from paceline.rounds.membership import Key, MembershipChange
 from paceline.rounds.rounds import Open, Ready, Release, Rounds
 from paceline.rounds.workers import KnownDraftWorker, KnownVerifier
-from paceline.router.links import Codecs, DraftDialect, Info, Link, Task, VerifierDialect
+from paceline.router.links import Codecs, DraftDialect, Info, Link, Task, VerifierDialect, WorkerDialect
 from paceline.runtime.config import RouterConfig
 from paceline.runtime.trust import Trust
 
@@ -56,28 +60,65 @@ class Driver:
         self._changed = asyncio.Event()  # a worker came or went
         self._caches: dict[str, tuple[CacheTier, ...]] = {}  # by verifier, as it told last
         verifiers = VerifierDialect(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
-        pools = (Side.VERIFIER, config.verifiers, verifiers), (Side.DRAFT, config.drafts, DraftDialect(self._on_drafts))
-        trust = Trust.load(config.cluster_token_file)
-        self._links: dict[tuple[Side, str], Link[Any]] = {}
-        for side, addresses, dialect in pools:
-            for address in addresses:
-                self._links[side, address] = Link(
-                    address,
-                    dialect,
-                    self,
-                    connect=trust.channel,
-                    router_id=router_id,
-                    retry_max_s=config.reconnect_max_s,
-                    rng=random.Random(rng.getrandbits(64)),  # noqa: S311 - jitter
-                    perf=perf,
-                )
+        self._dialects: dict[Side, WorkerDialect[Any]] = {
+            Side.VERIFIER: verifiers,
+            Side.DRAFT: DraftDialect(self._on_drafts),
+        }
+        self._config, self._trust, self._router_id, self._rng, self._perf = (
+            config,
+            Trust.of(config),
+            router_id,
+            rng,
+            perf,
+        )
+        self._membership = rounds.workers.membership
+        self._links: dict[Key, Link[Any]] = {}
+        self._made = 0  # links so far
+        self._following: asyncio.Task[None] | None = None
 
     # Life -------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin connecting to all workers."""
-        for link in self._links.values():
-            link.start()
+        """Begin connecting to all workers, and to those that come."""
+        self._following = asyncio.get_running_loop().create_task(self._follow(), name="registry")
+
+    @property
+    def members(self) -> int:
+        """Workers it has links to, up or not."""
+        return len(self._links)
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                async with aclosing(members(self._config, self._trust)) as lists:
+                    async for listed in lists:
+                        self._change(self._membership.listed(listed))
+            except Exception:  # a router that nobody joins any more would run dry with the next rollout
+                log.exception("the registry: a bug")
+                await asyncio.sleep(self._config.reconnect_max_s)
+            else:
+                return
+
+    def _change(self, change: MembershipChange) -> None:
+        for side, address in change.forget:
+            link = self._links.pop((side, address))
+            link.cancel()
+            self._spawn(link.close())
+            self._caches.pop(address, None)
+            self._rounds.forget(side, address)
+        for side, address in change.connect:
+            self._made += 1
+            self._links[side, address] = Link(
+                address,
+                self._dialects[side],
+                self,
+                connect=partial(self._trust.channel, side=side),
+                router_id=f"{self._router_id}.{self._made}",  # a worker may still know an earlier link to it
+                retry_max_s=self._config.reconnect_max_s,
+                rng=random.Random(self._rng.getrandbits(64)),  # noqa: S311 - jitter
+                perf=self._perf,
+            )
+            self._links[side, address].start()
 
     async def until(self, reached: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until something holds that changes with workers coming and going; False if it did not in time."""
@@ -92,6 +133,7 @@ class Driver:
 
     def up(self, side: Side, address: str, info: Info, router_id: str) -> None:
         """See Listener."""
+        self._membership.up((side, address))
         if isinstance(info, VerifierInfo):
             self._rounds.verifier_up(address, info, router_id, self._clock())
         else:
@@ -115,6 +157,7 @@ class Driver:
             self._rounds.draft_worker_down(address, self._clock())
         self._changed.set()
         self.flush()
+        self._change(self._membership.down((side, address)))
 
     def spent(self, tasks: Sequence[Task], start: float) -> None:
         """See Listener."""
@@ -123,10 +166,13 @@ class Driver:
     def unreached(self, side: Side) -> str:
         """Why workers of a kind are away, for an error's text."""
         reasons = [f"{address}: {link.last_error}" for (kind, address), link in self._links.items() if kind is side]
-        return "; ".join(reasons) or "none is configured"
+        return "; ".join(reasons) or "none is configured, or in the registry"
 
     async def close(self) -> None:
         """Let releases under way finish for a moment, then drop all connections."""
+        if self._following is not None:
+            self._following.cancel()
+            await asyncio.gather(self._following, return_exceptions=True)
         self.flush()
         if self._timer is not None:
             self._timer[1].cancel()
@@ -198,9 +244,16 @@ class Driver:
         self._calls.add(task)
         task.add_done_callback(self._calls.discard)
 
+    def _link(self, call: Open | Release) -> Link[Any]:
+        """Raises Unavailable if its worker was forgotten since the call was asked for."""
+        link = self._links.get((call.side, call.address))
+        if link is None:
+            raise Unavailable(f"a {call.side.value} worker is gone")
+        return link
+
     async def _open(self, call: Open) -> None:
         try:
-            incarnation = await self._links[call.side, call.address].open(call.opening, call.timeout_s)
+            incarnation = await self._link(call).open(call.opening, call.timeout_s)
         except Exception as error:  # whatever it is, the session waits for it
             if not isinstance(error, PacelineError):
                 log.exception("%s on %s: a bug", call.opening.session_id, call.address)
@@ -212,14 +265,14 @@ class Driver:
 
     async def _release(self, call: Release) -> None:
         try:
-            await self._links[call.side, call.address].release(call)
+            await self._link(call).release(call)
         except PacelineError as error:
             log.debug("release of %s on %s: %s", call.session_id, call.address, error)
 
     # Facts ------------------------------------------------------------------------------------------------------
 
     def workers(self) -> tuple[WorkerState, ...]:
-        """Every worker configured, as the router sees it."""
+        """Every member, as the router sees it."""
         return tuple(self._state(side, address, link) for (side, address), link in self._links.items())
 
     def _state(self, side: Side, address: str, link: Link[Any]) -> WorkerState:
@@ -231,7 +284,7 @@ class Driver:
             address=address,
             side=side.value,
             up=up,
-            leaving=known is not None and known.up and known.leaving,
+            leaving=known is not None and known.up and (known.leaving or address in self._membership.cordoned),
             error="" if up else link.last_error,
             sessions=len(known.sessions) if known else 0,
             breaker=known.breaker.state.value if isinstance(known, KnownDraftWorker) else "",

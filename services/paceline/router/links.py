@@ -148,9 +148,14 @@ class Link(Generic[TaskT]):
     def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._keep_connected())
 
-    async def close(self) -> None:
-        if self._task is not None:
+    def cancel(self) -> None:
+        """From here on it doesn't come up again."""
+        if self._task is not None and not self._task.cancelling():
             self._task.cancel()
+
+    async def close(self) -> None:
+        self.cancel()
+        if self._task is not None:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def put(self, tasks: Sequence[TaskT]) -> None:

@@ -24,7 +24,7 @@ from paceline.runtime.config import VllmNames
 from paceline.runtime.status import status_of
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import exposition, vllm_exposition
-from paceline.telemetry.series import Book, Number
+from paceline.telemetry.series import Book, Key, Number
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +68,9 @@ class RouterMetrics:
 
     def _text(self, *, ours: bool, theirs: bool) -> str:
         self._look()
-        totals = self._book.totals()
+        # Other replicas' files, those of dead ones too, have series of workers that are gone.
+        current = {None, *self._workers} if self._router is not None else None
+        totals = {key: seen for key, seen in self._book.totals().items() if not current or _worker_of(key) in current}
         served = self._router.models() if self._router is not None else ()
         parts = [exposition(metrics.of("router"), totals)] if ours else []
         parts += [vllm_exposition(totals, served[0].model_id if served else "")] if theirs else []
@@ -104,6 +106,9 @@ class RouterMetrics:
         self._network.follow(counters.network_us / 1e6)
         for number, count in zip(self._reopened, (counters.verifier_resyncs, counters.draft_resyncs), strict=True):
             number.follow(count)
+        if gone := self._workers.keys() - {state.address for state in stats.workers}:
+            self._workers = {address: each for address, each in self._workers.items() if address not in gone}
+            self._book.retire(lambda key: _worker_of(key) in gone)
         for state in stats.workers:
             worker = self._workers.get(state.address)
             if worker is None:
@@ -183,6 +188,12 @@ class RouterMetrics:
         if found is None:
             found = self._drafters[model_id, drafter] = _Drafter(self._book, model_id, drafter)
         return found
+
+
+def _worker_of(key: Key) -> str | None:
+    """Whom a series is about, if about a worker."""
+    name, values = key
+    return dict(zip(metrics.METRICS[name].labels, values, strict=True)).get("worker")
 
 
 class _Shape(NamedTuple):

@@ -198,14 +198,14 @@ class Router:
         return router
 
     async def _start(self, timeout_s: float) -> None:
-        workers, everybody = self._workers, len(self.config.verifiers) + len(self.config.drafts)
+        workers = self._workers
         self._driver.start()
         if self._placements is not None:
             await self._placements.start()
         if not await self._driver.until(lambda: workers.up(Side.VERIFIER) > 0, timeout_s):
             await self.close()
             raise Unavailable(f"no target verifier reached ({self._driver.unreached(Side.VERIFIER)})")
-        await self._driver.until(lambda: workers.up(Side.VERIFIER) + workers.up(Side.DRAFT) == everybody, SETTLE_S)
+        await self._driver.until(lambda: sum(map(workers.up, Side)) == self._driver.members, SETTLE_S)
 
     async def close(self, grace_s: float = 0.0) -> None:
         """Let answers under way come to their end for ``grace_s`` seconds, end the others with Leaving, then let go of
@@ -258,6 +258,7 @@ class Router:
                 self._spans.place(span, spec.session_id, spec.sampling)
                 spec = replace(spec, deadline=deadline, trace=span.trace(), arrived=arrived)
                 fact.prompt_tokens = len(spec.prompt)
+                request.charge(len(spec.prompt))
                 mailbox = self._submit(spec, model) if finish is None else _whole(spec, model, finish)
                 while outcome is None:
                     event = await mailbox.get()
@@ -267,6 +268,7 @@ class Router:
                 if spec is not None and mailbox is not None:
                     self._end(spec.session_id, mailbox)
                     spent = Work(len(spec.prompt), mailbox.answer_tokens)
+                    request.charge(mailbox.answer_tokens)
                 self._admission.leave(ticket, spent)
                 self._ended.set()
         except BaseException as error:

@@ -7,7 +7,7 @@
                         than ?timeout=SECONDS
 
 What is below ``/admin`` wants the cluster's token, as ``authorization: Bearer TOKEN``. On loopback, too: pages in a
-browser can send requests there.
+browser can send requests there. Beyond loopback, metrics want that token or the metrics token.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from paceline.runtime.config import Worker
 from paceline.runtime.http.application import Metrics, Pages, application
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import authority, shared_socket
-from paceline.runtime.trust import Trust
+from paceline.runtime.ports import authority, is_loopback, shared_socket
+from paceline.runtime.trust import Trust, is_token, metrics_token
 from paceline.runtime.worker import WorkerService
 
 MAX_CONNECTIONS = 256
@@ -39,7 +39,8 @@ async def serving(config: Worker, trust: Trust, service: WorkerService, pages: P
     """Serves on the port that the configuration names and this process holds; its address."""
     assert config.admin_port, "a port that is held has a number"
     bound = shared_socket(config.admin_host, config.admin_port)
-    app = admin_app(service, trust, config.leave_s, pages)
+    public = is_loopback(config.admin_host) or config.insecure
+    app = admin_app(service, trust, config.leave_s, pages, metrics_token(config) or (None if public else ""))
     server = HttpServer(app, bound, grace_s=GRACE_S, most=MAX_CONNECTIONS)
     await server.start()
     try:
@@ -48,10 +49,18 @@ async def serving(config: Worker, trust: Trust, service: WorkerService, pages: P
         await server.stop()
 
 
-def admin_app(service: WorkerService, trust: Trust, patience_s: float, pages: Pages) -> Starlette:
-    """Args: patience_s: of a drain that names no timeout."""
+def admin_app(
+    service: WorkerService, trust: Trust, patience_s: float, pages: Pages, scraper: str | None = None
+) -> Starlette:
+    """
+    Args:
+        patience_s: of a drain that names no timeout.
+        scraper: a token that opens the pages as the cluster's does; None if they are open to all.
+    """
 
     async def metrics(request: Request) -> ASGIApp:
+        if scraper is not None and not is_token(_bearer(request), scraper):
+            trust.check(_bearer(request))
         return Metrics(pages[request.url.path]())
 
     async def healthz(request: Request) -> ASGIApp:
@@ -62,7 +71,7 @@ def admin_app(service: WorkerService, trust: Trust, patience_s: float, pages: Pa
         return Json({"status": "leaving" if leaving else "ok"}, status_code=503 if leaving else 200)
 
     async def drain(request: Request) -> ASGIApp:
-        trust.check(request.headers.get("authorization", "").removeprefix("Bearer "))
+        trust.check(_bearer(request))
         timeout = request.query_params.get("timeout")
         timeout_s, left = patience_s if timeout is None else _seconds(timeout), 0
         try:
@@ -80,6 +89,10 @@ def admin_app(service: WorkerService, trust: Trust, patience_s: float, pages: Pa
         ("POST", "/admin/drain", drain),
         *(("GET", path, metrics) for path in pages),
     )
+
+
+def _bearer(request: Request) -> str:
+    return request.headers.get("authorization", "").removeprefix("Bearer ")
 
 
 def _seconds(text: str) -> float:

@@ -38,7 +38,7 @@ def begin(
     Returns:
         ``config`` and ``overrides``, as ``runtime.config.load`` takes them.
     """
-    options = _parser(service, description, kind).parse_args(arguments)
+    options = service_parser(service, description, kind).parse_args(arguments)
     handler = logging.StreamHandler()
     handler.addFilter(ThrottleErrors())
     logging.basicConfig(level=level, handlers=[handler], format=log_format)
@@ -114,7 +114,8 @@ class RawHelp(Help, argparse.RawDescriptionHelpFormatter):
     """With texts that keep their lines."""
 
 
-def _parser(service: str, description: str, kind: type[Closed]) -> Parser:
+def service_parser(service: str, description: str, kind: type[Closed]) -> Parser:
+    """Of ``python -m paceline.SERVICE``, whose configuration is of this kind."""
     parser = Parser(
         prog=f"python -m paceline.{service}",
         description=description,
@@ -130,6 +131,10 @@ def _parser(service: str, description: str, kind: type[Closed]) -> Parser:
         dest="overrides",
         help="one field, dotted; repeatable",
     )
+    if "insecure" in kind.model_fields:
+        parser.add_argument(
+            "--insecure", action="append_const", const="insecure=true", dest="overrides", help="as --set insecure=true"
+        )
     parser.add_argument("--parent-pid", type=int, metavar="PID", help="exit when this parent process does")
     parser.add_argument("--ports-held", action="store_true", help="the parent process holds the ports for this one")
     return parser

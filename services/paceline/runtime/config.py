@@ -1,11 +1,13 @@
 """Configuration of every service: closed models, units in names, unknown keys and malformed values fail at start-up.
 
-A service takes ``--config FILE`` (YAML) and ``--set key=value`` overrides; both go through ``load``.
+A service takes ``--config FILE`` (YAML) and ``--set key=value`` overrides; both go through ``load``. In either,
+``${NAME}`` stands for a variable of the environment, so that neither need hold a password.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -17,6 +19,7 @@ from pydantic_core import ErrorDetails
 
 from paceline.nouns.errors import InvalidRequest
 
+_DEEPEST = 4  # of fields within groups and lists
 _NO_YAML = (yaml.YAMLError, ValueError, RecursionError)  # what its reader raises, ValueError for the 45th of a month
 
 
@@ -70,16 +73,68 @@ class EngineConfig(Closed):
     """Rows of every matrix product; by default what suits the device. Part of the numerics class."""
 
 
-class Worker(Closed):
+class Tls(Closed):
+    """PEM files, which are read again when they change."""
+
+    cert_file: str = ""
+    """The certificate, with its chain; empty for plain text."""
+    key_file: str = ""
+    """Its key."""
+    ca_file: str = ""
+    """Authorities, of which the other side must have a certificate."""
+
+
+class ClusterTls(Tls):
+    """Mutual TLS between the services."""
+
+    domain: str = "paceline.internal"
+    """A certificate's role is a DNS name in it: router, verifier, draft or admin, a dot, and this."""
+
+
+class RedisRegistry(Closed):
+    """Where workers announce themselves to routers."""
+
+    redis: str = ""
+    """Redis or Valkey for heartbeats: redis://, rediss:// or unix://, with user and password; empty for none."""
+    name: str = "default"
+    """Tells clusters apart that share a server."""
+
+
+class RouterRegistry(RedisRegistry):
+    """Where a router finds workers, beside those it is given."""
+
+    selector: str = ""
+    """Instead of Redis: labels of the workers' Kubernetes Services, in the router's namespace."""
+
+
+class Service(Closed):
+    """What routers and workers share."""
+
+    cluster_token_file: str = ""
+    """File with the token that calls to workers bring, of 16 characters or more; by default the variable
+    PACELINE_CLUSTER_TOKEN. With neither that nor `tls`, workers must be on loopback."""
+    tls: ClusterTls = ClusterTls()
+    insecure: bool = False
+    """Listen and call beyond loopback without token, certificates or API keys: where a mesh keeps strangers out."""
+    metrics_token_file: str = ""
+    """File with a bearer token that opens GET /metrics and nothing else. Admins' API keys open a router's too, and the
+    cluster's token a worker's. Without this one, a worker's are open to all on loopback."""
+    health_port: int | None = Field(None, ge=1, le=65535)
+    """Port for probes, beside the gRPC port: grpc.health.v1 in plain text and nothing else. The service `liveness`
+    serves while the process does, the unnamed one while it takes sessions. By default there is none."""
+    telemetry: Telemetry = Telemetry()
+
+
+class Worker(Service):
     """What draft workers and target verifiers share."""
 
     host: str = "127.0.0.1"
     """Address to listen on."""
     port: int = Field(0, ge=0, le=65535)
     """Port to listen on; 0 takes a free one."""
-    cluster_token_file: str = ""
-    """File with the token that calls must bring, of 16 characters or more; by default the variable
-    PACELINE_CLUSTER_TOKEN. Without one, anybody on this machine may call, and host must be on loopback."""
+    advertise_host: str = ""
+    """By which routers reach it, for the registry; by default `host`, or the machine's name if that is any."""
+    registry: RedisRegistry = RedisRegistry()
     max_sessions: int = Field(256, ge=1)
     """Sessions open at once; further ones are refused."""
     max_queue: int = Field(1024, ge=1)
@@ -93,7 +148,6 @@ class Worker(Closed):
     admin_port: int | None = Field(None, ge=0, le=65535)
     """HTTP port for whoever runs it: GET /healthz, /readyz and /metrics; POST /admin/drain, with the cluster's token.
     0 takes a free one; by default there is none."""
-    telemetry: Telemetry = Telemetry()
 
     @property
     def tells_metrics(self) -> bool:
@@ -171,6 +225,8 @@ class HiddenDrafterConfig(Closed):
     """The model it was trained for, whose embedding and head it borrows; by default what its config.json says."""
     dtype: str = Field("bfloat16", pattern="^(float32|bfloat16)$")
     """Type of weights and contexts."""
+    device: str = "cpu"
+    """cpu, cuda or cuda:N."""
     threads: int | None = Field(None, ge=1, le=512)
     """CPU threads of a pass; by default all cores. One setting for the process: the draft model's wins."""
     context_tokens: int = Field(65536, ge=256)
@@ -222,15 +278,16 @@ class DraftConfig(Worker):
 VllmNames = Literal["beside", "within", "none"]
 
 
-class RouterConfig(Closed):
+class RouterConfig(Service):
     """A router, and the front door it stands behind."""
 
     verifiers: tuple[str, ...] = ()
     """Addresses of target verifiers, host:port."""
     drafts: tuple[str, ...] = ()
     """Addresses of draft workers, host:port."""
-    cluster_token_file: str = ""
-    """File with the token the workers want; by default the variable PACELINE_CLUSTER_TOKEN."""
+    registry: RouterRegistry = RouterRegistry()
+    ingress_tls: Tls = Tls()
+    """Of both ingresses. With a `ca_file`, clients need certificates."""
     http_host: str = "127.0.0.1"
     """Address of the OpenAI-compatible HTTP ingress."""
     http_port: int = Field(8000, ge=0, le=65535)
@@ -291,7 +348,6 @@ class RouterConfig(Closed):
     vllm_metrics: VllmNames = "beside"
     """vLLM's names for the same metrics: `beside` ours, at /metrics/vllm; `within` /metrics, for planners that look
     nowhere else; or `none`."""
-    telemetry: Telemetry = Telemetry()
 
 
 ConfigT = TypeVar("ConfigT", bound=Closed)
@@ -351,7 +407,25 @@ def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = ()) -
         if not separator or not key:
             raise InvalidRequest("--set", expected="KEY=VALUE", got=override)
         _assign(values, key.split("."), _override(override, text))
-    return parse(kind, values, source=path or "the command line")
+    return parse(kind, expanded(values), source=path or "the command line")
+
+
+def expanded(values: Mapping[str, Any], environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
+    """With every ``${NAME}`` in a text replaced. Raises InvalidRequest for a variable that isn't set."""
+
+    def expand(value: Any, path: tuple[str, ...]) -> Any:
+        if len(path) > _DEEPEST:  # YAML can hold itself
+            return value
+        if isinstance(value, Mapping):
+            return {key: expand(each, (*path, str(key))) for key, each in value.items()}
+        if isinstance(value, list):
+            return [expand(each, (*path, str(index))) for index, each in enumerate(value)]
+        try:
+            return re.sub(r"\$\{(\w+)\}", lambda name: environment[name[1]], value) if isinstance(value, str) else value
+        except KeyError as error:
+            raise InvalidRequest(".".join(path), expected="a variable that is set", got=error.args[0]) from None
+
+    return dict(expand(values, ()))
 
 
 def field_help(kind: type[Closed]) -> str:

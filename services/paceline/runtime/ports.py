@@ -42,6 +42,11 @@ def is_loopback(host: str) -> bool:
         return False
 
 
+def is_everywhere(host: str) -> bool:
+    """Whether an address stands for all of this machine's."""
+    return host.strip("[]") in {"0.0.0.0", "::"}  # noqa: S104  # nothing is bound here
+
+
 def affordable(connections: int, *, share: int) -> int:
     """So many connections, but no more than one in ``share`` of the files this process may have open."""
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)

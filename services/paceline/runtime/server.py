@@ -12,12 +12,14 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from paceline.runtime.calls import REQUEST_TIMEOUT_S, Calls, Context
+from paceline.runtime.certificates import Certificates
 from paceline.runtime.ports import affordable, authority
 from paceline.runtime.process import obeyed
 from paceline.runtime.unknown_methods import server
 
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 STOP_GRACE_S = 5.0
+LIVENESS = "liveness"  # the name that probes ask for
 
 CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -62,6 +64,7 @@ class WorkerServer:
         max_calls: see Calls.
         reuse_port: share the port with other servers that do; otherwise a taken port is an error.
         interceptors: see every call before anything of it is read.
+        certificates: for TLS; None for plain text.
         handshake_timeout_s: connections that say nothing are closed after it.
         request_timeout_s: calls whose request has not come by then are ended.
     """
@@ -76,11 +79,12 @@ class WorkerServer:
         max_calls: int = 512,
         reuse_port: bool = False,
         interceptors: Sequence[grpc.aio.ServerInterceptor] = (),
+        certificates: Certificates | None = None,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         request_timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> None:
         self.host, self.port = host, port
-        self._names = tuple(services)
+        self._names, self._certificates = tuple(services), certificates
         self._server = server(
             interceptors=[*interceptors, Calls(services, max_calls, request_timeout_s=request_timeout_s)],
             options=[
@@ -93,17 +97,22 @@ class WorkerServer:
         add(self._server)
         self._health = _Health()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-        reflection.enable_server_reflection((*services, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)
+        if services:
+            reflection.enable_server_reflection((*services, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)
 
-    async def start(self) -> int:
+    async def start(self, *, serving: bool = True) -> int:
         """Bind and serve; returns the port. Raises OSError if it is taken."""
         address = authority(self.host, self.port)
         try:
-            self.port = self._server.add_insecure_port(address)
+            if self._certificates is None:
+                self.port = self._server.add_insecure_port(address)
+            else:
+                self.port = self._server.add_secure_port(address, self._certificates.server())
         except RuntimeError as error:
             raise OSError(f"cannot listen on {address}: {error}; choose another port") from error
+        await self._health.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)
+        await self.set_serving(serving)
         await self._server.start()
-        await self.set_serving(True)
         return self.port
 
     async def set_serving(self, serving: bool) -> None:
@@ -120,6 +129,11 @@ class WorkerServer:
         """Stop taking calls, give those under way ``grace_s`` seconds, then end them."""
         await self.set_serving(False)
         await self._server.stop(grace_s)
+
+
+def health_servers(host: str, port: int | None) -> list[WorkerServer]:
+    """The server of a health port, if there is one: Kubernetes' probes speak no TLS. It has no other service."""
+    return [] if port is None else [WorkerServer(host, port, services=(), add=lambda _: None, reuse_port=True)]
 
 
 def stop_signals() -> asyncio.Semaphore:

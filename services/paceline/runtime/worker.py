@@ -14,13 +14,14 @@ from typing import Any, Protocol
 import grpc
 
 from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError
+from paceline.nouns.workers import Side
 from paceline.runtime import command, process
 from paceline.runtime.calls import Context, told
 from paceline.runtime.complaints import Complaints
 from paceline.runtime.config import Worker, load
 from paceline.runtime.ports import Reservation, authority
-from paceline.runtime.server import WorkerServer, stop_signals
-from paceline.runtime.trust import Trust
+from paceline.runtime.server import WorkerServer, health_servers, stop_signals
+from paceline.runtime.trust import Trust, metrics_token
 from paceline.v1 import common_pb2 as common
 
 # Streams --------------------------------------------------------------------------------------------------------------
@@ -207,11 +208,16 @@ class WorkerService(ABC):
     ) -> None:
         self.failed, self.leaving = asyncio.Event(), asyncio.Event()
         self.incarnation = core.incarnation
-        self._name, self._core, self._description, self._log = name, core, description, log
+        self._name, self._core, self.description, self._log = name, core, description, log
         self._streams, self._runners = streams, runners
         self._clock, self._housekeeping_s = clock, housekeeping_s
         self._complain = Complaints(log)
         self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def sessions(self) -> int:
+        """That it holds."""
+        return self._core.sessions
 
     def start(self) -> None:
         """Start the runners and the housekeeping."""
@@ -228,7 +234,7 @@ class WorkerService(ABC):
         """
         if not self.leaving.is_set():
             self.leaving.set()
-            self._streams.leave()
+            self._leave()
             self._log.info("leaving; sessions left: %d", self._core.sessions)
         left = self._core.sessions
         yield left
@@ -251,7 +257,7 @@ class WorkerService(ABC):
 
     # Names and signatures of the RPCs are the stubs'.
     async def Describe(self, request: common.DescribeRequest, context: Context) -> Any:  # noqa: N802
-        return self._description
+        return self.description
 
     async def Release(self, request: common.ReleaseRequest, context: Context) -> common.ReleaseResponse:  # noqa: N802
         released = self._core.release(request.session_id, request.lease_epoch)
@@ -273,6 +279,10 @@ class WorkerService(ABC):
         finally:
             if self._streams.remove(stream):
                 self._gone(stream.router_id, self._core.drop_router(stream.router_id))
+
+    def _leave(self) -> None:
+        """Have routers move their sessions."""
+        self._streams.leave()
 
     def _require_staying(self) -> None:
         """Raises Overloaded once this worker is leaving. Nothing may be awaited between this and opening a session."""
@@ -343,6 +353,8 @@ def run(service: str, description: str, kind: type[Worker], module: str, argumen
             if config.admin_port is not None:
                 admin = held.enter_context(closing(reserve("admin_port", config.admin_host, config.admin_port)))
                 config = config.model_copy(update={"admin_port": admin.port})
+            if config.health_port is not None:
+                held.enter_context(closing(reserve("health_port", config.host, config.health_port)))
             process.announce_address(place.address)
             with command.loading():
                 serve: Callable[..., Coroutine[Any, Any, int]] = importlib.import_module(module).serve
@@ -356,7 +368,8 @@ def run(service: str, description: str, kind: type[Worker], module: str, argumen
 
 def trust_of(config: Worker) -> Trust:
     """Who may call a worker. Raises InvalidRequest if strangers could."""
-    trust = Trust.load(config.cluster_token_file)
+    metrics_token(config)
+    trust = Trust.of(config)
     trust.require("host", config.host)
     if config.admin_port is not None:
         trust.require("admin_host", config.admin_host)
@@ -364,11 +377,17 @@ def trust_of(config: Worker) -> Trust:
 
 
 def server_at(
-    place: Reservation, trust: Trust, service_name: str, add: Callable[[grpc.aio.Server], None]
+    place: Reservation, trust: Trust, side: Side, service_name: str, add: Callable[[grpc.aio.Server], None]
 ) -> WorkerServer:
     """A worker's server, on the port it holds."""
     return WorkerServer(
-        place.host, place.port, services=(service_name,), add=add, reuse_port=True, interceptors=trust.gate()
+        place.host,
+        place.port,
+        services=(service_name,),
+        add=add,
+        reuse_port=True,
+        interceptors=trust.gate(side),
+        certificates=trust.certificates,
     )
 
 
@@ -381,6 +400,7 @@ async def serve_until_stopped(
     model_id: str,
     shut_down: Callable[[], object],
     pages: Mapping[str, Callable[[], str]],
+    announce: Callable[[WorkerService, int], Coroutine[Any, Any, None]],
 ) -> int:
     """Serve until stopped (0), or until the service has failed or the server has ended (1). Raises OSError: it cannot
     listen.
@@ -389,13 +409,19 @@ async def serve_until_stopped(
         name: of the service, for the ready line.
         shut_down: the last thing done, in a thread.
         pages: of metrics, by path, for the admin port.
+        announce: tells the registry, if there is one, of the service at a port until it is cancelled.
     """
     port = await server.start()
     service.start()
+    probed = health_servers(config.host, config.health_port)
     async with _admin_port(config, service, pages) as admin:
         stopped = asyncio.create_task(_until_left(service, stop_signals(), config.leave_s))
+        for each in probed:
+            await each.start()
         failures = [asyncio.create_task(failure) for failure in (service.failed.wait(), server.ended())]
-        health = asyncio.create_task(_tell_leaving(service, server))
+        if config.registry.redis:
+            failures.append(asyncio.create_task(announce(service, port)))
+        health = asyncio.create_task(_tell_leaving(service, [server, *probed]))
         process.announce(name, authority(server.host, port), service.incarnation, model_id, admin=admin)
         await asyncio.wait((stopped, *failures), return_when=asyncio.FIRST_COMPLETED)
         broken = any(failure.done() for failure in failures)
@@ -403,7 +429,7 @@ async def serve_until_stopped(
             task.cancel()
         await server.set_serving(False)
         await service.stop()
-        await server.stop()
+        await asyncio.gather(asyncio.wait(failures), server.stop(), *(each.stop(0) for each in probed))
     await asyncio.to_thread(shut_down)
     return command.EXIT_FAILED if broken else 0
 
@@ -424,10 +450,11 @@ async def _until_left(service: WorkerService, signals: asyncio.Semaphore, leave_
             end.cancel()
 
 
-async def _tell_leaving(service: WorkerService, server: WorkerServer) -> None:
+async def _tell_leaving(service: WorkerService, servers: Sequence[WorkerServer]) -> None:
     """Whoever had the worker leave: from then on health checks say that it doesn't serve."""
     await service.leaving.wait()
-    await server.set_serving(False)
+    for server in servers:
+        await server.set_serving(False)
 
 
 def _admin_port(

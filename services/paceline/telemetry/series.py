@@ -16,7 +16,7 @@ import logging
 import mmap
 import os
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from paceline.telemetry.metrics import METRICS, Kind, Metric
@@ -85,6 +85,7 @@ class Book:
     def __init__(self, folder: Path | None = None, *, numbers: int = NUMBERS) -> None:
         self._folder, self._room = folder, numbers
         self._places: dict[Key, int] = {}
+        self._retired: set[Key] = set()
         self._used = 0
         self._number = -1
         if folder is None:
@@ -106,6 +107,13 @@ class Book:
         """A series of a counter that is counted elsewhere, from 0 when this process began."""
         return Follower(self.number(metric, *labels))
 
+    def retire(self, over: Callable[[Key], bool]) -> None:
+        """Series that nobody counts in any more become 0; later ones of the same metrics get their room."""
+        for key in filter(over, self._places):
+            self._retired.add(key)
+            for cell in range(METRICS[key[0]].numbers):
+                self._cells[self._places[key] + cell] = 0.0
+
     def totals(self) -> Totals:
         """Every series, of all processes together. Gauges are of those that live."""
         own = {key: list(self._cells[place : place + METRICS[key[0]].numbers]) for key, place in self._places.items()}
@@ -123,7 +131,8 @@ class Book:
     def _place(self, metric: Metric, labels: tuple[str, ...]) -> memoryview[float]:
         assert len(labels) == len(metric.labels), (metric.name, labels)
         key = metric.name, labels
-        place = self._places.get(key)
+        place = self._places[key] if key in self._places else self._inherited(key)
+        self._retired.discard(key)
         if place is None:
             if self._used + metric.numbers > self._room:
                 log.error("no room for series %s of %s: it is not counted", labels, metric.name)
@@ -133,6 +142,22 @@ class Book:
                 with self._names(self._folder, self._number).open("a", encoding="utf-8") as names:
                     names.write(json.dumps(key) + "\n")
         return self._cells[place : place + metric.numbers]
+
+    def _inherited(self, key: Key) -> int | None:
+        """The place of a retired series of the same metric, if there is one."""
+        old = next((each for each in self._retired if each[0] == key[0]), None)
+        if old is None:
+            return None
+        self._retired.remove(old)
+        self._places = {key if each == old else each: place for each, place in self._places.items()}
+        if self._folder is not None:
+            self._write_names(self._folder)
+        return self._places[key]
+
+    def _write_names(self, folder: Path) -> None:
+        whole = folder / f"{self._number}.new"  # others read meanwhile
+        whole.write_text("".join(json.dumps(key) + "\n" for key in self._places), encoding="utf-8")
+        whole.replace(self._names(folder, self._number))
 
     def _add(self, key: Key) -> int:
         place = self._places[key] = self._used
@@ -154,12 +179,11 @@ class Book:
             cells = memoryview(mmap.mmap(file, _SIZE * self._room)).cast("d")
             os.close(file)  # the mapping keeps a copy of its own, and the lock with it
             self._number = number
-            keys = list(_keys(self._names(folder, number)))
-            self._names(folder, number).write_text("".join(json.dumps(key) + "\n" for key in keys), encoding="utf-8")
-            for key in keys:
+            for key in _keys(self._names(folder, number)):
                 place = self._add(key)
                 if METRICS[key[0]].kind is Kind.GAUGE:
                     cells[place] = 0.0
+            self._write_names(folder)
             return cells
         raise RuntimeError(f"{folder}: {MAX_PROCESSES} processes count here already")
 

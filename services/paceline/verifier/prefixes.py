@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 
 from paceline.cache.blocks import HEADER_BYTES, key_of, layout_of, seal_in
@@ -34,6 +34,7 @@ from paceline.verifier.verifier import Verifier
 
 log = logging.getLogger(__name__)
 
+HAND_OVER_S = 5.0  # of a verifier's time to leave; rounds go on meanwhile
 MAX_LOADING = 64  # sessions whose blocks are on their way; others compute theirs
 
 
@@ -171,6 +172,13 @@ class Prefixes:
                     copied.add_done_callback(partial(self._hand_on, tenant))
         except Exception:  # the step is none the worse for it
             log.exception("step %d: what it computed could not be kept", plan.step_id)
+
+    async def hand_over(self, limit_s: float = HAND_OVER_S) -> None:
+        """Have the stores hold the blocks of all sessions, so that whoever takes them over needn't compute them."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                for tenant, tokens in self._verifier.texts() if self._tiers.tiers else ():
+                    await self._tiers.write_out(self._links(self._blocks.of(self._blocks.chains(tenant, tokens))))
 
     def _copy(self, news: list[FullBlock]) -> list[tuple[ChainedKey, memoryview]]:
         """Records of blocks, made in the engine's thread."""

@@ -408,6 +408,15 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         if self._tiers is not None:
             await self._tiers.close()
 
+    def _leave(self) -> None:
+        """Once the sessions' blocks are where other verifiers find them."""
+        if self._prefixes is None:
+            super()._leave()
+            return
+        handing = asyncio.create_task(self._prefixes.hand_over())
+        handing.add_done_callback(lambda _: self._results.leave())
+        self._tasks.append(handing)
+
     # Names and signatures of the RPCs are the stubs'.
     async def Open(self, request: common.SessionOpen, context: Context) -> common.OpenResponse:  # noqa: N802
         async with told(context):

@@ -6,6 +6,8 @@ import uuid
 from dataclasses import replace
 from functools import partial
 
+from paceline.nouns.workers import Side
+from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.config import VerifierConfig
@@ -50,11 +52,11 @@ async def serve(config: VerifierConfig, place: Reservation, progress: Progress) 
         loaded.tokenizer_files,
         thread=thread,
         compiler=compiler_for(loaded),
-        connect=trust.channel,
+        connect=partial(trust.channel, side=Side.DRAFT),
         tiers=tiers,
         observe=spans if metrics is None else both(spans, metrics.step_ended),
     )
-    server = server_at(place, trust, SERVICE_NAME, add_to(service))
+    server = server_at(place, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))
 
     def shut_down() -> None:
         if capture is not None:
@@ -70,4 +72,5 @@ async def serve(config: VerifierConfig, place: Reservation, progress: Progress) 
         model_id=verifier.info.model_id,
         shut_down=shut_down,
         pages={} if metrics is None else {"/metrics": metrics.text},
+        announce=partial(announce, config, trust, Side.VERIFIER),
     )

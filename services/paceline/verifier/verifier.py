@@ -709,6 +709,10 @@ class Verifier:
         session = self._table.get(session_id)
         return session.ledger.opening.tenant if session else None
 
+    def texts(self) -> list[tuple[str, tuple[int, ...]]]:
+        """Tenant and tokens of every session."""
+        return [(session.ledger.opening.tenant, tuple(session.ledger.tokens)) for session in self._table]
+
     def computing_s(self, tokens: int) -> float:
         """About what it takes to compute so many tokens of a prompt."""
         return tokens * self._pace.row_s()

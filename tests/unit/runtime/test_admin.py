@@ -76,3 +76,16 @@ async def test_strangers_drain_nobody(trust: Trust, headers: dict[str, str]) -> 
         assert (await http.post("/admin/drain", headers=headers)).status_code == 401
         assert not worker.service.leaving.is_set()
         assert (await http.get("/readyz")).status_code == 200
+
+
+async def test_the_metrics_token_opens_metrics_and_nothing_else() -> None:
+    async with served(NgramDrafter()) as worker:
+        transport = httpx.ASGITransport(admin_app(worker.service, Trust(TOKEN), 0, {"/metrics": str}, "scraper"))
+        async with httpx.AsyncClient(transport=transport, base_url="http://worker") as http:
+            scraper = {"authorization": "Bearer scraper"}
+            assert [(await http.get("/metrics", headers=h)).status_code for h in ({}, scraper, MEMBER)] == [
+                401,
+                200,
+                200,
+            ]
+            assert (await http.post("/admin/drain", headers=scraper)).status_code == 401

@@ -122,3 +122,10 @@ def test_every_field_is_explained(kind: type[Closed]) -> None:
     assert not [line for line in lines if "None" in line]
     assert len(lines) >= len(kind.model_fields)
     assert any("telemetry.otlp_endpoint" in line and '[""]' in line for line in lines)
+
+
+def test_variables_of_the_environment_stand_in_texts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WORD", "a: ${b}")
+    assert load(RouterConfig, None, ["registry.redis=redis://:${WORD}@x"]).registry.redis == "redis://:a: ${b}@x"
+    with pytest.raises(InvalidRequest, match=r"verifiers\.0: expected a variable that is set, got 'NOT_SET'"):
+        load(RouterConfig, None, ['verifiers=["${NOT_SET}"]'])

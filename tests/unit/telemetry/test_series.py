@@ -74,3 +74,12 @@ def test_series_beyond_the_room_there_is_are_left_out(caplog: pytest.LogCaptureF
         book.number(TOKENS, name).add()
     assert [labels for _, labels in book.totals()] == [("a",), ("b",)]
     assert "no room for series ('c',) of paceline_prompt_tokens_total" in caplog.text
+
+
+def test_workers_that_come_and_go_never_fill_a_book(tmp_path: Path) -> None:
+    book, other = Book(tmp_path, numbers=2), Book(tmp_path)
+    for worker in range(10):
+        book.retire(lambda key: key[0] == metrics.LINK_LOSSES.name)
+        book.number(metrics.LINK_LOSSES, "draft", str(worker)).add()
+        book.number(metrics.LOST_ROUNDS).add()
+    assert other.totals() == {(metrics.LINK_LOSSES.name, ("draft", "9")): [1], (metrics.LOST_ROUNDS.name, ()): [10]}

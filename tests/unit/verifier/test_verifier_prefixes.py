@@ -272,3 +272,15 @@ async def test_features_that_were_never_there_are_not_handed_on(tiers: Tiers) ->
         await other.answer(opening(tokens=PROMPT))
         blocks = other.engine.blocks.of(other.engine.blocks.chains("", PROMPT))
         assert len(set(tiers.memory.keys()) - before) == 2 * (len(blocks) - 1), "of what it computed itself"
+
+
+async def test_a_verifier_that_leaves_hands_over_what_it_would_not_have_written() -> None:
+    shelf, source = Shelf(), opening(tokens=PROMPT)
+    mine, theirs = (Tiers(Memory(1 << 20), {"shelf": shelf}) for _ in range(2))
+    writing = asyncio.create_task(mine.run())
+    with house(mine) as leaving, house(theirs) as staying:
+        _, tokens = await leaving.answer(source)
+        assert mine.counters()["shelf"]["written"] == 0
+        await leaving.prefixes.hand_over(PATIENCE_S)
+        assert await staying.answer(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
+    writing.cancel()

@@ -38,14 +38,14 @@ class Address:
         self._kind, self._options = kind, options
 
     @classmethod
-    def parse(cls, url: str) -> Address:
+    def parse(cls, url: str, field: str = "cache") -> Address:
         """Of a URL; its query may hold options of redis-py, such as ``ssl_ca_certs``. Raises InvalidRequest."""
         try:
             options = parse_url(url)
             address = cls(options.pop("connection_class", Connection), options)
             address._made(1.0)
         except (ValueError, TypeError, RedisError) as error:  # of which no message quotes a password
-            raise InvalidRequest("cache", expected=FORMS, got=url.partition("://")[0], hint=str(error)) from error
+            raise InvalidRequest(field, expected=FORMS, got=url.partition("://")[0], hint=str(error)) from error
         return address
 
     def beside(self, host: str, port: int) -> Address:

@@ -59,9 +59,9 @@ class ShardCounts:
 class Shard:
     """One server and the connections to it."""
 
-    def __init__(self, address: Address, budget_s: float) -> None:
+    def __init__(self, address: Address, budget_s: float, max_pause_s: float) -> None:
         self.address = address
-        self.breaker = Breaker(patience_s=budget_s, first_pause_s=FIRST_PAUSE_S, max_pause_s=MAX_PAUSE_S)
+        self.breaker = Breaker(patience_s=budget_s, first_pause_s=FIRST_PAUSE_S, max_pause_s=max_pause_s)
         self.heard_at = -math.inf
         self._idle: list[Wire] = []  # each thread takes one at most, so there are never more than threads
 
@@ -100,11 +100,15 @@ class Shards:
     Args:
         url: see ``address.FORMS``; a Cluster's may name any of its servers.
         budget_s: how long any question may take, from its asking to the last answer.
+        max_pause_s: how long a server that doesn't answer is left alone, at most.
+        purpose: begins its lines in the log.
     """
 
-    def __init__(self, url: str, *, budget_s: float = BUDGET_S) -> None:
+    def __init__(
+        self, url: str, *, budget_s: float = BUDGET_S, max_pause_s: float = MAX_PAUSE_S, purpose: str = "cache"
+    ) -> None:
         self.counts = ShardCounts()
-        self._budget_s = budget_s
+        self._budget_s, self._max_pause_s, self._purpose = budget_s, max_pause_s, purpose
         self._complain = Complaints(log)
         self._shards: dict[Address, Shard] = {}
         self._slots: list[Shard] = []  # by slot; empty without a Cluster
@@ -114,7 +118,7 @@ class Shards:
         self._seeds: list[Address] = []  # empty when closed
         self._place, self._trouble = "", "being looked for"
         try:
-            self._seeds.append(Address.parse(url))
+            self._seeds.append(Address.parse(url, purpose))
             self._place = str(self._seeds[0])
         except InvalidRequest as error:
             self._trouble = str(error)
@@ -201,7 +205,7 @@ class Shards:
 
     def _failed(self, shard: Shard, asked: float, error: OSError) -> None:
         self.counts.failed += 1
-        self._complain("cache: %s: %s", shard.address, str(error) or "no answer in time")
+        self._complain("%s: %s: %s", self._purpose, shard.address, str(error) or "no answer in time")
         # Where others were answered in the meantime, there was only too much to do.
         if shard.heard_at < asked and shard.breaker.state is not BreakerState.OPEN:
             shard.breaker.fail(time.monotonic())
@@ -213,7 +217,7 @@ class Shards:
         if reply.text.startswith(_MOVED):
             self._look()
         else:
-            self._complain("cache: %s refuses: %s", shard.address, reply.text)
+            self._complain("%s: %s refuses: %s", self._purpose, shard.address, reply.text)
 
     def _look(self) -> None:
         """Look at the servers in the background, unless that is being done or was done just now."""
@@ -230,18 +234,21 @@ class Shards:
             self._pause_s = FIRST_PAUSE_S
         except OSError as error:
             self._trouble = str(error) or "no answer in time"
-            self._complain("cache: %s: %s; going on without", seed, self._trouble)
-            self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
+            self._complain("%s: %s: %s; going on without", self._purpose, seed, self._trouble)
+            self._pause_s = min(2 * self._pause_s, self._max_pause_s)
         self._look_at = time.monotonic() + self._pause_s
 
     def _see(self, view: View) -> None:
         """Take a view for true. Servers that are still there keep connections and breakers."""
         for warning in view.warnings:
-            log.log(logging.DEBUG if self._shards else logging.WARNING, "cache: %s: %s", view.server, warning)
+            log.log(
+                logging.DEBUG if self._shards else logging.WARNING, "%s: %s: %s", self._purpose, view.server, warning
+            )
         masters = dict.fromkeys(each.master for each in view.ranges) or {view.server: None}
         known, self._shards = self._shards, {}
         for address in masters:
-            self._shards[address] = known.pop(address) if address in known else Shard(address, self._budget_s)
+            same = known.pop(address, None)
+            self._shards[address] = same or Shard(address, self._budget_s, self._max_pause_s)
         for gone in known.values():
             gone.close()
         first = next(iter(self._shards.values()))

@@ -34,6 +34,7 @@ from paceline.engine.grammar import grammars_of
 from paceline.engine.projection import Projector
 from paceline.nouns.errors import InvalidRequest
 
+CPU = torch.device("cpu")
 _MATRIX, _NORM = "fc.weight", "hidden_norm.weight"
 
 
@@ -54,7 +55,7 @@ def read_projector(folder: Path) -> Projector:
 
 
 def load_drafter(
-    folder: Path, target: LocalModel, *, tokens: int, dtype: torch.dtype = torch.bfloat16
+    folder: Path, target: LocalModel, *, tokens: int, dtype: torch.dtype = torch.bfloat16, device: torch.device = CPU
 ) -> LoadedDrafter:
     """A drafter for a target, on the best kernels there are.
 
@@ -66,7 +67,7 @@ def load_drafter(
     """
     with refusing(folder, "drafter"):
         config, tensors = checkpoint.read_config(folder), checkpoint.read_tensors(folder)
-        network, backend, kernels = _network(config, tensors, target, tokens, dtype)
+        network, backend, kernels = _network(config, tensors, target, tokens, dtype=dtype, device=device)
     files = tokenizer_files(target.folder)
     vocab_size = config.vocab_size
     eos = [token for token in json.loads(files[GENERATION])["eos_token_id"] if token < vocab_size]
@@ -83,13 +84,19 @@ def load_drafter(
 
 
 def _network(
-    config: HiddenConfig | EagleConfig, tensors: dict[str, Tensor], target: LocalModel, tokens: int, dtype: torch.dtype
+    config: HiddenConfig | EagleConfig,
+    tensors: dict[str, Tensor],
+    target: LocalModel,
+    tokens: int,
+    *,
+    dtype: torch.dtype,
+    device: torch.device,
 ) -> tuple[HiddenDrafter | EagleDrafter, DrafterBackend, Kernels | None]:
     if isinstance(config, EagleConfig):
-        eagle = build_eagle(config, tensors, target, dtype=dtype)
+        eagle = build_eagle(config, tensors, target, dtype=dtype).to(device)
         products = put_on_kernels(eagle)
         return eagle, EagleBackend(eagle, tokens), products
-    network = checkpoint.build(config, tensors, target, dtype=dtype)
+    network = checkpoint.build(config, tensors, target, dtype=dtype).to(device)
     kernels = kernels_for(network)
     if kernels is None:
         return network, TorchBackend(network, tokens), None

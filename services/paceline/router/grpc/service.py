@@ -16,6 +16,7 @@ from paceline.router.context import headers_of, trace_of
 from paceline.router.grpc.wire import from_generate, refuse_unknown, to_model, to_response, to_rounds
 from paceline.router.limits import longest_context
 from paceline.runtime.calls import SLOW_READER_S, Context, Gate, abort, writing
+from paceline.runtime.certificates import Certificates
 from paceline.runtime.server import WorkerServer
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
@@ -64,6 +65,8 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
 
     def _request(self, message: generation.GenerateRequest, headers: Mapping[str, str], context: Context) -> Request:
         caller = self._keys.caller_of(headers)
+        caller.rate.admit()
+        context.set_trailing_metadata(tuple(caller.rate.headers().items()))
         timeout_s = context.time_remaining()
         if timeout_s is not None and timeout_s <= 0:
             raise DeadlineExceeded("the deadline passed before the request was read")
@@ -72,7 +75,15 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
 
 
 def grpc_ingress(
-    backend: Backend, keys: Keys, host: str, port: int, *, max_calls: int, shared: bool, http_port: int = 0
+    backend: Backend,
+    keys: Keys,
+    host: str,
+    port: int,
+    *,
+    max_calls: int,
+    shared: bool,
+    http_port: int = 0,
+    certificates: Certificates | None = None,
 ) -> WorkerServer:
     """The gRPC server of one router; ``shared`` lets other replicas listen on the same port.
 
@@ -90,6 +101,7 @@ def grpc_ingress(
         add=add,
         max_calls=max_calls,
         reuse_port=shared,
+        certificates=certificates,
         interceptors=[Gate(lambda metadata: keys.caller_of(headers_of(metadata)))],
     )
 

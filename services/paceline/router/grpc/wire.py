@@ -99,6 +99,7 @@ def from_generate(
         resume=resume,
         tenant=caller.tenant,
         quota=caller.quota,
+        charge=caller.rate.charge,
         timeout_s=timeout_s,
         trace=trace,
     )

@@ -21,6 +21,7 @@ from starlette.types import ASGIApp
 
 from paceline.nouns.errors import InvalidRequest, NotFound, Unauthenticated, quoted
 from paceline.nouns.requests import Model, Request, Toolbox
+from paceline.router import rates
 from paceline.router.auth import Caller, Keys, Names
 from paceline.router.backend import Backend
 from paceline.router.context import REQUEST_ID_HEADER, checked_id, headers_of, trace_of
@@ -38,6 +39,7 @@ from paceline.router.limits import longest_context, most_tellable, require_tella
 from paceline.runtime.complaints import Complaints
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application
 from paceline.runtime.http.errors import Json, error_response
+from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
 
 log = logging.getLogger(__name__)
@@ -53,6 +55,7 @@ def http_app(
     warn_of_unknown: bool = False,
     origins: tuple[str, ...] = (),
     pages: Pages = NO_PAGES,
+    scraper: str = "",
 ) -> Starlette:
     """A router's application.
 
@@ -63,6 +66,7 @@ def http_app(
         warn_of_unknown: of a field that nobody knows, rather than refuse it.
         origins: whose pages may call from a browser.
         pages: of metrics, for admins.
+        scraper: a token that opens these too.
     """
     api = _Api(backend, keys, names, texts, max_tokens, warn_of_unknown=warn_of_unknown, pages=pages)
     front = Page(names)
@@ -87,13 +91,13 @@ def http_app(
         ("GET", "/docs", api.docs),
         ("GET", "/internal/status", api.status),
         *(("GET", path, front.answer) for path in front.paths),
-        *(("GET", path, api.metrics) for path in pages),
+        *(("GET", path, partial(api.metrics, scraper)) for path in pages),
     )
     if origins:
         # A key comes in a header that a page has to know, never in a cookie that a browser would add for any page.
         app.add_middleware(
             CORSMiddleware, allow_origins=origins, allow_methods=("GET", "POST"), allow_headers=("*",),
-            expose_headers=(REQUEST_ID_HEADER, "retry-after", "retry-after-ms"),
+            expose_headers=(REQUEST_ID_HEADER, "retry-after", "retry-after-ms", *rates.HEADERS),
         )  # fmt: skip
     return app
 
@@ -142,12 +146,13 @@ class _Api:
         request_id = checked_id(headers.get(REQUEST_ID_HEADER, ""), REQUEST_ID_HEADER)
         named, request_id = bool(request_id), request_id or uuid.uuid4().hex  # made here: refusals carry one, too
         try:
+            caller.rate.admit()
             body = self._known(await self._body(request), endpoint.fields)
             wanted, toolbox = self._with_tools(self._tellable(endpoint.parse(body)))
         except ClientDisconnect:
             raise
         except Exception as error:  # noqa: BLE001 - as in the application
-            return error_response(error, {REQUEST_ID_HEADER: request_id})
+            return error_response(error, {REQUEST_ID_HEADER: request_id, **caller.rate.headers()})
         asked = Request(
             request_id=request_id if named else wanted.request_id or request_id,
             model=wanted.model,
@@ -157,10 +162,11 @@ class _Api:
             speculation=wanted.speculation,
             tenant=caller.tenant,
             quota=caller.quota,
+            charge=caller.rate.charge,
             trace=trace_of(headers),
         )
         reply = endpoint.reply(body, wanted, self._backend.token_reader)
-        return Answering(self._backend, requests_of(asked, wanted), reply, stream=wanted.stream)
+        return Answering(self._backend, requests_of(asked, wanted), reply, stream=wanted.stream, rate=caller.rate)
 
     async def _body(self, request: HttpRequest) -> dict[str, Any]:
         return await self._bodies.read_json(request, longest_context(self._backend.models()))
@@ -257,9 +263,10 @@ class _Api:
             status |= {"pid": os.getpid(), "stats": dict(self._backend.stats())}
         return Json(status)
 
-    async def metrics(self, request: HttpRequest) -> ASGIApp:
+    async def metrics(self, scraper: str, request: HttpRequest) -> ASGIApp:
         """For Prometheus, of all replicas together."""
-        if not self._caller(request).admin:  # as for counters in ``status``
+        scraping = is_token(request.headers.get("authorization", "").removeprefix("Bearer "), scraper)
+        if not scraping and not self._caller(request).admin:  # as for counters in ``status``
             raise Unauthenticated("metrics are told to admins: expected a key with `admin: true`")
         return Metrics(self._pages[request.url.path]())
 

@@ -15,6 +15,7 @@ from paceline.nouns.requests import Completed, Event, Request, ToolCall
 from paceline.router.backend import Backend
 from paceline.router.context import REQUEST_ID_HEADER
 from paceline.router.http.choices import ChoiceEvent, events_of
+from paceline.router.rates import RateLimit
 from paceline.runtime.http.errors import Json, dump, error_response
 
 log = logging.getLogger(__name__)
@@ -90,9 +91,11 @@ class Answering:
     Nothing is sent before the first event: a refusal has its own HTTP status.
     """
 
-    def __init__(self, backend: Backend, requests: Sequence[Request], answer: Reply, *, stream: bool) -> None:
+    def __init__(
+        self, backend: Backend, requests: Sequence[Request], answer: Reply, *, stream: bool, rate: RateLimit
+    ) -> None:
         self._backend, self._choices, self._answer, self._stream = backend, requests, answer, stream
-        self._request_id = requests[0].request_id
+        self._request_id, self._rate = requests[0].request_id, rate
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
@@ -102,7 +105,7 @@ class Answering:
 
     @property
     def _headers(self) -> dict[str, str]:
-        return {REQUEST_ID_HEADER: self._request_id}
+        return {REQUEST_ID_HEADER: self._request_id, **self._rate.headers()}
 
     async def _run(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with aclosing(events_of(self._backend, self._choices)) as events:

@@ -7,15 +7,12 @@ Import this module only when the environment of ``serve_home.Home`` is set: Ray 
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import gc
 import io
 import logging
 import os
 import signal
 import time
-import uuid
 from pathlib import Path
 from typing import Any
 
@@ -23,18 +20,13 @@ import ray
 from ray import serve
 
 from paceline.nouns.errors import Unavailable
-from paceline.router.metrics import RouterMetrics
-from paceline.router.router import Router
+from paceline.router.serve.assembly import replica_of
 from paceline.router.serve.head import lean
 from paceline.router.serve.home import Home, RayFailed
-from paceline.router.serve.replica import LISTEN_ANYWAY_S, TELL_S, Facts, Replica
+from paceline.router.serve.replica import LISTEN_ANYWAY_S, TELL_S, Facts
 from paceline.runtime.complaints import ThrottleErrors
 from paceline.runtime.config import RouterConfig
 from paceline.runtime.ports import Reservation
-from paceline.telemetry.provider import setup
-from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.telemetry.series import Book
-from paceline.text.pool import TextPool
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +34,6 @@ APPLICATION = "router"
 _CALL_TIMEOUT_S = 10.0
 _SERVE_STOP_S = 30.0  # Serve waits so long for its replicas to stop, and no longer; once they have, it doesn't wait
 _POLL_S = 0.1
-_YOUNG_OBJECTS = 20_000  # before garbage is looked for: more than a batch of rounds makes, and frees by itself
 _OBJECT_STORE_BYTES = 80 << 20  # Ray's minimum is 75 MiB; nothing of ours goes through it
 _MAX_WORDS_CHARS = 300
 _DAEMONS = ("gcs_server", "raylet")
@@ -62,24 +53,8 @@ class ServedRouter:
             folder: of metrics, which all replicas count in.
         """
         _log_to(log_path)
-        checked = RouterConfig.model_validate(config)
-        self._tracing = setup(checked.telemetry, "router", uuid.uuid4().hex)
-        spans = OtelRouterSpans(self._tracing)
-        metrics = RouterMetrics(Book(Path(folder)), checked.vllm_metrics) if checked.telemetry.metrics else None
-
-        async def connect(config: RouterConfig, texts: TextPool) -> Router:
-            if metrics is None:
-                return await Router.connect(config, spans=spans, texts=texts)
-            return metrics.watch(
-                await Router.connect(
-                    config, spans=spans, texts=texts, on_round=metrics.round_ended, on_answer=metrics.answer_ended
-                )
-            )
-
-        self._replica = Replica(checked, grpc_port, http_port, connect, metrics)
+        self._replica = replica_of(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
         await self._replica.start(max(deadline - time.monotonic(), LISTEN_ANYWAY_S))
-        gc.freeze()  # Ray's modules stay: looking through them for garbage would hold up every answer
-        gc.set_threshold(_YOUNG_OBJECTS)
 
     async def check_health(self) -> None:
         """Called by Serve every second; a replica that raises is replaced."""
@@ -92,7 +67,6 @@ class ServedRouter:
     async def __del__(self) -> None:
         """Called, and awaited, by Serve when it stops the replica."""
         await self._replica.stop()
-        await asyncio.to_thread(self._tracing.shutdown)
 
 
 class RayRouter:

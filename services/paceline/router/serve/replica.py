@@ -14,10 +14,13 @@ from paceline.router.backend import Backend, Connecting
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
+from paceline.runtime.certificates import Certificates
 from paceline.runtime.config import RouterConfig
 from paceline.runtime.http.application import NO_PAGES
 from paceline.runtime.http.server import HttpServer
-from paceline.runtime.ports import bracketed, shared_socket
+from paceline.runtime.ports import shared_socket
+from paceline.runtime.server import health_servers
+from paceline.runtime.trust import metrics_token
 from paceline.text.pool import TextPool
 
 log = logging.getLogger(__name__)
@@ -44,7 +47,11 @@ class Facts:
 
 
 class Replica:
-    """A router behind its ingresses, on ports that other replicas share."""
+    """A router behind its ingresses, on ports that other replicas share.
+
+    Args:
+        shut_down: the last thing done, in a thread.
+    """
 
     def __init__(
         self,
@@ -53,19 +60,24 @@ class Replica:
         http_port: int,
         connect: Connect,
         metrics: RouterMetrics | None = None,
+        *,
+        shut_down: Callable[[], object] = lambda: None,
     ) -> None:
-        self._config = config
+        self._config, self._shut_down = config, shut_down
+        self._certificates = Certificates.of(config.ingress_tls, "ingress_tls")
+        self._probed = health_servers(config.grpc_host, config.health_port)
         keys = self._keys = load_keys(config)
         self._texts = TextPool()
         self._backend = Connecting(lambda: connect(config, self._texts))
         self._grpc = grpc_ingress(
             self._backend,
             keys,
-            bracketed(config.grpc_host),
+            config.grpc_host,
             grpc_port,
             max_calls=2 * (config.max_sessions + config.max_waiting) + _SPARE_CALLS,
             shared=True,
             http_port=http_port,
+            certificates=self._certificates,
         )
         self._metrics = metrics
         self._app = http_app(
@@ -77,6 +89,7 @@ class Replica:
             warn_of_unknown=config.unknown_fields == "warn",
             origins=config.http_origins,
             pages=metrics.pages() if metrics is not None else NO_PAGES,
+            scraper=metrics_token(config),
         )
         self._http_port = http_port
         self._http: HttpServer | None = None
@@ -84,9 +97,12 @@ class Replica:
 
     async def start(self, patience_s: float = LISTEN_ANYWAY_S) -> None:
         """Listen once there is a target, or after ``patience_s``. Raises OSError if a port is taken."""
+        for server in self._probed:
+            await server.start(serving=False)
         await self._backend.attempted(patience_s)
         listener = shared_socket(self._config.http_host, self._http_port)
-        self._http = HttpServer(self._app, listener, grace_s=self._config.leave_s + TELL_S)
+        tls = None if self._certificates is None else self._certificates.https()
+        self._http = HttpServer(self._app, listener, grace_s=self._config.leave_s + TELL_S, tls=tls)
         await self._http.start()
         await self._grpc.start()
         self._chores.append(asyncio.create_task(self._grpc.ended(), name="gRPC server"))
@@ -103,7 +119,8 @@ class Replica:
         while True:
             serving = not self._backend.reason
             if serving is not told:
-                await self._grpc.set_serving(serving)
+                for server in (self._grpc, *self._probed):
+                    await server.set_serving(serving)
                 told = serving
             await asyncio.sleep(_HEALTH_POLL_S)
 
@@ -117,6 +134,12 @@ class Replica:
             if chore.done():
                 raise Unavailable(f"the task {chore.get_name()} has ended")
 
+    @property
+    def load(self) -> float:
+        """Answers under way and waiting, as a share of its places."""
+        stats = self._backend.stats()
+        return float(stats.get("under_way", 0) + stats.get("waiting", 0)) / self._config.max_sessions
+
     def facts(self) -> Facts:
         """What the host asks for."""
         models = self._backend.models()
@@ -128,6 +151,8 @@ class Replica:
         for chore in self._chores:
             chore.cancel()
         await asyncio.gather(*self._chores, return_exceptions=True)
+        for server in self._probed:
+            await server.set_serving(False)
         leave_s = self._config.leave_s
         stops = [self._grpc.stop(leave_s + TELL_S)]
         if self._http is not None:
@@ -137,3 +162,4 @@ class Replica:
         await self._grpc.stop(TELL_S)  # sooner than it was told: whoever watches its health would stay
         await stopping
         self._texts.close()
+        await asyncio.gather(asyncio.to_thread(self._shut_down), *(server.stop(0) for server in self._probed))

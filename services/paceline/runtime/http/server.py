@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import re
 import socket
+import ssl
 from collections.abc import Generator
 from functools import partial
 from typing import Any
@@ -49,11 +50,19 @@ class HttpServer:
     Args:
         grace_s: answers under way at ``stop`` get this long.
         most: connections at once.
+        tls: for HTTPS.
         deadlines: see Connection.
     """
 
     def __init__(
-        self, app: ASGIApp, bound: socket.socket, *, grace_s: float, most: int = MAX_CONNECTIONS, **deadlines: float
+        self,
+        app: ASGIApp,
+        bound: socket.socket,
+        *,
+        grace_s: float,
+        most: int = MAX_CONNECTIONS,
+        tls: ssl.SSLContext | None = None,
+        **deadlines: float,
     ) -> None:
         self._socket = bound
         most = affordable(most, share=2)
@@ -74,6 +83,8 @@ class HttpServer:
             timeout_keep_alive=KEEP_ALIVE_S,
             timeout_graceful_shutdown=max(1, round(grace_s)),
         )
+        config.load()
+        config.ssl = tls  # uvicorn's own would be of files read once
         self._server = _Server(config)
         self._task: asyncio.Task[None] | None = None
 

@@ -1,0 +1,1 @@
+"""Where routers find workers: a static list, heartbeats in Redis, or the EndpointSlices of Kubernetes."""
