@@ -10,10 +10,13 @@ SITE := zensical==0.1.6 zensical-ui==0.0.45 mmdr==0.4.0
 TESTERS := $(shell grep -E '^(hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
 # Three processes keep two cores busy: tests of real processes wait much of their time.
 PARALLEL ?= -n 3 --dist loadgroup
+# Programs that tests of deploy/ use, from conda-forge; those on the PATH do as well.
+TOOLS_helm := kubernetes-helm=4.2
+TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
 PROTOS := $(wildcard proto/paceline/v1/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help run install proto pages docs check page test unit sim lowest e2e chaos clients bench wheel wheel-test arm interchange clean
+.PHONY: help run install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images chaos clients bench wheel wheel-test arm interchange clean
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -55,7 +58,7 @@ page: ## types and format of the page's files (needs npx)
 	npx --yes --package typescript@7 tsc --project jsconfig.json
 	npx --yes prettier@3 --check --print-width 120 services/paceline/router/http/page/files/*.{js,css,html}
 
-test: install ## every test, end-to-end ones included
+test: install .tools/helm ## every test but those of `fleet`, end-to-end ones included
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest $(PARALLEL)
 
@@ -75,6 +78,25 @@ lowest: ## do the unit tests pass with the oldest versions that pyproject.toml a
 e2e: install ## the tests that start real processes
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest -m 'e2e or chaos'
+
+.tools/%:
+	@command -v micromamba > /dev/null && micromamba create -q -y -p $(CURDIR)/$@ -c conda-forge $(TOOLS_$*) \
+	  || { rm -rf $@; echo "micromamba did not bring $(TOOLS_$*): tests that miss a program are skipped"; }
+
+tools: .tools/helm .tools/fleet ## Helm, a Kubernetes control plane and docker-compose, into .tools (needs micromamba)
+
+fleet: install tools ## the chart against schemas (CRDS=FOLDER for custom ones), compose, three Ray nodes, bench.fleet
+	$(BIN)/paceline models fetch demo
+	$(BIN)/python -m pytest --fleet $(addprefix --crds=,$(CRDS)) tests/deploy --ignore tests/deploy/test_kubernetes.py
+	$(BIN)/python -m bench.fleet --check --report
+
+kubernetes: install tools ## helm install and upgrade on a real control plane, in a network namespace of its own
+	unshare --map-root-user --net sh -c 'ip link set lo up && ip address add 10.88.0.1/24 dev lo \
+	  && $(BIN)/python -m pytest --fleet tests/deploy/test_kubernetes.py'
+
+images: install ## lint the Dockerfile (needs npx), weigh what the images hold, and write their SBOMs into dist/
+	npx --yes dockerfile-utils@0.16.3 lint deploy/docker/Dockerfile
+	$(BIN)/python -m bench.images --report --sbom dist
 
 chaos: install ## does anybody lose an answer while parts of a cluster are killed? up to 15 minutes, into bench/results too
 	$(BIN)/python -m bench.chaos --check --report
@@ -129,4 +151,4 @@ interchange: install ## does vLLM's speculators compute what we compute? (in .ve
 	PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench.interchange --check
 
 clean: ## remove the virtual environments, wheels and caches
-	rm -rf $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -2,6 +2,7 @@
 
 - ``docs/configuration.md``, of the models in ``runtime/config``
 - ``docs/reports.md``, of the reports in ``bench/results``
+- the Helm chart's values, their schema and README, of ``documentation/chart``
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierConfig
+
+from documentation import chart
 
 ROOT = Path(__file__).parent.parent
 SERVICES: dict[str, type[Closed]] = {"verifier": VerifierConfig, "draft": DraftConfig, "router": RouterConfig}
@@ -99,14 +102,20 @@ def _processor(report: str) -> str:
     return lines[2].partition(",")[0] if len(lines) > 2 else "Unknown"
 
 
-PAGES: dict[str, Callable[[], str]] = {"configuration.md": configuration, "reports.md": reports}
+PAGES: dict[str, Callable[[], str]] = {
+    "docs/configuration.md": configuration,
+    "docs/reports.md": reports,
+    "deploy/helm/paceline/values.yaml": chart.values,
+    "deploy/helm/paceline/values.schema.json": chart.schema,
+    "deploy/helm/paceline/README.md": chart.readme,
+}
 
 
 def main(arguments: list[str]) -> int:
     """Write the pages, or with ``--check`` tell which are old; returns the exit code."""
-    old = [name for name, make in PAGES.items() if _old(ROOT / "docs" / name, make(), write="--check" not in arguments)]
+    old = [name for name, make in PAGES.items() if _old(ROOT / name, make(), write="--check" not in arguments)]
     for name in old:
-        sys.stdout.write(f"docs/{name} {'is old; run `make pages`' if '--check' in arguments else 'written'}\n")
+        sys.stdout.write(f"{name} {'is old; run `make pages`' if '--check' in arguments else 'written'}\n")
     return 1 if old and "--check" in arguments else 0
 
 

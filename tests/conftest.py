@@ -19,14 +19,19 @@ hypothesis.settings.load_profile("unhurried")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """See ``tests/scripts`` and ``tests/sim``."""
+    """See ``tests/scripts``, ``tests/sim`` and ``tests/deploy``."""
     parser.addoption("--seeds", type=int, default=32, help="how many clusters are simulated (default: 32)")
+    parser.addoption("--fleet", action="store_true", help="run the tests marked `fleet` too, which take minutes")
+    parser.addoption("--crds", metavar="FOLDER", help="JSON schemas of custom resources, to hold the chart to")
     parser.addoption("--rewrite", action="store_true", help="write the transcripts of interaction scripts anew")
 
 
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the marks in the same hook
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests that share fixtures run in one process of ``make test``: a file's, and all that are end to end."""
+    if not config.getoption("fleet"):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("fleet")])
+        items[:] = [item for item in items if not item.get_closest_marker("fleet")]
     for item in items:
         item.add_marker(pytest.mark.xdist_group("e2e" if item.path.parent.name == "e2e" else item.path.stem))
 

@@ -3,7 +3,7 @@ groups:
   - name: paceline
     rules:
       - alert: PacelineNoVerifier
-        expr: sum(paceline_links{side="verifier", state="up"}) == 0
+        expr: (sum(paceline_links{side="verifier", state="up"}) or 0 * sum(paceline_requests_running)) == 0
         for: 30s
         labels: {severity: page}
         annotations:

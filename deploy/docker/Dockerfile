@@ -1,0 +1,45 @@
+# One stage for each service; docker-bake.hcl builds them all, for both architectures, with their SBOMs.
+#   docker build --file deploy/docker/Dockerfile --target verifier --build-arg DEVICE=cuda .
+FROM python:3.11.13-slim-bookworm AS python
+ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1 PIP_DISABLE_PIP_VERSION_CHECK=1
+# Else gRPC logs a line for every handshake that a stranger fails.
+ENV GRPC_VERBOSITY=ERROR
+
+# The wheel carries the kernels of its architecture, so that no other stage needs a compiler.
+FROM python:3.11.13-bookworm AS wheel
+WORKDIR /source
+COPY pyproject.toml constraints.txt hatch_build.py README.md LICENSE ./
+COPY services services
+COPY clients clients
+RUN PIP_CONSTRAINT=/source/constraints.txt pip wheel --no-cache-dir --no-deps --wheel-dir /wheel .
+
+FROM python AS base
+COPY constraints.txt /opt/paceline/
+RUN python -m venv /opt/venv && useradd --uid 10001 --user-group --home-dir /tmp paceline
+LABEL org.opencontainers.image.title=paceline org.opencontainers.image.licenses=Apache-2.0
+
+FROM base AS router
+RUN --mount=from=wheel,source=/wheel,target=/wheel \
+    pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[router,cli]"
+USER 10001:10001
+EXPOSE 8000 9000 9002
+ENTRYPOINT ["python", "-m", "paceline.router"]
+
+# Verifiers and draft workers share all layers. PyPI's torch brings CUDA's libraries; the node brings the driver.
+FROM base AS worker
+ARG DEVICE=cpu
+RUN if [ "$DEVICE" = cpu ]; then set -- --no-deps --index-url https://download.pytorch.org/whl/cpu; fi \
+    && pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$@" torch
+RUN --mount=from=wheel,source=/wheel,target=/wheel \
+    pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[verifier,draft,cli]" \
+    && ln -s /opt/venv/lib/python3.11/site-packages/paceline/drafters/shipped /opt/paceline/drafters \
+    && install --directory --owner 10001 --group 10001 /models
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
+USER 10001:10001
+EXPOSE 9000 9001 9002
+
+FROM worker AS verifier
+ENTRYPOINT ["python", "-m", "paceline.verifier"]
+
+FROM worker AS draft
+ENTRYPOINT ["python", "-m", "paceline.draft"]

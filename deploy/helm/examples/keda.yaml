@@ -1,0 +1,9 @@
+# Every pool scaled by KEDA alone, on the sessions it holds.
+pool:
+  scaling: {owner: keda, max: 16, sessions: 32}
+router:
+  scaling: {owner: keda, min: 2, max: 4, sessions: 150}
+monitoring:
+  enabled: true
+  labels: {release: prometheus}
+  prometheusUrl: http://prometheus-operated.monitoring:9090

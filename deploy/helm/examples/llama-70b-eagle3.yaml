@@ -1,0 +1,34 @@
+# Llama 70B verified on H100s, drafted for by EAGLE-3 on L4s, without a network: the claim `models` holds the target,
+# and the drafter as `paceline drafter import` wrote it.
+#
+# This shows the layout; it has not run. A verifier has one GPU and no tensor parallelism yet, and the model's 141 GB of
+# bfloat16 don't fit one H100: until then, select a GPU that holds them, or name a smaller Llama.
+pool:
+  model: /models/Llama-3.3-70B-Instruct
+  drafter: {kind: eagle3, checkpoint: /models/EAGLE3-Llama-3.3-70B}
+  models: {claim: models, fetch: false}
+  device: nvidia.com/gpu
+  tolerations: [{key: nvidia.com/gpu, operator: Exists}]
+verifiers:
+  main:
+    nodeSelector: {nvidia.com/gpu.product: NVIDIA-H100-80GB-HBM3}
+    resources: {requests: {cpu: "8", memory: 200Gi}, limits: {memory: 200Gi}}
+    scaling: {replicas: 4}
+    strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}  # there is no GPU to spare
+    config: {step_tokens: 2048, cache: {memory_bytes: 34359738368}}
+drafts:
+  main:
+    nodeSelector: {nvidia.com/gpu.product: NVIDIA-L4}
+    resources: {requests: {cpu: "4", memory: 24Gi}, limits: {memory: 24Gi}}
+    scaling: {replicas: 2}
+router:
+  scaling: {replicas: 2}
+  topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}]
+tls: {mode: certManager}
+redis: {mode: external, urlSecret: redis}
+blobs: {gib: 2048, storageClass: local-nvme}
+monitoring: {enabled: true}
+gateway:
+  parentRefs: [{name: inference}]
+  hostnames: [llm.example.com]
+  grpcHostnames: [grpc.llm.example.com]

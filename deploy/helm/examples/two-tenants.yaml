@@ -1,0 +1,22 @@
+# A target for each of two teams behind the same routers; requests name their model. The Secret's api-keys.yaml gives
+# each team its share and rates, and keeps their caches apart. Any key may ask for either model.
+existingSecret: paceline-keys
+verifiers:
+  main: null
+  support:
+    model: Qwen/Qwen3-8B
+    device: nvidia.com/gpu
+    priorityClassName: production
+    resources: {requests: {memory: 32Gi}, limits: {memory: 32Gi}}
+  research:
+    model: meta-llama/Llama-3.1-8B-Instruct
+    device: nvidia.com/gpu
+    models: {tokenSecret: hugging-face}
+    resources: {requests: {memory: 32Gi}, limits: {memory: 32Gi}}
+drafts:
+  main: {}  # looks text up, for either
+  qwen:
+    device: nvidia.com/gpu
+    config: {engine: {model: Qwen/Qwen3-0.6B}}
+tls: {mode: secrets, secretPrefix: paceline-mtls}
+ingress: {host: llm.example.com, tlsSecret: llm-example-com}

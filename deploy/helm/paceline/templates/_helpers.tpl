@@ -1,0 +1,320 @@
+{{/*
+Most of these take a *unit*: pods that are alike.
+  root       the chart's context
+  name       of its objects
+  component  router, verifier, draft, …
+  pool       its name among those of the component; empty if there is one
+  values     its own, over the defaults
+*/}}
+
+{{- define "paceline.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-paceline" .Release.Name) (contains "paceline" .Release.Name) -}}
+{{- /* With component and pool, a Service's name has 63 characters at most. */ -}}
+{{- ternary $name (printf "%s-%s" (trunc 28 $name) (sha256sum $name | trunc 8)) (le (len $name) 37) -}}
+{{- end }}
+
+{{- define "paceline.secret" -}}
+{{ .Values.existingSecret | default (include "paceline.name" .) }}
+{{- end }}
+
+{{- define "paceline.tlsPrefix" -}}
+{{ .Values.tls.secretPrefix | default (printf "%s-tls" (include "paceline.name" .)) }}
+{{- end }}
+
+{{- define "paceline.serverName" -}}
+{{ .Values.router.tlsServerName | default (printf "%s-router" (include "paceline.name" .)) }}
+{{- end }}
+
+{{/* The units of all workers, without their root, as a JSON list. */}}
+{{- define "paceline.pools" -}}
+{{- $units := list -}}
+{{- range $component, $pools := dict "verifier" .Values.verifiers "draft" .Values.drafts -}}
+{{- range $pool, $given := $pools -}}
+{{- if kindIs "map" $given -}}
+{{- $name := printf "%s-%s-%s" (include "paceline.name" $) $component $pool -}}
+{{- $values := mergeOverwrite (dict "config" dict) (deepCopy $.Values.pool) (deepCopy $given) -}}
+{{- $units = append $units (dict "name" $name "component" $component "pool" $pool "values" $values) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{ toJson $units }}
+{{- end }}
+
+{{- define "paceline.workers" -}}
+app.kubernetes.io/part-of=paceline,app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component in (verifier,draft)
+{{- end }}
+
+{{/* Not by app.kubernetes.io/name, which KubeRay sets for its pods. Without a component: all of the release. */}}
+{{- define "paceline.selector" -}}
+app.kubernetes.io/part-of: paceline
+app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
+{{- with .component }}
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+{{- with .pool }}
+paceline/pool: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* Ends within its labels, so that more can follow. */}}
+{{- define "paceline.metadata" -}}
+metadata:
+  name: {{ .name | default (include "paceline.name" .root) }}
+  namespace: {{ .root.Release.Namespace | quote }}
+  labels:
+    app.kubernetes.io/name: paceline
+    app.kubernetes.io/version: {{ .root.Chart.AppVersion | quote }}
+    app.kubernetes.io/managed-by: {{ .root.Release.Service }}
+    {{- include "paceline.selector" . | nindent 4 }}
+{{- end }}
+
+{{/* What every pod has: the `restricted` standard, and where it runs. */}}
+{{- define "paceline.pod" -}}
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with .root.Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- range $key, $value := pick .values "nodeSelector" "tolerations" "affinity" "priorityClassName" "runtimeClassName" }}
+{{- with $value }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- with .values.topologySpreadConstraints }}
+topologySpreadConstraints:
+  {{- range . }}
+  {{- $own := dict "matchLabels" (include "paceline.selector" $ | fromYaml) }}
+  - {{ set (deepCopy .) "labelSelector" (.labelSelector | default $own) | toJson }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "paceline.confined" -}}
+imagePullPolicy: {{ .root.Values.image.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* A container of ours. All that are no workers run the router's image. */}}
+{{- define "paceline.container" -}}
+{{- $image := .root.Values.image -}}
+{{- $tag := printf "%s%s" ($image.tag | default .root.Chart.AppVersion) (empty .values.device | ternary "" "-cuda") -}}
+{{- $digest := empty .pool | ternary .root.Values.router.digest .values.digest -}}
+image: {{ $image.repository }}/{{ empty .pool | ternary "router" .component }}:{{ $tag }}{{ with $digest }}@{{ . }}{{ end }}
+{{ include "paceline.confined" . }}
+{{- end }}
+
+{{/* Liveness is patient and readiness is not. A worker's health port opens once its model is loaded. */}}
+{{- define "paceline.probes" -}}
+startupProbe:
+  grpc: {port: 9002, service: liveness}
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: {{ div .values.startupSeconds 10 }}
+livenessProbe:
+  grpc: {port: 9002, service: liveness}
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 10
+{{ include "paceline.readiness" . }}
+{{- end }}
+
+{{- define "paceline.readiness" -}}
+readinessProbe:
+  grpc: {port: 9002}
+  periodSeconds: 1
+  timeoutSeconds: 5
+  failureThreshold: 1
+lifecycle:
+  preStop:
+    sleep: {seconds: {{ .values.preStopSeconds }}}
+{{- end }}
+
+{{- define "paceline.grace" -}}
+{{ add .values.preStopSeconds .values.drainSeconds 15 }}
+{{- end }}
+
+{{/* Of the environment, the configuration and the volumes: what routers and workers share. */}}
+{{- define "paceline.env" -}}
+{{- $redis := .root.Values.redis -}}
+- {name: HOME, value: /tmp}
+- name: POD_IP
+  valueFrom: {fieldRef: {fieldPath: status.podIP}}
+{{- if eq $redis.mode "trial" }}
+- name: REDIS_PASSWORD
+  valueFrom: {secretKeyRef: {name: {{ include "paceline.secret" .root }}, key: redis-password}}
+- name: REDIS_URL
+  value: redis://:$(REDIS_PASSWORD)@{{ include "paceline.name" .root }}-redis:6379
+{{- else if eq $redis.mode "external" }}
+- name: REDIS_URL
+  valueFrom: {secretKeyRef: {name: {{ required "redis.urlSecret: expected a Secret's name, as redis.mode is external" $redis.urlSecret }}, key: url}}
+{{- end }}
+{{- with .values.env }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{- define "paceline.config" -}}
+{{- $all := .root.Values -}}
+cluster_token_file: /etc/paceline/secrets/cluster-token
+metrics_token_file: /etc/paceline/secrets/metrics-token
+health_port: 9002
+leave_s: {{ .values.drainSeconds }}
+{{- if ne $all.tls.mode "none" }}
+tls: {cert_file: /etc/paceline/tls/tls.crt, key_file: /etc/paceline/tls/tls.key, ca_file: /etc/paceline/tls/ca.crt}
+{{- end }}
+{{- if eq $all.registry "redis" }}
+{{- if eq $all.redis.mode "none" }}{{ fail "redis.mode: expected trial or external, as registry is redis; got none" }}{{ end }}
+registry: {redis: "${REDIS_URL}", name: "{{ .root.Release.Namespace }}.{{ .root.Release.Name }}"}
+{{- end }}
+{{- if or $all.monitoring.otlpEndpoint $all.jaeger.enabled }}
+telemetry:
+  otlp_endpoint: {{ $all.monitoring.otlpEndpoint | default (printf "http://%s-jaeger:4317" (include "paceline.name" .root)) }}
+{{- end }}
+{{- end }}
+
+{{/* Whole folders, never a subPath: only so do renewed certificates and keys reach a running pod. */}}
+{{- define "paceline.mounts" -}}
+- {name: tmp, mountPath: /tmp}
+- {name: config, mountPath: /etc/paceline/config, readOnly: true}
+- {name: secrets, mountPath: /etc/paceline/secrets, readOnly: true}
+{{- if ne .root.Values.tls.mode "none" }}
+- {name: tls, mountPath: /etc/paceline/tls, readOnly: true}
+{{- end }}
+{{- with .values.volumeMounts }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{- define "paceline.volumes" -}}
+- {name: tmp, emptyDir: {}}
+- {name: config, configMap: {name: {{ .name }}}}
+- name: secrets
+  secret:
+    secretName: {{ include "paceline.secret" .root }}
+    defaultMode: 288  # 0440
+    items:
+      - {key: cluster-token, path: cluster-token}
+      - {key: metrics-token, path: metrics-token}
+      {{- if eq .component "router" }}
+      - {key: api-keys.yaml, path: api-keys.yaml}
+      {{- end }}
+{{- if ne .root.Values.tls.mode "none" }}
+- {name: tls, secret: {secretName: {{ include "paceline.tlsPrefix" .root }}-{{ .component }}, defaultMode: 288}}
+{{- end }}
+{{- with .values.volumes }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+
+{{/* A Deployment up to its pods' spec, for a unit with a `config`. */}}
+{{- define "paceline.deployment" -}}
+apiVersion: apps/v1
+kind: Deployment
+{{ include "paceline.metadata" . }}
+spec:
+  {{- if eq .values.scaling.owner "fixed" }}
+  replicas: {{ .values.scaling.replicas }}
+  {{- end }}
+  strategy: {{ eq .values.strategy.type "Recreate" | ternary (pick .values.strategy "type") .values.strategy | toJson }}
+  progressDeadlineSeconds: {{ add .values.startupSeconds (.values.waitForWorkersSeconds | default 0) 600 }}
+  selector:
+    matchLabels: {{- include "paceline.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "paceline.selector" . | nindent 8 }}
+      annotations: {{ merge (dict "checksum/config" (toYaml .config | sha256sum)) .values.podAnnotations | toJson }}
+{{- end }}
+
+{{/* What stands beside those pods: their configuration, their budget, and whoever scales them by `metric`. */}}
+{{- define "paceline.beside" -}}
+{{- $scaling := .values.scaling -}}
+apiVersion: v1
+kind: ConfigMap
+{{ include "paceline.metadata" . }}
+data:
+  config.yaml: | {{- toYaml .config | nindent 4 }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+{{ include "paceline.metadata" . }}
+spec:
+  {{- if eq (.values.mode | default "") "rayservice" }}
+  minAvailable: {{ sub $scaling.min .values.disruptions | max 0 }}  # a RayCluster has no scale to count from
+  {{- else }}
+  maxUnavailable: {{ .values.disruptions }}
+  {{- end }}
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {{- include "paceline.selector" . | nindent 6 }}
+{{- if gt (int $scaling.min) (int $scaling.max) }}
+{{- fail (printf "%s: scaling.min: expected at most scaling.max, %v; got %v" .name $scaling.max $scaling.min) }}
+{{- end }}
+{{- if and (has $scaling.owner (list "hpa" "keda")) (not $scaling.min) }}
+{{- fail (printf "%s: scaling.min: expected 1 or more, since %s asks the pods; got 0" .name $scaling.owner) }}
+{{- end }}
+{{- if eq $scaling.owner "hpa" }}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+{{ include "paceline.metadata" . }}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ .name }}}
+  minReplicas: {{ $scaling.min }}
+  maxReplicas: {{ $scaling.max }}
+  metrics:
+    - type: Pods
+      pods:
+        metric: {name: {{ .metric }}}
+        target: {type: AverageValue, averageValue: {{ quote $scaling.sessions }}}
+{{- else if eq $scaling.owner "keda" }}
+---
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+{{ include "paceline.metadata" . }}
+spec:
+  scaleTargetRef: {name: {{ .name }}}
+  minReplicaCount: {{ $scaling.min }}
+  maxReplicaCount: {{ $scaling.max }}
+  triggers:
+    - type: prometheus
+      metadata:
+        serverAddress: {{ required "monitoring.prometheusUrl: expected a URL, for KEDA to ask" .root.Values.monitoring.prometheusUrl }}
+        query: sum({{ .metric }}{namespace="{{ .root.Release.Namespace }}",pod=~"{{ .name }}-[^-]+-[^-]+"})
+        threshold: {{ quote $scaling.sessions }}
+        ignoreNullValues: "false"  # missing metrics hold the pool; taken for 0 they would empty it
+{{- end }}
+{{- end }}
+
+{{/* A ServiceAccount that may do what the unit's `rules` say, in this namespace. */}}
+{{- define "paceline.account" -}}
+apiVersion: v1
+kind: ServiceAccount
+{{ include "paceline.metadata" . }}
+automountServiceAccountToken: {{ not (empty .rules) }}
+{{- if .rules }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+{{ include "paceline.metadata" . }}
+rules: {{- toYaml .rules | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+{{ include "paceline.metadata" . }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ .name }}, namespace: {{ .root.Release.Namespace | quote }}}
+{{- end }}
+{{- end }}

@@ -1,0 +1,148 @@
+{{- define "paceline.router.config" -}}
+{{ include "paceline.config" . }}
+http_host: 0.0.0.0  # `kubectl port-forward` comes by loopback
+http_port: 8000
+grpc_host: 0.0.0.0
+grpc_port: 9000
+api_keys_file: /etc/paceline/secrets/api-keys.yaml
+start_timeout_s: 86400  # without a verifier it isn't ready; a restart wouldn't bring one
+{{- if eq .root.Values.registry "kubernetes" }}
+registry: {selector: {{ include "paceline.workers" .root | quote }}}
+{{- end }}
+{{- if ne .root.Values.redis.mode "none" }}
+affinity_redis: ${REDIS_URL}
+{{- end }}
+{{- if .values.tlsSecret }}
+ingress_tls: {cert_file: /etc/paceline/ingress/tls.crt, key_file: /etc/paceline/ingress/tls.key}
+{{- end }}
+{{- end }}
+
+{{/* A router's pod; ends within its container. */}}
+{{- define "paceline.router.pod" -}}
+{{- $grace := include "paceline.grace" . -}}
+{{- range include "paceline.pools" .root | fromJsonArray }}{{ $grace = max $grace (include "paceline.grace" .) }}{{ end -}}
+{{ include "paceline.pod" . }}
+serviceAccountName: {{ .name }}
+terminationGracePeriodSeconds: {{ $grace }}  # never less than a worker's
+volumes:
+  - {name: shm, emptyDir: {medium: Memory, sizeLimit: 256Mi}}
+  {{- with .values.tlsSecret }}
+  - {name: ingress, secret: {secretName: {{ . }}, defaultMode: 288}}
+  {{- end }}
+  {{- include "paceline.volumes" . | nindent 2 }}
+{{- with .values.waitForWorkersSeconds }}
+initContainers:
+  - name: wait-for-workers
+    command: [python, -m, paceline.registry.rollout, --selector, {{ include "paceline.workers" $.root | quote }}, --timeout, {{ quote . }}]
+    resources: {{ toJson $.values.resources }}
+    {{- include "paceline.container" $ | nindent 4 }}
+{{- end }}
+containers:
+  - name: router
+    {{- include "paceline.container" . | nindent 4 }}
+    resources: {{ toJson .values.resources }}
+    ports:
+      - {name: http, containerPort: 8000}
+      - {name: grpc, containerPort: 9000}
+      - {name: health, containerPort: 9002}
+    env: {{- include "paceline.env" . | nindent 6 }}
+    volumeMounts:
+      - {name: shm, mountPath: /dev/shm}
+      {{- if .values.tlsSecret }}
+      - {name: ingress, mountPath: /etc/paceline/ingress, readOnly: true}
+      {{- end }}
+      {{- include "paceline.mounts" . | nindent 6 }}
+{{- end }}
+
+{{- define "paceline.router.rules" -}}
+{{- if eq .Values.registry "kubernetes" }}
+- {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
+{{- end }}
+{{- if .Values.router.waitForWorkersSeconds }}
+- {apiGroups: [apps], resources: [deployments], verbs: [list]}
+{{- end }}
+{{- end }}
+
+{{- with dict "root" $ "name" (printf "%s-router" (include "paceline.name" $)) "component" "router" "values" .Values.router }}
+{{- $_ := set . "metric" "paceline_requests_running" }}
+{{- $_ = set . "rules" (include "paceline.router.rules" $ | fromYamlArray) }}
+{{- $_ = set . "config" (mergeOverwrite (include "paceline.router.config" . | fromYaml) .values.config) }}
+{{- if eq .values.mode "deployment" }}
+{{ include "paceline.deployment" . }}
+    spec:
+      {{- include "paceline.router.pod" . | nindent 6 }}
+          command: [python, -m, paceline.router, --config, /etc/paceline/config/config.yaml]
+          {{- include "paceline.probes" . | nindent 10 }}
+{{- else }}
+{{- $scaling := .values.scaling }}
+{{- if or (ne $scaling.owner "fixed") (not $scaling.min) }}
+{{- fail "router.scaling: expected no other owner, and a min of 1 or more: Serve scales a RayService by what its replicas report" }}
+{{- end }}
+apiVersion: ray.io/v1
+kind: RayService
+{{ include "paceline.metadata" . }}
+spec:
+  excludeHeadPodFromServeSvc: true
+  serveConfigV2: |
+    proxy_location: Disabled
+    applications:
+      - name: paceline
+        import_path: paceline.router.serve.application:app
+        route_prefix: null
+        autoscaling_policy: {policy_function: "paceline.router.serve.application:policy"}
+        deployments:
+          - name: router
+            autoscaling_config: {min_replicas: {{ $scaling.min }}, max_replicas: {{ $scaling.max }}}
+            graceful_shutdown_timeout_s: {{ add .values.drainSeconds 5 }}
+            user_config: {{- toYaml .config | nindent 14 }}
+  rayClusterConfig:
+    rayVersion: 2.60.0
+    authOptions: {mode: token}
+    enableInTreeAutoscaling: true
+    autoscalerOptions: {{- include "paceline.confined" . | nindent 6 }}
+    headGroupSpec:
+      rayStartParams: {num-cpus: "0", object-store-memory: "100000000"}
+      template:
+        metadata:
+          labels: {{- include "paceline.selector" (dict "root" $ "component" "ray-head") | nindent 12 }}
+        spec:
+          {{- include "paceline.pod" . | nindent 10 }}
+          volumes:
+            - {name: tmp, emptyDir: {}}
+          containers:
+            - name: head
+              {{- include "paceline.container" . | nindent 14 }}
+              resources: {{ toJson .values.resources }}
+              env:
+                - {name: HOME, value: /tmp}
+              volumeMounts:
+                - {name: tmp, mountPath: /tmp}
+    workerGroupSpecs:
+      - groupName: routers
+        minReplicas: {{ $scaling.min }}
+        maxReplicas: {{ $scaling.max }}
+        rayStartParams: {num-cpus: "1", object-store-memory: "100000000"}
+        template:
+          metadata:
+            labels: {{- include "paceline.selector" . | nindent 14 }}
+            annotations: {{ toJson .values.podAnnotations }}
+          spec:
+            {{- include "paceline.router.pod" . | nindent 12 }}
+                {{- /* Liveness is KubeRay's: a node lives without a replica, too. */}}
+                {{- include "paceline.readiness" . | nindent 16 }}
+{{- end }}
+---
+apiVersion: v1
+kind: Service
+{{ include "paceline.metadata" . }}
+spec:
+  type: {{ .values.serviceType }}
+  selector: {{- include "paceline.selector" . | nindent 4 }}
+  ports:
+    - {name: http, port: 8000, targetPort: http, appProtocol: {{ empty .values.tlsSecret | ternary "http" "https" }}}
+    - {name: grpc, port: 9000, targetPort: grpc, appProtocol: {{ empty .values.tlsSecret | ternary "kubernetes.io/h2c" "https" }}}
+---
+{{ include "paceline.account" . }}
+---
+{{ include "paceline.beside" . }}
+{{- end }}

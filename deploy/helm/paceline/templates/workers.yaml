@@ -1,0 +1,131 @@
+{{- define "paceline.worker.config" -}}
+{{- $redis := ne .root.Values.redis.mode "none" | ternary "${REDIS_URL}" "" -}}
+{{- $device := empty .values.device | ternary "cpu" "cuda" -}}
+{{- $drafter := .values.drafter -}}
+{{ include "paceline.config" . }}
+host: ${POD_IP}
+port: 9000
+admin_host: ${POD_IP}
+admin_port: 9001
+{{- if eq .component "verifier" }}
+engine: {model: {{ quote .values.model }}, device: {{ $device }}, threads: "${CPUS}"}
+projectors: {{ list $drafter.checkpoint | compact | toJson }}
+cache:
+  redis: {{ quote $redis }}
+  {{- with .root.Values.blobs.gib }}
+  folder: /blobs/prefixes
+  folder_bytes: {{ mul . 900 1048576 }}  # room is left for compaction
+  {{- end }}
+{{- else }}
+{{- $models := list (empty .values.config.engine | ternary "" "model") (empty $drafter.checkpoint | ternary "" $drafter.kind) | compact }}
+engine: {{ if .values.config.engine }}{device: {{ $device }}, threads: "${CPUS}"}{{ else }}null{{ end }}
+drafters: {{ concat (list "ngram" "continuation") $models (empty $models | ternary list (list "auto")) | toJson }}
+default_drafter: {{ empty $models | ternary "ngram" "auto" }}
+continuation: {redis: {{ quote $redis }}}
+{{- with $drafter.checkpoint }}
+hidden: {checkpoint: {{ quote . }}, target: {{ quote $.values.model }}, device: {{ $device }}, threads: "${CPUS}"}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* What a worker's container shares with those that fetch its models. */}}
+{{- define "paceline.worker.container" -}}
+{{- $models := .values.models -}}
+{{ include "paceline.container" . }}
+env:
+  - name: CPUS  # else it would start a thread for every core of the node
+    valueFrom: {resourceFieldRef: {resource: requests.cpu}}
+  - {name: HF_HOME, value: /models/huggingface}
+  {{- if $models.fetch }}
+  - {name: PACELINE_HOME, value: /models/paceline}
+  {{- else }}
+  - {name: HF_HUB_OFFLINE, value: "1"}
+  {{- end }}
+  {{- with $models.tokenSecret }}
+  - name: HF_TOKEN
+    valueFrom: {secretKeyRef: {name: {{ . }}, key: token}}
+  {{- end }}
+  {{- include "paceline.env" . | nindent 2 }}
+volumeMounts:
+  - {name: models, mountPath: /models, readOnly: {{ not $models.fetch }}}
+  {{- if .blobs }}
+  - {name: blobs, mountPath: /blobs}
+  {{- end }}
+  {{- include "paceline.mounts" . | nindent 2 }}
+{{- end }}
+
+{{- define "paceline.worker.claim" -}}
+accessModes: [{{ ternary "ReadWriteMany" "ReadWriteOnce" .shared }}]
+resources: {requests: {storage: {{ int .gib }}Gi}}
+{{- with .storageClass }}
+storageClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{ include "paceline.account" (dict "root" $) }}
+{{- range include "paceline.pools" . | fromJsonArray }}
+{{- $_ := set . "root" $ }}
+{{- $_ = set . "metric" "paceline_sessions" }}
+{{- $_ = set . "blobs" (and (eq .component "verifier") $.Values.blobs.gib) }}
+{{- $unit := set . "config" (mergeOverwrite (include "paceline.worker.config" . | fromYaml) .values.config) }}
+---
+{{ include "paceline.deployment" . }}
+    spec:
+      {{- include "paceline.pod" . | nindent 6 }}
+      serviceAccountName: {{ include "paceline.name" $ }}
+      terminationGracePeriodSeconds: {{ include "paceline.grace" . }}
+      {{- with and .values.models.fetch (list (.config.engine).model (.config.hidden).target | compact) }}
+      initContainers:
+        {{- range $index, $model := . }}
+        - name: fetch-{{ $index }}
+          command: [paceline, models, fetch, {{ quote $model }}]
+          resources: {{ toJson $unit.values.resources }}
+          {{- include "paceline.worker.container" $unit | nindent 10 }}
+        {{- end }}
+      {{- end }}
+      containers:
+        - name: {{ .component }}
+          command: [python, -m, paceline.{{ .component }}, --config, /etc/paceline/config/config.yaml]
+          ports:
+            - {name: grpc, containerPort: 9000}
+            - {name: admin, containerPort: 9001}
+            - {name: health, containerPort: 9002}
+          {{- $device := empty .values.device | ternary dict (dict "limits" (dict .values.device "1")) }}
+          resources: {{ merge $device .values.resources | toJson }}
+          {{- include "paceline.worker.container" . | nindent 10 }}
+          {{- include "paceline.probes" . | nindent 10 }}
+      volumes:
+        - name: models
+          {{- with .values.models.claim }}
+          persistentVolumeClaim: {claimName: {{ . }}}
+          {{- else }}
+          emptyDir: {}
+          {{- end }}
+        {{- if and .blobs $.Values.blobs.shared }}
+        - {name: blobs, persistentVolumeClaim: {claimName: {{ .name }}}}
+        {{- else if .blobs }}
+        - name: blobs
+          ephemeral:
+            volumeClaimTemplate:
+              spec: {{- include "paceline.worker.claim" $.Values.blobs | nindent 16 }}
+        {{- end }}
+        {{- include "paceline.volumes" . | nindent 8 }}
+---
+apiVersion: v1
+kind: Service
+{{ include "paceline.metadata" . }}
+spec:
+  clusterIP: None
+  selector: {{- include "paceline.selector" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 9000, targetPort: grpc}
+{{- if and .blobs $.Values.blobs.shared }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+{{ include "paceline.metadata" . }}
+spec: {{- include "paceline.worker.claim" $.Values.blobs | nindent 2 }}
+{{- end }}
+---
+{{ include "paceline.beside" . }}
+{{- end }}

@@ -1,0 +1,161 @@
+"""Kubernetes without containers: the real etcd, API server and controllers, and a kubelet that starts processes.
+
+The API server refuses endpoints on loopback, so this wants addresses of NETWORK: ``make kubernetes`` runs it in a
+network namespace of its own that has them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from subprocess import Popen
+from typing import Any
+
+import httpx
+import pytest
+
+from tests.deploy.helm import Object, containers, tool
+from tests.deploy.pods import Pod
+from tests.kube_api import kubeconfig
+from tests.pki import Authority
+from tests.waiting import PATIENCE_S, until_blocking
+
+NETWORK = "10.88.0"
+SERVER = f"https://{NETWORK}.1:6443"
+HERE = "/api/v1/namespaces/llm"
+POLL_S = 0.3
+
+
+class Kubelet:
+    """Runs every pod of the namespace, with its probes, preStop hook, grace and ServiceAccount."""
+
+    def __init__(self, api: httpx.Client, folder: Path) -> None:
+        self.api, self.folder = api, folder
+        self.history: list[str] = []  # as "verifier starts" and "verifier ends"
+        self.hosts: dict[str, str] = {}  # for Services: a pod that got ready last
+        self._wanted: dict[str, Object] = {}  # pods that aren't being deleted, by uid
+        self._numbers = itertools.count(10)
+        self.stopping = threading.Event()
+
+    def run(self) -> None:
+        lives: dict[str, Future[None]] = {}
+        with ThreadPoolExecutor(32) as threads:
+            while not self.stopping.wait(POLL_S):
+                pods = self.call("GET", "pods")["items"]
+                self._wanted = {p["metadata"]["uid"]: p for p in pods if "deletionTimestamp" not in p["metadata"]}
+                for uid in self._wanted.keys() - lives.keys():
+                    lives[uid] = threads.submit(self._live, self._wanted[uid])
+            self._wanted = {}
+        for life in lives.values():
+            life.result()
+
+    def call(self, method: str, path: str, body: Object | None = None) -> Any:
+        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        answer = self.api.request(method, f"{HERE}/{path}", json=body, headers={"content-type": kind})
+        assert answer.is_success, answer.text
+        return answer.json()
+
+    def _live(self, found: Object) -> None:
+        metadata, spec = found["metadata"], found["spec"]
+        name, component = metadata["name"], metadata["labels"]["app.kubernetes.io/component"]
+        pod = Pod(self.folder / name, f"{NETWORK}.{next(self._numbers)}", self.hosts)
+        self.call("POST", f"pods/{name}/binding", {"metadata": {"name": name}, "target": {"name": "node"}})
+        token = self.call("POST", f"serviceaccounts/{spec['serviceAccountName']}/token", {"spec": {}})["status"][
+            "token"
+        ]
+        account = kubeconfig(pod.folder / "kubeconfig", SERVER, token, "llm", f"{self.folder}/ca.crt")
+        try:
+            for container in containers(spec):
+                if main := container in spec["containers"]:
+                    self.history.append(f"{component} starts")
+                process = pod.run(spec, container, self._find, KUBECONFIG=account)
+                self._follow(metadata, pod, process, container.get("readinessProbe"))
+                if process.returncode or (main and process.returncode == 0):
+                    self._tell(name, pod, "Failed" if process.returncode else "Succeeded", ready=False)
+                if process.returncode != 0:
+                    break
+            while metadata["uid"] in self._wanted:
+                time.sleep(POLL_S)
+            hook = spec["containers"][0].get("lifecycle", {}).get("preStop")
+            if not self.stopping.wait(hook["sleep"]["seconds"] if hook else 0):
+                pod.stop(spec["terminationGracePeriodSeconds"])
+                self.history.append(f"{component} ends")
+                self.api.delete(f"{HERE}/pods/{name}", params={"gracePeriodSeconds": 0})
+        finally:
+            pod.stop(0)
+
+    def _follow(self, metadata: Object, pod: Pod, process: Popen[bytes], probe: Object | None) -> None:
+        """Until the container ends, or its pod is deleted."""
+        told = False
+        while metadata["uid"] in self._wanted and process.poll() is None:
+            if probe is not None and pod.probe(probe) != told:
+                told = not told
+                self.hosts[metadata["name"].rsplit("-", 2)[0]] = pod.address
+                self._tell(metadata["name"], pod, "Running", ready=told)
+            time.sleep(1)
+
+    def _tell(self, name: str, pod: Pod, phase: str, *, ready: bool) -> None:
+        status = {"phase": phase, "podIP": pod.address, "podIPs": [{"ip": pod.address}]}
+        conditions = [{"type": "Ready", "status": str(ready)}]
+        self.call("PATCH", f"pods/{name}/status", {"status": status | {"conditions": conditions}})
+
+    def _find(self, kind: str, name: str) -> Object:
+        return dict(self.call("GET", f"{kind.lower()}s/{name}"))
+
+
+@contextmanager
+def control_plane(folder: Path) -> Iterator[Kubelet]:
+    """With the namespace ``llm``, which enforces the restricted standard; ``$KUBECONFIG`` is its admin's meanwhile."""
+    try:
+        socket.create_server((f"{NETWORK}.1", 0)).close()
+    except OSError:
+        pytest.skip(f"needs the addresses {NETWORK}.0/24; `make kubernetes` has them")
+    tls = Authority().issue(folder, f"{NETWORK}.1")
+    (folder / "tokens").write_text("admin,admin,1,system:masters\n")
+    admin = kubeconfig(folder / "kubeconfig", SERVER, "admin", "llm", tls.ca_file)
+    with ExitStack() as stack:
+
+        def start(name: str, options: str) -> None:
+            log = stack.enter_context((folder / f"{name}.log").open("wb"))
+            process = stack.enter_context(Popen([tool(name), *options.split()], cwd=folder, stdout=log, stderr=log))
+            stack.callback(process.kill)
+
+        def ready() -> bool:
+            time.sleep(POLL_S)
+            with suppress(httpx.TransportError):
+                return api.get("/readyz").is_success
+            return False
+
+        start("etcd", "")
+        start(
+            "kube-apiserver",
+            f"--etcd-servers=http://127.0.0.1:2379 --bind-address={NETWORK}.1 --advertise-address={NETWORK}.1 "
+            "--tls-cert-file=tls.crt --tls-private-key-file=tls.key --token-auth-file=tokens --authorization-mode=RBAC "
+            "--service-account-key-file=tls.crt --service-account-signing-key-file=tls.key "
+            "--service-account-issuer=https://kubernetes --service-cluster-ip-range=10.89.0.0/24",
+        )
+        trusted, key = ssl.create_default_context(cafile=tls.ca_file), {"authorization": "Bearer admin"}
+        api = httpx.Client(base_url=SERVER, verify=trusted, headers=key, timeout=PATIENCE_S, trust_env=False)
+        stack.enter_context(api)
+        until_blocking(ready, "the API server")
+        controllers = "deployment,replicaset,endpointslice,garbagecollector,disruption"
+        start(
+            "kube-controller-manager",
+            f"--kubeconfig={admin} --leader-elect=false --secure-port=0 --controllers={controllers}",
+        )
+        restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
+        api.post("/api/v1/namespaces", json={"metadata": {"name": "llm", "labels": restricted}}).raise_for_status()
+        api.post("/api/v1/nodes", json={"metadata": {"name": "node"}}).raise_for_status()
+        stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", admin)
+        kubelet = Kubelet(api, folder)
+        running = stack.enter_context(ThreadPoolExecutor(1)).submit(kubelet.run)
+        stack.callback(running.result)
+        stack.callback(kubelet.stopping.set)
+        yield kubelet

@@ -1,0 +1,275 @@
+"""The chart: what it renders is valid, runs our commands, and does none of what people complain of in others."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from copy import deepcopy
+from functools import reduce
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+import kubernetes_validate
+import pytest
+import yaml
+from paceline.registry import rollout
+from paceline.runtime.command import service_parser
+from paceline.runtime.config import RouterConfig, expanded, parse
+from paceline.telemetry.metrics import METRICS
+
+from documentation import chart
+from documentation.generated import SERVICES
+from tests.deploy import helm
+from tests.deploy.helm import CHART, Object, Refusal, containers, named, objects_of, pod_specs, rendered, values_of
+from tests.unit.documentation.test_documentation import understood
+
+KUBERNETES = ("1.35", "1.36", "1.37")
+CUSTOM = ("cert-manager.io", "gateway.networking.k8s.io", "keda.sh", "monitoring.coreos.com", "ray.io", "inference.")
+every_example = pytest.mark.parametrize("example", helm.EXAMPLES)
+
+
+def with_value(values: Object, path: str, value: object) -> Object:
+    *groups, name = path.split(".")
+    changed = deepcopy(values)
+    reduce(lambda group, key: group.setdefault(key, {}), groups, changed)[name] = value
+    return changed
+
+
+@every_example
+def test_helm_lints_it(example: str, record_property: Callable[[str, str], None]) -> None:
+    helm.run("helm", "lint", "--strict", CHART, "--values", "-", stdin=json.dumps(values_of(example)))
+    kinds = Counter(each["kind"] for each in objects_of(example))
+    assert all(len(named(objects_of(example), kind)) == count for kind, count in kinds.items()), "names repeat"
+    record_property(example, ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items())))
+
+
+@pytest.mark.fleet
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # the validator's own
+@pytest.mark.parametrize("version", KUBERNETES)
+def test_core_objects_are_valid(version: str) -> None:
+    for each in {json.dumps(each): each for example in helm.EXAMPLES for each in objects_of(example)}.values():
+        if not each["apiVersion"].startswith(CUSTOM):
+            assert kubernetes_validate.validate(each, version, strict=True).startswith(version)
+
+
+@every_example
+def test_custom_resources_are_valid(example: str, pytestconfig: pytest.Config) -> None:
+    folder = pytestconfig.getoption("crds") or pytest.skip("needs --crds=FOLDER, with GROUP_KIND_VERSION.json")
+    for each in objects_of(example):
+        if each["apiVersion"].startswith(CUSTOM) and each["kind"] != "InferencePool":
+            name = each["apiVersion"].replace("/", f"_{each['kind'].lower()}_")
+            schema = json.loads(Path(folder, f"{name}.json").read_text(), object_hook=closed)
+            jsonschema.Draft7Validator(schema).validate(each)
+
+
+def closed(schema: Object) -> Object:
+    """A server would drop unknown fields in silence."""
+    return (
+        {"additionalProperties": False, **schema}
+        if schema.get("type") == "object" and "properties" in schema
+        else schema
+    )
+
+
+def test_an_inference_pool_is_of_the_routers() -> None:
+    pool, route, service = (
+        named(objects_of("qwen3-dspark"), kind)["router"]["spec"] for kind in ("InferencePool", "HTTPRoute", "Service")
+    )
+    assert pool == {
+        "selector": {"matchLabels": service["selector"]},
+        "targetPorts": [{"number": 8000}],
+        "endpointPickerRef": {"name": "endpoint-picker", "port": {"number": 9002}, "failureMode": "FailOpen"},
+    }
+    assert route["rules"][0]["backendRefs"][0]["kind"] == "InferencePool"
+
+
+@every_example
+def test_our_own_parsers_take_every_command_line_and_configuration(example: str) -> None:
+    objects = objects_of(example)
+    for name, deployment in named(objects, "Deployment").items():
+        for container in containers(deployment["spec"]["template"]["spec"]):
+            match container.get("command"):
+                case ["paceline", *arguments]:
+                    understood(arguments)
+                case ["python", "-m", "paceline.registry.rollout", *arguments]:
+                    rollout.parser().parse_args(arguments)
+                case ["python", "-m", module, *arguments]:
+                    kind = SERVICES[module.removeprefix("paceline.")]
+                    path = Path(service_parser("", "", kind).parse_args(arguments).config)
+                    text = named(objects, "ConfigMap")[name]["data"][path.name]
+                    parse(kind, expanded(yaml.safe_load(text), {each["name"]: "1" for each in container["env"]}))
+                    folders = {str(path.parent), *re.findall(r"_file: (\S+)/", text)}
+                    assert folders <= {each["mountPath"] for each in container["volumeMounts"]}
+                case _:
+                    assert name == "jaeger"
+
+
+@pytest.mark.fleet
+@pytest.mark.filterwarnings("ignore")  # Ray's own
+def test_ray_takes_what_a_rayservice_deploys() -> None:
+    from ray.serve.schema import ServeDeploySchema
+
+    spec = named(objects_of("rayservice"), "RayService")["router"]["spec"]
+    (application,) = ServeDeploySchema.model_validate(yaml.safe_load(spec["serveConfigV2"])).applications
+    assert parse(RouterConfig, application.deployments[0].user_config or {}).registry.selector
+    assert spec["rayClusterConfig"]["rayVersion"] == metadata.version("ray")
+
+
+def test_every_metric_that_is_named_exists_where_it_is_looked_for() -> None:
+    objects = [each for example in helm.EXAMPLES for each in objects_of(example)]
+    for kind in ("HorizontalPodAutoscaler", "ScaledObject", "PrometheusRule"):
+        assert named(objects, kind)
+        for each in named(objects, kind).values():
+            names = re.findall(r"(paceline_\w+?)(?:_bucket)?\b", json.dumps(each))
+            component = each["metadata"]["labels"].get("app.kubernetes.io/component")
+            assert names
+            assert all(component in {None, *METRICS[name].services} for name in names)
+
+
+@pytest.mark.parametrize(
+    ("path", "value", "words"),
+    [
+        ("router.replica", 2, "'replica' not allowed"),
+        ("verifiers.main.config.engine.kv_token", 2, "'kv_token' not allowed"),
+        ("verifiers.Main_Pool", {}, "Main_Pool"),
+        ("pool.scaling.owner", ["hpa", "keda"], "scaling/owner"),
+        ("pool.scaling", {"owner": "hpa", "min": 0}, "expected 1 or more, since hpa asks the pods"),
+        ("pool.scaling.min", 9, "expected at most scaling.max"),
+        ("pool.scaling.owner", "keda", "monitoring.prometheusUrl: expected"),
+        ("router", {"mode": "rayservice", "scaling": {"owner": "hpa"}}, "expected no other owner"),
+        ("image.tag", "latest", "image/tag"),
+        ("registry", "redis", "redis.mode: expected trial or external"),
+    ],
+)
+def test_wrong_values_are_refused(path: str, value: object, words: str) -> None:
+    with pytest.raises(Refusal, match=words):
+        rendered(with_value({}, path, value))
+
+
+def test_workers_are_reached_by_who_needs_them_and_routers_only_read() -> None:
+    objects = rendered({})
+
+    def callers(name: str) -> list[str]:
+        (rule,) = (r for r in named(objects, "NetworkPolicy")[name]["spec"]["ingress"] if {"port": 9000} in r["ports"])
+        return [peer["podSelector"]["matchLabels"]["app.kubernetes.io/component"] for peer in rule["from"]]
+
+    assert (callers("verifier"), callers("draft")) == (["router"], ["router", "verifier"])
+    (role,) = named(objects, "Role").values()
+    assert {verb for rule in role["rules"] for verb in rule["verbs"]} == {"list", "watch"}
+    assert named(objects, "ServiceAccount")["it-paceline"]["automountServiceAccountToken"] is False
+
+
+# What people complain of. That old pods pass for a rollout is in tests/unit/registry, scale to zero among the refusals.
+
+
+def test_streams_have_time_to_move_and_routers_outlive_workers() -> None:
+    objects, grace = rendered({"verifiers": {"main": {"drainSeconds": 300}}}), {}
+    for name, each in named(objects, "Deployment").items():
+        spec = each["spec"]["template"]["spec"]
+        leave_s = yaml.safe_load(named(objects, "ConfigMap")[name]["data"]["config.yaml"])["leave_s"]
+        grace[name] = spec["terminationGracePeriodSeconds"]
+        assert grace[name] > spec["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"] + leave_s
+    assert grace["router"] >= grace["verifier-main"] > 300 > grace["draft-main"]
+
+
+def test_missing_metrics_are_not_taken_for_an_idle_pool() -> None:
+    scaled = named(objects_of("keda"), "ScaledObject").values()
+    assert [each["spec"]["triggers"][0]["metadata"]["ignoreNullValues"] for each in scaled] == ["false"] * 3
+
+
+@every_example
+def test_replicas_have_one_owner(example: str) -> None:
+    objects = objects_of(example)
+    owned = [*named(objects, "ScaledObject"), *named(objects, "HorizontalPodAutoscaler")]
+    owned += [name for name, each in named(objects, "Deployment").items() if "replicas" in each["spec"]]
+    assert sorted(owned) == sorted(named(objects, "Deployment"))
+
+
+def test_scaling_rolls_nobody_and_a_setting_only_its_own_pool() -> None:
+    before = named(rendered({}), "Deployment")
+    changes = {"verifiers": {"main": {"scaling": {"replicas": 0}}}, "drafts": {"main": {"config": {"ngram_max": 9}}}}
+    after = named(rendered(changes), "Deployment")
+    assert after["verifier-main"]["spec"]["replicas"] == 0
+    assert [name for name in before if before[name]["spec"]["template"] != after[name]["spec"]["template"]] == [
+        "draft-main"
+    ]
+
+
+def test_probes_are_the_right_way_round() -> None:
+    for spec in pod_specs(named(rendered({}), "Deployment")):
+        start, live, ready = (spec["containers"][0][f"{kind}Probe"] for kind in ("startup", "liveness", "readiness"))
+        assert start["periodSeconds"] * start["failureThreshold"] >= 600
+        assert (live["grpc"], live["failureThreshold"]) == ({"port": 9002, "service": "liveness"}, 10)
+        assert (ready["grpc"], ready["periodSeconds"], ready["failureThreshold"]) == ({"port": 9002}, 1, 1)
+
+
+ALL_ON: Object = {
+    "existingSecret": "the-same-each-time",
+    "verifiers": {"scaled": {"scaling": {"owner": "keda"}}},
+    "pool": {"drafter": {"checkpoint": "/drafter"}},
+    "tls": {"mode": "certManager"},
+    "redis": {"mode": "trial"},
+    "blobs": {"gib": 8},
+    "jaeger": {"enabled": True},
+    "ingress": {"host": "host"},
+    "gateway": {"parentRefs": [{"name": "gateway"}]},
+    "monitoring": {"enabled": True, "prometheusUrl": "http://prometheus"},
+}
+ONLY_WITH = {"redis.urlSecret": ("redis", {"mode": "external", "urlSecret": "url"})} | {
+    f"router.scaling.{name}": ("router.scaling", {"owner": "hpa"}) for name in ("min", "max", "sessions")
+}
+OTHER: Object = {
+    "digest": "sha256:" + 64 * "0", "pullPolicy": "Never", "owner": "hpa", "kind": "eagle3", "registry": "redis",
+    "serviceType": "NodePort", "router.mode": "rayservice", "mode": "none", "config": {"max_sessions": 1},
+    "verifiers": {"other": {}}, "drafts": {"other": {}},
+} | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
+
+
+def other_than(values: Object, path: tuple[str, ...], default: Any) -> object:
+    now = reduce(lambda group, key: group.get(key, {}), path, values) or default
+    if isinstance(now, int | float):
+        return not now if isinstance(now, bool) else now + (10 if now >= 600 else 1)
+    by_type = "other" if isinstance(now, str) else {"name": "other"} if isinstance(now, dict) else [{"name": "other"}]
+    return OTHER.get(".".join(path), OTHER.get(path[-1], by_type))
+
+
+def test_every_value_changes_an_object() -> None:
+    plain = helm.manifest(ALL_ON)
+    assert plain == helm.manifest(ALL_ON)
+
+    def idle(field: tuple[tuple[str, ...], str, Any]) -> str:
+        path, _, default = field
+        name = ".".join(path)
+        values = with_value(ALL_ON, *ONLY_WITH[name]) if name in ONLY_WITH else ALL_ON
+        before = plain if values is ALL_ON else helm.manifest(values)
+        return name if helm.manifest(with_value(values, name, other_than(values, path, default))) == before else ""
+
+    with ThreadPoolExecutor(2) as threads:
+        names = threads.map(idle, (each for each in chart.fields() if not isinstance(each[2], chart.Group)))
+        assert list(filter(None, names)) == []
+
+
+@every_example
+def test_every_pod_is_restricted_and_sized(example: str) -> None:
+    for spec in pod_specs(objects_of(example)):
+        assert spec["securityContext"]["runAsNonRoot"]
+        assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
+        for container in containers(spec):
+            assert container["resources"]["limits"]["memory"]
+            assert container["securityContext"] == {
+                "allowPrivilegeEscalation": False,
+                "readOnlyRootFilesystem": True,
+                "capabilities": {"drop": ["ALL"]},
+            }
+
+
+def test_by_default_no_custom_resource_is_needed_and_images_are_of_the_charts_version() -> None:
+    assert not [each["kind"] for each in rendered({}) if each["apiVersion"].startswith(CUSTOM)]
+    images = {each["image"] for spec in pod_specs(list(map(objects_of, helm.EXAMPLES))) for each in containers(spec)}
+    version = metadata.version("paceline")
+    assert {image.rpartition(":")[2] for image in images if "paceline" in image} == {version, f"{version}-cuda"}

@@ -1,0 +1,71 @@
+"""``helm install``, ``test`` and ``upgrade`` against a real control plane, while clients are answered."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+import pytest
+from paceline_client import AsyncClient
+
+from bench.chaos.riders import End, Rider, over_sdk
+from tests.deploy import helm
+from tests.deploy.control_plane import NETWORK, Kubelet, control_plane
+from tests.deploy.helm import CHART, Object
+from tests.deploy.test_chart import CUSTOM
+from tests.waiting import PATIENCE_S, until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.fleet]
+
+SMALL: Object = {
+    "pool": {"model": "fake:step_ms=50,eos=0", "models": {"fetch": False}, "resources": {"requests": {"cpu": "1"}}},
+    "router": {"preStopSeconds": 1, "drainSeconds": 1},
+}
+
+
+@pytest.fixture(scope="module")
+def kubelet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubelet]:
+    with control_plane(tmp_path_factory.mktemp("kubernetes")) as made:
+        yield made
+
+
+async def upgrade(values: Object, *options: str) -> None:
+    arguments = ["upgrade", "--install", "it", CHART, "--wait", f"--timeout={PATIENCE_S}s", "--values", "-", *options]
+    await asyncio.to_thread(helm.run, "helm", *arguments, stdin=json.dumps(values))
+
+
+def client_of(kubelet: Kubelet) -> AsyncClient:
+    """Nothing leads a Service's address to its pods here, so it tries all that a pod may get; routers have one port."""
+    key = base64.b64decode(kubelet.call("GET", "secrets/it-paceline")["data"]["api-key"]).decode()
+    return AsyncClient("ipv4:" + ",".join(f"{NETWORK}.{number}:9100" for number in range(10, 30)), api_key=key)
+
+
+@pytest.mark.usefixtures("kubelet")
+def test_the_api_server_takes_every_example() -> None:
+    for example in helm.EXAMPLES:
+        core = [o for o in helm.objects_of(example) if not o["apiVersion"].startswith(CUSTOM) and o["kind"] != "Pod"]
+        options = "--dry-run=server", "--validate=strict", "--warnings-as-errors"
+        helm.run("kubectl", "create", *options, "--filename=-", stdin="\n".join(map(json.dumps, core)))
+
+
+async def test_an_upgrade_rolls_workers_then_routers_and_loses_no_token(
+    kubelet: Kubelet, record_property: Callable[[str, str], None]
+) -> None:
+    await upgrade(SMALL, "--set=router.config.grpc_port=9100")
+    await asyncio.to_thread(helm.run, "helm", "test", "it")
+    kubelet.history.clear()
+    async with client_of(kubelet) as client:
+        riders = [Rider(str(n), over_sdk(client, f"Number {n}", {"max_tokens": 100, "seed": n})) for n in range(8)]
+        await asyncio.gather(*(rider.learn() for rider in riders))
+        riding = asyncio.gather(*(rider.ride(lambda: "router ends" in kubelet.history) for rider in riders))
+        await upgrade(SMALL, "--set=router.config.grpc_port=9100", "--set=image.tag=next")
+        await until(riding.done, "the old router to end")
+        assert [(model.verifiers, model.drafts) for model in await client.models()] == [(1, 1)]
+    ends = Counter(answer.end for rider in riders for answer in rider.answers)
+    assert set(ends) == {End.SAME}
+    assert set(kubelet.history[:2]) == {"verifier starts", "draft starts"}
+    assert kubelet.history[-1] == "router ends"
+    record_property("helm upgrade", f"{', '.join(kubelet.history)}; {ends[End.SAME]} answers, all the same as ever")
