@@ -36,6 +36,7 @@ from paceline.runtime.calls import HEALTH_CHECK
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.ports import authority, is_everywhere, is_loopback
 from paceline_client import AsyncClient
+from redis import Redis
 
 from bench import stats
 from bench.arguments import plain_parser
@@ -128,7 +129,9 @@ class Fleet:
 
     async def lose_redis(self) -> None:
         """For longer than a heartbeat lives; it comes back empty."""
-        psutil.Process(self._redis.pid).kill()
+        with Redis.from_url(self._redis.url) as client:
+            said: Any = client.info("server")
+        psutil.Process(said["process_id"]).kill()
         await self._redis.ended()
         await asyncio.sleep(6)
         await self._redis.launch()
