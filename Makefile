@@ -132,6 +132,9 @@ bench: install ## print every figure the README quotes, into bench/results too
 	$(BIN)/python -m bench.segments --check --report
 	$(BIN)/python -m bench.cache --check --report
 	$(BIN)/python -m bench.cache_faults --check --report
+	$(BIN)/python -m bench.simulator --check --report
+	$(BIN)/python -m bench.autoscale --check --report $(if $(REQUESTS),--trace $(REQUESTS))
+	$(BIN)/python -m bench.autoscale_fleet --check --report
 
 wheel: install ## a wheel for this kind of machine into dist/, with the kernels compiled
 	$(BIN)/python -m hatchling build -t wheel

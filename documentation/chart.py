@@ -10,6 +10,7 @@ import textwrap
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
+from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierConfig
 from pydantic import ConfigDict, Field
 from pydantic.alias_generators import to_camel
@@ -42,8 +43,9 @@ class Image(Group):
 
 
 class Scaling(Group):
-    owner: Literal["fixed", "hpa", "keda"] = "fixed"
-    """The one who sets `replicas`. `hpa` needs a custom metrics API, `keda` needs monitoring.prometheusUrl."""
+    owner: Literal["fixed", "hpa", "keda", "autoscaler"] = "fixed"
+    """The one who sets `replicas`. `hpa` needs a custom metrics API, `keda` needs monitoring.prometheusUrl.
+    `autoscaler` is ours, for one pool of verifiers and at most one of drafts."""
     replicas: int = Field(1, ge=0)
     """With `fixed`."""
     min: int = Field(1, ge=0)
@@ -145,6 +147,15 @@ class Router(Pods):
     """Any setting of docs/configuration.md; wins over the chart's."""
 
 
+class Autoscaler(Placed):
+    replicas: int = Field(2, ge=1)
+    """Of which one acts. They run if a pool's scaling.owner is `autoscaler`."""
+    resources: Native = resources("100m", "256Mi")
+    """Of its container."""
+    config: AutoscalerConfig = AutoscalerConfig()
+    """Its `profile` and `goals`, as `paceline simulate --values` writes them."""
+
+
 class Tls(Group):
     mode: Literal["none", "certManager", "secrets"] = "none"
     """Mutual TLS between the services. With `none` they know each other by the cluster's token alone."""
@@ -234,6 +245,7 @@ class Values(Group):
     pool: Pool = Pool()
     """What holds for every pool that doesn't say otherwise."""
     router: Router = Router()
+    autoscaler: Autoscaler = Autoscaler()
     registry: Literal["kubernetes", "redis"] = "kubernetes"
     """Where routers find workers."""
     existing_secret: str = ""

@@ -13,15 +13,21 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierConfig
 
 from documentation import chart
 
 ROOT = Path(__file__).parent.parent
-SERVICES: dict[str, type[Closed]] = {"verifier": VerifierConfig, "draft": DraftConfig, "router": RouterConfig}
+SERVICES: dict[str, type[Closed]] = {
+    "verifier": VerifierConfig,
+    "draft": DraftConfig,
+    "router": RouterConfig,
+    "autoscaler": AutoscalerConfig,
+}
 _CONFIGURATION = """\
 Each service takes these fields from a YAML file (`--config`) and from `--set key=value`, which wins. `paceline up`
-takes them for all services, with the service's name before them: `--set verifier.engine.kv_tokens=131072`. An unknown
+takes them for those it runs, with the service's name before them: `--set verifier.engine.kv_tokens=131072`. An unknown
 field is an error."""
 _REPORTS = """\
 What benches printed, with the command, the commit and the processor. Machines were shared, so look at ratios. Brackets

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import grpc
+import httpx
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.local.spec import SHIPPED
 
@@ -75,6 +76,10 @@ class Pod:
 
     def probe(self, probe: Object) -> bool:
         """As a kubelet does."""
+        if page := probe.get("httpGet"):
+            with suppress(httpx.TransportError):
+                return httpx.get(f"http://{self.address}:{page['port']}{page['path']}", trust_env=False).is_success
+            return False
         asked = probe["grpc"]
         with grpc.insecure_channel(f"{self.address}:{asked['port']}", [("grpc.enable_http_proxy", 0)]) as channel:
             try:

@@ -142,6 +142,7 @@ def test_every_metric_that_is_named_exists_where_it_is_looked_for() -> None:
         ("pool.scaling.min", 9, "expected at most scaling.max"),
         ("pool.scaling.owner", "keda", "monitoring.prometheusUrl: expected"),
         ("router", {"mode": "rayservice", "scaling": {"owner": "hpa"}}, "expected no other owner"),
+        ("drafts.main.scaling.owner", "autoscaler", "to own a pool of verifiers"),
         ("image.tag", "latest", "image/tag"),
         ("registry", "redis", "redis.mode: expected trial or external"),
     ],
@@ -162,6 +163,11 @@ def test_workers_are_reached_by_who_needs_them_and_routers_only_read() -> None:
     (role,) = named(objects, "Role").values()
     assert {verb for rule in role["rules"] for verb in rule["verbs"]} == {"list", "watch"}
     assert named(objects, "ServiceAccount")["it-paceline"]["automountServiceAccountToken"] is False
+
+
+def test_the_autoscaler_may_scale_lead_and_tell() -> None:
+    rules = named(objects_of("autoscaler"), "Role")["autoscaler"]["rules"]
+    assert {resource for rule in rules for resource in rule["resources"]} == {"deployments/scale", "leases", "events"}
 
 
 # What people complain of. That old pods pass for a rollout is in tests/unit/registry, scale to zero among the refusals.
@@ -187,6 +193,11 @@ def test_replicas_have_one_owner(example: str) -> None:
     objects = objects_of(example)
     owned = [*named(objects, "ScaledObject"), *named(objects, "HorizontalPodAutoscaler")]
     owned += [name for name, each in named(objects, "Deployment").items() if "replicas" in each["spec"]]
+    for role in named(objects, "Role").values():
+        scaled = [
+            name for rule in role["rules"] if "deployments/scale" in rule["resources"] for name in rule["resourceNames"]
+        ]
+        owned += [name.removeprefix("it-paceline-") for name in scaled]
     assert sorted(owned) == sorted(named(objects, "Deployment"))
 
 
@@ -210,7 +221,7 @@ def test_probes_are_the_right_way_round() -> None:
 
 ALL_ON: Object = {
     "existingSecret": "the-same-each-time",
-    "verifiers": {"scaled": {"scaling": {"owner": "keda"}}},
+    "verifiers": {"scaled": {"scaling": {"owner": "keda"}}, "ours": {"scaling": {"owner": "autoscaler"}}},
     "pool": {"drafter": {"checkpoint": "/drafter"}},
     "tls": {"mode": "certManager"},
     "redis": {"mode": "trial"},
@@ -226,7 +237,7 @@ ONLY_WITH = {"redis.urlSecret": ("redis", {"mode": "external", "urlSecret": "url
 OTHER: Object = {
     "digest": "sha256:" + 64 * "0", "pullPolicy": "Never", "owner": "hpa", "kind": "eagle3", "registry": "redis",
     "serviceType": "NodePort", "router.mode": "rayservice", "mode": "none", "config": {"max_sessions": 1},
-    "verifiers": {"other": {}}, "drafts": {"other": {}},
+    "autoscaler.config": {"model": "other"}, "verifiers": {"other": {}}, "drafts": {"other": {}},
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 

@@ -15,7 +15,7 @@ from bench.chaos.riders import End, Rider, over_sdk
 from tests.deploy import helm
 from tests.deploy.control_plane import NETWORK, Kubelet, control_plane
 from tests.deploy.helm import CHART, Object
-from tests.deploy.test_chart import CUSTOM
+from tests.deploy.test_chart import CUSTOM, with_value
 from tests.waiting import PATIENCE_S, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.fleet]
@@ -69,3 +69,16 @@ async def test_an_upgrade_rolls_workers_then_routers_and_loses_no_token(
     assert set(kubelet.history[:2]) == {"verifier starts", "draft starts"}
     assert kubelet.history[-1] == "router ends"
     record_property("helm upgrade", f"{', '.join(kubelet.history)}; {ends[End.SAME]} answers, all the same as ever")
+
+
+async def test_two_autoscalers_agree_on_one_that_scales_with_the_charts_role(kubelet: Kubelet) -> None:
+    values = with_value(SMALL, "verifiers.main.scaling", {"owner": "autoscaler", "min": 2})
+    same = "--set=router.config.grpc_port=9100", "--set=image.tag=next"
+    await upgrade(SMALL, *same)
+    kubelet.hosts["it-paceline-routers"] = kubelet.hosts["it-paceline-router"]
+    await upgrade(with_value(values, "autoscaler.config.goals.interval_s", 1), *same)
+    await until(lambda: kubelet.history[-1] == "verifier starts", "a second verifier")
+    events = kubelet.call("GET", "events?fieldSelector=reason=Load")["items"]
+    assert [each["message"].partition(":")[0] for each in events] == ["verifiers to 2 (load)"]
+    logs = [path.read_text() for path in kubelet.folder.glob("*autoscaler*/log")]
+    assert sorted("no change" in log or "(load)" in log for log in logs) == [False, True]

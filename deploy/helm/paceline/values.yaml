@@ -31,7 +31,8 @@ pool:
   # Of its image; wins over the tag.
   digest: ""
   scaling:
-    # The one who sets `replicas`. `hpa` needs a custom metrics API, `keda` needs monitoring.prometheusUrl.
+    # The one who sets `replicas`. `hpa` needs a custom metrics API, `keda` needs monitoring.prometheusUrl. `autoscaler`
+    # is ours, for one pool of verifiers and at most one of drafts.
     owner: "fixed"
     # With `fixed`.
     replicas: 1
@@ -94,7 +95,8 @@ router:
   # Of its image; wins over the tag.
   digest: ""
   scaling:
-    # The one who sets `replicas`. `hpa` needs a custom metrics API, `keda` needs monitoring.prometheusUrl.
+    # The one who sets `replicas`. `hpa` needs a custom metrics API, `keda` needs monitoring.prometheusUrl. `autoscaler`
+    # is ours, for one pool of verifiers and at most one of drafts.
     owner: "fixed"
     # With `fixed`.
     replicas: 1
@@ -135,6 +137,24 @@ router:
   # A name in that certificate, which Prometheus and `helm test` hold it to; by default the Service's.
   tlsServerName: ""
   # Any setting of docs/configuration.md; wins over the chart's.
+  config: {}
+
+autoscaler:
+  # Of its pods.
+  nodeSelector: {}
+  # Of its pods.
+  tolerations: []
+  # Of its pods.
+  affinity: {}
+  # Of its pods; one without a labelSelector gets theirs.
+  topologySpreadConstraints: []
+  # Of its pods.
+  priorityClassName: ""
+  # Of which one acts. They run if a pool's scaling.owner is `autoscaler`.
+  replicas: 2
+  # Of its container.
+  resources: {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"memory": "256Mi"}}
+  # Its `profile` and `goals`, as `paceline simulate --values` writes them.
   config: {}
 
 # Where routers find workers.

@@ -23,13 +23,16 @@ COMMANDS = {
     "dataset": "Capture a target's hidden states for training; plan and verify such target caches.",
     "train": "Train a drafter on a target cache.",
     "drafter": "Export and import trained drafters: vLLM's speculators, DeepSpec; import EAGLE-3.",
+    "simulate": "Replay requests on a simulated cluster: what would they see, and what would it cost?",
+    "autoscale": "Scale verifiers and draft workers together, on Kubernetes.",
     "models": "Fetch and list models on this machine.",
     "doctor": "Check whether this machine is ready.",
 }
+_FOLDERS = dict.fromkeys(("simulate", "autoscale"), "planning.")
 
 
 class Commands(click.Group):
-    """Command NAME is the attribute ``command`` of ``paceline.cli.NAME``."""
+    """Command NAME is the attribute ``command`` of ``paceline.cli.NAME``, or of that module in its folder."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -38,7 +41,7 @@ class Commands(click.Group):
         if cmd_name not in COMMANDS:
             return None
         try:
-            command = importlib.import_module(f"paceline.cli.{cmd_name}").command
+            command = importlib.import_module(f"paceline.cli.{_FOLDERS.get(cmd_name, '')}{cmd_name}").command
         except ModuleNotFoundError as error:
             missing = f"{cmd_name} needs {error.name}, which isn't installed; pip install 'paceline[all]'"
             raise click.ClickException(missing) from error

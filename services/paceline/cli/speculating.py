@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from paceline.telemetry import metrics
-
-_SAMPLE = re.compile(r"(?P<name>[\w:]+)(?:\{(?P<labels>.*)\})? (?P<value>\S+)")
-_LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
+from paceline.telemetry.exposition import samples
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +48,7 @@ class Speculating:
     def read(cls, text: str) -> Speculating:
         """Of what ``GET /metrics`` tells."""
         totals, drafters = defaultdict[str, float](float), dict[str, defaultdict[str, float]]()
-        for name, labels, value in _samples(text):
+        for name, labels, value in samples(text):
             totals[name] += value
             if "drafter" in labels:
                 drafters.setdefault(labels["drafter"], defaultdict(float))[name + labels.get("fate", "")] += value
@@ -89,10 +85,3 @@ class Speculating:
             "running": self.running, "waiting": self.waiting, "tokens_per_s": tokens_per_s, **self.drafts.as_json(),
             "drafters": {name: drafts.as_json() for name, drafts in self.drafters.items()},
         }  # fmt: skip
-
-
-def _samples(text: str) -> Iterator[tuple[str, dict[str, str], float]]:
-    for line in text.splitlines():
-        found = None if line.startswith("#") else _SAMPLE.fullmatch(line)
-        if found is not None:
-            yield found["name"], dict(_LABEL.findall(found["labels"] or "")), float(found["value"])

@@ -22,7 +22,7 @@ from starlette.types import ASGIApp
 
 from paceline.nouns.errors import DeadlineExceeded, InvalidRequest
 from paceline.runtime.config import Worker
-from paceline.runtime.http.application import Metrics, Pages, application
+from paceline.runtime.http.application import Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import authority, is_loopback, shared_socket
@@ -59,8 +59,8 @@ def admin_app(
     """
 
     async def metrics(request: Request) -> ASGIApp:
-        if scraper is not None and not is_token(_bearer(request), scraper):
-            trust.check(_bearer(request))
+        if scraper is not None and not is_token(bearer(request), scraper):
+            trust.check(bearer(request))
         return Metrics(pages[request.url.path]())
 
     async def healthz(request: Request) -> ASGIApp:
@@ -71,7 +71,7 @@ def admin_app(
         return Json({"status": "leaving" if leaving else "ok"}, status_code=503 if leaving else 200)
 
     async def drain(request: Request) -> ASGIApp:
-        trust.check(_bearer(request))
+        trust.check(bearer(request))
         timeout = request.query_params.get("timeout")
         timeout_s, left = patience_s if timeout is None else _seconds(timeout), 0
         try:
@@ -89,10 +89,6 @@ def admin_app(
         ("POST", "/admin/drain", drain),
         *(("GET", path, metrics) for path in pages),
     )
-
-
-def _bearer(request: Request) -> str:
-    return request.headers.get("authorization", "").removeprefix("Bearer ")
 
 
 def _seconds(text: str) -> float:

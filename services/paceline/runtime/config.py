@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, get_args
 
 import yaml
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -366,7 +366,7 @@ def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "conf
         field = ".".join(str(part) for part in first["loc"]) or source
         hint = f"in {source}"
         if first["type"] == "extra_forbidden":
-            names = ", ".join(sorted(type(_group(kind(), first["loc"])).model_fields))
+            names = ", ".join(sorted(_group(kind, first["loc"]).model_fields))
             raise InvalidRequest(field, expected=f"a known field ({names})", got=field, hint=hint) from error
         raise InvalidRequest(field, expected=_expected(first), got=first["input"], hint=hint) from error
 
@@ -392,7 +392,9 @@ def _expected(error: ErrorDetails) -> str:
         return " or ".join([*alternatives[1].split("|"), *(["nothing"] if alternatives[2] else [])])
     if kind == "literal_error":
         return str(context["expected"])
-    return _KINDS.get(kind.partition("_")[0]) or error["msg"].removeprefix("Input should be ")
+    return _KINDS.get(kind.partition("_")[0]) or error["msg"].removeprefix("Input should be ").removeprefix(
+        "Value error, "
+    )
 
 
 def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = ()) -> ConfigT:
@@ -406,7 +408,7 @@ def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = ()) -
         key, separator, text = override.partition("=")
         if not separator or not key:
             raise InvalidRequest("--set", expected="KEY=VALUE", got=override)
-        _assign(values, key.split("."), _override(override, text))
+        assign(values, key.split("."), _override(override, text))
     return parse(kind, expanded(values), source=path or "the command line")
 
 
@@ -440,16 +442,16 @@ def _field_lines(defaults: Closed, prefix: str) -> Iterator[str]:
             yield f"  {prefix}{name}  {field.description or 'a group of fields'}"
             yield from _field_lines(default, f"{prefix}{name}.")
         else:
-            yield f"  {prefix}{name}  {field.description} [{json.dumps(default)}]"
+            yield f"  {prefix}{name}  {' '.join((field.description or '').split())} [{json.dumps(default)}]"
 
 
-def _group(group: Closed, location: Sequence[int | str]) -> Closed:
-    """The group of fields that a field, known or not, belongs to."""
+def _group(group: type[Closed], location: Sequence[int | str]) -> type[Closed]:
+    """The group of fields that a field, known or not, belongs to; it may stand in a list, or be optional."""
     for part in location[:-1]:
-        inner = getattr(group, str(part), None)
-        if not isinstance(inner, Closed):
-            break
-        group = inner
+        if part in group.model_fields:
+            annotation = group.model_fields[str(part)].annotation
+            kinds = (each for each in (annotation, *get_args(annotation)) if isinstance(each, type))
+            group = next((each for each in kinds if issubclass(each, Closed)), group)
     return group
 
 
@@ -474,7 +476,8 @@ def _read(path: str) -> dict[str, Any]:
     return values
 
 
-def _assign(values: dict[str, Any], keys: list[str], value: object) -> None:
+def assign(values: dict[str, Any], keys: list[str], value: object) -> None:
+    """Set a field within its groups. Raises InvalidRequest if one of these is none."""
     for key in keys[:-1]:
         inner = values.setdefault(key, {})
         if not isinstance(inner, dict):

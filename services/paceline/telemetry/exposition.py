@@ -3,12 +3,23 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from paceline.telemetry.metrics import VLLM, Alias, Kind, Metric
 from paceline.telemetry.series import Totals
 
 Labels = Mapping[str, str]
+_SAMPLE = re.compile(
+    r"(?P<name>[\w:]+)(?:\{(?P<labels>.*)\})? (?P<value>[-+]?(?:\d+\.?\d*(?:e[-+]?\d+)?|inf|nan))", re.IGNORECASE
+)
+_LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
+
+
+def samples(text: str) -> Iterator[tuple[str, dict[str, str], float]]:
+    """Name, labels and value of each line of an exposition that has them."""
+    for found in filter(None, map(_SAMPLE.fullmatch, text.splitlines())):
+        yield found["name"], dict(_LABEL.findall(found["labels"] or "")), float(found["value"])
 
 
 def exposition(metrics: Iterable[Metric], totals: Totals) -> str:

@@ -2,6 +2,7 @@
 
     router                 all replicas together, at its HTTP port
     verifier, draft        at their admin port
+    autoscaler             at its port
 
 The second exposition, in vLLM's names, is at the end. Labels take values that the configuration or the models give;
 never what a client sent.
@@ -374,6 +375,32 @@ FAILED_DRAFT_RUNS = Metric(
     "sum by (drafter) (increase(paceline_failed_draft_runs_total[15m]))",
     ("drafter",),
     services=("draft",),
+)
+
+# The autoscaler -------------------------------------------------------------------------------------------------------
+
+SCALE_LEADER = Metric(
+    "paceline_autoscaler_leader",
+    Kind.GAUGE,
+    "1 for the one that acts.",
+    "sum(paceline_autoscaler_leader)",
+    services=("autoscaler",),
+)
+SCALE_DECISIONS = Metric(
+    "paceline_autoscaler_decisions_total",
+    Kind.COUNTER,
+    "Decisions, by the reason for changing a pool or holding it.",
+    "sum by (reason) (increase(paceline_autoscaler_decisions_total[15m]))",
+    ("reason",),
+    services=("autoscaler",),
+)
+DESIRED_REPLICAS = Metric(
+    "paceline_autoscaler_desired_replicas",
+    Kind.GAUGE,
+    "Workers that a pool should have now; the leader alone tells it.",
+    "max by (deployment) (paceline_autoscaler_desired_replicas)",
+    ("deployment",),
+    services=("autoscaler",),
 )
 
 METRICS: Mapping[str, Metric] = {each.name: each for each in list(globals().values()) if isinstance(each, Metric)}

@@ -23,6 +23,10 @@ VERIFY = "paceline.verify"
 """One session's part in one step of a target. A session that is catching up rides in several steps per round."""
 STEP = "paceline.step"
 """One forward pass of a target. Recorded only if a round in it is traced."""
+AUTOSCALE = "paceline.autoscale"
+"""One decision of the autoscaler; its event says it in words."""
+REASON = "paceline.reason"
+"""Of such a decision."""
 
 # Resource
 SERVICE_NAME = "service.name"

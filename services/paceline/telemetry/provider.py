@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from paceline.telemetry.ids import Ids
 
-Service = Literal["router", "draft", "verifier"]
+Service = Literal["router", "draft", "verifier", "autoscaler"]
 Fact = TypeVar("Fact")
 
 QUEUE_SPANS = 2048

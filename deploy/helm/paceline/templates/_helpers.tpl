@@ -178,6 +178,11 @@ tls: {cert_file: /etc/paceline/tls/tls.crt, key_file: /etc/paceline/tls/tls.key,
 {{- if eq $all.redis.mode "none" }}{{ fail "redis.mode: expected trial or external, as registry is redis; got none" }}{{ end }}
 registry: {redis: "${REDIS_URL}", name: "{{ .root.Release.Namespace }}.{{ .root.Release.Name }}"}
 {{- end }}
+{{ include "paceline.telemetry" . }}
+{{- end }}
+
+{{- define "paceline.telemetry" -}}
+{{- $all := .root.Values -}}
 {{- if or $all.monitoring.otlpEndpoint $all.jaeger.enabled }}
 telemetry:
   otlp_endpoint: {{ $all.monitoring.otlpEndpoint | default (printf "http://%s-jaeger:4317" (include "paceline.name" .root)) }}

@@ -22,6 +22,8 @@ redis:
 jaeger:
   - {from: [{{ $release }}], ports: [{port: 4317}]}
 {{- end }}
+autoscaler:
+  - {from: {{ $scrapers }}, ports: [{port: 9001}]}
 router:
   - {from: {{ toJson $policy.clients }}, ports: [{port: 8000}, {port: 9000}]}
   - {from: {{ $scrapers }}, ports: [{port: 8000}]}

@@ -37,7 +37,7 @@ from paceline.router.http.stream import Answering, Reply
 from paceline.router.http.tokens import Tokenizers
 from paceline.router.limits import longest_context, most_tellable, require_tellable
 from paceline.runtime.complaints import Complaints
-from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application
+from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import Json, error_response
 from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
@@ -265,8 +265,7 @@ class _Api:
 
     async def metrics(self, scraper: str, request: HttpRequest) -> ASGIApp:
         """For Prometheus, of all replicas together."""
-        scraping = is_token(request.headers.get("authorization", "").removeprefix("Bearer "), scraper)
-        if not scraping and not self._caller(request).admin:  # as for counters in ``status``
+        if not is_token(bearer(request), scraper) and not self._caller(request).admin:  # as for counters in ``status``
             raise Unauthenticated("metrics are told to admins: expected a key with `admin: true`")
         return Metrics(self._pages[request.url.path]())
 

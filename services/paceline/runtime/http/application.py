@@ -25,6 +25,11 @@ class Metrics(Response):
     media_type = "text/plain; version=0.0.4"
 
 
+def bearer(request: Request) -> str:
+    """The token that a request brings."""
+    return request.headers.get("authorization", "").removeprefix("Bearer ")
+
+
 def application(*handlers: tuple[str, str, Handler]) -> Starlette:
     """Args: handlers: method, path, and who answers."""
     app = Starlette(

@@ -1,0 +1,1 @@
+"""Commands about how many workers there should be."""
