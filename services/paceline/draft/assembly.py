@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -169,7 +170,7 @@ def _hidden(name: str, config: DraftConfig, progress: Progress) -> Offered:
         raise InvalidRequest("hidden.checkpoint", expected=f"a folder for the drafter `{name}`", got="")
     import torch  # noqa: PLC0415  # see above
 
-    from paceline.drafters.hidden.checkpoint import read_config  # noqa: PLC0415
+    from paceline.drafters.hidden.checkpoint import WEIGHTS, read_config  # noqa: PLC0415
     from paceline.drafters.hidden.loading import load_drafter  # noqa: PLC0415
     from paceline.engine.cpu import native  # noqa: PLC0415
     from paceline.engine.files import models  # noqa: PLC0415
@@ -195,8 +196,11 @@ def _hidden(name: str, config: DraftConfig, progress: Progress) -> Offered:
     )
     drafter = loaded.drafter
     progress(f"drafter {name}: {folder} for {target}, up to {found.draft_tokens} tokens, {loaded.kernels} kernels")
+    with (folder / WEIGHTS).open("rb") as weights:
+        fingerprint = hashlib.file_digest(weights, "sha256").hexdigest()
     model = common.ModelDescription(
         model_id=drafter.model_id,
+        fingerprint=fingerprint,
         vocab_size=found.vocab_size,
         context_length=found.max_position_embeddings,
         tokenizer_fingerprint=text.fingerprint(loaded.tokenizer_files),

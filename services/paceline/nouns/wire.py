@@ -580,7 +580,14 @@ def from_draft_description(message: draft.DraftDescription) -> DraftInfo:
     return DraftInfo(
         incarnation=message.incarnation,
         drafters=tuple(
-            DrafterInfo(drafter.name, drafter.model.tokenizer_fingerprint, drafter.needs_features, drafter.projector)
+            DrafterInfo(
+                drafter.name,
+                drafter.model.tokenizer_fingerprint,
+                drafter.needs_features,
+                drafter.projector,
+                drafter.model.model_id,
+                drafter.model.fingerprint,
+            )
             for drafter in message.drafters
         ),
         default_drafter=message.default_drafter,

@@ -60,6 +60,8 @@ class DrafterInfo:
     tokenizer_fingerprint: str = ""
     needs_features: bool = False
     projector: str = ""  # that its features must come from
+    model_id: str = ""
+    fingerprint: str = ""  # of its weights; lookups have none
 
     def reads(self, verifier: VerifierInfo) -> bool:
         """Whether it reads what the target writes."""

@@ -182,6 +182,7 @@ class Cohorts:
             rows=others * self._rows_per_session.get(1.0),
             tokens=others * self._tokens_per_session.get(1.0),
             wait_s=self.draft_s.get(0.0) if others else 0.0,
+            company=others + 1,
         )
 
     def observe_commit(self, tokens: int, network_s: float) -> None:

@@ -12,6 +12,9 @@ START + n · UPKEEP tokens, and the cost of one round, against plain decoding.
 Text that is guessed well but for a name at its beginning would empty the purse at once, and then wait long for the
 upkeep. So a session that has little stakes half of it at most on the rows of one round.
 
+The first session of a batch to ask has all others wait for its drafts, which pays nobody; yet if all asked, all would
+gain. So where the drafter's usual drafts would pay their part of that wait, a session is charged its part alone.
+
 A session that does not ask probes after FIRST_PAUSE rounds, twice as many after each probe in vain up to LAST_PAUSE,
 once its purse can pay for it: so after at most max(LAST_PAUSE, 2 · MOST_LOST / UPKEEP) rounds.
 
@@ -175,6 +178,7 @@ class Load:
     tokens: float = 0.0  # they commit in it
     wait_s: float = 0.0  # their drafts are waited for anyway
     sharing: float = 1.0  # sessions, this one too, that share the time their drafts take
+    company: float = 1.0  # sessions, this one too, that would share it if they asked
     priced: bool = False  # a token per ``plain_s`` is what time is worth already, whatever this session does
     plain_s: float = field(init=False)  # of a round in which the session asks for nothing
     _steps_s: dict[float, float] = field(init=False, default_factory=dict)  # the sessions of a step ask much the same
@@ -216,6 +220,7 @@ class Payoff:
         self.record = record
         self._own = Survival(record.survival, weight=OWN_WEIGHT, memory=MEMORY)
         self._pause = FIRST_PAUSE
+        self._part = 1.0  # of the time that its drafts take, what it is charged
         self._quiet = 0  # rounds since the last question
         self._whole = 0  # proposals in a row of which all that was asked for was accepted
         self._plan, self._most, self._holds = (0, False), 0, 0  # see _planned
@@ -302,9 +307,11 @@ class Payoff:
             return most, True  # nobody knows yet what anything costs
         gains, lengths = self._own.gains(most), self._own.lengths(most)
         draft_s, others = self.record.times.seconds, load.tokens + 1
+        shared_s = load.round_s(draft_s(1) / load.company, 2) - plain_s
+        self._part = 1 / load.company if self.record.survival.accepted(0) > shared_s * others / plain_s else 1.0
         best, best_rate, best_value, best_s = 1, -math.inf, 0.0, plain_s
         for k in range(1, most + 1):
-            took_s = load.round_s(draft_s(k), 1 + lengths[k])
+            took_s = load.round_s(self._part * draft_s(k), 1 + lengths[k])
             value = gains[k] - (took_s - plain_s) * others / plain_s
             rate = value if load.priced else (others + gains[k]) / took_s
             if rate > best_rate:
@@ -322,5 +329,5 @@ class Payoff:
         plain_s = load.plain_s
         if plain_s <= 0:
             return 0.0
-        cost_s = load.round_s(draft_s, 1 + verified) - plain_s
+        cost_s = load.round_s(self._part * draft_s, 1 + verified) - plain_s
         return min(MOST_LOST, max(0.0, cost_s * (load.tokens + 1) / plain_s))

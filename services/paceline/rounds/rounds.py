@@ -85,7 +85,7 @@ from paceline.nouns.messages import (
 )
 from paceline.nouns.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.nouns.requests import Committed, Completed, Event, Started, Waits
-from paceline.nouns.workers import DraftInfo, Side, VerifierInfo
+from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 from paceline.rounds.affinity import Affinity, beginnings
 from paceline.rounds.cohorts import Cohorts
 from paceline.rounds.cost import CostCurve
@@ -324,7 +324,7 @@ class Rounds:
         self.perf = perf
         self._observers, self._traced = observers, traced and bool(observers)
         self._ready = Ready()
-        self._records: dict[tuple[str, str], DrafterRecord] = {}  # by target model and drafter
+        self._records: dict[tuple[str, DrafterInfo], DrafterRecord] = {}  # by target model; new weights begin anew
         # A heap; a timer that is out of date does nothing.
         self._timers: list[tuple[float, int, Callable[[float], None]]] = []
         self._set = 0  # timers so far: among equal times the first set is the first run
@@ -609,7 +609,7 @@ class Rounds:
             self._look_later(session, Side.DRAFT, now + self.policy.retry_max_s)
             return
         worker, drafter = found
-        record = self._records.setdefault((session.model.model_id, drafter.name), DrafterRecord())
+        record = self._records.setdefault((session.model.model_id, drafter), DrafterRecord())
         if session.payoff is None or session.payoff.record is not record:
             session.payoff = Payoff(record)
         session.patience.forget()

@@ -115,7 +115,8 @@ def joint(outlook: Outlook, goals: Goals) -> Sizes:
     def option(drafts: int) -> tuple[float, float, int, int]:
         fewest = bisect_left(counts, True, hi=len(counts) - 1, key=lambda count: miss(count / PARTS, drafts) <= 1)
         verifiers = counts[fewest] / PARTS
-        cost = verifiers * goals.verifiers.gpus + drafts * goals.drafts.gpus
+        paid = verifiers if verifiers > 2 else math.ceil(verifiers)  # of so few, rounding is most of the cost
+        cost = paid * goals.verifiers.gpus + drafts * goals.drafts.gpus
         missed, same = miss(verifiers, drafts), drafts == pools[Side.DRAFT].desired
         if missed == math.inf:  # overloaded whatever is done: no time to take draft workers away
             return missed, not same, math.ceil(verifiers), drafts

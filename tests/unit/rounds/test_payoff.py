@@ -234,3 +234,9 @@ def test_a_name_at_the_beginning_of_a_known_text_does_not_end_the_drafting() -> 
     known = Simulated(Payoff(experienced(0.9, cheap)), lambda position: 8 * (position > 2), cheap, row=0.18).run(128)
     assert known.asked.count(0) < 20
     assert known.speedup > 2
+
+
+def test_a_batch_in_which_nobody_drafts_begins_to_if_all_would_gain() -> None:
+    plain = Load(lambda rows: 1.0, rows=30, tokens=30, company=31)
+    assert Payoff(experienced(0.8, block)).choose(8, plain) > 0
+    assert Payoff(experienced(0.1, block)).choose(8, plain) == 0
