@@ -13,10 +13,11 @@ PARALLEL ?= -n 3 --dist loadgroup
 # Programs that tests of deploy/ use, from conda-forge; those on the PATH do as well.
 TOOLS_helm := kubernetes-helm=4.2
 TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
+TOOLS_jaeger := jaeger-all-in-one=1.31
 PROTOS := $(wildcard proto/paceline/v1/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help run install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images chaos clients bench wheel wheel-test arm interchange clean
+.PHONY: help run install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench wheel wheel-test arm interchange clean
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -98,6 +99,11 @@ images: install ## lint the Dockerfile (needs npx), weigh what the images hold, 
 	npx --yes dockerfile-utils@0.16.3 lint deploy/docker/Dockerfile
 	$(BIN)/python -m bench.images --report --sbom dist
 
+traces: install .tools/jaeger ## a real trace in Phoenix (in .venv-phoenix, made for it) and in Jaeger; needs chromium
+	test -x .venv-phoenix/bin/python || $(PYTHON) -m venv .venv-phoenix
+	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1
+	$(BIN)/python -m bench.traces --check --report --phoenix .venv-phoenix/bin/phoenix --jaeger .tools/jaeger/bin/jaeger-all-in-one
+
 chaos: install ## does anybody lose an answer while parts of a cluster are killed? up to 15 minutes, into bench/results too
 	$(BIN)/python -m bench.chaos --check --report
 
@@ -135,6 +141,8 @@ bench: install ## print every figure the README quotes, into bench/results too
 	$(BIN)/python -m bench.simulator --check --report
 	$(BIN)/python -m bench.autoscale --check --report $(if $(REQUESTS),--trace $(REQUESTS))
 	$(BIN)/python -m bench.autoscale_fleet --check --report
+	$(BIN)/python -m bench.audit --check --report
+	$(BIN)/python -m bench.drift --check --report
 
 wheel: install ## a wheel for this kind of machine into dist/, with the kernels compiled
 	$(BIN)/python -m hatchling build -t wheel
@@ -154,4 +162,4 @@ interchange: install ## does vLLM's speculators compute what we compute? (in .ve
 	PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench.interchange --check
 
 clean: ## remove the virtual environments, wheels and caches
-	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

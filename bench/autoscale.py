@@ -11,7 +11,8 @@ the simulator's made-up one, a draft worker costs a quarter of a verifier, and a
 
 The first three are searched for each scenario, with hindsight. Best is the cheapest that attains as much as ours, else
 the one that attains most. Ours runs on its defaults, which were chosen on the trace's first half hour (``--tuning``),
-and are reported on the second, with another seed.
+and are reported on the second, with another seed. (They were chosen twice: the second time after the spike was lost
+here, on five spikes in the first half.)
 
 The bars, against the best HPA: no more GPU-hours in four scenarios of five; attainment never more than 2 points lower;
 every decision explained. To be no worse in attainment too is printed, and is no bar: the best HPA is chosen for
@@ -36,6 +37,7 @@ from paceline.scaling.signals import Observation, ratio
 from paceline.simulator.scenario import Scenario
 from paceline.simulator.simulation import Scaler, simulate
 
+from bench import stats
 from bench.arguments import plain_parser
 from bench.report import begun
 
@@ -181,9 +183,8 @@ def main() -> int:
             f"attainment at most 2 points below it: {behind:.2f}": behind <= 2,
             f"no decision unexplained: {unexplained}": not unexplained,
         }
-        for words, met in bars.items():
-            print(f"bar: {words} {'met' if met else 'MISSED'}")
-    return 0 if all(bars.values()) or not arguments.check else 1
+        met = stats.bars(bars)
+    return 0 if met or not arguments.check else 1
 
 
 if __name__ == "__main__":

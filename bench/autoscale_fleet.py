@@ -31,6 +31,7 @@ from paceline.local.child import Child, ChildState, ProcessSpec
 from paceline.registry.kube import connected
 from paceline_client import AsyncClient
 
+from bench import stats
 from bench.arguments import plain_parser
 from bench.chaos.riders import End, Rider, over_sdk
 from bench.report import begun
@@ -163,9 +164,7 @@ async def measure() -> bool:
         f"verifiers follow: {quiet}, {loaded}, {noise}, {back}": quiet == back < loaded < noise,
         "draft workers go and come back:": min(drafts for _, drafts in sizes[2]) == 0 < sizes[3][-1][1],
     }
-    for words, met in bars.items():
-        print(f"bar: {words} {'met' if met else 'MISSED'}")
-    return all(bars.values())
+    return stats.bars(bars)
 
 
 def main() -> int:

@@ -55,11 +55,11 @@ async def near(name: str) -> bool:
     spec, drafter, loads, bar = CLUSTERS[name]
     prompts, met = mixed(70), True
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
-        profile = await measure(client, prompts[:14], k=K, drafter=drafter, tokens=TOKENS)
+        profile = await measure(client, prompts[:30], k=K, drafter=drafter, tokens=TOKENS)
         print(f"{name}: {profile.model_dump_json(exclude_unset=True)}")
         for load in loads:
             began = time.monotonic()
-            answers = await answered(client, prompts[14:][: max(10, 2 * load)], load, drafter)
+            answers = await answered(client, prompts[30:][: max(10, 2 * load)], load, drafter)
             speed, between_ms = simulated(profile, [each.prompt_tokens for each in answers], load)
             real_speed = TOKENS * len(answers) / (max(each.moments[-1] for each in answers) - began)
             real_ms = statistics.median(1e3 * (each.moments[-1] - each.moments[0]) / (TOKENS - 1) for each in answers)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from scipy import stats as scipy_stats
@@ -65,6 +65,13 @@ def spread(values: Sequence[float]) -> str:
 def millis(seconds: Sequence[float]) -> str:
     """``spread`` in milliseconds."""
     return spread([1e3 * each for each in seconds])
+
+
+def bars(met: Mapping[str, bool]) -> bool:
+    """Print bars that need no interval; whether all are met."""
+    for words, holds in met.items():
+        print(f"bar: {words} {'met' if holds else 'MISSED'}", flush=True)
+    return all(met.values())
 
 
 def at_most(name: str, interval: Interval, bar: float) -> bool:

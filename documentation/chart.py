@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
 from paceline.autoscaler.settings import AutoscalerConfig
+from paceline.guardrails.rules import RuleBook
 from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierConfig
 from pydantic import ConfigDict, Field
 from pydantic.alias_generators import to_camel
@@ -143,6 +144,10 @@ class Router(Pods):
     """A TLS Secret for both of its doors; empty for plain text, behind a gateway that ends TLS."""
     tls_server_name: str = ""
     """A name in that certificate, which Prometheus and `helm test` hold it to; by default the Service's."""
+    audit_claim: str = ""
+    """A PersistentVolumeClaim of yours for the audit log, ReadWriteMany for several nodes; empty for no log."""
+    guardrails: RuleBook = RuleBook()
+    """As in docs/guides/guardrails.md. A change reaches the routers without a restart. Quote `off` and the version."""
     config: RouterConfig = RouterConfig()
     """Any setting of docs/configuration.md; wins over the chart's."""
 

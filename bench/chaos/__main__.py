@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from paceline.local.spec import ClusterSpec
 from paceline_client import GenerateOptions, Speculation
 
+from bench import stats
 from bench.arguments import plain_parser
 from bench.chaos.faults import FAULTS, Fault
 from bench.chaos.riders import Answer, End, Rider, riders
@@ -143,9 +144,7 @@ def judge(crowd: Sequence[Rider], wanted: int, faults: int, *, all_struck: bool)
         f"at least {wanted} answers: {came(crowd)}": came(crowd) >= wanted,
         f"all {faults} faults struck:": all_struck,
     }
-    for name, met in bars.items():
-        print(f"bar: {name} {'met' if met else 'MISSED'}")
-    return all(bars.values())
+    return stats.bars(bars)
 
 
 def main() -> int:

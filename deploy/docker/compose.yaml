@@ -80,6 +80,8 @@ services:
   jaeger:
     <<: *confined
     image: jaegertracing/jaeger:2.20.0
+    command: [--config, /etc/jaeger/config.yaml]
+    volumes: ["../jaeger:/etc/jaeger:ro"]
     ports: ["127.0.0.1:16686:16686"]
 
   prometheus:

@@ -77,3 +77,9 @@ groups:
         annotations:
           summary: The target accepts {{ $value | humanizePercentage }} of what drafter {{ $labels.drafter }} proposes.
           action: Train a drafter on this traffic (`paceline train`), or take another.
+      - alert: PacelineUnaudited
+        expr: sum(increase(paceline_unaudited_answers_total[5m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: Answers leave before the audit log has them.
+          action: Its disk is full or slow; the router's log says which.

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from paceline.audit.reading import answers
 from paceline_client import Client, Speculation
 
 from tests.deploy import helm
@@ -57,7 +58,7 @@ def test_compose(pods_of: Pods, monkeypatch: pytest.MonkeyPatch) -> None:
     services, stages = json.loads(read)["services"], (DEPLOY / "docker/Dockerfile").read_text()
     pods = pods_of(services)
     for name, service in services.items():
-        if service.get("command"):  # the others are not ours, and run as their images say
+        if "build" in service or name == "redis":  # the others only watch
             entry = "build" in service and re.search(
                 rf"(?s) AS {service['build']['target']}\n.*?ENTRYPOINT (.*?\])", stages
             )
@@ -77,7 +78,7 @@ def test_compose(pods_of: Pods, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_chart(pods_of: Pods, tmp_path: Path) -> None:
     """The demo's, with TLS on every hop. It has no API server: test_kubernetes has."""
-    router = {"tlsSecret": "door", "waitForWorkersSeconds": 0}
+    router = {"tlsSecret": "door", "waitForWorkersSeconds": 0, "auditClaim": "a", "guardrails": {"version": "7"}}
     changes = {"registry": "redis", "tls": {"mode": "secrets"}, "jaeger": {}, "router": router}
     objects, authority = helm.rendered(helm.values_of("cpu-demo") | changes), Authority()
     for role in ("router", "verifier", "draft"):
@@ -103,3 +104,6 @@ def test_chart(pods_of: Pods, tmp_path: Path) -> None:
     asking = pods["it-paceline-test"]
     assert asking.run(test, test["containers"][0], find).wait(PATIENCE_S) == 0, asking.log
     assert re.match(r"SmolLM2-135M-Instruct: \S", asking.log)
+    (audited,) = answers(pods["it-paceline-router"].folder / "audit/log", bool)
+    assert audited.request["guardrails"].startswith("7@")
+    assert all(token.fingerprint or token.drafter != "dspark" for token in audited.tokens())

@@ -21,7 +21,7 @@ class Assembly:
         self.numerics_class = ""
         self.lease_epoch = 0
         self.class_changed = False
-        self.lossy = False
+        self.lossy = self.unaudited = False
         self.tokens: list[Token] = []
         self.prompt_logprobs: tuple[TokenLogprobs, ...] = ()
         self.finish: Finish | None = None
@@ -83,6 +83,7 @@ class Assembly:
             text = self._unseen(message)
         tokens = self._tokens(message, known)
         self.lossy |= message.lossy
+        self.unaudited |= message.unaudited
         prompt_logprobs = () if self.prompt_logprobs else logprobs_of(message.prompt_logprobs)
         self.prompt_logprobs = self.prompt_logprobs or prompt_logprobs
         self._starts[received] = len(self._text)
@@ -101,6 +102,7 @@ class Assembly:
             verified=message.verified,
             accepted=message.accepted,
             lossy=message.lossy,
+            unaudited=message.unaudited,
             prompt_logprobs=prompt_logprobs,
             confidence=tuple(message.confidence),
         )

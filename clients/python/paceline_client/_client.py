@@ -17,7 +17,7 @@ from paceline.v1.generation_pb2_grpc import GenerationServiceStub
 
 from paceline_client._config import DEFAULT_TIMEOUT_S, MODELS_TIMEOUT_S, WHOLE, Config, channel_options
 from paceline_client._errors import TRUNCATED, Failure, PacelineError, StreamClosedError, error_of, failure_of
-from paceline_client._options import GenerateOptions, build_request, check_timeout, check_traceparent
+from paceline_client._options import GenerateOptions, baggage_metadata, build_request, check_timeout, check_traceparent
 from paceline_client._resume import Exchange
 from paceline_client._retry import Retry, RetryPolicy
 from paceline_client._targets import Targets
@@ -241,7 +241,8 @@ class Client:
             now=self._clock(),
             random=self._random,
         )
-        metadata = self._config.metadata(check_traceparent(options.get("traceparent", ""))) + more
+        metadata = self._config.metadata(check_traceparent(options.get("traceparent", "")))
+        metadata += baggage_metadata(options) + more
         return Stream(exchange, self._targets, metadata, self._sleep, self._clock)
 
     def models(self, *, timeout: float = MODELS_TIMEOUT_S) -> tuple[Model, ...]:
@@ -506,7 +507,8 @@ class AsyncClient:
             now=self._clock(),
             random=self._random,
         )
-        metadata = self._config.metadata(check_traceparent(options.get("traceparent", ""))) + more
+        metadata = self._config.metadata(check_traceparent(options.get("traceparent", "")))
+        metadata += baggage_metadata(options) + more
         return AsyncStream(exchange, self._targets, metadata, self._sleep, self._clock)
 
     async def models(self, *, timeout: float = MODELS_TIMEOUT_S) -> tuple[Model, ...]:

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypedDict
+from urllib.parse import quote
 
 from paceline.v1 import generation_pb2
 
@@ -119,6 +120,8 @@ class GenerateOptions(TypedDict, total=False):
     """Seconds for the whole answer, retries included; None for the client's own."""
     traceparent: str
     """W3C trace context of the caller, passed on as it is."""
+    baggage: Mapping[str, str]
+    """W3C baggage, for traces. Guardrails read ``paceline.domain``; the audit log keeps ``paceline.prompt_version``."""
 
 
 def build_request(prompt: str | Sequence[int] | None, options: GenerateOptions) -> generation_pb2.GenerateRequest:
@@ -158,6 +161,15 @@ def check_timeout(value: float, field: str = "timeout") -> float:
     if value == 0:
         raise _INVALID(field, expected="seconds above 0", got=value)
     return value
+
+
+def baggage_metadata(options: GenerateOptions) -> tuple[tuple[str, str], ...]:
+    """What carries the option, if it is given. Raises InvalidRequestError."""
+    baggage = options.get("baggage", {})
+    if not isinstance(baggage, Mapping):
+        raise _INVALID("baggage", expected="a mapping of texts to texts", got=baggage)
+    members = ("=".join(quote(checks.text("baggage", part), safe="") for part in pair) for pair in baggage.items())
+    return (("baggage", ",".join(members)),) if baggage else ()
 
 
 def check_traceparent(value: str) -> str:

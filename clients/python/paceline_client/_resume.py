@@ -148,6 +148,7 @@ class Exchange:
             class_changed=assembly.class_changed,
             prompt_logprobs=assembly.prompt_logprobs,
             lossy=assembly.lossy,
+            unaudited=assembly.unaudited,
         )
 
     def _take(self, response: generation_pb2.GenerateResponse, now: float) -> Chunk | None:

@@ -90,6 +90,8 @@ class Chunk:
     """Draft tokens the target agreed with."""
     lossy: bool = False
     """True if ``relaxed_acceptance`` accepted a draft token that the target alone would not have written."""
+    unaudited: bool = False
+    """Whether tokens left a router before its audit log had them."""
     prompt_logprobs: tuple[TokenLogprobs, ...] = ()
     """Of the prompt's tokens from the second on, with the first tokens, if ``prompt_logprobs`` was asked for."""
     confidence: tuple[float, ...] = ()
@@ -224,6 +226,8 @@ class Generation:
     """Of the prompt's tokens from the second on, if ``prompt_logprobs`` was asked for."""
     lossy: bool = False
     """True if ``relaxed_acceptance`` changed a token."""
+    unaudited: bool = False
+    """Whether tokens left a router before its audit log had them."""
 
     @property
     def token_ids(self) -> tuple[int, ...]:

@@ -136,6 +136,10 @@ router:
   tlsSecret: ""
   # A name in that certificate, which Prometheus and `helm test` hold it to; by default the Service's.
   tlsServerName: ""
+  # A PersistentVolumeClaim of yours for the audit log, ReadWriteMany for several nodes; empty for no log.
+  auditClaim: ""
+  # As in docs/guides/guardrails.md. A change reaches the routers without a restart. Quote `off` and the version.
+  guardrails: {}
   # Any setting of docs/configuration.md; wins over the chart's.
   config: {}
 

@@ -74,8 +74,10 @@ class Autoscaler:
     def text(self) -> str:
         """Its metrics. Sizes are told by a leader that knows them, and by nobody else: 0 would be followed."""
         self._book.number(metrics.SCALE_LEADER).set(self._leads())
-        sizes = {(metrics.DESIRED_REPLICAS.name, (self._names[side],)): [size] for side, size in self._meant.items()}
-        return exposition(metrics.of("autoscaler"), {**self._book.totals(), **(sizes if self._leads() else {})})
+        totals = dict(self._book.totals())
+        for side, size in self._meant.items() if self._leads() else ():
+            totals[metrics.DESIRED_REPLICAS.name, (self._names[side],)] = [size]
+        return exposition(metrics.of("autoscaler"), totals)
 
     async def turn(self) -> Decision | None:
         """What was decided; None if another leads."""

@@ -23,12 +23,18 @@ COMMANDS = {
     "dataset": "Capture a target's hidden states for training; plan and verify such target caches.",
     "train": "Train a drafter on a target cache.",
     "drafter": "Export and import trained drafters: vLLM's speculators, DeepSpec; import EAGLE-3.",
+    "audit": "Tell which model wrote each token of a request; verify the audit log.",
+    "replay": "Ask an audited request again, and compare.",
+    "failures": "List requests that failed, or tell all about one.",
+    "trace": "Tell who wrote each token of a request, from Jaeger.",
+    "guardrails": "Check rules on drafters, and try them on recorded traffic.",
     "simulate": "Replay requests on a simulated cluster: what would they see, and what would it cost?",
     "autoscale": "Scale verifiers and draft workers together, on Kubernetes.",
     "models": "Fetch and list models on this machine.",
     "doctor": "Check whether this machine is ready.",
 }
 _FOLDERS = dict.fromkeys(("simulate", "autoscale"), "planning.")
+_FOLDERS |= dict.fromkeys(("audit", "replay", "failures", "trace", "guardrails"), "provenance.")
 
 
 class Commands(click.Group):

@@ -5,11 +5,13 @@ An observer is a function of a fact. It is called on an event loop, between roun
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from paceline.nouns.messages import StepReport, Trace
+from paceline.nouns.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
+from paceline.nouns.messages import NO_TRACE, StepReport, Trace
 from paceline.nouns.often import noun
-from paceline.nouns.requests import NO_WAITS, Committed, Completed, Waits
+from paceline.nouns.params import SamplingParams
+from paceline.nouns.requests import NO_WAITS, Committed, Completed, Request, ToolCall, Waits
 
 
 @dataclass(slots=True)
@@ -21,6 +23,37 @@ class AnswerFact:
     prompt_tokens: int = 0
     lasted_s: float = 0.0
     outcome: Completed | BaseException | None = None
+    request: Request = field(default_factory=Request)
+    trace: Trace = NO_TRACE  # of its span
+    # Once it has a session:
+    session_id: str = ""
+    prompt: tuple[int, ...] = ()
+    sampling: SamplingParams | None = None
+    calls: tuple[ToolCall, ...] = ()
+    drifted: bool = False  # it had drafts of a drafter that a guardrail had fired on
+
+    @property
+    def failed(self) -> bool:
+        """Whether it ended with an error other than a refusal, or than having to go on elsewhere."""
+        theirs = InvalidRequest | NotFound | Overloaded | StaleLease | Leaving
+        return isinstance(self.outcome, Exception) and not isinstance(self.outcome, theirs)
+
+
+@dataclass(frozen=True, slots=True)
+class Pairing:
+    """Who a round was with, when it began."""
+
+    model: str = ""
+    fingerprint: str = ""
+    numerics_class: str = ""
+    verifier_incarnation: str = ""
+    drafter: str = ""
+    draft_model: str = ""
+    draft_fingerprint: str = ""
+    draft_incarnation: str = ""
+
+
+UNPAIRED = Pairing()
 
 
 @noun(frozen=True, slots=True)
@@ -38,6 +71,7 @@ class RoundFact:
     verifier: str = ""
     chosen_for: int = 0  # tokens of the session that it had probably computed; 0: it was the least busy
     since_s: float = 0.0  # since the round before it was committed or, for an answer's first one, the request arrived
+    pairing: Pairing = UNPAIRED
 
 
 @dataclass(frozen=True, slots=True)

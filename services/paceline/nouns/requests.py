@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Literal
 
 from paceline.nouns.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
 from paceline.nouns.often import noun
 from paceline.nouns.params import Grammar, SamplingParams, SpeculationParams, VerificationMode
+
+ContentPolicy = Literal["text", "ids", "hashes"]
+DOMAIN, PROMPT_VERSION = "paceline.domain", "paceline.prompt_version"  # keys of baggage
 
 Text = str | tuple[str, ...]  # as it is, or in parts
 
@@ -122,6 +126,13 @@ class Request:
     charge: Callable[[int], object] = field(default=lambda _: None, compare=False)  # is told of the tokens it takes
     timeout_s: float | None = None
     trace: Trace = NO_TRACE
+    baggage: Mapping[str, str] = field(default_factory=dict)  # the caller's, W3C
+    content: ContentPolicy = "ids"  # the tenant's
+
+    @property
+    def domain(self) -> str:
+        """What kind of text the caller says it is, for guardrails."""
+        return self.baggage.get(DOMAIN, "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +167,7 @@ class Committed:
     drafter: str = ""  # whoever drafted what was verified, the verifier itself perhaps
     proposer_model_id: str = ""  # and with which model
     confidence: tuple[float, ...] = ()  # estimated conditional acceptance of each draft token, if there is one
+    unaudited: bool = False  # it, or a round before it, left before the audit log had it
 
 
 @noun(frozen=True, slots=True)
@@ -180,6 +192,7 @@ class Completed:
     completion_tokens: int
     stats: RoundStats = field(default_factory=RoundStats)
     waits: Waits = NO_WAITS
+    unaudited: bool = False  # some round is
 
 
 Event = Started | Committed | Completed

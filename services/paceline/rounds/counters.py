@@ -100,6 +100,17 @@ class TenantState:
 
 
 @dataclass(frozen=True, slots=True)
+class OversightCounters:
+    """Of audit log, traces and guardrails."""
+
+    records_written: int = 0
+    records_dropped: int = 0
+    unaudited_answers: int = 0
+    spans_lost: int = 0
+    rulings: tuple[tuple[str, str, int], ...] = ()  # rule, event, how often
+
+
+@dataclass(frozen=True, slots=True)
 class RouterStats:
     """A snapshot."""
 
@@ -109,6 +120,7 @@ class RouterStats:
     rounds: RoundCounters
     workers: tuple[WorkerState, ...] = field(default=())
     leases: tuple[LeaseState, ...] = ()
+    oversight: OversightCounters = OversightCounters()
 
     @property
     def messages(self) -> int:

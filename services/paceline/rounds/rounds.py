@@ -62,7 +62,7 @@ from paceline.nouns.errors import (
     dead_end,
     failed_alone,
 )
-from paceline.nouns.facts import RoundFact
+from paceline.nouns.facts import UNPAIRED, Pairing, RoundFact
 from paceline.nouns.features import Feed
 from paceline.nouns.messages import (
     EMPTY_PROPOSAL,
@@ -91,7 +91,8 @@ from paceline.rounds.cohorts import Cohorts
 from paceline.rounds.cost import CostCurve
 from paceline.rounds.counters import LeaseState, RoundCounters
 from paceline.rounds.patience import Patience
-from paceline.rounds.payoff import DrafterRecord, Payoff
+from paceline.rounds.payoff import POSITIONS, DrafterRecord, Payoff
+from paceline.rounds.steering import Restriction, Scope, Steering
 from paceline.rounds.workers import KnownDraftWorker, KnownVerifier, Workers
 
 log = logging.getLogger(__name__)
@@ -160,6 +161,7 @@ class SessionSpec:
     trace: Trace = NO_TRACE  # of the request's span
     arrived: float | None = None  # when the request did, in the caller's clock; None: when it is submitted
     computed: Mapping[str, int] = field(default_factory=dict)  # tokens of the prompt, by verifier, as others tell
+    domain: str = ""
 
 
 # What comes out ---------------------------------------------------------------------------------------------------
@@ -217,6 +219,9 @@ class Lease:
     incarnation: str = ""  # empty until the worker has opened the session
     feed: Feed | None = None  # where context features go, if the drafter needs them
     chosen_for: int = 0  # tokens of the session that a verifier had probably computed
+    drafter: DrafterInfo | None = None  # on a draft worker
+    stands_in: bool = False  # for one that a guardrail has turned off
+    max_k: int = POSITIONS  # as guardrails have it
 
 
 class Session:
@@ -259,6 +264,7 @@ class Session:
         self.missed = False
         self.network_us = 0
         self.verify: Fence | None = None  # of the verify task under way
+        self.pairing, self.paired = UNPAIRED, (0, 0)  # and the epochs of the leases that it tells of
         # Drafting.
         self.patience = Patience(draft_deadline_s)
         self.payoff: Payoff | None = None  # of its drafter, once it has one
@@ -281,6 +287,16 @@ class Session:
 
     def lease(self, side: Side) -> Lease | None:
         return self.verifier if side is Side.VERIFIER else self.draft
+
+    def note_pairing(self, verifier: Lease) -> None:
+        """A round begins: by its end, who drafted for it may be gone."""
+        draft = self.draft if self.draft is not None and self.draft.incarnation else None
+        epochs = verifier.epoch, 0 if draft is None else draft.epoch
+        if epochs != self.paired:
+            told = [self.model.model_id, self.model.fingerprint, self.numerics_class, verifier.incarnation]
+            if draft is not None and draft.drafter is not None:
+                told += draft.drafter.name, draft.drafter.model_id, draft.drafter.fingerprint, draft.incarnation
+            self.pairing, self.paired = Pairing(*told), epochs
 
     def fence(self, lease: Lease) -> Fence:
         """Of the round under way, for a worker."""
@@ -318,7 +334,7 @@ class Rounds:
     ) -> None:
         self.policy, self.workers = policy, workers
         self.sessions: dict[str, Session] = {}
-        self._affinity = Affinity()
+        self._affinity, self._steering = Affinity(), Steering()
         self.cohorts: dict[str, Cohorts] = {}  # by verifier
         self.counters = RoundCounters()
         self.perf = perf
@@ -604,18 +620,45 @@ class Rounds:
         wanted = session.spec.speculation
         if wanted.mode is SpeculationMode.OFF or wanted.max_draft_tokens == 0:
             return
-        found = self.workers.place_draft(self._model_of(session), session.spec.drafter)
+        found = self._drafter_for(session, session.spec.drafter)
         if found is None:
             self._look_later(session, Side.DRAFT, now + self.policy.retry_max_s)
             return
-        worker, drafter = found
+        limit = self._restriction(session, found[1])
+        other = self._drafter_for(session, limit.instead) if limit is not None and limit.instead else None
+        worker, drafter = other or found
         record = self._records.setdefault((session.model.model_id, drafter), DrafterRecord())
         if session.payoff is None or session.payoff.record is not record:
             session.payoff = Payoff(record)
         session.patience.forget()
         session.draft = self._open(session, worker, drafter.name)
+        session.draft.drafter, session.draft.stands_in = drafter, other is not None
+        if (limit := self._restriction(session, drafter)) is not None:
+            session.draft.max_k = limit.max_k
         if drafter.needs_features:
             session.draft.feed = Feed(worker.address, worker.info.incarnation, session.epoch, drafter.projector)
+
+    def _drafter_for(self, session: Session, name: str) -> tuple[KnownDraftWorker, DrafterInfo] | None:
+        return self.workers.place_draft(self._model_of(session), name, self._steering.passed_over(session.session_id))
+
+    def _restriction(self, session: Session, drafter: DrafterInfo) -> Restriction | None:
+        spec = session.spec
+        return self._steering.strictest(Scope(drafter.model_id, session.model.model_id, spec.tenant, spec.domain))
+
+    def steer(self, steering: Steering, now: float) -> None:
+        """Guardrails have ruled. That holds from every session's next round on, with another drafter if need be."""
+        if steering == self._steering:
+            return
+        self._steering = steering
+        for session in self.sessions.values():
+            lease = session.draft
+            if lease is not None and lease.drafter is not None:
+                limit = self._restriction(session, lease.drafter)
+                lease.max_k = POSITIONS if limit is None else limit.max_k
+                passed_over = lease.drafter.model_id in steering.passed_over(session.session_id)
+                if lease.stands_in or passed_over or (limit is not None and limit.instead):
+                    self._leave_draft_worker(session, now, release=True)
+        self._dispatch(now)
 
     def _model_of(self, session: Session) -> VerifierInfo:
         """Of the verifier that holds the session or is opening it; else of one it could be on."""
@@ -789,6 +832,8 @@ class Rounds:
         session.round_id += 1
         session.began, session.missed, session.asked, session.network_us = now, False, 0, 0
         session.trace = round_trace(session.spec.trace, session.round_id) if self._traced else session.spec.trace
+        if self._observers:
+            session.note_pairing(session.verifier)
         waits = self._ask(session, cohorts, now)
         alone = session.rounds_on_verifier == 0
         cohorts.begin(session.session_id, now, now + self.policy.draft_deadline_s if waits else None, alone=alone)
@@ -806,7 +851,7 @@ class Rounds:
             return False
         mode, payoff = session.spec.speculation.mode, session.payoff
         assert payoff is not None, "it comes with the draft worker"
-        most, price = self._most(session, worker), (0.0, 0.0)
+        most, price = min(lease.max_k, self._most(session, worker)), (0.0, 0.0)
         if mode is SpeculationMode.AUTO:  # who fixes K wants drafts, whatever they cost
             if session.rounds_on_verifier == 0:
                 return False  # the step is a prefill, which a draft could only delay
@@ -906,7 +951,8 @@ class Rounds:
         session.sent = now
         session.verify = session.fence(session.verifier)
         feed = session.draft.feed if session.draft is not None else None
-        rests = session.payoff is not None and session.payoff.rests
+        off = session.draft is not None and not session.draft.max_k
+        rests = off or (session.payoff is not None and session.payoff.rests)
         return VerifyTask(session.verify, session.proposal, session.trace, feed, rests)
 
     def verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, now: float) -> None:
@@ -1010,6 +1056,7 @@ class Rounds:
             verifier=session.verifier.worker if session.verifier is not None else "",
             chosen_for=session.verifier.chosen_for if session.verifier is not None else 0,
             since_s=since_s,
+            pairing=session.pairing,
         )
         self._tell(fact)
 

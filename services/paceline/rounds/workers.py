@@ -173,8 +173,14 @@ class Workers:
         same = [each for each in serving if each.info.numerics_class == numerics_class]
         return any(each.address not in than for each in same or serving)
 
-    def place_draft(self, verifier: VerifierInfo, wanted: str) -> tuple[KnownDraftWorker, DrafterInfo] | None:
-        """A draft worker for a session of that verifier, and the drafter; None if there is none to ask."""
+    def place_draft(
+        self, verifier: VerifierInfo, wanted: str, passed_over: Collection[str] = ()
+    ) -> tuple[KnownDraftWorker, DrafterInfo] | None:
+        """A draft worker for a session of that verifier, and the drafter; None if there is none to ask.
+
+        Args:
+            passed_over: models that it gets only if there is no other.
+        """
         able = [
             (worker, drafter)
             for worker in self.draft_workers.values()
@@ -182,8 +188,8 @@ class Workers:
         ]
 
         def preference(pair: tuple[KnownDraftWorker, DrafterInfo]) -> tuple[int, ...]:
-            worker = pair[0]
-            return not worker.breaker.closed, worker.address in self.membership.cordoned, len(worker.sessions)
+            worker, cordoned = pair[0], pair[0].address in self.membership.cordoned
+            return not worker.breaker.closed, pair[1].model_id in passed_over, cordoned, len(worker.sessions)
 
         return min(able, key=preference, default=None)
 

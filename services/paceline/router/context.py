@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from urllib.parse import unquote
 
 from paceline.nouns.errors import InvalidRequest, Unauthenticated, Unsupported
 from paceline.nouns.messages import NO_TRACE, Trace
@@ -14,6 +15,7 @@ _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant"
 _ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(-.*)?")
 _TRACESTATE_CHARS = 512
+_MEMBERS, _MEMBER = 64, re.compile(r" *([\w.-]{1,128}) *= *([^\s;]{1,256}) *(;.*)?", re.ASCII)
 
 
 def headers_of(pairs: Iterable[tuple[str, str | bytes]]) -> dict[str, str]:
@@ -48,6 +50,12 @@ def trace_of(headers: Mapping[str, str]) -> Trace:
         return NO_TRACE
     state = headers.get("tracestate", "").strip()
     return Trace(parent, state if len(state) <= _TRACESTATE_CHARS else "")
+
+
+def baggage_of(headers: Mapping[str, str]) -> dict[str, str]:
+    """The caller's W3C baggage, without properties. Members that are malformed, too long or too many count as none."""
+    members = map(_MEMBER.fullmatch, headers.get("baggage", "").split(",", _MEMBERS)[:_MEMBERS])
+    return {each[1]: unquote(each[2]) for each in members if each}
 
 
 def role_of(role: str, field: str) -> str:

@@ -272,8 +272,9 @@ class Driver:
     # Facts ------------------------------------------------------------------------------------------------------
 
     def workers(self) -> tuple[WorkerState, ...]:
-        """Every member, as the router sees it."""
-        return tuple(self._state(side, address, link) for (side, address), link in self._links.items())
+        """Every member, as the router sees it; verifiers first."""
+        states = (self._state(side, address, link) for (side, address), link in self._links.items())
+        return tuple(sorted(states, key=lambda each: (each.side != Side.VERIFIER.value, each.address)))
 
     def _state(self, side: Side, address: str, link: Link[Any]) -> WorkerState:
         known = self._rounds.workers.of(side).get(address)

@@ -17,14 +17,14 @@ from paceline.nouns.facts import AnswerFact, RoundFact
 from paceline.nouns.messages import TokenSource
 from paceline.nouns.requests import Completed
 from paceline.nouns.workers import Side
-from paceline.rounds.counters import RouterStats, WorkerState
+from paceline.rounds.counters import OversightCounters, RouterStats, WorkerState
 from paceline.router.router import Router
 from paceline.runtime.breaker import BreakerState
 from paceline.runtime.config import VllmNames
 from paceline.runtime.status import status_of
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import exposition, vllm_exposition
-from paceline.telemetry.series import Book, Key, Number
+from paceline.telemetry.series import Book, Follower, Key, Number
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +53,9 @@ class RouterMetrics:
         self._late = book.follower(metrics.LATE_DRAFT_TOKENS)
         self._busy, self._network = book.follower(metrics.ROUTER_TIME), book.follower(metrics.NETWORK_TIME)
         self._reopened = [book.follower(metrics.REOPENED, side) for side in ("verifier", "draft")]
+        self._followers: dict[tuple[str, ...], Follower] = {}
+        for trouble in ("refused", "alert_lost"):  # from 0, or increase() would miss the first
+            book.number(metrics.RULINGS, "guardrails", trouble)
         self._workers: dict[str, _Worker] = {}
         book.number(metrics.BUILD_INFO, "router", metadata.version("paceline")).set(1)
 
@@ -106,6 +109,7 @@ class RouterMetrics:
         self._network.follow(counters.network_us / 1e6)
         for number, count in zip(self._reopened, (counters.verifier_resyncs, counters.draft_resyncs), strict=True):
             number.follow(count)
+        self._look_at_oversight(stats.oversight)
         if gone := self._workers.keys() - {state.address for state in stats.workers}:
             self._workers = {address: each for address, each in self._workers.items() if address not in gone}
             self._book.retire(lambda key: _worker_of(key) in gone)
@@ -114,6 +118,17 @@ class RouterMetrics:
             if worker is None:
                 worker = self._workers[state.address] = _Worker(self._book, state)
             worker.look(state)
+
+    def _look_at_oversight(self, counted: OversightCounters) -> None:
+        series: list[tuple[metrics.Metric, tuple[str, ...], int]] = [
+            (metrics.AUDIT_RECORDS, ("written",), counted.records_written),
+            (metrics.AUDIT_RECORDS, ("dropped",), counted.records_dropped),
+            (metrics.UNAUDITED, (), counted.unaudited_answers),
+            (metrics.LOST_SPANS, (), counted.spans_lost),
+            *((metrics.RULINGS, (rule, event), count) for rule, event, count in counted.rulings),
+        ]
+        for metric, labels, count in series:
+            self._followers.setdefault((metric.name, *labels), self._book.follower(metric, *labels)).follow(count)
 
     # Hearing --------------------------------------------------------------------------------------------------------
 

@@ -94,6 +94,7 @@ def resolve(
         numerics_class=resume.numerics_class if resume else "",
         request_id=request.request_id,
         tenant=request.tenant,
+        domain=request.domain,
     )
     return spec, _finish(spec, model, codec)
 

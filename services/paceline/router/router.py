@@ -22,10 +22,12 @@ from paceline.nouns.requests import Committed, Completed, Event, Model, Request,
 from paceline.nouns.workers import Side, VerifierInfo
 from paceline.rounds.counters import RouterStats
 from paceline.rounds.rounds import Observer, Policy, Rounds, SessionSpec
+from paceline.rounds.steering import Steering
 from paceline.rounds.workers import Workers
 from paceline.router.admission import Admission, Places, Ticket, Work, most_work
 from paceline.router.backend import TokenReader
 from paceline.router.driver import Driver
+from paceline.router.oversight import Oversight
 from paceline.router.placements import Placements
 from paceline.router.resolve import resolve, texts_of
 from paceline.router.spans import NoSpans, RouterSpans
@@ -146,11 +148,12 @@ class Router:
         policy = policy_of(config)
         self._workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=config.reconnect_max_s)
         self._on_answer = on_answer
+        self._oversight = Oversight(config, self.router_id, self._spans, steer=self._steer, clock=clock)
         spanned = tuple(self._spans.observers)
         self._rounds = Rounds(
             policy,
             self._workers,
-            observers=(*spanned, *((on_round,) if on_round else ())),
+            observers=(*spanned, *self._oversight.observers, *((on_round,) if on_round else ())),
             traced=bool(spanned),
             perf=time.perf_counter,
         )
@@ -168,6 +171,7 @@ class Router:
         self._places = Places(config.max_sessions, config.max_waiting)
         self._admission = Admission(self._places, clock)
         self._mail: dict[str, Mailbox] = {}
+        self._facts: dict[str, AnswerFact] = {}  # of answers under way, by session
         self._ended = asyncio.Event()  # an answer has
         self._closed = False
 
@@ -223,6 +227,7 @@ class Router:
         await self._driver.close()
         if self._placements is not None:
             await self._placements.aclose()
+        await self._oversight.close()
         self._texts.close()
 
     # Answers ----------------------------------------------------------------------------------------------------
@@ -239,11 +244,15 @@ class Router:
             DeadlineExceeded: the request's deadline passed; StaleLease: the answer is held under a newer lease;
             Unavailable: no verifier can go on with it.
         """
-        arrived, fact = self._clock(), AnswerFact()
+        arrived, auditor = self._clock(), self._oversight.auditor
         deadline = arrived + (request.timeout_s or self.config.request_timeout_s)
-        if not request.request_id:
-            request = replace(request, request_id=f"r-{self._rng.getrandbits(96):024x}")
-        span = self._spans.start_request(request)
+        request = replace(
+            request,
+            request_id=request.request_id or f"r-{self._rng.getrandbits(96):024x}",
+            content=self.config.tenant_content.get(request.tenant, self.config.content),
+        )
+        span = self._spans.start_request(request, self._oversight.versions())
+        fact = AnswerFact(request=request, trace=span.trace())
         outcome: Completed | BaseException | None = None
         try:
             model, codec, texts = self._refuse_at_once(request)
@@ -255,13 +264,16 @@ class Router:
             spec, mailbox, spent = None, None, Work(most.prompt)
             try:
                 spec, finish = await self._resolve(request, model, codec, texts, deadline)
-                self._spans.place(span, spec.session_id, spec.sampling)
                 spec = replace(spec, deadline=deadline, trace=span.trace(), arrived=arrived)
                 fact.prompt_tokens = len(spec.prompt)
                 request.charge(len(spec.prompt))
-                mailbox = self._submit(spec, model) if finish is None else _whole(spec, model, finish)
+                self._begin(fact, spec, codec)
+                self._spans.place(span, spec.session_id, spec.sampling)
+                mailbox = self._submit(spec, model, finish)
                 while outcome is None:
                     event = await mailbox.get()
+                    if auditor is not None:
+                        event = await auditor.recorded(spec.session_id, event, deadline - self._clock())
                     outcome = event if isinstance(event, Completed) else None
                     yield event
             finally:
@@ -276,10 +288,9 @@ class Router:
             raise
         finally:
             assert outcome is not None, "an answer ends completed or with an error"
-            self._spans.end_request(span, outcome)
             fact.lasted_s, fact.outcome = self._clock() - arrived, outcome
-            if self._on_answer is not None:
-                self._on_answer(fact)
+            self._told(fact)
+            self._spans.end_request(span, outcome, drifted=fact.drifted)
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
         """Of a model's tokens after a prompt; None where no tokenizer is known."""
@@ -300,7 +311,9 @@ class Router:
         return self.config.tool_format or (codec.tool_format if codec else JSON)
 
     def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        """An answer that has just been completed called tools: for its trace."""
+        """An answer that has just been completed called tools: for its trace and its record."""
+        if session_id in self._facts:
+            self._facts[session_id].calls = tuple(calls)
         self._spans.note_calls(session_id, calls)
 
     def stats(self) -> Mapping[str, Any]:
@@ -318,6 +331,7 @@ class Router:
             rounds=replace(self._rounds.counters),
             workers=self._driver.workers(),
             leases=self._rounds.leases(),
+            oversight=self._oversight.counters(),
         )
 
     def _refuse_at_once(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, Texts]:
@@ -345,18 +359,39 @@ class Router:
             spec = replace(spec, computed=await self._placements.find(spec.tenant, spec.prompt))
         return spec, finish
 
-    def _submit(self, spec: SessionSpec, model: VerifierInfo) -> Mailbox:
-        """Run a session's rounds; its events come by the mailbox."""
+    def _begin(self, fact: AnswerFact, spec: SessionSpec, codec: TextCodec | None) -> None:
+        """A request has its session. Whoever has that so far must be the same tenant, or its records would be taken."""
         if self._closed:
             raise Leaving(_LEAVING)
+        earlier = self._facts.get(spec.session_id)
+        if earlier is not None and earlier.request.tenant != spec.tenant:
+            raise NotFound(f"session {spec.session_id} is not known")
+        fact.session_id, fact.prompt, fact.sampling = spec.session_id, spec.prompt, spec.sampling
+        self._oversight.began(fact, codec)
+        self._facts[spec.session_id] = fact
+
+    def _told(self, fact: AnswerFact) -> None:
+        if self._facts.get(fact.session_id) is fact:
+            del self._facts[fact.session_id]
+        self._oversight.ended(fact)
+        if self._on_answer is not None:
+            self._on_answer(fact)
+
+    def _steer(self, steering: Steering) -> None:
+        if not self._closed:
+            self._rounds.steer(steering, self._clock())
+            self._driver.flush()
+
+    def _submit(self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None) -> Mailbox:
+        """Run a session's rounds, unless it has its finish already; its events come by the mailbox."""
         session_id, now = spec.session_id, self._clock()
         earlier = self._rounds.sessions.get(session_id)
-        if earlier is not None and earlier.spec.tenant != spec.tenant:
-            raise NotFound(f"session {session_id} is not known")
         if earlier is not None:  # the client came back before its lost stream was noticed here
             spec = replace(spec, lease_epoch=max(spec.lease_epoch, earlier.epoch))
             self._mail[session_id].fail(StaleLease(f"session {session_id} was resumed on another stream"))
             self._rounds.cancel(session_id, now)
+        if finish is not None:
+            return _whole(spec, model, finish)
         mailbox = self._mail[session_id] = Mailbox(partial(self._behind, session_id))
         self._rounds.submit(spec, model, now)
         session = self._rounds.sessions.get(session_id)

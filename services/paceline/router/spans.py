@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from paceline.nouns.messages import NO_TRACE, Trace
@@ -27,7 +27,16 @@ class RouterSpans(Protocol):
         """Who wants to know of rounds."""
         ...
 
-    def start_request(self, request: Request) -> RequestSpan: ...
+    @property
+    def lost(self) -> int:
+        """Spans that no collector got."""
+        ...
+
+    def start_request(self, request: Request, versions: Mapping[str, str] | None = None) -> RequestSpan: ...
+
+    def note_ruling(self, session_id: str, words: str, guardrails: str) -> None:
+        """A guardrail has decided something, over a session's round or end, or none's."""
+        ...
 
     def place(self, handle: Any, session_id: str, sampling: SamplingParams) -> None:
         """What the request left open is settled: its session, the seed of its noise, the model's own options."""
@@ -37,7 +46,7 @@ class RouterSpans(Protocol):
         """Tools that a session's answer called, told before its request ends."""
         ...
 
-    def end_request(self, handle: Any, outcome: Completed | BaseException) -> None: ...
+    def end_request(self, handle: Any, outcome: Completed | BaseException, *, drifted: bool = False) -> None: ...
 
 
 class NoHandle:
@@ -56,12 +65,15 @@ class NoSpans:
     """Tells nobody."""
 
     observers: Sequence[Observer] = ()
+    lost = 0
 
-    def start_request(self, request: Request) -> NoHandle:
+    def note_ruling(self, session_id: str, words: str, guardrails: str) -> None: ...
+
+    def start_request(self, request: Request, versions: Mapping[str, str] | None = None) -> NoHandle:
         return NoHandle(request.trace)
 
     def place(self, handle: Any, session_id: str, sampling: SamplingParams) -> None: ...
 
     def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None: ...
 
-    def end_request(self, handle: Any, outcome: Completed | BaseException) -> None: ...
+    def end_request(self, handle: Any, outcome: Completed | BaseException, *, drifted: bool = False) -> None: ...

@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args
 
 import yaml
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 from pydantic_core import ErrorDetails
 
 from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.requests import ContentPolicy
 
 _DEEPEST = 4  # of fields within groups and lists
 _NO_YAML = (yaml.YAMLError, ValueError, RecursionError)  # what its reader raises, ValueError for the 45th of a month
@@ -32,13 +33,29 @@ class Closed(BaseModel):
 class Telemetry(Closed):
     """Where spans go, and whether metrics are counted."""
 
-    otlp_endpoint: str = Field("", pattern=r"^(https?://[^\s/]+/?)?$")
-    """OTLP/gRPC endpoint, such as http://127.0.0.1:4317 (https:// for TLS); empty sends nothing."""
+    otlp_endpoint: str = Field("", pattern=r"^(https?://[^\s/]+(/\S*)?)?$")
+    """OTLP endpoint, such as http://127.0.0.1:4317 (https:// for TLS); empty sends nothing."""
+    otlp_protocol: Literal["grpc", "http"] = "grpc"
+    """`http` is HTTP/protobuf, usually at port 4318; /v1/traces is added to the endpoint."""
+    otlp_headers: dict[str, str] = Field({})
+    """Sent along, as {authorization: "Bearer ${TOKEN}"}."""
+    otlp_ca_file: str = ""
+    """The collector's authority; by default the usual ones."""
+    level: Literal["off", "request", "round", "step"] = "step"
+    """A router's spans: one for a request; one for each round too, with its tokens; and those of workers below them."""
+    slow_s: float = Field(30.0, gt=0)
+    """A request that takes longer is traced though it wasn't sampled, as are failed, lossy, resumed and drifted
+    ones."""
     sample_ratio: float = Field(1.0, ge=0, le=1)
     """Share of requests a router traces when the caller brings no trace context; workers follow it."""
     metrics: bool = True
     """Whether GET /metrics tells what is going on, in Prometheus' format: at a router's HTTP port and at the admin port
     of a worker."""
+
+    @field_validator("level", mode="before")
+    @classmethod
+    def _off(cls, level: object) -> object:
+        return "off" if level is False else level  # as YAML reads it
 
 
 WEIGHTS = ("int8", "int4", "w8a8")
@@ -275,6 +292,27 @@ class DraftConfig(Worker):
     """What is kept of earlier answers."""
 
 
+class AuditConfig(Closed):
+    """A record of every token and of every failure, whatever is sampled."""
+
+    folder: str = ""
+    """Of the log, which routers may share; empty for none."""
+    anchors: str = ""
+    """Folder for the heads of its chains, out of reach of who could change the log; by default one within it."""
+    on_trouble: Literal["degrade", "block"] = "degrade"
+    """While it can't be written, answers go on and are marked as unaudited; or they wait, up to their deadline."""
+    wait_ms: float = Field(1000.0, gt=0)
+    """With `degrade`: a token waits for its record at most this long."""
+    fsync_s: float = Field(1.0, gt=0)
+    """How much a power cut can take, and a cut-off tail hide."""
+    file_bytes: int = Field(64 << 20, ge=1024)
+    """A file of this size, or a day old, is sealed and compressed."""
+    retention_days: float = Field(190.0, gt=0)
+    """Older files are removed."""
+    retention_bytes: int | None = Field(None, ge=1)
+    """So are the oldest beyond about this size; null for no such bound."""
+
+
 VllmNames = Literal["beside", "within", "none"]
 
 
@@ -348,6 +386,13 @@ class RouterConfig(Service):
     vllm_metrics: VllmNames = "beside"
     """vLLM's names for the same metrics: `beside` ours, at /metrics/vllm; `within` /metrics, for planners that look
     nowhere else; or `none`."""
+    audit: AuditConfig = AuditConfig()
+    content: ContentPolicy = "ids"
+    """What audit log and traces keep of prompts and answers. With `hashes` nothing can be read or replayed."""
+    tenant_content: dict[str, ContentPolicy] = Field({})
+    """The same for tenants that differ."""
+    guardrails_file: str = ""
+    """YAML file of rules on drafters, and of canaries; it is read again when it changes."""
 
 
 ConfigT = TypeVar("ConfigT", bound=Closed)
@@ -368,6 +413,8 @@ def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "conf
         if first["type"] == "extra_forbidden":
             names = ", ".join(sorted(_group(kind, first["loc"]).model_fields))
             raise InvalidRequest(field, expected=f"a known field ({names})", got=field, hint=hint) from error
+        if first["type"] == "missing":
+            raise InvalidRequest(field, expected="a value", got=None, hint=hint) from error
         raise InvalidRequest(field, expected=_expected(first), got=first["input"], hint=hint) from error
 
 
@@ -397,13 +444,13 @@ def _expected(error: ErrorDetails) -> str:
     )
 
 
-def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = ()) -> ConfigT:
-    """Read a YAML file (none: defaults) and apply ``dotted.key=yaml-value`` overrides.
+def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = (), *, option: str = "--config") -> ConfigT:
+    """Read a YAML file (none: defaults) and apply ``dotted.key=yaml-value`` overrides; errors call it ``option``.
 
     Raises:
         InvalidRequest: the file is missing or broken, or a field is wrong.
     """
-    values = _read(path) if path else {}
+    values = _read(path, option) if path else {}
     for override in overrides:
         key, separator, text = override.partition("=")
         if not separator or not key:
@@ -462,17 +509,17 @@ def _override(override: str, text: str) -> object:
         raise InvalidRequest("--set", expected="KEY=VALUE with a YAML value", got=override) from error
 
 
-def _read(path: str) -> dict[str, Any]:
+def _read(path: str, option: str) -> dict[str, Any]:
     try:
         values = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError) as error:
-        raise InvalidRequest("--config", expected="a readable YAML file", got=path, hint=str(error)) from error
+        raise InvalidRequest(option, expected="a readable YAML file", got=path, hint=str(error)) from error
     except _NO_YAML as error:
-        raise InvalidRequest("--config", expected="valid YAML", got=path, hint=str(error)) from error
+        raise InvalidRequest(option, expected="valid YAML", got=path, hint=str(error)) from error
     if values is None:
         return {}
     if not isinstance(values, dict):
-        raise InvalidRequest("--config", expected="a YAML mapping", got=type(values).__name__, hint=f"in {path}")
+        raise InvalidRequest(option, expected="a YAML mapping", got=type(values).__name__, hint=f"in {path}")
     return values
 
 

@@ -30,7 +30,7 @@ from paceline.scaling.settings import Goals, Profile
 from paceline.scaling.signals import Forecast, Observation, PoolSize, doubt, ratio
 
 MOST_GROWTH = 4  # times, in one decision: so much a metric can cost that lies plausibly
-URGENT = 1.5  # times: growth by so much waits for no cooldown
+URGENT = 1.1  # times: growth by so much waits for no cooldown
 HOUR_S, SAVED_HOURS = 3600.0, 12
 
 

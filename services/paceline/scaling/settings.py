@@ -71,7 +71,7 @@ class Goals(Closed):
     """Target: until a request's first token."""
     itl_ms: float = Field(75.0, gt=0)
     """Target: between a request's tokens, on average."""
-    headroom: float = Field(1.5, ge=0.5, le=10)
+    headroom: float = Field(1.8, ge=0.5, le=10)
     """`joint` plans for so many times the load it expects."""
     threshold: float = Field(0.3, gt=0, le=1)
     """`threshold` aims at this share of the verifiers' places, and of the draft workers' time."""
@@ -80,7 +80,7 @@ class Goals(Closed):
     interval_s: float = Field(10.0, gt=0)
     """Between decisions. Load is averaged over about six of them."""
     cooldown_s: float = Field(30.0, ge=0)
-    """Between two changes of a pool, unless it must grow by half or more."""
+    """Between two changes of a pool, unless it must grow by two workers and a tenth, or more."""
     settle_s: float = Field(120.0, ge=0)
     """A pool shrinks only to the most it was meant to have within this time."""
     blind_s: float = Field(600.0, gt=0)

@@ -121,7 +121,9 @@ class Forecast:
             self.acceptance = share if self.acceptance is None else (share + self.acceptance) / 2
         # A gauge can go on counting requests that were aborted: no more wait than have come lately.
         self._recent = (1 - LOAD_WEIGHT) * self._recent + seen.arrived
-        self._backlog = min(seen.waiting, self._recent)
+        # Most of them wait inside verifiers, where they count as running: Little's law tells how many.
+        late_s = ratio(seen.first_token_s, seen.started) - self._goals.ttft_ms / 2e3
+        self._backlog = min(max(seen.waiting, self._rate * late_s), self._recent)
         self._compare(seen)
 
     def _arrived(self, seen: Activity) -> None:

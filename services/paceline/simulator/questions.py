@@ -18,7 +18,7 @@ from paceline.simulator.simulation import Simulated
 MAX_VARIANTS = 1000
 
 
-class Question(Scenario):
+class WhatIf(Scenario):
     """A scenario, in several variants."""
 
     sweep: dict[str, tuple[Any, ...]] = Field({})

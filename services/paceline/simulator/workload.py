@@ -19,7 +19,8 @@ MAX_TOKENS = 1 << 20
 SPREAD_S = 30.0  # over which the copies of a request arrive
 _ROW = f"a time (ISO 8601 or seconds), prompt tokens and answer tokens, up to {MAX_TOKENS}"
 
-Floats, Integers = NDArray[np.float64], NDArray[np.int64]
+Floats = NDArray[np.float64]
+Integers = NDArray[np.int64]
 
 
 class Workload(Closed):

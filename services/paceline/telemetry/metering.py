@@ -39,13 +39,14 @@ def setup(config: Telemetry, service: Service, incarnation: str, *, interval_s: 
     if not config.otlp_endpoint:
         return Metering(NoOpMeter("paceline"))
     # See ``provider.setup``.
-    from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter  # noqa: PLC0415
     from opentelemetry.sdk.metrics import MeterProvider  # noqa: PLC0415
     from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader  # noqa: PLC0415
 
+    from paceline.telemetry.sdk import exporter_of  # noqa: PLC0415
+
     quieten()
     reader = PeriodicExportingMetricReader(
-        OTLPMetricExporter(endpoint=config.otlp_endpoint, timeout=EXPORT_DEADLINE_S),
+        exporter_of(config, "metric", EXPORT_DEADLINE_S),
         export_interval_millis=interval_s * 1000,
         export_timeout_millis=EXPORT_DEADLINE_S * 1000,
     )

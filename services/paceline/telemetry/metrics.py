@@ -268,6 +268,35 @@ KV_USAGE = Metric(
     common=True,
 )
 
+# Audit log, traces and guardrails -------------------------------------------------------------------------------------
+
+AUDIT_RECORDS = Metric(
+    "paceline_audit_records_total",
+    Kind.COUNTER,
+    "Records of the audit log: written, or dropped since too many waited.",
+    "sum by (fate) (rate(paceline_audit_records_total[5m]))",
+    ("fate",),
+)
+UNAUDITED = Metric(
+    "paceline_unaudited_answers_total",
+    Kind.COUNTER,
+    "Answers of which tokens left before their records were written.",
+    "sum(increase(paceline_unaudited_answers_total[5m]))",
+)
+LOST_SPANS = Metric(
+    "paceline_lost_spans_total",
+    Kind.COUNTER,
+    "The router's spans that no collector got.",
+    "sum(rate(paceline_lost_spans_total[5m]))",
+)
+RULINGS = Metric(
+    "paceline_guardrail_decisions_total",
+    Kind.COUNTER,
+    "Decisions of guardrails; also files that were refused, and alerts that were lost.",
+    "sum by (rule, event) (paceline_guardrail_decisions_total)",
+    ("rule", "event"),
+)
+
 # Workers --------------------------------------------------------------------------------------------------------------
 
 SESSIONS = Metric(

@@ -1,7 +1,8 @@
 """Where spans go: one provider per service, to an OTLP collector if there is one.
 
 Nothing here is global, since a test process holds several services. Serving never waits for a collector: spans queue up
-to ``QUEUE_SPANS``, then the oldest are lost; a thread of its own sends them, each batch within ``EXPORT_DEADLINE_S``.
+to ``QUEUE_SPANS``, then they are lost, and counted; a thread of its own sends them, each batch within
+``EXPORT_DEADLINE_S``.
 """
 
 from __future__ import annotations
@@ -9,25 +10,23 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from importlib import metadata
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 from opentelemetry.context import Context
 from opentelemetry.trace import NoOpTracer, Span, SpanKind, Tracer, get_current_span, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-from opentelemetry.util.types import AnyValue
 
 from paceline.nouns.messages import NO_TRACE, Trace
 from paceline.runtime.config import Telemetry
 from paceline.telemetry import names
 
 if TYPE_CHECKING:
-    from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import TracerProvider
 
-    from paceline.telemetry.ids import Ids
+    from paceline.telemetry.sdk import CountingProcessor, Settled
 
 Service = Literal["router", "draft", "verifier", "autoscaler"]
 Fact = TypeVar("Fact")
@@ -44,6 +43,7 @@ QUIET_S = 60.0  # a collector that is down, or a caller's broken trace context, 
 
 _SDK_LOGGERS = (
     "opentelemetry.exporter.otlp.proto.grpc.exporter",
+    "opentelemetry.exporter.otlp.proto.http.trace_exporter",
     "opentelemetry.sdk._shared_internal",
     "opentelemetry.trace.propagation.tracecontext",
     "opentelemetry.trace.span",
@@ -76,23 +76,30 @@ class Tracing:
 
     def __init__(
         self,
+        config: Telemetry,
         tracer: Tracer,
         provider: TracerProvider | None = None,
-        exporter: OTLPSpanExporter | None = None,
-        ids: Ids | None = None,
+        processor: CountingProcessor | None = None,
+        settled: Settled | None = None,
     ) -> None:
-        self.tracer = tracer
-        self._ids = ids
+        self.config, self.tracer = config, tracer
         self.enabled = provider is not None
-        self._provider, self._exporter = provider, exporter
+        self._provider, self._processor, self._settled = provider, processor, settled
 
-    def start_as(
-        self, trace: Trace, name: str, parent: Context | None, attributes: Mapping[str, AnyValue], start_ns: int
-    ) -> Span:
-        """Start a span with the id that ``trace`` gives it; others may have named it as their parent already."""
-        if self._ids is not None:
-            self._ids.next_span = int(trace.traceparent.split("-")[2], 16)
-        return self.tracer.start_span(name, parent, SpanKind.CLIENT, attributes, start_time=start_ns)
+    @property
+    def lost(self) -> int:
+        """Spans that no collector got."""
+        return 0 if self._processor is None else self._processor.lost
+
+    def start_as(self, trace: Trace, name: str, parent: Context | None, kind: SpanKind, start_ns: int) -> Span:
+        """Start a span that is kept whatever is sampled, with the ids that ``trace`` gives it, if any."""
+        assert self._settled is not None, "only an enabled one is asked"
+        _, trace_id, span_id, _ = (trace.traceparent or "0-0-0-0").split("-")
+        self._settled.next = int(trace_id, 16), int(span_id, 16)
+        try:
+            return self.tracer.start_span(name, parent, kind, start_time=start_ns)
+        finally:
+            self._settled.next = None
 
     def shutdown(self, deadline_s: float = FLUSH_DEADLINE_S) -> bool:
         """Send what is queued; gives up after ``deadline_s``. Blocks: on an event loop, use ``asyncio.to_thread``.
@@ -100,16 +107,15 @@ class Tracing:
         Returns:
             Whether everything was handed over in time. Later spans are dropped, later calls do nothing.
         """
-        provider, exporter = self._provider, self._exporter
-        self._provider = self._exporter = None
-        if provider is None or exporter is None:
+        provider, self._provider = self._provider, None
+        if provider is None or self._processor is None:
             return True
         # The SDK waits 30 s for its own thread and takes no other number, so it waits in a thread of ours.
         flusher = threading.Thread(target=provider.shutdown, name="paceline-telemetry-flush", daemon=True)
         flusher.start()
         flusher.join(deadline_s)
         if flusher.is_alive():
-            exporter.shutdown()  # cancels the call under way and ends its retries
+            self._processor.exporter.shutdown()  # cancels the call under way and ends its retries
             return False
         return True
 
@@ -126,36 +132,28 @@ def both(first: Callable[[Fact], None], second: Callable[[Fact], None]) -> Calla
 
 def setup(config: Telemetry, service: Service, incarnation: str) -> Tracing:
     """The tracing of one service."""
-    if not config.otlp_endpoint:
-        return Tracing(NoOpTracer())
-    # The SDK takes a while to import, and a service without a collector has no use for it.
-    from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter  # noqa: PLC0415
+    if not config.otlp_endpoint or config.level == "off":
+        return Tracing(config, NoOpTracer())
     from opentelemetry.sdk.trace import SpanLimits, TracerProvider  # noqa: PLC0415
-    from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
-    from opentelemetry.sdk.trace.sampling import ALWAYS_ON, ParentBased, TraceIdRatioBased  # noqa: PLC0415
 
-    from paceline.telemetry.ids import Ids  # noqa: PLC0415
+    from paceline.telemetry import sdk  # noqa: PLC0415  # see there
 
     quieten()
-    exporter = OTLPSpanExporter(endpoint=config.otlp_endpoint, timeout=EXPORT_DEADLINE_S)
-    ids = Ids()
+    # Only requests are sampled. Workers follow the round; the spans they root are steps in which a traced round rode,
+    # and dropping one of those would leave links to nothing.
+    settled = sdk.Settled(config.sample_ratio if service == "router" else 1.0)
     provider = TracerProvider(
-        id_generator=ids,
-        # Only requests are sampled. Workers follow the round; the spans they root are steps in which a traced round
-        # rode, and dropping one of those would leave links to nothing.
-        sampler=ParentBased(TraceIdRatioBased(config.sample_ratio) if service == "router" else ALWAYS_ON),
+        id_generator=settled,
+        sampler=settled,
         resource=resource(service, incarnation),
         shutdown_on_exit=False,
         span_limits=SpanLimits(max_span_attributes=64, max_links=MAX_LINKS, max_events=16),
     )
-    processor = BatchSpanProcessor(
-        exporter,
-        max_queue_size=QUEUE_SPANS,
-        max_export_batch_size=BATCH_SPANS,
-        schedule_delay_millis=SCHEDULE_DELAY_MS,
-    )
+    exporter = sdk.exporter_of(config, "trace", EXPORT_DEADLINE_S)
+    processor = sdk.CountingProcessor(exporter, queue=QUEUE_SPANS, batch=BATCH_SPANS, delay_ms=SCHEDULE_DELAY_MS)
     provider.add_span_processor(processor)
-    return Tracing(provider.get_tracer("paceline", metadata.version("paceline")), provider, exporter, ids)
+    tracer = provider.get_tracer("paceline", metadata.version("paceline"), names.SCHEMA_URL)
+    return Tracing(config, tracer, provider, processor, settled)
 
 
 def quieten() -> None:

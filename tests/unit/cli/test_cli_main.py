@@ -58,7 +58,8 @@ def test_a_shell_completes_commands() -> None:
 
 def test_no_command_loads_torch() -> None:
     code = (
-        f"import sys\nfor name in {list(COMMANDS)}: __import__('paceline.cli.' + name)\nprint('torch' in sys.modules)"
+        "import sys\nfrom paceline.cli.main import COMMANDS, paceline\n"
+        "assert all(paceline.get_command(None, name) for name in COMMANDS)\nprint('torch' in sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=PATIENCE_S, check=True)
     assert done.stdout == "False\n"

@@ -10,6 +10,7 @@ from typing import Any
 
 from paceline.nouns.requests import Committed, Completed, Event, Request, SamplingRequest
 from paceline.router.router import Router
+from paceline.router.spans import RouterSpans
 from paceline.runtime.config import RouterConfig
 
 from tests.unit.router.router_workers import Scripted, ScriptedDraft, ScriptedVerifier
@@ -20,7 +21,10 @@ PROMPT = (97, 98, 99)
 
 @asynccontextmanager
 async def cluster(
-    targets: Sequence[ScriptedVerifier], drafts: Sequence[ScriptedDraft] = (), **settings: Any
+    targets: Sequence[ScriptedVerifier],
+    drafts: Sequence[ScriptedDraft] = (),
+    spans: RouterSpans | None = None,
+    **settings: Any,
 ) -> AsyncIterator[Router]:
     workers: list[Scripted] = [*targets, *drafts]
     for worker in workers:
@@ -30,7 +34,7 @@ async def cluster(
         drafts=tuple(worker.address for worker in drafts),
         **({**PATIENT_ROUTER, "reconnect_max_s": PATIENCE_S} | settings),
     )
-    router = await Router.connect(config, rng=random.Random(7), timeout_s=PATIENCE_S)
+    router = await Router.connect(config, rng=random.Random(7), spans=spans, timeout_s=PATIENCE_S)
     try:
         await until(lambda: all(worker.up for worker in router.snapshot().workers), "every worker to be up")
         yield router

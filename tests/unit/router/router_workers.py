@@ -235,6 +235,7 @@ class DraftScript:
     """How a scripted draft worker behaves."""
 
     delay_s: float = 0.0
+    model_id: str = "guess"
     wrong_every: int = 5  # every so many positions it guesses wrong
     silent: bool = False
     drafters: tuple[str, ...] = ("ngram", "model")
@@ -253,7 +254,11 @@ class ScriptedDraft(Scripted, draft_grpc.DraftServiceServicer):
         draft_grpc.add_DraftServiceServicer_to_server(self, server)  # type: ignore[no-untyped-call]
 
     async def Describe(self, request: Any, context: Any) -> Any:  # noqa: N802
-        model = common.ModelDescription(model_id="guess", tokenizer_fingerprint=self.script.tokenizer_fingerprint)
+        model = common.ModelDescription(
+            model_id=self.script.model_id,
+            fingerprint=f"weights of {self.script.model_id}",
+            tokenizer_fingerprint=self.script.tokenizer_fingerprint,
+        )
         return draft.DraftDescription(
             protocol_version=PROTOCOL_VERSION,
             incarnation=self.incarnation,
@@ -286,4 +291,6 @@ class ScriptedDraft(Scripted, draft_grpc.DraftServiceServicer):
         for _ in range(task.max_draft_tokens):
             token = next_token(tokens, held.opening.sampling.seed)
             tokens.append(token if len(tokens) % self.script.wrong_every else 97 + (token - 96) % 26)
-        return DraftResult(task.fence, Proposal(tuple(tokens[len(held.tokens) :]), held.opening.drafter, "guess"))
+        return DraftResult(
+            task.fence, Proposal(tuple(tokens[len(held.tokens) :]), held.opening.drafter, self.script.model_id)
+        )

@@ -96,7 +96,7 @@ async def test_an_answer_leaves_workers_that_are_leaving_and_loses_no_round() ->
                     worker.leaving = bool(worker.sessions)
         told = router.snapshot()
     assert tokens_of(events) == plain(PROMPT, 400, 1)
-    assert [worker.leaving for worker in told.workers] == [worker.leaving for worker in workers]
+    assert {each.address: each.leaving for each in told.workers} == {each.address: each.leaving for each in workers}
     assert (told.rounds.verifier_opens, told.rounds.draft_opens) == (2, 2)
     assert told.rounds.verifier_resyncs + told.rounds.draft_resyncs + told.rounds.verifiers_lost == 0
 

@@ -74,6 +74,7 @@ async def test_without_an_answering_collector_serving_goes_on_and_shutdown_keeps
     tracing = setup(Telemetry(otlp_endpoint=request.getfixturevalue(kind)), "router", "i")
     with caplog.at_level(logging.WARNING):
         await bounded(asyncio.to_thread(serve, tracing, QUEUE_SPANS))  # three times as many spans as are kept
+        assert tracing.lost >= 2 * QUEUE_SPANS - provider.BATCH_SPANS
         assert not await bounded(asyncio.to_thread(tracing.shutdown, 0.5))
         serve(tracing, 10)  # spans that come too late are dropped in silence
     assert len(caplog.records) <= 6, caplog.messages

@@ -113,6 +113,9 @@ async def test_attributes_say_what_was_asked_and_what_came() -> None:
         "paceline.accepted": 2,
         "paceline.lossy": False,
         "paceline.tau": 3.0,
+        "paceline.drafters": "model",
+        "paceline.authors": "small×2 big×1",
+        **{f"paceline.{mark}": False for mark in ("failed", "slow", "resumed", "drift")},
     }
     round_ = collector.one(names.ROUND).attributes
     assert round_["paceline.token.ids"] == [100, 101, 102]
@@ -215,7 +218,7 @@ async def test_tools_their_calls_and_results_are_in_the_trace() -> None:
     async with collecting() as collector:
         cluster = Cluster(collector)
         messages = (("tool", ToolResult("earlier", "c-0")), ("user", "hi"), result, result)
-        handle = cluster.begin(dataclasses.replace(REQUEST, messages=messages, tools=tools))
+        handle = cluster.begin(dataclasses.replace(REQUEST, messages=messages, tools=tools, content="text"))
         cluster.router.note_calls("s", [ToolCall("c-2", "f", '{"a": "é"}')] * 20)
         cluster.router.end_request(handle, completed())
         cluster.router.note_calls("s", [])
@@ -226,11 +229,9 @@ async def test_tools_their_calls_and_results_are_in_the_trace() -> None:
         if "[{" in str(value)
     }
     assert told[names.TOOL_DEFINITIONS] == [{"type": "function", "name": "f"}]
-    (answered,) = told[names.INPUT_MESSAGES]
-    assert answered == {
-        "role": "tool",
-        "parts": [{"type": "tool_call_response", "id": "c-1", "response": "x" * 256}] * 2,
-    }
+    _, asked, _, answered = told[names.INPUT_MESSAGES]
+    assert asked == {"role": "user", "parts": [{"type": "text", "content": "hi"}]}
+    assert answered == {"role": "tool", "parts": [{"type": "tool_call_response", "id": "c-1", "response": "x" * 512}]}
     (called,) = told[names.OUTPUT_MESSAGES]
     assert called["parts"] == [{"type": "tool_call", "id": "c-2", "name": "f", "arguments": '{"a": "é"}'}] * 16
 

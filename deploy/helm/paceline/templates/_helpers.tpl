@@ -250,6 +250,9 @@ kind: ConfigMap
 {{ include "paceline.metadata" . }}
 data:
   config.yaml: | {{- toYaml .config | nindent 4 }}
+  {{- with .values.guardrails }}
+  guardrails.yaml: | {{- toYaml . | nindent 4 }}
+  {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -13,16 +13,27 @@ spec:
     spec:
       {{- include "paceline.pod" . | nindent 6 }}
       serviceAccountName: {{ include "paceline.name" $ }}
+      volumes:
+        - {name: config, configMap: {name: {{ .name }}}}
       containers:
         - name: jaeger
           image: {{ .values.image }}
           {{- include "paceline.confined" . | nindent 10 }}
+          args: [--config, /etc/jaeger/config.yaml]
+          volumeMounts:
+            - {name: config, mountPath: /etc/jaeger, readOnly: true}
           ports:
             - {name: otlp, containerPort: 4317}
             - {name: query, containerPort: 16686}
           readinessProbe:
             tcpSocket: {port: 4317}
           resources: {requests: {cpu: 100m, memory: 1Gi}, limits: {memory: 2Gi}}
+---
+apiVersion: v1
+kind: ConfigMap
+{{ include "paceline.metadata" . }}
+data:
+  config.yaml: | {{- $.Files.Get "files/jaeger.yaml" | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service

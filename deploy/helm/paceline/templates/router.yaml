@@ -12,6 +12,12 @@ registry: {selector: {{ include "paceline.workers" .root | quote }}}
 {{- if ne .root.Values.redis.mode "none" }}
 affinity_redis: ${REDIS_URL}
 {{- end }}
+{{- if .values.auditClaim }}
+audit: {folder: /audit/log, anchors: /audit/anchors}
+{{- end }}
+{{- if .values.guardrails }}
+guardrails_file: /etc/paceline/config/guardrails.yaml
+{{- end }}
 {{- if .values.tlsSecret }}
 ingress_tls: {cert_file: /etc/paceline/ingress/tls.crt, key_file: /etc/paceline/ingress/tls.key}
 {{- end }}
@@ -26,6 +32,9 @@ serviceAccountName: {{ .name }}
 terminationGracePeriodSeconds: {{ $grace }}  # never less than a worker's
 volumes:
   - {name: shm, emptyDir: {medium: Memory, sizeLimit: 256Mi}}
+  {{- with .values.auditClaim }}
+  - {name: audit, persistentVolumeClaim: {claimName: {{ . }}}}
+  {{- end }}
   {{- with .values.tlsSecret }}
   - {name: ingress, secret: {secretName: {{ . }}, defaultMode: 288}}
   {{- end }}
@@ -48,6 +57,9 @@ containers:
     env: {{- include "paceline.env" . | nindent 6 }}
     volumeMounts:
       - {name: shm, mountPath: /dev/shm}
+      {{- if .values.auditClaim }}
+      - {name: audit, mountPath: /audit}
+      {{- end }}
       {{- if .values.tlsSecret }}
       - {name: ingress, mountPath: /etc/paceline/ingress, readOnly: true}
       {{- end }}

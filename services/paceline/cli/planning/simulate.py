@@ -17,10 +17,11 @@ from paceline_client import AsyncClient
 from paceline.cli.asking import read_prompts
 from paceline.cli.errors import Failure, require, told
 from paceline.cli.terminal.progress import showing
+from paceline.cli.terminal.table import table
 from paceline.runtime.config import field_help, load
 from paceline.scaling.settings import Profile
 from paceline.simulator.measuring import measure
-from paceline.simulator.questions import Question, helm_values
+from paceline.simulator.questions import WhatIf, helm_values
 from paceline.simulator.simulation import Simulated, simulate
 
 COLUMNS = {
@@ -38,7 +39,7 @@ COLUMNS = {
 _PATH = click.Path(path_type=Path)
 
 
-@click.command("simulate", epilog=f"\b\nFields of a question:\n{field_help(Question)}")
+@click.command("simulate", epilog=f"\b\nFields of a question:\n{field_help(WhatIf)}")
 @click.argument("question", required=False, metavar="[QUESTION.yaml]")
 @click.option("--set", "overrides", metavar="KEY=VALUE", multiple=True, help="One field, dotted; repeatable.")
 @click.option("--explain", is_flag=True, help="Print the autoscaler's decisions, of the chosen variant.")
@@ -57,10 +58,10 @@ def command(
     Of the variants of a sweep, the cheapest that meets the targets is chosen. Latencies are in milliseconds. Ctrl-C
     prints the variants that are done.
     """
-    asked = load(Question, question, overrides)
+    asked = load(WhatIf, question, overrides, option="QUESTION")
     if prompts is not None:
         texts = [turns[0] for domain in read_prompts(prompts).values() for turns in domain]
-        click.echo("measuring: four runs of 1 and 6 answers", err=True)
+        click.echo("measuring: 30 answers, alone and together", err=True)
         profile = asyncio.run(_measured(address, texts, max(2, asked.profile.k)))
         click.echo(
             yaml.safe_dump({"profile": profile.model_dump(mode="json", exclude_unset=True)}, default_flow_style=None),
@@ -88,7 +89,7 @@ async def _measured(address: str | None, prompts: list[str], k: int) -> Profile:
         return await measure(client, prompts, k=k)
 
 
-def _answers(asked: Question, tell: Callable[[Mapping[str, Simulated]], None]) -> dict[str, Simulated]:
+def _answers(asked: WhatIf, tell: Callable[[Mapping[str, Simulated]], None]) -> dict[str, Simulated]:
     variants, answers = dict(asked.variants()), dict[str, Simulated]()
     try:
         with showing() as show:
@@ -109,9 +110,7 @@ def _print_table(answers: Mapping[str, Simulated]) -> None:
     for name, answer in answers.items():
         figures = map(answer.figures().__getitem__, COLUMNS)
         rows.append([name, *("never" if math.isinf(x) else f"{x:.0f}" if x >= 100 else f"{x:.3g}" for x in figures)])
-    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    for name, *cells in rows:
-        click.echo("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]))
+    click.echo(table(rows))
 
 
 def _print_json(answers: Mapping[str, Simulated]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
+from dataclasses import replace
 
 import grpc
 from paceline_client._config import ROUNDS_KEY
@@ -12,7 +13,7 @@ from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, PacelineErro
 from paceline.nouns.requests import Committed, Event, Request
 from paceline.router.auth import Keys
 from paceline.router.backend import Backend
-from paceline.router.context import headers_of, trace_of
+from paceline.router.context import baggage_of, headers_of, trace_of
 from paceline.router.grpc.wire import from_generate, refuse_unknown, to_model, to_response, to_rounds
 from paceline.router.limits import longest_context
 from paceline.runtime.calls import SLOW_READER_S, Context, Gate, abort, writing
@@ -71,7 +72,8 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
         if timeout_s is not None and timeout_s <= 0:
             raise DeadlineExceeded("the deadline passed before the request was read")
         most = longest_context(self._backend.models())
-        return from_generate(message, caller=caller, timeout_s=timeout_s, trace=trace_of(headers), most_tokens=most)
+        asked = from_generate(message, caller=caller, timeout_s=timeout_s, trace=trace_of(headers), most_tokens=most)
+        return replace(asked, baggage=baggage_of(headers))
 
 
 def grpc_ingress(

@@ -219,6 +219,8 @@ def _committed(event: Committed, tokens: generation.Tokens) -> None:
     tokens.accepted = verdict.accepted
     tokens.lease_epoch = event.lease_epoch
     tokens.lossy = verdict.lossy
+    if event.unaudited:
+        tokens.unaudited = True
     if event.confidence:
         tokens.confidence.extend(event.confidence)
     if verdict.logprobs or verdict.prompt_logprobs:

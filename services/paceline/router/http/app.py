@@ -24,7 +24,7 @@ from paceline.nouns.requests import Model, Request, Toolbox
 from paceline.router import rates
 from paceline.router.auth import Caller, Keys, Names
 from paceline.router.backend import Backend
-from paceline.router.context import REQUEST_ID_HEADER, checked_id, headers_of, trace_of
+from paceline.router.context import REQUEST_ID_HEADER, baggage_of, checked_id, headers_of, trace_of
 from paceline.router.http import responses
 from paceline.router.http.answers import CHAT, COMPLETION, CompletionReply, Readers
 from paceline.router.http.body import Bodies
@@ -164,6 +164,7 @@ class _Api:
             quota=caller.quota,
             charge=caller.rate.charge,
             trace=trace_of(headers),
+            baggage=baggage_of(headers),
         )
         reply = endpoint.reply(body, wanted, self._backend.token_reader)
         return Answering(self._backend, requests_of(asked, wanted), reply, stream=wanted.stream, rate=caller.rate)

@@ -31,5 +31,6 @@ def provenance(event: Committed, reader: TokenReader | None) -> dict[str, Any]:
         "verified": verdict.verify_len,
         "accepted": verdict.accepted,
         "lossy": verdict.lossy,
+        "unaudited": event.unaudited,
         "confidence": [round(each, _DIGITS) for each in event.confidence],  # of each draft token, or none
     }

@@ -7,7 +7,9 @@ import uuid
 from contextlib import ExitStack
 from pathlib import Path
 
+from paceline.audit.writer import prepare
 from paceline.cache.redis.address import Address
+from paceline.guardrails.rules import read_rules
 from paceline.nouns.errors import InvalidRequest
 from paceline.router.auth import load_keys
 from paceline.router.metrics import RouterMetrics
@@ -35,6 +37,10 @@ def checked(config: RouterConfig) -> RouterConfig:
         raise InvalidRequest("registry", expected="redis or selector", got="both")
     if registry.redis:
         Address.parse(registry.redis, "registry.redis")
+    if config.audit.folder:
+        prepare(config.audit)
+    if config.guardrails_file:
+        read_rules(config.guardrails_file)
     load_keys(config)
     metrics_token(config)
     Certificates.of(config.ingress_tls, "ingress_tls")

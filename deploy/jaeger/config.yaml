@@ -1,0 +1,22 @@
+# Jaeger 2 for trials, as the chart and the compose file start it. An answer is hundreds of spans, so it keeps fewer
+# traces than Jaeger would.
+service:
+  extensions: [jaeger_storage, jaeger_query]
+  pipelines:
+    traces: {receivers: [otlp], processors: [batch], exporters: [jaeger_storage_exporter]}
+extensions:
+  jaeger_storage:
+    backends:
+      recent: {memory: {max_traces: 5000}}
+  jaeger_query:
+    storage: {traces: recent}
+    http: {endpoint: "0.0.0.0:16686"}
+receivers:
+  otlp:
+    protocols:
+      grpc: {endpoint: "0.0.0.0:4317"}
+      http: {endpoint: "0.0.0.0:4318"}
+processors:
+  batch: {}
+exporters:
+  jaeger_storage_exporter: {trace_storage: recent}

@@ -1,0 +1,94 @@
+"""What a file of guardrails holds."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Literal, Self
+
+from pydantic import Field, field_validator, model_validator
+
+from paceline.nouns.errors import InvalidRequest
+from paceline.rounds.steering import ANY
+from paceline.runtime.config import Closed, load
+
+_NAME = r"^[\w.-]{1,64}$"
+
+
+class Rule(Closed):
+    """When a signal passes its limit, somebody is told and an action is taken; later it is looked at again."""
+
+    name: str = Field(pattern=_NAME)
+    signal: Literal["acceptance", "drift", "calibration", "latency", "error_rate", "spending"]
+    limit: float = Field(gt=0)
+    drafter: str = ANY  # its name, or its model's id
+    tenant: str = ANY
+    domain: str = ANY
+    window: int = Field(500, ge=10, le=10_000)  # rounds; answers, for the error rate
+    action: Literal["alert", "cap_k", "other_drafter", "off", "roll_back"] = "alert"
+    k: int | None = Field(None, ge=1, le=64)
+    instead: str = ""
+    reprobe_s: float = Field(60.0, gt=0)
+    dry_run: bool = False
+
+    @field_validator("action", mode="before")
+    @classmethod
+    def _off(cls, action: object) -> object:
+        return "off" if action is False else action  # as YAML reads it
+
+    @model_validator(mode="after")
+    def _fits(self) -> Self:
+        if (self.action == "cap_k") != (self.k is not None) or (self.action == "other_drafter") != bool(self.instead):
+            raise ValueError("`k` with the action cap_k, `instead` with other_drafter, and neither with others")
+        if self.signal not in {"latency", "spending"} and self.limit >= 1:
+            raise ValueError(f"a limit below 1, for {self.signal} is a share")
+        return self
+
+
+class Canary(Closed):
+    """A new drafter beside the one it is to replace, both by their models' ids."""
+
+    candidate: str = Field(min_length=1)
+    incumbent: str = Field(min_length=1)
+    share: float = Field(0.1, ge=0, le=1)
+    alpha: float = Field(0.05, gt=0, lt=1)  # chance that an interval ever misses the truth
+    min_sessions: int = Field(20, ge=10)  # of each
+    max_sessions: int = Field(2000, ge=10)  # of the candidate; it is rolled back if it isn't better by then
+
+
+class RuleBook(Closed):
+    """One version of them."""
+
+    version: str = Field("none", pattern=_NAME)
+    dry_run: bool = False
+    webhook: str = Field("", pattern=r"^(https?://\S+)?$")
+    rules: tuple[Rule, ...] = Field((), max_length=64)
+    canaries: tuple[Canary, ...] = Field((), max_length=8)
+
+    @field_validator("version", mode="before")
+    @classmethod
+    def _text(cls, version: object) -> str:
+        return str(version)  # YAML makes numbers and dates of them
+
+    @model_validator(mode="after")
+    def _distinct(self) -> Self:
+        models = [name for each in self.canaries for name in (each.candidate, each.incumbent)]
+        if len({each.name for each in self.rules}) < len(self.rules) or len(set(models)) < len(models):
+            raise ValueError("rules of different names, and each model in one canary once")
+        if (self.rules or self.canaries) and "version" not in self.model_fields_set:
+            raise ValueError("a `version`, which traces and audit records will name")
+        return self
+
+    @property
+    def label(self) -> str:
+        """Its version, and a hash that tells if somebody forgot to change that. The webhook may be a secret."""
+        return f"{self.version}@{hashlib.sha256(self.model_dump_json(exclude={'webhook'}).encode()).hexdigest()[:12]}"
+
+
+def read_rules(path: str) -> RuleBook:
+    """Raises InvalidRequest, for an empty file too: that is what one looks like while it is written."""
+    book = load(RuleBook, path, option="guardrails")
+    if not book.model_fields_set:
+        raise InvalidRequest(
+            "version", expected="one, in guardrails that have no rules too", got=None, hint=f"in {path}"
+        )
+    return book

@@ -1,0 +1,139 @@
+"""What a client got is what the audit log says; and the commands that read it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+from paceline.audit.chain import files_of, lines_of
+from paceline.audit.reading import answers_to
+from paceline.audit.records import hash_of, options_of
+from paceline.cli.provenance.replay import _asked, replay
+from paceline.nouns import wire
+from paceline.nouns.errors import NotFound
+from paceline.nouns.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.nouns.requests import Committed, Resume, Started, ToolCall
+from paceline.router.auditing import public
+from paceline.runtime.config import RouterConfig, load
+from paceline_client import Client, InvalidRequestError, Speculation
+from paceline_client._options import build_request
+
+from tests.unit.provenance.kit import run, watched
+from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of
+
+FIXED = Speculation("fixed", 3)
+
+
+async def test_every_token_is_on_disk_with_its_author_before_its_client_has_it(tmp_path: Path) -> None:
+    baggage = {"paceline.prompt_version": "v 7,é", "paceline.domain": "code"}
+    async with watched(tmp_path, telemetry={"sample_ratio": 0}, content="text") as it:
+        asked = it.client.stream("<b>\x1b[2J", max_tokens=40, request_id="r", speculation=FIXED, baggage=baggage)
+        async with asked as stream:
+            async for chunk in stream:
+                assert len(answers_to(tmp_path, "r")[0].tokens()) > chunk.tokens[-1].index
+            answer = await stream.result()
+    told = json.loads((await run(f"audit r --folder {tmp_path} --json")).stdout)
+    assert [(t["id"], t["source"], t["model"], t["round"]) for t in told["tokens"]] == [
+        (t.id, t.source.value, t.proposer_model_id or t.verifier_model_id, t.round_id) for t in answer.tokens
+    ]
+    assert "".join(t["text"] for t in told["tokens"]) == bytes(answer.token_ids).decode()
+    assert {(t["model"], t["fingerprint"]) for t in told["tokens"]} == {
+        ("guess", "weights of guess"),
+        ("scripted", answer.started.fingerprint),
+    }
+    assert (told["request"]["prompt_version"], told["request"]["options"]["seed"]) == ("v 7,é", answer.started.seed)
+    assert (told["end"]["answer_hash"], answer.unaudited) == (hash_of(answer.token_ids), False)
+    assert r"<b>\x1b[2J" in (await run(f"audit r --folder {tmp_path}")).stdout
+    await run(f"audit r --folder {tmp_path} --html {tmp_path}/page")
+    assert "&lt;b&gt;" in (tmp_path / "page").read_text()
+    counts = [
+        (await run(f"audit --folder {tmp_path} {each}")).stderr
+        for each in ("--since 1h", "--since 2999-01-01", "--tenant x")
+    ]
+    assert counts == ["requests: 1\n", "requests: 0\n", "requests: 0\n"]
+    assert "all as written" in (await run(f"audit --verify --folder {tmp_path}")).stdout
+    next(iter(files_of(tmp_path).values())).unlink()
+    assert (await run(f"audit --verify --folder {tmp_path}")).exit_code == 1
+
+
+@pytest.mark.parametrize("content", ["text", "ids", "hashes"])
+async def test_log_and_traces_keep_no_more_than_the_tenants_policy_allows(tmp_path: Path, content: str) -> None:
+    async with watched(tmp_path, tenant_content={"default": content}) as it:
+        await it.client.generate("PROMPT", max_tokens=8, request_id="r", stop=["STOP"])
+        with pytest.raises(InvalidRequestError):
+            await it.client.generate("PROMPT", speculation=Speculation(drafter="QUOTED"))
+        async for event in it.router.generate(ask(2, tenant="default")):
+            if isinstance(event, Started):
+                it.router.note_calls(event.session_id, [ToolCall("c", "TOOL", "ARGUMENTS")])
+        again = await run(f"replay r --folder {tmp_path} --address {it.address}")
+    allowed = {"hashes": "TOOL", "ids": "TOOL QUOTED", "text": "TOOL QUOTED PROMPT ARGUMENTS"}
+    log = b"".join(line for path in files_of(tmp_path).values() for line in lines_of(path)).decode()
+    traces = "".join(str(each.span) for each in it.collector.spans)
+    for kept in (log, traces):
+        assert [word for word in allowed["text"].split() if word in kept] == allowed[content].split()
+    assert {'"ids":' in log, '"prompt":' in log, "STOP" in log, "token.ids" in traces} == {content != "hashes"}
+    assert ("verified, and not replayed" if content == "hashes" else "identical: 8 tokens") in again.output
+
+
+async def test_a_resumed_answer_is_one_and_no_other_tenant_can_write_into_it(tmp_path: Path) -> None:
+    async with watched(tmp_path) as it, aclosing(it.router.generate(ask(30, request_id="r"))) as events:
+        started, first = await anext(events), await anext(events)
+        assert isinstance(started, Started)
+        assert isinstance(first, Committed)
+        resume = Resume(PROMPT, first.verdict.tokens, 1, started.numerics_class, 9, started.session_id)
+        with pytest.raises(NotFound):
+            await collect(it.router, ask(30, tokens=None, resume=resume, request_id="theirs", tenant="other"))
+        rest = await collect(it.router, ask(30, tokens=None, resume=resume, request_id="r"))
+    (answer,) = answers_to(tmp_path, "r")
+    assert tuple(token.id for token in answer.tokens()) == tokens_of([first, *rest])
+    assert (answer.outcome, answer.end["answer_hash"]) == ("length", hash_of(tokens_of([first, *rest])))
+
+
+async def test_a_replay_says_where_it_departs_and_what_is_another_now(tmp_path: Path) -> None:
+    async with watched(tmp_path) as it:
+        await it.client.generate("abc", max_tokens=9, request_id="r", speculation=Speculation("off"))
+        (answer,) = answers_to(tmp_path, "r")
+        record, pairing = answer.rounds[5]
+        record["ids"], pairing["fingerprint"] = [1], "older"
+        with Client(it.address) as client:
+            same, words = await asyncio.to_thread(replay, client, answer)
+    assert not same
+    assert words.startswith("departs at token 5: then 1, now ")
+    assert "fingerprint: then older, now " in words
+
+
+@pytest.mark.parametrize("kind", GrammarKind)
+def test_every_option_comes_back_from_its_record(kind: GrammarKind) -> None:
+    sampling = SamplingParams(
+        0.5, 7, 0.75, 0.125, 2**64 - 1, 9, ("x",), (3,), False, VerificationMode.REJECTION, 1.5, 0.5, 0.25,
+        ((4, -1.0),), 2, ((5, 6),), 0, 1, Grammar(kind, "{}"),
+    )  # fmt: skip
+    record = {"content": "ids", "prompt": [1], "options": options_of(sampling), "model": "m", "choice": 3}
+    asked = _asked(json.loads(json.dumps(record)))
+    assert wire.from_sampling(build_request(asked.pop("prompt"), asked).sampling) == sampling  # type: ignore[arg-type]
+
+
+async def test_failures_are_kept_within_bounds_and_can_be_asked_again(tmp_path: Path) -> None:
+    async with watched(tmp_path, content="text", max_tokens_limit=5) as it:
+        await it.client.generate("fine", request_id="fine")
+        for name, prompt in (("small", "abc"), ("huge", "x" * 100_000)):
+            with pytest.raises(InvalidRequestError):
+                await it.client.generate(prompt, max_tokens=6, request_id=name)
+    listed, one = [(await run(f"failures --folder {tmp_path} {each}")).stdout for each in ("", "small")]
+    assert [line.split()[2] for line in listed.splitlines()] == ["small", "huge"]
+    assert all(words in one for words in ("max_tokens: expected at most 5", "max_tokens_limit: 5", "trace id"))
+    async with watched(tmp_path) as it:
+        small, huge = [
+            await run(f"replay {name} --folder {tmp_path} --address {it.address}") for name in ("small", "huge")
+        ]
+    assert "ended as InvalidRequest then, and is answered now" in small.stdout
+    assert "can't be replayed" in huge.stderr
+
+
+def test_no_password_is_in_the_configuration_that_is_kept() -> None:
+    secrets = ["registry.redis=unix:///s?password=SECRET", "affinity_redis=redis://:SECRET@x"]
+    secrets += ["telemetry={otlp_endpoint: 'https://a:SECRET@x', otlp_headers: {a: SECRET}}"]
+    assert "SECRET" not in json.dumps(public(load(RouterConfig, None, secrets)))

@@ -1,0 +1,225 @@
+"""Guardrails by themselves, on made-up rounds; then in a router, whose drafter goes wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import random
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from aiohttp import test_utils, web
+from paceline.audit.reading import answers
+from paceline.guardrails.detectors import Reading
+from paceline.guardrails.guardrails import Guardrails
+from paceline.guardrails.rules import RuleBook
+from paceline.rounds.steering import Restriction, Scope
+from paceline.router.metrics import RouterMetrics
+from paceline.telemetry import names
+from paceline.telemetry.series import Book
+from paceline_client import Generation, Speculation
+
+from tests.deploy.helm import DEPLOY
+from tests.unit.provenance.kit import Watched, run, watched
+from tests.unit.router.router_workers import DraftScript, ScriptedDraft, plain
+from tests.waiting import FOREVER_S, until
+
+SCOPE = Scope("small", "big", "acme", "code")
+DRIFT = "{version: 1, rules: [{name: it, signal: drift, limit: 0.1, window: 200, action: off}]}"
+CANARY = "{version: 1, canaries: [{candidate: new, incumbent: small, share: 0.5, max_sessions: 150}]}"
+
+
+class Traffic:
+    """Sessions one after the other, a round every 10 ms."""
+
+    def __init__(self, rules: str, seed: int = 0) -> None:
+        self.guardrails, self.now = Guardrails(), 0.0
+        self._rng, self._names = random.Random(seed), map(str, itertools.count())
+        self.load(rules)
+
+    def load(self, rules: str) -> None:
+        self.guardrails.load(RuleBook.model_validate(yaml.safe_load(rules)))
+
+    def run(
+        self, sessions: int, chance: float, *, rounds: int = 40, new: float = 0, failed: bool = False, **others: Any
+    ) -> str:
+        """The events. ``new``: the chance of a canary's drafts."""
+        rulings = []
+        for name in itertools.islice(self._names, sessions):
+            canary = "small" in self.guardrails.steering.passed_over(name)
+            scope = replace(SCOPE, drafter="new") if canary else SCOPE
+            for _ in range(rounds):
+                self.now += 0.01
+                hit = self._rng.random() < (new if canary else chance)
+                seen = Reading(name, scope, "dspark", scope.drafter, 1, 1, hit, 1 + hit, chance, 0.01)
+                rulings += self.guardrails.add(replace(seen, **others) if canary or not new else seen, self.now)
+            rulings += self.guardrails.add(Reading(name, scope, failed=failed), self.now)
+        return " ".join(each.event for each in rulings)
+
+
+def test_a_drafter_that_drifts_is_off_until_a_probe_finds_it_well() -> None:
+    it = Traffic(DRIFT)
+    assert (it.run(20, 0.6), it.run(4, 0.01)) == ("", "fired")
+    assert it.guardrails.steering.restrictions == (Restriction(Scope("small", "big"), 0),)
+    it.now += 60
+    assert it.run(4, 0.01) == "probing confirmed"
+    it.load(DRIFT.replace("1,", "2,", 1))
+    assert it.guardrails.drifted(SCOPE)
+    it.now += 60
+    assert (it.run(2, 0.6), len(it.guardrails.steering.restrictions)) == ("probing recovered", 0)
+
+
+def test_neither_harder_text_nor_one_callers_nonsense_is_drift() -> None:
+    it = Traffic(DRIFT)
+    assert it.run(20, 0.6) + it.run(1, 0.0, rounds=2000) + it.run(200, 0.4) == ""
+
+
+@pytest.mark.parametrize(
+    ("rule", "trouble"),
+    [
+        ("signal: acceptance, limit: 0.3", {"accepted": 0}),
+        ("signal: calibration, limit: 0.2", {"confidence": 0.99}),
+        ("signal: latency, limit: 20", {"seconds": 0.1}),
+        ("signal: error_rate, limit: 0.1, window: 10", {"failed": True}),
+        ("signal: spending, limit: 5000", {"drafted": 8}),
+    ],
+)
+def test_each_signal_fires_and_recovers(rule: str, trouble: dict[str, Any]) -> None:
+    it = Traffic(f"{{version: 1, rules: [{{name: it, {rule}}}]}}")
+    assert (it.run(30, 0.6), it.run(30, 0.6, **trouble)) == ("", "fired")
+    it.now += 3700
+    assert it.run(30, 0.6) == "probing recovered"
+
+
+@pytest.mark.parametrize(
+    ("more", "fires", "acts"),
+    [
+        ("drafter: dspark, tenant: acme, domain: code", True, True),
+        ("drafter: small", True, True),
+        ("dry_run: true", True, False),
+        *((f"{name}: other", False, False) for name in ("drafter", "tenant", "domain")),
+    ],
+)
+def test_a_rule_keeps_to_its_scope(more: str, fires: bool, acts: bool) -> None:
+    it = Traffic(f"{{version: 1, rules: [{{name: it, signal: acceptance, limit: 0.3, action: off, {more}}}]}}")
+    assert (bool(it.run(20, 0.0)), bool(it.guardrails.steering.strictest(SCOPE))) == (fires, acts)
+    assert bool(it.guardrails.steering.strictest(replace(SCOPE, tenant="next"))) == (acts and "acme" not in more)
+
+
+@pytest.mark.parametrize(
+    ("new", "seconds", "event"), [(0.7, 0.01, "promoted"), (0.3, 0.01, "rolled_back"), (0.7, 0.02, "rolled_back")]
+)
+def test_a_canary_must_be_better_and_no_slower(new: float, seconds: float, event: str) -> None:
+    it = Traffic(CANARY)
+    assert it.run(80, 0.5, new=new, seconds=seconds) == event
+    assert it.guardrails.steering.splits[0].share == (event == "promoted")
+
+
+def test_an_equal_canary_is_hardly_ever_promoted_though_it_is_looked_at_all_the_time() -> None:
+    events = [Traffic(CANARY, seed).run(340, 0.5, new=0.5, rounds=4) for seed in range(60)]
+    assert events.count("rolled_back") >= 57
+
+
+def test_a_rule_rolls_a_canary_back_before_its_trial_could() -> None:
+    it = Traffic(CANARY[:-1] + ", rules: [{name: it, signal: acceptance, limit: 0.1, window: 40, action: roll_back}]}")
+    assert it.run(10, 0.5, new=0.001) == "fired rolled_back"
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("", "version: expected one"),
+        ("rules: [", "guardrails: expected valid YAML"),
+        (DRIFT.replace("version: 1, ", ""), "a `version`"),
+        (DRIFT.replace("window", "windw"), "rules.0.windw: expected a known field (action, "),
+        (DRIFT.replace("limit: 0.1,", ""), "rules.0.limit: expected a value"),
+        (DRIFT.replace("0.1", "10"), "a limit below 1"),
+        (DRIFT.replace("off", "cap_k"), "`k` with the action cap_k"),
+        ((DEPLOY / "guardrails.yaml").read_text(), "2026-12-25@"),
+    ],
+    ids=lambda value: value[:12],
+)
+async def test_a_file_is_checked(tmp_path: Path, text: str, words: str) -> None:
+    (tmp_path / "rules").write_text(text)
+    assert words in (await run(f"guardrails check {tmp_path}/rules")).output
+
+
+# In a router ----------------------------------------------------------------------------------------------------------
+
+
+async def answered(it: Watched, tokens: int = 60) -> Generation:
+    answer = await it.client.generate("abc", max_tokens=tokens, seed=1, speculation=Speculation("fixed", 4))
+    assert answer.token_ids == plain(b"abc", tokens, 1)
+    return answer
+
+
+@pytest.mark.parametrize(
+    ("action", "last"),
+    [
+        ({"action": "off"}, ("", 0)),
+        ({"action": "cap_k", "k": 1}, ("ngram", 1)),
+        ({"action": "other_drafter", "instead": "other"}, ("other", 4)),
+    ],
+)
+async def test_an_action_takes_hold_within_an_answer_and_a_new_file_lifts_it(
+    tmp_path: Path, action: dict[str, object], last: tuple[str, int]
+) -> None:
+    rule = {"name": "floor", "signal": "acceptance", "limit": 0.1, "window": 10, "reprobe_s": FOREVER_S} | action
+    (path := tmp_path / "rules").write_text(json.dumps({"version": "a", "rules": [rule]}))
+    drafts = [ScriptedDraft(DraftScript(wrong_every=1)), ScriptedDraft(DraftScript(drafters=("other",), model_id="b"))]
+    async with watched(tmp_path, drafts, guardrails_file=str(path), default_drafter="ngram") as it:
+        async with it.client.stream("abc", max_tokens=80, seed=1, speculation=Speculation("fixed", 4)) as stream:
+            rounds = [(chunk.drafter, chunk.drafted) async for chunk in stream]
+            assert (await stream.result()).token_ids == plain(b"abc", 80, 1)
+        assert 10 <= rounds.count(("ngram", 4)) <= 11
+        assert rounds[-3] == last
+        path.write_text("version: b")
+        await until(lambda: ("guardrails", "loaded", 2) in it.router.snapshot().oversight.rulings)
+        assert (await answered(it)).speculation.per_round_verified.count(4) > 20
+
+
+async def test_a_decision_is_told_everywhere_and_found_again_in_recorded_traffic(tmp_path: Path) -> None:
+    alerts = []
+
+    async def hook(request: web.BaseRequest) -> web.Response:
+        alerts.append(await request.json())
+        return web.Response(status=503 if len(alerts) == 1 else 200)
+
+    async with test_utils.RawTestServer(hook) as server:
+        rule = {"name": "floor", "signal": "acceptance", "limit": 0.1, "window": 10, "reprobe_s": FOREVER_S}
+        rules = json.dumps({"version": "a", "webhook": str(server.make_url("/")), "rules": [rule]})
+        (path := tmp_path / "rules").write_text(rules)
+        drafts = [ScriptedDraft(DraftScript(wrong_every=1))]
+        async with watched(tmp_path, drafts, {"sample_ratio": 0}, guardrails_file=str(path)) as it:
+            path.write_text("rules: [")
+            await until(lambda: ("guardrails", "refused", 1) in it.router.snapshot().oversight.rulings)
+            await answered(it)
+            await answered(it)
+            await until(lambda: len(alerts) == 2)
+            (metrics := RouterMetrics(Book(), "none")).watch(it.router)
+            assert 'decisions_total{rule="floor",event="fired"} 1' in metrics.pages()["/metrics"]()
+    words, label = "floor fired for guess: acceptance is 0, its limit 0.1; alert", alerts[1]["guardrails"]
+    assert alerts[1]["text"] == it.collector.named(names.GUARDRAIL)[-1].span.events[0].name == words
+    traced = [each.attributes for each in it.collector.named(names.GENERATE)]
+    assert [(each[names.DRIFT], each["paceline.version.guardrails"]) for each in traced] == [(True, label)] * 2
+    first, _ = answers(tmp_path, lambda _: True)
+    assert (first.request["guardrails"], first.decisions[0]["event"]) == (label, "fired")
+    path.write_text(rules)
+    assert words in (await run(f"guardrails test {path} --against {tmp_path}")).stdout
+
+
+async def test_sessions_stay_with_their_arm_until_a_canary_is_rolled_back(tmp_path: Path) -> None:
+    (path := tmp_path / "rules").write_text(CANARY.replace("small", "guess"))
+    drafts = [ScriptedDraft(), worse := ScriptedDraft(DraftScript(wrong_every=1, model_id="new"))]
+    async with watched(tmp_path, drafts, {"level": "off"}, guardrails_file=str(path)) as it:
+        await asyncio.gather(*(answered(it, 30) for _ in range(19)))
+        assert 0 < worse.opened < drafts[0].opened + worse.opened == 19
+        await asyncio.gather(*(answered(it, 30) for _ in range(60)))
+        assert ("canary", "rolled_back", 1) in it.router.snapshot().oversight.rulings
+        before = worse.opened
+        await asyncio.gather(*(answered(it, 30) for _ in range(10)))
+        assert worse.opened == before
