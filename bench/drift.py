@@ -203,7 +203,7 @@ async def loop(stage: Stage) -> dict[str, bool]:
     )
     await verifier.stop(PATIENCE_S)  # seals what it has captured, and leaves the cores to the training
     caches = [f"--cache={each.parent}" for each in captured.glob("*/manifest.json")]
-    recipe = f"--init={SOUND} --steps=20 --learning-rate=1e-4 --distillation=0 --draft-vocab=10240".split()
+    recipe = f"--init={SOUND} --steps=8 --learning-rate=1e-4 --distillation=0 --draft-vocab=10240".split()
     stage.say("paceline train, on what was captured")
     training = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "paceline.training", *caches, f"--out={stage.folder}/run", *recipe, stdout=sys.stderr

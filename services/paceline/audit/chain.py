@@ -19,11 +19,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import zstandard
+from pydantic_core import PydanticSerializationError, to_json
 
 from paceline.audit.records import Record
 
 LOG, PACKED, ANCHOR, SEALED = ".log", ".log.zst", ".anchor", b"sealed"
-_ENCODE = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+
+
+def _encoded(record: Record) -> bytes:
+    try:
+        return to_json(record)  # several times as fast as json's
+    except PydanticSerializationError:  # half a surrogate pair, which a client may send
+        return json.dumps(record, separators=(",", ":")).encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +45,7 @@ class ChainHead:
         digest, number, lines = self.digest, self.number, list[bytes]()
         for record in records:
             number += 1
-            rest = b"%d %b\n" % (number, _ENCODE(record).encode())
+            rest = b"%d %b\n" % (number, _encoded(record))
             digest = _link(digest, rest)
             lines += digest, b" ", rest
         return b"".join(lines), ChainHead(digest, number)

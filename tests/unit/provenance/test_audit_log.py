@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import os
 import threading
 import time
@@ -165,3 +166,9 @@ async def test_with_degrade_it_is_marked_and_what_is_dropped_is_said(tmp_path: P
 async def test_a_folder_that_cannot_be_is_refused_at_the_start() -> None:
     with pytest.raises(InvalidRequest, match=r"audit\.folder"):
         writer_of(Path(__file__))
+
+
+@pytest.mark.parametrize("text", ["a\nb\r", "é\u2028🙂", "\ud800", "\x00"])
+def test_any_text_is_one_line_and_comes_back(text: str) -> None:
+    (line,) = ChainHead(b"name").extended([{"text": text}])[0].splitlines()
+    assert json.loads(line.split(b" ", 2)[2]) == {"text": text}
