@@ -104,6 +104,7 @@ class AuditWriter:
         self._gap = 0  # dropped, and not yet said
         self._late = False  # nobody waits until it has caught up
         self._work, self._wrote = asyncio.Event(), asyncio.Event()
+        self._alarm: asyncio.TimerHandle | None = None  # at the first deadline of those who wait
         self._files: deque[_File] = deque()  # not sealed; the last is written to
         self._tidied_at = -TIDY_S
         self._writing, self._keeping = (ThreadPoolExecutor(1, f"audit {name}") for name in ("writer", "keeper"))
@@ -131,12 +132,24 @@ class AuditWriter:
             return True
         if self._config.on_trouble == "degrade":
             timeout_s = 0.0 if self._late else self._config.wait_ms / 1e3
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self.done < count:
-                    await self._wrote.wait()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while self.done < count and loop.time() < deadline:
+            if self._alarm is None or deadline < self._alarm.when():  # a timer each would cost as much as the record
+                self._set_alarm(loop.call_at(deadline, self._wake))
+            await self._wrote.wait()
         self._late |= self.done < count
         return self.done >= count
+
+    def _set_alarm(self, alarm: asyncio.TimerHandle | None) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+        self._alarm = alarm
+
+    def _wake(self) -> None:
+        self._set_alarm(None)
+        self._wrote.set()
+        self._wrote.clear()
 
     async def close(self) -> None:
         """Write what is pending and seal the file, as far as that goes in CLOSE_S."""
@@ -165,8 +178,7 @@ class AuditWriter:
             if self._gap and not self.full:
                 self.append([{"kind": "gap", "time": time.time(), "records": self._gap}])
                 self._gap = 0
-            self._wrote.set()
-            self._wrote.clear()
+            self._wake()
 
     async def _keep_all(self) -> None:
         while True:
