@@ -101,7 +101,7 @@ images: install ## lint the Dockerfile (needs npx), weigh what the images hold, 
 
 traces: install .tools/jaeger ## a real trace in Phoenix (in .venv-phoenix, made for it) and in Jaeger; needs chromium
 	test -x .venv-phoenix/bin/python || $(PYTHON) -m venv .venv-phoenix
-	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1
+	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1 opentelemetry-sdk==1.45.2  # it fails with a newer one
 	$(BIN)/python -m bench.traces --check --report --phoenix .venv-phoenix/bin/phoenix --jaeger .tools/jaeger/bin/jaeger-all-in-one
 
 chaos: install ## does anybody lose an answer while parts of a cluster are killed? up to 15 minutes, into bench/results too

@@ -70,10 +70,8 @@ def as_zipkin(span: Any) -> dict[str, Any]:
 def measure(phoenix: Path, jaeger: Path, stack: ExitStack) -> bool:
     home = {"PHOENIX_WORKING_DIR": stack.enter_context(tempfile.TemporaryDirectory()), "PHOENIX_HOST": "127.0.0.1"}
     quiet = {"PHOENIX_TELEMETRY_ENABLED": "false", "PHOENIX_ALLOW_EXTERNAL_RESOURCES": "false"}
-    for command in ((phoenix, "serve"), (jaeger, "--collector.zipkin.host-port=127.0.0.1:9411")):
-        server = subprocess.Popen(
-            command, env=os.environ | home | quiet, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT
-        )
+    for command in ((phoenix, "serve"), (jaeger, "--collector.zipkin.host-port=127.0.0.1:9411", "--log-level=error")):
+        server = subprocess.Popen(command, env=os.environ | home | quiet, stdout=subprocess.DEVNULL)
         stack.callback(stack.enter_context(server).terminate)
     fetched(f"{PHOENIX}/v1/projects")
     sent = f"router.telemetry={{otlp_endpoint: '{PHOENIX}', otlp_protocol: http, level: round}}"
