@@ -11,12 +11,13 @@ the simulator's made-up one, a draft worker costs a quarter of a verifier, and a
 
 The first three are searched for each scenario, with hindsight. Best is the cheapest that attains as much as ours, else
 the one that attains most. Ours runs on its defaults, which were chosen on the trace's first half hour (``--tuning``),
-and are reported on the second, with another seed. (They were chosen twice: the second time after the spike was lost
-here, on five spikes in the first half.)
+and are reported on the second, with another seed. They were chosen twice: again after a spike was lost here.
 
-The bars, against the best HPA: no more GPU-hours in four scenarios of five; attainment never more than 2 points lower;
-every decision explained. To be no worse in attainment too is printed, and is no bar: the best HPA is chosen for
-attaining as much as ours, so only a tie, or more than the most wasteful HPA, would count.
+The spike is the mean of five runs, each with it at another moment. One alone goes to whichever of 16 swinging HPAs is
+large just then. (It was the second alone at first, which ours loses.)
+
+The bars, against the best HPA: no worse on both axes in four scenarios of five; attainment never more than 2 points
+lower; every decision explained.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import product
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from paceline.nouns.workers import Side
@@ -45,18 +47,19 @@ HALF_S = 1740
 MOST = 32
 GOALS = {"verifiers": {"max": MOST}, "drafts": {"min": 0, "max": MOST, "gpus": 0.25, "start_s": 60}}
 DAY = [(HALF_S * hour / 24, 1 + 0.7 * math.sin(2 * math.pi * hour / 24)) for hour in range(25)]
-SCENARIOS: dict[str, dict[str, Any]] = {
-    "the trace": {},
-    "a day in half an hour": {"shape": DAY},
-    "a spike, 3 times for 5 minutes": {"shape": [(600, 1), (610, 3), (900, 3), (910, 1)]},
-    "acceptance 0.1 for 10 minutes": {"incidents": [{"from_s": 400, "until_s": 1000, "acceptance": 0.1}]},
-    "no draft pool for 10 minutes": {"incidents": [{"from_s": 400, "until_s": 1000, "drafts_down": True}]},
+SCENARIOS: dict[str, list[dict[str, Any]]] = {
+    "the trace": [{}],
+    "a day in half an hour": [{"shape": DAY}],
+    "a spike, 3 times for 5 minutes": [
+        {"shape": [(at, 1), (at + 10, 3), (at + 300, 3), (at + 310, 1)]} for at in (400, 600, 800, 1000, 1200)
+    ],
+    "acceptance 0.1 for 10 minutes": [{"incidents": [{"from_s": 400, "until_s": 1000, "acceptance": 0.1}]}],
+    "no draft pool for 10 minutes": [{"incidents": [{"from_s": 400, "until_s": 1000, "drafts_down": True}]}],
 }
 CONTEXT = 8192
 
 
-def scenario_of(name: str, trace: str, *, tuning: bool) -> Scenario:
-    given = SCENARIOS[name]
+def scenario_of(given: dict[str, Any], trace: str, *, tuning: bool) -> Scenario:
     workload = {"trace": trace, "start_s": 0 if tuning else HALF_S, "duration_s": HALF_S, "scale": 2}
     workload["shape"] = given.get("shape", [(0, 1)])
     rest = {
@@ -127,33 +130,38 @@ def dynamo(places: int) -> Scaler:
 
 class Result(NamedTuple):
     name: str
-    attainment: float
+    attained: list[float]  # percent, in each case
     gpu_hours: float
     unexplained: int
 
+    @property
+    def attainment(self) -> float:
+        return fmean(self.attained)
 
-def run(name: str, scenario: Scenario, make: Callable[[], Scaler] | None = None, **changes: object) -> Result:
-    out = simulate(scenario.model_copy(update=changes), scaler=make() if make else None)
-    return Result(name, out.figures()["attainment_%"], out.gpu_hours, sum(not each.why for _, each in out.decisions))
+
+def run(name: str, cases: list[Scenario], make: Callable[[], Scaler] | None = None, **changes: object) -> Result:
+    ran = [simulate(case.model_copy(update=changes), scaler=make() if make else None) for case in cases]
+    unexplained = sum(not each.why for out in ran for _, each in out.decisions)
+    return Result(
+        name, [out.figures()["attainment_%"] for out in ran], fmean(out.gpu_hours for out in ran), unexplained
+    )
 
 
-def rivals(scenario: Scenario) -> dict[str, list[Callable[[], Result]]]:
+def rivals(cases: list[Scenario]) -> dict[str, list[Callable[[], Result]]]:
     sizes = [*((count, 1) for count in (6, 7, 8, 9, 10, 12)), (14, 2), (17, 2)]
     queues = product((0.75, 1, 1.25, 1.5, 2, 2.5, 3, 5), (0.9, 1.0))
     return {
-        "fixed": [partial(run, f"{v} + {d}", scenario, verifiers=v, drafts=d) for v, d in sizes],
-        "HPA": [partial(run, f"queue {q}, busy {b}", scenario, partial(by_queue, q, b)) for q, b in queues],
-        "KEDA": [
-            partial(run, f"{n} in flight", scenario, partial(in_flight, n, 16 * n)) for n in (9, 12, 14, 16, 20, 24)
-        ],
-        "Dynamo": [partial(run, "its defaults", scenario, partial(dynamo, scenario.profile.max_sessions))],
+        "fixed": [partial(run, f"{v} + {d}", cases, verifiers=v, drafts=d) for v, d in sizes],
+        "HPA": [partial(run, f"queue {q}, busy {b}", cases, partial(by_queue, q, b)) for q, b in queues],
+        "KEDA": [partial(run, f"{n} in flight", cases, partial(in_flight, n, 16 * n)) for n in (9, 12, 14, 16, 20, 24)],
+        "Dynamo": [partial(run, "its defaults", cases, partial(dynamo, cases[0].profile.max_sessions))],
     }
 
 
-def compared(name: str, scenario: Scenario, processes: ProcessPoolExecutor) -> tuple[Result, Result]:
+def compared(name: str, cases: list[Scenario], processes: ProcessPoolExecutor) -> tuple[Result, Result]:
     """Print a scenario's table; ours, and the best HPA."""
-    best = {"ours": run("its defaults", scenario, autoscale=True)}
-    for rival, runs in {rival: list(map(processes.submit, runs)) for rival, runs in rivals(scenario).items()}.items():
+    best = {"ours": run("its defaults", cases, autoscale=True)}
+    for rival, runs in {rival: list(map(processes.submit, runs)) for rival, runs in rivals(cases).items()}.items():
         results = [each.result() for each in runs]
         enough = [each for each in results if each.attainment >= best["ours"].attainment]
         best[rival] = min(
@@ -161,7 +169,8 @@ def compared(name: str, scenario: Scenario, processes: ProcessPoolExecutor) -> t
         )
     print(f"{name:34}attained %  GPU-hours")
     for rival, each in best.items():
-        print(f"  {rival:8}{each.name:24}{each.attainment:10.1f}{each.gpu_hours:11.2f}", flush=True)
+        singly = "".join(f"{percent:7.1f}" for percent in each.attained if len(cases) > 1)
+        print(f"  {rival:8}{each.name:24}{each.attainment:10.2f}{each.gpu_hours:11.2f}{singly}", flush=True)
     return best["ours"], best["HPA"]
 
 
@@ -171,15 +180,14 @@ def main() -> int:
     options.add_argument("--tuning", action="store_true", help="on the half that defaults may be chosen on")
     with begun(options) as arguments, ProcessPoolExecutor() as processes:
         pairs = [
-            compared(name, scenario_of(name, arguments.trace, tuning=arguments.tuning), processes) for name in SCENARIOS
+            compared(name, [scenario_of(each, arguments.trace, tuning=arguments.tuning) for each in cases], processes)
+            for name, cases in SCENARIOS.items()
         ]
         won = sum(ours.attainment >= hpa.attainment and ours.gpu_hours <= hpa.gpu_hours for ours, hpa in pairs)
-        cheaper = sum(ours.gpu_hours <= hpa.gpu_hours for ours, hpa in pairs)
         behind = max(hpa.attainment - ours.attainment for ours, hpa in pairs)
         unexplained = sum(ours.unexplained for ours, _ in pairs)
-        print(f"scenarios in which ours is no worse on both axes: {won}")
         bars = {
-            f"no more GPU-hours than the best HPA in 4 of 5: {cheaper}": cheaper >= 4,
+            f"no worse than the best HPA on both axes in 4 of 5: {won}": won >= 4,
             f"attainment at most 2 points below it: {behind:.2f}": behind <= 2,
             f"no decision unexplained: {unexplained}": not unexplained,
         }
