@@ -34,7 +34,8 @@ def begun(
     name = Path(path).parent.name if Path(path).stem == "__main__" else Path(path).stem
     file = results / f"{name}-{machine.slug(processor().name)}.txt"
     with copied(file) if arguments.report else nullcontext():
-        print(" ".join(["python -m", f"bench.{name}", *given]))
+        words = (Path(each).name if each.startswith("../") else each for each in given)  # nobody else has those folders
+        print(" ".join(["python -m", f"bench.{name}", *words]))
         print("\n".join(machine.description(getattr(arguments, "threads", None))), flush=True)
         yield arguments
 
