@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from pathlib import Path
 
 import pytest
-from paceline.engine.cpu.variants import SOURCES, Variant
+from paceline.engine.cpu.variants import NUMERICS_REVISIONS, PORTABLE, SOURCES, Variant
 from paceline.nouns.errors import Unavailable
 
 from tests.kernels import driving
@@ -44,7 +45,13 @@ def test_every_function_of_the_kernels_is_recorded() -> None:
     declared = {name for source in sources for name in re.findall(r"\b(paceline_\w+)\(", source)}
     called = {name for case in all_cases() for name, _ in case.calls}
     assert declared
-    assert declared == called
+    # Drafts cannot change the output; test_draft_step.py compares them with the engine's own step.
+    assert {name for name in declared if "draft_step" not in name} == called
+
+
+def test_new_recorded_results_need_a_new_numerics_revision() -> None:
+    recordings = {"14e5dc8ecbf6e07e": "1c270cb643c4802d"}  # add a pair; never change one
+    assert hashlib.sha256(driving.RECORDED.read_bytes()).hexdigest()[:16] == recordings[NUMERICS_REVISIONS[PORTABLE]]
 
 
 @runs_here

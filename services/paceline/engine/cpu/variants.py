@@ -19,6 +19,10 @@ PORTABLE, NATIVE = "portable", "native"
 SOURCES = Path(__file__).parent / "kernels"
 CARRIED = SOURCES / "built"  # where wheels have them
 
+# Part of the numerics class, and so of every stored prefix's key. Change them when a kernel's results change, and only
+# then: a faster kernel must not invalidate caches. tests/kernels ties them to the recorded results.
+NUMERICS_REVISIONS = {PORTABLE: "14e5dc8ecbf6e07e", NATIVE: "3443c4d69767b2ac"}
+
 # No contraction and no reassociation: what is computed must be what is written, in that order.
 _FLAGS = ("-std=c++17", "-O3", "-ffp-contract=off", "-fopenmp", "-fPIC")
 _V3 = frozenset({"avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
@@ -40,16 +44,16 @@ class Variant:
 
     @property
     def identity(self) -> str:
-        """Equal ones compute the same bits: a hash of the source, and of the class where it is one's own."""
-        digest = hashlib.sha256("\0".join((self.numerics, *_FLAGS)).encode())
-        for source in sorted((*SOURCES.glob("*.cpp"), *SOURCES.glob("*.h"))):
-            digest.update(source.name.encode() + b"\0" + source.read_bytes())
-        return f"{self.numerics} {digest.hexdigest()[:16]}"
+        """Variants with equal identities compute the same bits."""
+        return f"{self.numerics} {NUMERICS_REVISIONS[self.numerics]}"
 
     @property
     def key(self) -> str:
-        """Of the compiled library, among others of this source."""
-        return hashlib.sha256("\0".join((self.identity, self.name, *self.flags)).encode()).hexdigest()[:16]
+        """Identifies the compiled library: a hash of the source and the compiler flags."""
+        digest = hashlib.sha256("\0".join((self.name, *_FLAGS, *self.flags)).encode())
+        for source in sorted((*SOURCES.glob("*.cpp"), *SOURCES.glob("*.h"))):
+            digest.update(source.name.encode() + b"\0" + source.read_bytes())
+        return digest.hexdigest()[:16]
 
     @property
     def carried(self) -> Path:

@@ -4,6 +4,7 @@
 // products of pairs; with scales a chain for every group, each times its scale added to the groups before it. Its bits
 // depend on its row and its column of weights alone, not on how many rows there are, where they stand, or how many
 // outputs a register holds.
+#include "blocked.h"
 #include "integers.h"
 #include "outputs.h"
 #include "weights.h"
@@ -135,7 +136,7 @@ template <class T> const float* group_sums(const T* x, long rows, long k, long g
     return room;
 }
 
-// One product, by floats or the hardware's pairs.
+// One product with grouped scales, or by the hardware's dot products of pairs. See blocked.h for the others.
 template <class W, class T> struct Product {
     using Element = typename W::Element;
     const W unpacker{};
@@ -165,6 +166,15 @@ template <class W, class T> struct Product {
     }
 };
 
+// Computes two panels, or one if the numbers are equal.
+template <class P> void compute(const P& product, long first, long second) {
+    product.panel(first);
+    if (second != first) product.panel(second);
+}
+template <class W, class T> void compute(const blocked::Product<W, T>& product, long first, long second) {
+    product.panels(first, second);
+}
+
 // Calls `each` with the product that the weights are for.
 template <class T, class Each>
 void with(const T* x, const Linear& l, const T* residual, T* out, long rows, long k, long n, Each each) {
@@ -178,11 +188,11 @@ void with(const T* x, const Linear& l, const T* residual, T* out, long rows, lon
 #endif
     if (l.inputs == 8) return each(integers::Product<T>(x, l, residual, out, rows, k, n));
     if (l.bits == 4) return each(Product<Int4Weights, T>(x, l, residual, out, rows, k, n));
-    if (l.bits == 8) return each(Product<Int8Weights, T>(x, l, residual, out, rows, k, n));
+    if (l.bits == 8) return each(blocked::Product<Int8Weights, T>(x, l, residual, out, rows, k, n));
     if constexpr (sizeof(T) == sizeof(bf16))
-        each(Product<Bfloat16Weights, T>(x, l, residual, out, rows, k, n));
+        each(blocked::Product<Bfloat16Weights, T>(x, l, residual, out, rows, k, n));
     else
-        each(Product<FloatWeights, T>(x, l, residual, out, rows, k, n));
+        each(blocked::Product<FloatWeights, T>(x, l, residual, out, rows, k, n));
 }
 
 }  // namespace
@@ -191,8 +201,10 @@ template <class T>
 void product(Barrier& team, const T* x, const Linear& l, const T* residual, T* out, long rows, long k, long n) {
     with(x, l, residual, out, rows, k, n, [&](const auto& found) {
         const long panels = (n + PANEL - 1) / PANEL;
-#pragma omp for schedule(static) nowait
-        for (long panel = 0; panel < panels; panel++) found.panel(panel);
+        const long thread = omp_get_thread_num(), threads = omp_get_num_threads();
+        const long begin = panels * thread / threads, end = panels * (thread + 1) / threads, half = (end - begin + 1) / 2;
+        for (long panel = begin; panel < begin + half; panel++)
+            compute(found, panel, panel + half < end ? panel + half : panel);
     });
     team.wait();
 }
@@ -208,8 +220,7 @@ void gated(Barrier& team, const T* x, const Linear& l, T* both, T* out, long row
         const long panels = width / PANEL;
 #pragma omp for schedule(static) nowait
         for (long panel = 0; panel < panels; panel++) {
-            found.panel(panel);
-            found.panel(panels + panel);
+            compute(found, panel, panels + panel);
             for (long r = 0; r < rows; r++) {
                 const T* gates = both + r * 2 * width + panel * PANEL;
                 gate_row(gates, gates + width, PANEL, out + r * width + panel * PANEL);

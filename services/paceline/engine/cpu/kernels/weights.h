@@ -38,14 +38,14 @@ struct Chain {
 
 // float: [in][32].
 struct FloatWeights : Chain {
-    static constexpr int STEPS = 1, BYTES = 128, SCALES = 0;
+    static constexpr int STEPS = 1, BYTES = 128, SCALES = 0, COLUMN_BYTES = 4 * REGISTER;
 
     Weight unpack(const uint8_t* at, int, int column) const { return read<Reg>((const float*)at + column * REGISTER); }
 };
 
 // bfloat16: [in / 2][32][2].
 struct Bfloat16Weights : Chain {
-    static constexpr int STEPS = 2, BYTES = 128, SCALES = 0;
+    static constexpr int STEPS = 2, BYTES = 128, SCALES = 0, COLUMN_BYTES = 4 * REGISTER;
 
     Weight unpack(const uint8_t* at, int step, int column) const {
         const Words pair = read<Words>((const uint32_t*)at + column * REGISTER);
@@ -67,7 +67,7 @@ INLINE Ints widen_signed(const uint8_t* at) {
 
 // int8: [in][32].
 struct Int8Weights : Chain {
-    static constexpr int STEPS = 2, BYTES = 64, SCALES = 1;
+    static constexpr int STEPS = 2, BYTES = 64, SCALES = 1, COLUMN_BYTES = REGISTER;
 
     Weight unpack(const uint8_t* at, int step, int column) const {
         return __builtin_convertvector(widen_signed(at + step * PANEL + column * REGISTER), Reg);
