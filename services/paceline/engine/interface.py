@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -47,6 +47,7 @@ class Slice:
     drafts: tuple[Draft, ...] = ()  # what the first of the sampled rows are to judge, one each; see ``drawing.draw``
     proposes: bool = False  # the sampled rows draw drafts for rejection mode
     hidden: bool = False  # whether its rows' hidden states are to be returned, as the plan says which
+    confidence: bool = False  # whether to return the highest probability of its last row
 
     def __post_init__(self) -> None:
         assert self.start >= 0, self
@@ -121,6 +122,7 @@ class SliceResult:
     relaxed: tuple[bool, ...] = ()  # which samples are drafts kept in place of the target's own; () for none
     hidden: Hidden | None = None  # if it asked for them
     error: Exception | None = None  # see StepResult.errors
+    confidence: float | None = None  # if it asked for it
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +142,7 @@ class StepResult:
     relaxed: tuple[tuple[bool, ...], ...] = ()
     hidden: tuple[Hidden | None, ...] = ()
     errors: tuple[Exception | None, ...] = ()
+    confidences: tuple[float | None, ...] = ()
 
     def by_slice(self) -> list[SliceResult]:
         """The same, slice by slice."""
@@ -151,6 +154,7 @@ class StepResult:
             self.relaxed or ((),) * count,
             self.hidden or (None,) * count,
             self.errors or (None,) * count,
+            self.confidences or (None,) * count,
         )
         return [SliceResult(*each) for each in zip(*columns, strict=True)]
 
@@ -271,4 +275,35 @@ class Engine(Protocol):
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
         """Measured (rows, seconds) of a step, in ascending rows."""
+        ...
+
+
+@dataclass(slots=True)
+class DraftSequence:
+    """One session in a draft loop, updated in place from step to step."""
+
+    session_id: str
+    sampling: SamplingParams
+    prompt_len: int
+    choice: int
+    start: int  # position of the first pending token
+    pending: list[int]  # tokens to compute before the next one can be sampled
+    sampled: int = -1  # result of the last step; negative if the logits were not finite
+    confidence: float = 0.0  # the model's own, uncalibrated
+
+
+class DraftStepper(Protocol):
+    """A low-overhead step for sequences without logit processors or rejection sampling."""
+
+    def step(self, sequences: Sequence[DraftSequence]) -> float:
+        """Compute all pending tokens and sample as ``Engine.step`` would. Returns the duration in seconds."""
+        ...
+
+
+@runtime_checkable
+class DraftEngine(Protocol):
+    """An engine that may offer a DraftStepper."""
+
+    def draft_stepper(self, max_rows: int) -> DraftStepper | None:
+        """None if the model or the device has none."""
         ...

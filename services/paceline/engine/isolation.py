@@ -52,4 +52,5 @@ def _joined(parts: Sequence[tuple[Sequence[Slice], StepResult | Exception]]) -> 
         relaxed=tuple(each.relaxed for each in out),
         hidden=tuple(each.hidden for each in out),
         errors=tuple(each.error for each in out),
+        confidences=tuple(each.confidence for each in out),
     )

@@ -48,7 +48,17 @@ def draw(plan: StepPlan, logits: Tensor, fast: DrawFast | None = None) -> StepRe
         distributions=tuple(sent) if any(sent) else (),
         relaxed=_split(plan, drawn.relaxed) if any(drawn.relaxed) else (),
         errors=_errors(plan, drawn.tokens, broken) if broken else (),
+        confidences=_confidences(plan, logits),
     )
+
+
+def _confidences(plan: StepPlan, logits: Tensor) -> tuple[float | None, ...]:
+    """The highest probability in the last row of each slice that asks for it."""
+    if not any(piece.confidence for piece in plan.slices):
+        return ()
+    highest = logits.float().softmax(1).amax(1).tolist()
+    ends = accumulate(len(piece.scored) + piece.samples for piece in plan.slices)
+    return tuple(highest[end - 1] if piece.confidence else None for piece, end in zip(plan.slices, ends, strict=True))
 
 
 def _draw(logits: Tensor, rows: Sequence[Row], fast: DrawFast | None) -> tuple[drawing.Drawn, dict[int, Exception]]:

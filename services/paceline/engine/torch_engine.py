@@ -21,6 +21,7 @@ from torch import Tensor
 from paceline.engine import attention, numerics, probe, timing
 from paceline.engine.batch import KV_BLOCK, Batch, Layout
 from paceline.engine.cpu.attention import NativeAttention
+from paceline.engine.cpu.draft_step import NativeDraftStepper
 from paceline.engine.cpu.draw import NativeDraw
 from paceline.engine.files.quantised import scheme_of
 from paceline.engine.interface import EngineInfo, FeatureRows, Hidden, KvRequest, StepPlan, StepResult
@@ -187,6 +188,13 @@ class TorchEngine:
         logits, hidden = self._run(plan, self._table, self._store)
         drawn = draw(plan, logits, self._fast)
         return replace(drawn, duration_s=time.perf_counter() - started, hidden=hidden)
+
+    def draft_stepper(self, max_rows: int) -> NativeDraftStepper | None:
+        """See DraftEngine."""
+        whole, kernels = self._prepared.whole, self._prepared.kernels
+        if whole is None or kernels is None or self._projections or (model := whole.arguments()) is None:
+            return None
+        return NativeDraftStepper(model, whole.stack, kernels, self._table, self._store, max_rows=max_rows)
 
     def check(self) -> None:
         """See Engine."""

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from paceline.engine.attention import current
 from paceline.engine.cpu.attention import NativeAttention, place
-from paceline.engine.cpu.native import MAX_KEY_DIM, DecoderArguments, Kernels, LayerArguments
+from paceline.engine.cpu.native import MAX_KEY_DIM, DecoderArguments, Kernels, LayerArguments, ModelArguments
 from paceline.engine.files import llama
 from paceline.engine.kv.store import KVStore, LayerShape
 from paceline.engine.linear import Linear, MakeLinear, NativeLinear, linear_weights
@@ -99,11 +99,11 @@ class FusedNorm(nn.Module):
 
     def __init__(self, norm: nn.Module, kernels: Kernels) -> None:
         super().__init__()
-        self._norm, self._kernels = _norm(norm), kernels
+        self.norm, self._kernels = _norm(norm), kernels
 
     def forward(self, hidden_states: Tensor) -> Tensor:
         """[1, N, width] → the same."""
-        return self._kernels.norm(hidden_states[0].contiguous(), self._norm.weight, self._norm.eps)[None]
+        return self._kernels.norm(hidden_states[0].contiguous(), self.norm.weight, self.norm.eps)[None]
 
 
 class FusedRotary(nn.Module):
@@ -112,18 +112,18 @@ class FusedRotary(nn.Module):
     def __init__(self, frequencies: Tensor, scaling: float, kernels: Kernels) -> None:
         """Args: frequencies: [dim / 2], radians a position; scaling: what cosines and sines are multiplied by."""
         super().__init__()
-        self._frequencies = frequencies.detach().to(torch.float32).contiguous()
-        self._scaling, self._kernels = scaling, kernels
+        self.frequencies = frequencies.detach().to(torch.float32).contiguous()
+        self.scaling, self._kernels = scaling, kernels
 
     def forward(self, x: Tensor, position_ids: Tensor) -> tuple[Tensor, Tensor]:
         """x is not looked at; position_ids: int64 [1, N] → cos, sin [1, N, dim]."""
         del x
-        cos, sin = self._kernels.rotary(position_ids[0].contiguous(), self._frequencies, self._scaling)
+        cos, sin = self._kernels.rotary(position_ids[0].contiguous(), self.frequencies, self.scaling)
         return cos[None], sin[None]
 
     def fingerprint(self) -> str:
         """Of the frequencies, which come from outside."""
-        numbers = self._frequencies.numpy().tobytes() + struct.pack("<d", self._scaling)
+        numbers = self.frequencies.numpy().tobytes() + struct.pack("<d", self.scaling)
         return hashlib.sha256(numbers).hexdigest()[:16]
 
 
@@ -165,8 +165,8 @@ class FusedStack(nn.Module):
         arguments = [each for each in found if each is not None]
         assert len(arguments) == len(layers) > 0
         self._kernels = kernels
-        self._decoders = (DecoderArguments * len(arguments))(*arguments)
-        self._room = max(_room(each) for each in arguments)
+        self.decoders = (DecoderArguments * len(arguments))(*arguments)
+        self.workspace_width = max(_room(each) for each in arguments)
         self._bound: weakref.ref[KVStore] | None = None  # a scratch store may go
         self.tapped: Taker | None = None  # who listens to the layers' outputs, if somebody does
 
@@ -175,13 +175,13 @@ class FusedStack(nn.Module):
         del options
         attention = current()
         assert isinstance(attention, NativeAttention), attention
-        self._bind(attention.store)
+        self.bind(attention.store)
         rows = hidden_states[0].clone()
         cos, sin = position_embeddings
-        room = rows.new_empty(len(rows), self._room)
+        room = rows.new_empty(len(rows), self.workspace_width)
         start = 0
         for end in self._stops():
-            first = ctypes.addressof(self._decoders) + start * ctypes.sizeof(DecoderArguments)
+            first = ctypes.addressof(self.decoders) + start * ctypes.sizeof(DecoderArguments)
             self._kernels.layers(
                 first, end - start, attention.step_address, rows.data_ptr(),
                 cos.data_ptr(), sin.data_ptr(), room.data_ptr(), len(rows),
@@ -194,12 +194,13 @@ class FusedStack(nn.Module):
     def _stops(self) -> list[int]:
         """How many layers have run whenever somebody is told: all of them, in the end."""
         wanted = {layer + 1 for layer in self.tapped.wanted} if self.tapped is not None else set()
-        return sorted(wanted | {len(self._decoders)})
+        return sorted(wanted | {len(self.decoders)})
 
-    def _bind(self, store: KVStore) -> None:
+    def bind(self, store: KVStore) -> None:
+        """Point the layers at a KV cache."""
         if self._bound is not None and self._bound() is store:
             return
-        for layer, decoder in zip(self._layers, self._decoders, strict=True):
+        for layer, decoder in zip(self._layers, self.decoders, strict=True):
             place(decoder.attention, store, layer.index)
         self._bound = weakref.ref(store)
 
@@ -211,13 +212,30 @@ class FusedModel:
         """Args: model: a decoder's ``FusedStack`` and ``FusedNorm`` are in their places."""
         decoder = model.get_decoder()
         self.rotary = rotary
-        self._embedding, self._stack, self._norm = model.get_input_embeddings(), decoder.layers[0], decoder.norm
+        self._embedding, self.stack, self._norm = model.get_input_embeddings(), decoder.layers[0], decoder.norm
         self._head = model.get_output_embeddings()
+
+    def arguments(self) -> ModelArguments | None:
+        """What the kernels need to run the whole model; None if its embedding is more than a table lookup."""
+        table, norm = self._embedding.weight, self._norm.norm
+        if type(self._embedding) is not nn.Embedding or not table.is_contiguous():
+            return None
+        return ModelArguments(
+            decoders=ctypes.addressof(self.stack.decoders),
+            layers=len(self.stack.decoders),
+            embedding=table.data_ptr(),
+            norm=norm.weight.data_ptr(),
+            eps=norm.eps,
+            head=self._head.arguments(),
+            vocab=self._head.out_features,
+            frequencies=self.rotary.frequencies.data_ptr(),
+            scaling=self.rotary.scaling,
+        )
 
     def states(self, tokens: Tensor, positions: Tensor) -> Tensor:
         """After the final norm. tokens, positions: int64 [1, N] → [1, N, width]."""
         rotation = self.rotary(self._embedding.weight, positions)
-        states: Tensor = self._norm(self._stack(self._embedding(tokens), position_embeddings=rotation))
+        states: Tensor = self._norm(self.stack(self._embedding(tokens), position_embeddings=rotation))
         return states
 
     def logits(self, states: Tensor, rows: Tensor) -> Tensor:

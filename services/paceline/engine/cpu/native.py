@@ -76,6 +76,30 @@ class StepArguments(ctypes.Structure):
     ]  # fmt: skip
 
 
+class ModelArguments(ctypes.Structure):
+    """``Model`` of layers.cpp."""
+
+    _fields_ = [
+        ("decoders", ctypes.c_void_p), ("layers", ctypes.c_long),
+        ("embedding", ctypes.c_void_p), ("norm", ctypes.c_void_p), ("eps", ctypes.c_double),
+        ("head", LinearArguments), ("vocab", ctypes.c_long),
+        ("frequencies", ctypes.c_void_p), ("scaling", ctypes.c_double),
+    ]  # fmt: skip
+
+
+class DraftStepArguments(ctypes.Structure):
+    """``DraftStep`` of layers.cpp."""
+
+    _fields_ = [
+        ("attention", StepArguments), ("rows", ctypes.c_long), ("sequences", ctypes.c_long),
+        ("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("last_rows", ctypes.c_void_p),
+        ("places", ctypes.c_void_p), ("options", ctypes.c_void_p),
+        ("sampled", ctypes.c_void_p), ("confidences", ctypes.c_void_p),
+        ("states", ctypes.c_void_p), ("cos", ctypes.c_void_p), ("sin", ctypes.c_void_p), ("room", ctypes.c_void_p),
+        ("logits", ctypes.c_void_p),
+    ]  # fmt: skip
+
+
 class InputArguments(ctypes.Structure):
     """``Inputs`` of kernels.h."""
 
@@ -103,6 +127,7 @@ class Kernels:
         self._product = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
         self.attend = _function(library, f"attend_{name}", pointer, pointer, pointer)
         self.layers = _function(library, f"layers_{name}", pointer, long, *[pointer] * 5, long)
+        self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)
         self.inject = _function(library, f"inject_{name}", pointer, long, *[pointer] * 5, long, long)
 
     @property

@@ -172,6 +172,12 @@ template <class T> struct Race {
     long winner = NOT_FINITE;
 
     void look(long block, const Least& l) {
+        each_score(block, l, [&](long token, double score) {
+            if (score > best || (score == best && token < winner)) best = score, winner = token;
+        });
+    }
+
+    template <class Visit> void each_score(long block, const Least& l, Visit visit) const {
         const long first = block * BLOCK, end = vocab < first + BLOCK ? vocab : first + BLOCK;
         for (long quad = first; quad < end; quad += 4) {
             const Words w = noise.words(quad / 4, 1);
@@ -180,8 +186,7 @@ template <class T> struct Race {
                 if (!before.has(token)) continue;
                 const double uniform = (double(words[token - quad]) + 0.5) * 0x1p-32;
                 const double e = token - first == l.offset ? l.value : l.value - ln1p(-uniform);
-                const double score = double(widened(logits[token])) / temperature - ln(e);
-                if (score > best || (score == best && token < winner)) best = score, winner = token;
+                visit(token, double(widened(logits[token])) / temperature - ln(e));
             }
         }
     }
@@ -326,7 +331,49 @@ void draw(const T* logits, const int64_t* places, const double* options, int64_t
     }
 }
 
+// The softmax probability of the most likely token.
+template <class T> double greedy_confidence(const T* logits, long vocab, long token) {
+    const Vector top = vector(widened(logits[token]));
+    Vector total = vector(0.0f);
+    for (long i = 0; i < vocab; i += LANES)
+        total = total + between(0, vocab - i, exp_or_zero(load(logits + i, vocab - i) - top), 0);
+    return 1.0 / sum(total);
+}
+
+// The same over the noisy scores. The target shares the noise, so the margin by which a token won predicts its
+// acceptance better than its probability does.
+template <class T>
+double sampled_confidence(const T* logits, long vocab, long token, double temperature, const Noise& noise) {
+    constexpr double NEGLIGIBLE = 4;  // blocks whose best possible score is so far behind are skipped
+    const Race<T> race{logits, vocab, temperature, noise, {nullptr, 0}};
+    double own = 0, total = 0;
+    race.each_score(token / BLOCK, least(noise, token / BLOCK), [&](long other, double score) {
+        if (other == token) own = score;
+    });
+    for (long first = 0; first < vocab; first += BLOCK) {
+        float peak;
+        peak_of(logits + first, std::min(BLOCK, vocab - first), peak);
+        const Least l = least(noise, first / BLOCK);
+        if (double(peak) / temperature - ln(l.value) + NEGLIGIBLE / std::max(temperature, 0.1) < own) continue;
+        race.each_score(first / BLOCK, l, [&](long, double score) { total += std::exp((score - own) * temperature); });
+    }
+    return 1 / total;
+}
+
 }  // namespace
+
+template <class T>
+long draw_draft(const T* logits, long vocab, const int64_t* place, const double* options, double& confidence) {
+    const Noise noise{uint32_t(place[0]), uint32_t(place[1]), uint32_t(place[2]), uint32_t(place[3])};
+    const long token = draw_row(logits, vocab, {options[0], options[1], options[2], options[3]}, noise);
+    if (token != NOT_FINITE)
+        confidence = options[0] == 0 ? greedy_confidence(logits, vocab, token)
+                                     : sampled_confidence(logits, vocab, token, options[0], noise);
+    return token;
+}
+
+template long draw_draft(const float*, long, const int64_t*, const double*, double&);
+template long draw_draft(const bf16*, long, const int64_t*, const double*, double&);
 
 // logits: [rows, vocab]; places: [rows, 4], low and high word of the seed, position, choice; tokens: [rows], -1 where
 // the logits hold NaN or no finite maximum. options: [rows, 4], temperature, top-k (0 is off), top-p (1 is off), min-p. A

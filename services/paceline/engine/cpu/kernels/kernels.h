@@ -65,3 +65,10 @@ template <class T> void write(Barrier& team, const Layer& l, const Step& s, cons
 template <class T> void norm_row(const T* x, const T* weight, float eps, long width, T* out);
 // silu(gate) · up.
 template <class T> void gate_row(const T* gate, const T* up, long width, T* out);
+
+// cos, sin: [rows, 2 * half]; see rotary.cpp.
+template <class T>
+void rotary(const int64_t* positions, const float* frequencies, double scaling, T* cos, T* sin, long rows, long half);
+// Samples one draft token, and says how clearly it won. place, options: [4] each; see draw.cpp.
+template <class T>
+long draw_draft(const T* logits, long vocab, const int64_t* place, const double* options, double& confidence);

@@ -17,6 +17,30 @@ struct Injected {
     Layer attention;
     Linear inward;
 };
+
+// A whole model.
+struct Model {
+    const Decoder* decoders;
+    long layers;
+    const void *embedding, *norm;  // [vocab, width]; the final RMSNorm
+    double eps;
+    Linear head;
+    long vocab;
+    const float* frequencies;  // of the rotary embedding
+    double scaling;
+};
+
+// One draft step: each sequence feeds some rows and samples after its last one. The caller keeps all buffers.
+struct DraftStep {
+    Step attention;
+    long rows, sequences;
+    const int64_t *tokens, *positions;  // [rows]
+    const int64_t *last_rows, *places;  // [sequences]; [sequences, 4], see draw.cpp
+    const double* options;              // [sequences, 4]
+    int64_t* sampled;                   // [sequences]
+    double* confidences;                // [sequences]
+    void *states, *cos, *sin, *room, *logits;
+};
 }
 
 namespace {
@@ -55,33 +79,64 @@ const T* normed(Barrier& team, const T* x, const void* weight, double eps, T* ro
 }
 
 template <class T>
+void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& step, T* x, const T* cos, const T* sin,
+                T* room, long rows) {
+    for (long i = 0; i < count; i++) {
+        const Decoder& d = decoders[i];
+        const Layer& a = d.attention;
+        const long queries = a.heads * a.key_dim, keys = a.kv_heads * a.key_dim, packed = queries + 2 * keys;
+        T *inward = room + rows * d.width, *rotated = inward + rows * packed;
+        T *attended = rotated + rows * queries, *both = attended + rows * queries, *inner = both + rows * 2 * d.inner;
+        const T* first = normed(team, x, d.norms[0], d.eps[0], room, rows, d.width);
+        product<T>(team, first, d.inward, nullptr, inward, rows, d.width, packed);
+        const Inputs inputs{inward,    inward + queries, inward + queries + keys, packed, a.key_dim, packed, a.key_dim,
+                            packed,    a.key_dim,        cos,                     sin,    rotated,   attended};
+        attend<T>(team, a, step, inputs);
+        product<T>(team, attended, d.outward, x, x, rows, queries, d.width);
+        const T* second = normed(team, x, d.norms[1], d.eps[1], room, rows, d.width);
+        gated<T>(team, second, d.widen, both, inner, rows, d.width, d.inner);
+        product<T>(team, inner, d.narrow, x, x, rows, d.inner, d.width);
+    }
+}
+
+template <class T>
 void run(const Decoder* decoders, long count, const Step& step, T* x, const T* cos, const T* sin, T* room, long rows) {
     Barrier team;
 #pragma omp parallel num_threads(step.threads)
     {
         const Denormals small;
-        for (long i = 0; i < count; i++) {
-            const Decoder& d = decoders[i];
-            const Layer& a = d.attention;
-            const long queries = a.heads * a.key_dim, keys = a.kv_heads * a.key_dim, packed = queries + 2 * keys;
-            T *inward = room + rows * d.width, *rotated = inward + rows * packed;
-            T *attended = rotated + rows * queries, *both = attended + rows * queries, *inner = both + rows * 2 * d.inner;
-            const T* first = normed(team, x, d.norms[0], d.eps[0], room, rows, d.width);
-            product<T>(team, first, d.inward, nullptr, inward, rows, d.width, packed);
-            const Inputs inputs{inward,    inward + queries, inward + queries + keys, packed, a.key_dim, packed, a.key_dim,
-                                packed,    a.key_dim,        cos,                     sin,    rotated,   attended};
-            attend<T>(team, a, step, inputs);
-            product<T>(team, attended, d.outward, x, x, rows, queries, d.width);
-            const T* second = normed(team, x, d.norms[1], d.eps[1], room, rows, d.width);
-            gated<T>(team, second, d.widen, both, inner, rows, d.width, d.inner);
-            product<T>(team, inner, d.narrow, x, x, rows, d.inner, d.width);
-        }
+        run_layers(team, decoders, count, step, x, cos, sin, room, rows);
+    }
+}
+
+template <class T> void draft_step(const Model& m, const DraftStep& s) {
+    const long width = m.decoders[0].width;
+    T *x = (T*)s.states, *cos = (T*)s.cos, *sin = (T*)s.sin, *room = (T*)s.room, *logits = (T*)s.logits;
+    for (long r = 0; r < s.rows; r++)
+        std::memcpy(x + r * width, (const T*)m.embedding + s.tokens[r] * width, width * sizeof(T));
+    rotary(s.positions, m.frequencies, m.scaling, cos, sin, s.rows, m.decoders[0].attention.key_dim / 2);
+    Barrier team;
+#pragma omp parallel num_threads(s.attention.threads)
+    {
+        const Denormals small;
+        run_layers(team, m.decoders, m.layers, s.attention, x, cos, sin, room, s.rows);
+#pragma omp for schedule(static) nowait
+        for (long i = 0; i < s.sequences; i++)
+            norm_row(x + s.last_rows[i] * width, (const T*)m.norm, float(m.eps), width, room + i * width);
+        team.wait();
+        product<T>(team, room, m.head, nullptr, logits, s.sequences, width, m.vocab);
+#pragma omp for schedule(static) nowait
+        for (long i = 0; i < s.sequences; i++)
+            s.sampled[i] = draw_draft(logits + i * m.vocab, m.vocab, s.places + 4 * i, s.options + 4 * i, s.confidences[i]);
     }
 }
 
 }  // namespace
 
 extern "C" {
+void paceline_draft_step_float32(const Model* model, const DraftStep* step) { draft_step<float>(*model, *step); }
+void paceline_draft_step_bfloat16(const Model* model, const DraftStep* step) { draft_step<bf16>(*model, *step); }
+
 // x: [rows, width]; cos, sin: [rows, key_dim]; room: [rows, 2 * kv_heads * key_dim].
 void paceline_inject_float32(const Injected* layers, long count, const Step* step, const float* x, const float* cos,
                              const float* sin, float* room, long rows, long width) {

@@ -28,6 +28,8 @@ void cos_sin(double angle, double& cos, double& sin) {
     }
 }
 
+}  // namespace
+
 template <class T>
 void rotary(const int64_t* positions, const float* frequencies, double scaling, T* cos, T* sin, long rows, long half) {
     const Denormals count;
@@ -46,7 +48,8 @@ void rotary(const int64_t* positions, const float* frequencies, double scaling, 
     }
 }
 
-}  // namespace
+template void rotary(const int64_t*, const float*, double, float*, float*, long, long);
+template void rotary(const int64_t*, const float*, double, bf16*, bf16*, long, long);
 
 extern "C" {
 // positions: [rows]; frequencies: [half], radians a position; cos, sin: [rows, 2 * half], both halves alike, times scaling.

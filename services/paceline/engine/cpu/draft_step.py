@@ -1,0 +1,108 @@
+"""A draft step as one native call, from token ids to sampled tokens, over buffers that are allocated once.
+
+A draft model's forward pass takes a few milliseconds, so building tensors and waking the thread team for each operation
+would be a large part of it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import time
+from collections.abc import Sequence
+
+import torch
+
+from paceline.engine.batch import RAGGED_PAGES
+from paceline.engine.cpu.fused import FusedStack
+from paceline.engine.cpu.native import DraftStepArguments, Kernels, ModelArguments
+from paceline.engine.interface import DraftSequence
+from paceline.engine.kv.pages import BlockTable
+from paceline.engine.kv.store import KVStore
+
+_QUERY_TILE = 8
+_WORD = 0xFFFFFFFF
+
+
+class NativeDraftStepper:
+    """See DraftStepper."""
+
+    def __init__(
+        self,
+        model: ModelArguments,
+        stack: FusedStack,
+        kernels: Kernels,
+        table: BlockTable,
+        store: KVStore,
+        *,
+        max_rows: int,
+    ) -> None:
+        self._model, self._stack, self._kernels, self._table, self._store = model, stack, kernels, table, store
+        self._tokens = (ctypes.c_int64 * max_rows)()
+        self._positions = (ctypes.c_int64 * max_rows)()
+        self._last_rows = (ctypes.c_int64 * max_rows)()
+        self._sampled = (ctypes.c_int64 * max_rows)()
+        self._confidences = (ctypes.c_double * max_rows)()
+        self._tiles = (ctypes.c_int64 * 4 * max_rows)()
+        self._places = (ctypes.c_int64 * 4 * max_rows)()
+        self._options = (ctypes.c_double * 4 * max_rows)()
+        self._pages = (ctypes.c_int64 * 0)()
+        layer = stack.decoders[0]
+        widths = {
+            "states": layer.width,
+            "cos": layer.attention.key_dim,
+            "sin": layer.attention.key_dim,
+            "room": stack.workspace_width,
+            "logits": model.vocab,
+        }
+        self._activations = {name: torch.empty(max_rows, width, dtype=kernels.dtype) for name, width in widths.items()}
+        self._step = DraftStepArguments(
+            tokens=ctypes.addressof(self._tokens),
+            positions=ctypes.addressof(self._positions),
+            last_rows=ctypes.addressof(self._last_rows),
+            places=ctypes.addressof(self._places),
+            options=ctypes.addressof(self._options),
+            sampled=ctypes.addressof(self._sampled),
+            confidences=ctypes.addressof(self._confidences),
+            **{name: tensor.data_ptr() for name, tensor in self._activations.items()},
+        )
+        self._step.attention.tiles = ctypes.addressof(self._tiles)
+        self._step.attention.threads = torch.get_num_threads()
+
+    def step(self, sequences: Sequence[DraftSequence]) -> float:
+        """See DraftStepper."""
+        started = time.perf_counter()
+        self._fill(sequences)
+        self._stack.bind(self._store)
+        self._kernels.draft_step(ctypes.addressof(self._model), ctypes.addressof(self._step))
+        for index, sequence in enumerate(sequences):
+            self._table.holding(sequence.session_id).length = sequence.start + len(sequence.pending)
+            sequence.sampled, sequence.confidence = self._sampled[index], self._confidences[index]
+        return time.perf_counter() - started
+
+    def _fill(self, sequences: Sequence[DraftSequence]) -> None:
+        num_rows = num_tiles = 0
+        pages: list[int] = []
+        for index, sequence in enumerate(sequences):
+            holding, sampling = self._table.holding(sequence.session_id), sequence.sampling
+            start, count = sequence.start, len(sequence.pending)
+            # The kernels check no bounds.
+            assert holding.published <= start <= holding.length, sequence
+            assert start + count <= holding.reserved, sequence
+            assert max(sequence.pending) < self._model.vocab, sequence
+            for offset in range(0, count, _QUERY_TILE):
+                self._tiles[num_tiles] = num_rows + offset, min(_QUERY_TILE, count - offset), start + offset, len(pages)
+                num_tiles += 1
+            self._tokens[num_rows : num_rows + count] = sequence.pending
+            self._positions[num_rows : num_rows + count] = range(start, start + count)
+            num_rows += count
+            self._last_rows[index] = num_rows - 1
+            output_position = start + count - sequence.prompt_len
+            self._places[index] = sampling.seed & _WORD, sampling.seed >> 32, output_position, sequence.choice
+            self._options[index] = sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p
+            pages += holding.pages
+            pages += [0] * (-len(pages) % RAGGED_PAGES)
+        if len(pages) > len(self._pages):
+            self._pages = (ctypes.c_int64 * (2 * len(pages)))()
+            self._step.attention.pages = ctypes.addressof(self._pages)
+        self._pages[: len(pages)] = pages
+        self._step.rows, self._step.sequences, self._step.attention.count = num_rows, len(sequences), num_tiles
