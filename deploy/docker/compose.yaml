@@ -62,8 +62,6 @@ services:
       - --set=admin_host=0.0.0.0
       - --set=admin_port=9001
       - --set=engine=null
-      - --set=drafters=[ngram, continuation, dspark, auto]
-      - --set=default_drafter=auto
       - --set=hidden.checkpoint=/opt/paceline/drafters/SmolLM2-135M-Instruct-dspark
       - --set=hidden.target=demo
       - --set=continuation.redis=redis://redis:6379

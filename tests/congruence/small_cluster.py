@@ -11,6 +11,7 @@ import httpx
 from paceline.draft import assembly as drafting
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
+from paceline.drafters.selection import default_drafter
 from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
@@ -97,7 +98,7 @@ async def _target(config: VerifierConfig, connect: Connect) -> AsyncIterator[str
 async def _draft(config: DraftConfig) -> AsyncIterator[str]:
     offered = await asyncio.to_thread(drafting.assemble, config, _silent)
     drafters, wait_s = [each.drafter for each in offered], config.hidden.wait_ms / 1e3
-    worker = DraftWorker(drafters, config.default_drafter, incarnation="draft-1", wait_s=wait_s)
+    worker = DraftWorker(drafters, default_drafter(config), incarnation="draft-1", wait_s=wait_s)
     service = draft_service.DraftService(
         worker, drafting.describe(config, offered, "draft-1"), beside=drafting.besides(offered)
     )

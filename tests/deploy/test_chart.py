@@ -17,9 +17,10 @@ import jsonschema
 import kubernetes_validate
 import pytest
 import yaml
+from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.registry import rollout
 from paceline.runtime.command import service_parser
-from paceline.runtime.config import RouterConfig, expanded, parse
+from paceline.runtime.config import DraftConfig, RouterConfig, expanded, parse
 from paceline.telemetry.metrics import METRICS
 
 from documentation import chart
@@ -285,3 +286,19 @@ def test_by_default_no_custom_resource_is_needed_and_images_are_of_the_charts_ve
     images = {each["image"] for spec in pod_specs(list(map(objects_of, helm.EXAMPLES))) for each in containers(spec)}
     version = metadata.version("paceline")
     assert {image.rpartition(":")[2] for image in images if "paceline" in image} == {version, f"{version}-cuda"}
+
+
+@pytest.mark.parametrize(
+    ("config", "drafters", "default"),
+    [
+        ({}, "ngram continuation auto", "auto"),
+        ({"engine": {"model": "small"}}, "ngram continuation model auto", "auto"),
+        ({"drafters": ["continuation"]}, "continuation", "continuation"),
+        ({"default_drafter": "ngram"}, "ngram continuation auto", "ngram"),
+    ],
+)
+def test_configured_drafters_are_used_by_default(config: Object, drafters: str, default: str) -> None:
+    maps = named(rendered(with_value(values_of("cpu-demo"), "drafts.main.config", config)), "ConfigMap")
+    (text,) = (each["data"]["config.yaml"] for name, each in maps.items() if name.startswith("draft"))
+    draft = parse(DraftConfig, expanded(yaml.safe_load(text), {"POD_IP": "127.0.0.1", "CPUS": "1", "REDIS_URL": ""}))
+    assert (" ".join(drafter_names(draft)), default_drafter(draft)) == (drafters, default)

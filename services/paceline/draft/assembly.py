@@ -14,6 +14,7 @@ from paceline.drafters.choice import chooser
 from paceline.drafters.continuation import AnswerHistory, ContinuationDrafter
 from paceline.drafters.interface import Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.selection import auto_model, default_drafter, drafter_names
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.runtime.command import Progress
@@ -24,6 +25,8 @@ from paceline.runtime.worker import Runner
 from paceline.text import codec as text
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
+
+FALLBACK = "lookup"  # `auto` without its model; routers open it, requests cannot name it
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,22 +51,25 @@ def assemble(config: DraftConfig, progress: Progress) -> list[Offered]:
         InvalidRequest: an unknown drafter or model, or settings that contradict each other.
         Unsupported, Unavailable: see ``load_engine``.
     """
-    if not config.drafters:
-        raise InvalidRequest("drafters", expected=f"one or more of {', '.join(_NAMES)}", got=[])
-    for name in config.drafters:
+    names = drafter_names(config)
+    if not set(names) - {AUTO}:
+        raise InvalidRequest("drafters", expected=f"one or more of {', '.join(_MAKERS)}", got=list(names))
+    for name in names:
         if name not in _NAMES:
             raise InvalidRequest("drafters", expected=f"names among {', '.join(_NAMES)}", got=name)
-    if len(set(config.drafters)) != len(config.drafters):
-        raise InvalidRequest("drafters", expected="each name once", got=list(config.drafters))
-    if config.default_drafter not in config.drafters:
-        expected = f"one of the drafters offered ({', '.join(config.drafters)})"
-        raise InvalidRequest("default_drafter", expected=expected, got=config.default_drafter)
-    offered = [_MAKERS[name](config, progress) for name in config.drafters if name != AUTO]
-    return _with_choice(config, offered) if AUTO in config.drafters else offered
+    if len(set(names)) != len(names):
+        raise InvalidRequest("drafters", expected="each name once", got=list(names))
+    for field, name in (("default_drafter", config.default_drafter), ("auto_model", config.auto_model)):
+        if name and name not in names:
+            raise InvalidRequest(field, expected=f"one of the drafters offered ({', '.join(names)})", got=name)
+    offered = [_MAKERS[name](config, progress) for name in names if name != AUTO]
+    return _with_auto(config, offered) if AUTO in names else offered
 
 
 def describe(config: DraftConfig, offered: list[Offered], incarnation: str) -> pb.DraftDescription:
     """The answer to Describe."""
+    by_name = {name: each for each in offered for name in _names(each.drafter)}
+    preferred = default_drafter(config)
     return pb.DraftDescription(
         protocol_version=PROTOCOL_VERSION,
         sampler_version=SAMPLER_VERSION,
@@ -75,8 +81,10 @@ def describe(config: DraftConfig, offered: list[Offered], incarnation: str) -> p
             kv_tokens=sum(each.kv_tokens for each in offered),
             max_message_bytes=MAX_MESSAGE_BYTES,
         ),
-        drafters=[_described(name, each) for each in offered for name in _names(each.drafter)],
-        default_drafter=config.default_drafter,
+        drafters=[_described(name, each) for name, each in by_name.items() if name != FALLBACK],
+        default_drafter=config.default_drafter or ("ngram" if "ngram" in by_name else preferred),
+        preferred_drafter=preferred,
+        fallback_drafter=FALLBACK if FALLBACK in by_name else "",
     )
 
 
@@ -99,21 +107,22 @@ def _names(drafter: Drafter) -> Iterator[str]:
         yield from drafter.others
 
 
-def _with_choice(config: DraftConfig, offered: list[Offered]) -> list[Offered]:
-    """The best of the models, one on the target's hidden states if there is one, drafts for ``auto`` as well."""
-    models = [each for each in offered if not isinstance(each.drafter, NgramDrafter | ContinuationDrafter)]
-    if not models:
-        expected = "a drafter with a model for auto to choose from"
-        raise InvalidRequest("drafters", expected=expected, got=list(config.drafters))
-    best = max(models, key=lambda each: each.drafter.needs_features)
-    # Drafters run in threads of their own; a memory may be shared.
+def _with_auto(config: DraftConfig, offered: list[Offered]) -> list[Offered]:
+    """Add ``auto``, which combines the lookups with at most one model."""
     memories = [each.drafter.memory for each in offered if isinstance(each.drafter, ContinuationDrafter)]
-    lookups: list[LookupDrafter] = [
-        NgramDrafter(config.ngram_min, config.ngram_max),
-        *map(ContinuationDrafter, memories),
-    ]
-    choice = chooser(best.drafter, *lookups)
-    return [replace(each, drafter=choice) if each is best else each for each in offered]
+
+    def lookups() -> list[LookupDrafter]:
+        # Each drafter runs in its own thread, so only the answer history is shared.
+        return [NgramDrafter(config.ngram_min, config.ngram_max), *map(ContinuationDrafter, memories)]
+
+    lookups_only = chooser(None, *lookups())
+    models = [each for each in offered if not isinstance(each.drafter, NgramDrafter | ContinuationDrafter)]
+    if models:
+        best = next(each for each in models if each.drafter.name == auto_model(config))
+        auto = replace(best, drafter=chooser(best.drafter, *lookups()))
+        offered = [auto if each is best else each for each in offered]
+        lookups_only.name = FALLBACK
+    return [*offered, Offered(lookups_only, common.ModelDescription(model_id=lookups_only.model_id))]
 
 
 def _ngram(config: DraftConfig, progress: Progress) -> Offered:
@@ -182,7 +191,7 @@ def _hidden(name: str, config: DraftConfig, progress: Progress) -> Offered:
     target = given.target or found.target_model
     if not target:
         raise InvalidRequest("hidden.target", expected="the model the drafter was trained for", got="")
-    if given.threads and "model" not in config.drafters:
+    if given.threads and "model" not in drafter_names(config):
         torch.set_num_threads(given.threads)
     dtype = torch.float32 if given.dtype == "float32" else torch.bfloat16
     if given.device not in {"cpu", *(name for n in range(torch.cuda.device_count()) for name in ("cuda", f"cuda:{n}"))}:

@@ -9,6 +9,7 @@ from paceline.draft.assembly import assemble, besides, describe
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
+from paceline.drafters.selection import default_drafter
 from paceline.nouns.workers import Side
 from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
@@ -31,7 +32,7 @@ async def serve(config: DraftConfig, place: Reservation, progress: Progress) -> 
     incarnation = uuid.uuid4().hex
     worker = DraftWorker(
         [each.drafter for each in offered],
-        config.default_drafter,
+        default_drafter(config),
         incarnation=incarnation,
         max_sessions=config.max_sessions,
         max_queue=config.max_queue,

@@ -12,6 +12,7 @@ from typing import Any
 
 from pydantic import Field
 
+from paceline.drafters import selection
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.nouns.errors import InvalidRequest
@@ -20,7 +21,7 @@ from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierC
 KINDS: dict[str, type[Closed]] = {"verifier": VerifierConfig, "draft": DraftConfig, "router": RouterConfig}
 SECTIONS: dict[str, type[Closed]] = {**KINDS, "cache": CacheSection}
 NO_MODEL = NO_CACHE = "none"
-LOOKUPS = ("ngram", "continuation")  # drafters that need no model
+LOOKUPS = selection.LOOKUPS
 LEAVE_S = 2.0
 """Of a local router, for whoever stops it has pressed Ctrl-C and waits."""
 
@@ -109,10 +110,11 @@ class Configurations:
         if any(text.startswith("engine.") for text in given):
             base = [text for text in base if text != "engine=null"]  # a group can't be filled where there is none
         try:
-            return load(SECTIONS[service], None, [*base, *given, *_flatten("", values)])
+            config = load(SECTIONS[service], None, [*base, *given, *_flatten("", values)])
         except InvalidRequest as error:
             name = f"{service}.{error.field}"
             raise InvalidRequest(name, expected=error.expected, got=error.got, hint=error.hint) from error
+        return self._prefer_draft_model(config) if isinstance(config, DraftConfig) else config
 
     def models(self) -> tuple[str, ...]:
         """Names of the models the workers load."""
@@ -152,17 +154,17 @@ class Configurations:
         model = spec.model if service == "verifier" else spec.draft_model or NO_MODEL
         pool = max(1, spec.verifiers if service == "verifier" else spec.drafts)
         threads = spec.threads or max(1, _cores() // pool)
-        extra = self._hidden(service, model, threads)
+        extra = self._hidden(service, threads)
         if model == NO_MODEL:
             if spec.draft_weights is not None:
                 raise InvalidRequest("draft_weights", expected="a draft model to quantise", got=spec.draft_weights)
-            return {"engine": None, "drafters": [*LOOKUPS], **extra}
+            return {"engine": None, **extra}
         weights = spec.weights if service == "verifier" else spec.draft_weights
         options = {"engine.dtype": spec.dtype, "engine.weights": weights}
         given = {key: value for key, value in options.items() if value is not None}
         return {"engine.model": model, "engine.threads": threads, **given, **extra}
 
-    def _hidden(self, service: str, draft_model: str, threads: int) -> dict[str, Any]:
+    def _hidden(self, service: str, threads: int) -> dict[str, Any]:
         """What a hidden-state drafter adds to a worker's settings."""
         given = self._spec.drafter_checkpoint
         chosen = SHIPPED.get(self._spec.model) if given is None else given
@@ -172,24 +174,15 @@ class Configurations:
         path = str(folder)
         if service == "verifier":
             return {"projectors": [path]}
-        name = _drafter_name(folder)
-        return {
-            "drafters": [*LOOKUPS, *(["model"] if draft_model != NO_MODEL else []), name, "auto"],
-            "default_drafter": "auto",
-            "hidden.checkpoint": path,
-            "hidden.target": self._spec.model,
-            "hidden.threads": threads,
-        }
+        selection.checkpoint_kind(folder, "drafter_checkpoint")  # fails before any process starts
+        return {"hidden.checkpoint": path, "hidden.target": self._spec.model, "hidden.threads": threads}
 
-
-def _drafter_name(folder: Path) -> str:
-    """What the drafter in a folder is called; the worker that loads it checks the rest."""
-    try:
-        name = json.loads((folder / "config.json").read_text())["speculators_model_type"]
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        expected = "a drafter's folder, with config.json and model.safetensors"
-        raise InvalidRequest("drafter_checkpoint", expected=expected, got=str(folder), hint=repr(error)) from error
-    return str(name)
+    def _prefer_draft_model(self, config: DraftConfig) -> DraftConfig:
+        """A draft model that the user asked for takes precedence over a shipped drafter that they did not ask for."""
+        shipped = SHIPPED.get(self._spec.model) if self._spec.drafter_checkpoint is None else None
+        if shipped and config.hidden.checkpoint == str(shipped.resolve()) and config.loaded_engine:
+            return config.model_copy(update={"auto_model": config.auto_model or "model"})
+        return config
 
 
 def _cores() -> int:

@@ -590,7 +590,8 @@ def from_draft_description(message: draft.DraftDescription) -> DraftInfo:
             )
             for drafter in message.drafters
         ),
-        default_drafter=message.default_drafter,
+        default_drafter=message.preferred_drafter or message.default_drafter,
+        fallback_drafter=message.fallback_drafter,
         max_sessions=message.limits.max_sessions,
         max_draft_tokens=message.limits.max_draft_tokens,
         sampler_version=message.sampler_version,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+AUTO = "auto"  # the drafter that combines lookups and a model
+
 
 class Side(Enum):
     """Which worker of a session is meant."""
@@ -82,19 +84,22 @@ class DraftInfo:
     max_sessions: int = 0
     max_draft_tokens: int = 0
     sampler_version: str = ""
+    fallback_drafter: str = ""  # `auto` without its model; older workers have none
 
     def drafter_for(self, wanted: str, verifier: VerifierInfo) -> DrafterInfo | None:
         """A drafter for sessions of that target: the one wanted, else the default; None if unfit.
 
-        One that misses its features there gives way to the first that needs none. A drafter that draws with another
-        sampler would rarely agree, so it does not fit either.
+        `auto` falls back to lookups if its model does not fit, and a drafter whose features the target does not keep
+        to the first that needs none. A drafter with another sampler would rarely agree, so it does not fit either.
         """
         if self.sampler_version and verifier.sampler_version and self.sampler_version != verifier.sampler_version:
             return None
         name = wanted or self.default_drafter
         named = next((each for each in self.drafters if each.name == name), None)
-        if named is None or not named.reads(verifier):
-            return None
-        if named.fits(verifier):
+        if named is None or named.fits(verifier):
             return named
+        if name == AUTO and self.fallback_drafter:
+            return DrafterInfo(self.fallback_drafter, model_id="ngram")
+        if name != AUTO and not named.reads(verifier):
+            return None
         return next((each for each in self.drafters if not each.needs_features and each.fits(verifier)), None)

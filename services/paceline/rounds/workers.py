@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from paceline.nouns.errors import NotFound, quoted
 from paceline.nouns.messages import StepReport
 from paceline.nouns.requests import Model
-from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.nouns.workers import AUTO, DrafterInfo, DraftInfo, Side, VerifierInfo
 from paceline.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
 
@@ -259,5 +259,6 @@ class Workers:
     def _fitting(self, info: VerifierInfo) -> Iterable[tuple[str, str]]:
         for worker in self.draft_workers.values():
             for drafter in worker.info.drafters:
-                if worker.serving and worker.info.drafter_for(drafter.name, info) is drafter:
+                found = worker.info.drafter_for(drafter.name, info) if worker.serving else None
+                if found is drafter or (found is not None and drafter.name == AUTO):
                     yield worker.address, drafter.name

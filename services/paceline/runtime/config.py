@@ -275,11 +275,13 @@ class DraftConfig(Worker):
 
     engine: EngineConfig | None = EngineConfig(model="demo@layers=6")
     """The draft model of the `model` drafter; null runs without one."""
-    drafters: tuple[str, ...] = ("ngram", "continuation", "model", "auto")
-    """Drafters offered. `auto` takes, per session and round, a lookup's drafts (`ngram`, and `continuation` where it is
-    offered) or the other one's, whichever gain more."""
-    default_drafter: str = "ngram"
-    """The drafter of sessions that name none."""
+    drafters: tuple[str, ...] | None = None
+    """Drafters offered. By default `ngram`, `continuation`, `model` if there is an `engine`, the drafter in
+    `hidden.checkpoint` if there is one, and `auto`, which chooses between lookups and a model in every round."""
+    default_drafter: str = ""
+    """The drafter for requests that name none. By default the only one offered, or `auto` if there are several."""
+    auto_model: Literal["", "model", "dspark", "dflash", "eagle3"] = ""
+    """The model-based drafter that `auto` uses if there are two; by default the hidden-state drafter."""
     hidden: HiddenDrafterConfig = HiddenDrafterConfig()
     """What the drafters `dspark`, `dflash` and `eagle3` need."""
     max_draft_tokens: int = Field(32, ge=1, le=64)
@@ -290,6 +292,11 @@ class DraftConfig(Worker):
     """Longest suffix the ngram drafter matches."""
     continuation: ContinuationConfig = ContinuationConfig()
     """What is kept of earlier answers."""
+
+    @property
+    def loaded_engine(self) -> EngineConfig | None:
+        """``engine``, unless the `model` drafter is not offered."""
+        return self.engine if self.drafters is None or "model" in self.drafters else None
 
 
 class AuditConfig(Closed):

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import yaml
+from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.local.child import NEVER, ChildState, Restart, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster, LocalWorkers
 from paceline.local.spec import LOOKUPS, SHIPPED, Configurations
@@ -209,16 +210,19 @@ def test_the_draft_model(fields: dict[str, Any], model: str | None) -> None:
     [
         ({}, (*LOOKUPS, "dspark", "auto")),
         ({"draft_model": "demo@layers=6"}, (*LOOKUPS, "model", "dspark", "auto")),
-        ({"drafter_checkpoint": "none"}, LOOKUPS),
-        ({"model": "demo@layers=2"}, LOOKUPS),
+        ({"drafter_checkpoint": "none"}, (*LOOKUPS, "auto")),
+        ({"model": "demo@layers=2"}, (*LOOKUPS, "auto")),
+        ({"model": "big", "draft_model": "small"}, (*LOOKUPS, "model", "auto")),
+        ({"model": "big", "settings": ("draft.engine.model=small",)}, (*LOOKUPS, "model", "auto")),
     ],
 )
 def test_the_demo_model_has_a_drafter_of_its_own(fields: dict[str, Any], drafters: tuple[str, ...]) -> None:
     configurations = Configurations(ClusterSpec(**fields))
     draft: Any = configurations.of("draft", {})
     target: Any = configurations.of("verifier", {})
-    assert draft.drafters == drafters
-    assert (draft.default_drafter == "auto") == ("dspark" in drafters)
+    assert drafter_names(draft) == drafters
+    assert default_drafter(draft) == "auto"
+    assert (draft.auto_model == "model") == ({"model", "dspark"} <= set(drafters))
     assert target.projectors == ((str(SHIPPED["demo"]),) if "dspark" in drafters else ())
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from paceline.draft.assembly import assemble
+from paceline.drafters.selection import auto_model, drafter_names
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.config import DraftConfig, HiddenDrafterConfig, VerifierConfig
@@ -40,14 +41,15 @@ def test_both_sides_are_told_and_no_draft_model_is_loaded_unless_named(folder: P
     assert isinstance(target, VerifierConfig)
     assert isinstance(draft, DraftConfig)
     assert target.projectors == (str(folder),)
-    assert (draft.engine, draft.default_drafter) == (None, "auto")
-    assert draft.drafters == ("ngram", "continuation", "dflash", "auto")
+    assert draft.engine is None
+    assert drafter_names(draft) == ("ngram", "continuation", "dflash", "auto")
     assert (draft.hidden.checkpoint, draft.hidden.target) == (str(folder), "demo")
     assert draft.hidden.threads == target.engine.threads
     named = Configurations(ClusterSpec(drafter_checkpoint=folder, draft_model="demo@layers=6")).of("draft", {})
     assert isinstance(named, DraftConfig)
     assert named.engine is not None
-    assert named.drafters == ("ngram", "continuation", "model", "dflash", "auto")
+    assert drafter_names(named) == ("ngram", "continuation", "model", "dflash", "auto")
+    assert auto_model(named) == "dflash"
 
 
 def test_what_is_wrong_with_a_folder_is_told_by_setting(folder: Path, tmp_path: Path) -> None:

@@ -53,9 +53,10 @@ def test_what_is_offered_is_described() -> None:
         ({"drafters": []}, "drafters"),
         ({"drafters": ["ngram", "eagle"]}, "drafters"),
         ({"drafters": ["ngram", "ngram"]}, "drafters"),
-        ({"drafters": ["model"]}, "default_drafter"),
-        ({"drafters": ["ngram", "auto"]}, "drafters"),
-        ({"engine": None}, "engine"),
+        ({"drafters": ["model"], "default_drafter": "ngram"}, "default_drafter"),
+        ({"drafters": ["auto"]}, "drafters"),
+        ({"auto_model": "dspark"}, "auto_model"),
+        ({"engine": None, "drafters": ["model"]}, "engine"),
         ({"ngram_min": 6}, "ngram_min"),
     ],
 )
@@ -155,3 +156,20 @@ def test_a_worker_does_not_outlive_its_parent(tmp_path: Path) -> None:
     ready = parse_ready(done.stdout.splitlines()[1])
     assert ready is not None
     until_gone([ready.pid])
+
+
+@pytest.mark.parametrize(
+    ("values", "default", "for_old_routers"),
+    [
+        ({}, "auto", "ngram"),
+        ({"engine": None}, "auto", "ngram"),
+        ({"drafters": ["ngram", "model"]}, "auto", "ngram"),
+        ({"drafters": ["model"]}, "model", "model"),
+        ({"default_drafter": "continuation"}, "continuation", "continuation"),
+    ],
+)
+def test_the_default_drafter(values: dict[str, Any], default: str, for_old_routers: str) -> None:
+    described = describe(config(**values), assemble(config(**values), lambda line: None), "i")
+    assert wire.from_draft_description(described).default_drafter == default
+    assert described.default_drafter == for_old_routers
+    assert {default, for_old_routers} <= {drafter.name for drafter in described.drafters}

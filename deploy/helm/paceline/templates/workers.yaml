@@ -19,8 +19,9 @@ cache:
 {{- else }}
 {{- $models := list (empty .values.config.engine | ternary "" "model") (empty $drafter.checkpoint | ternary "" $drafter.kind) | compact }}
 engine: {{ if .values.config.engine }}{device: {{ $device }}, threads: "${CPUS}"}{{ else }}null{{ end }}
-drafters: {{ concat (list "ngram" "continuation") $models (empty $models | ternary list (list "auto")) | toJson }}
-default_drafter: {{ empty $models | ternary "ngram" "auto" }}
+{{- if not (.values.config.hidden).checkpoint }}
+drafters: {{ concat (list "ngram" "continuation") $models (list "auto") | toJson }}
+{{- end }}
 continuation: {redis: {{ quote $redis }}}
 {{- with $drafter.checkpoint }}
 hidden: {checkpoint: {{ quote . }}, target: {{ quote $.values.model }}, device: {{ $device }}, threads: "${CPUS}"}

@@ -1,0 +1,45 @@
+"""Which drafters a draft worker's configuration offers and uses. Loads none of them."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.workers import AUTO
+from paceline.runtime.config import DraftConfig
+
+LOOKUPS = ("ngram", "continuation")  # drafters that need no model
+
+
+def drafter_names(config: DraftConfig) -> tuple[str, ...]:
+    """The drafters to offer: those listed, or else all that the configuration provides for."""
+    if config.drafters is not None:
+        needs_auto = len(config.drafters) > 1 and AUTO not in config.drafters and config.default_drafter in {"", AUTO}
+        return (*config.drafters, AUTO) if needs_auto else config.drafters
+    models = [] if config.engine is None else ["model"]
+    if config.hidden.checkpoint:
+        models.append(checkpoint_kind(Path(os.path.expanduser(config.hidden.checkpoint)), "hidden.checkpoint"))
+    return (*LOOKUPS, *models, AUTO)
+
+
+def default_drafter(config: DraftConfig) -> str:
+    """The drafter for sessions that name none."""
+    names = drafter_names(config)
+    return config.default_drafter or (AUTO if AUTO in names else names[0])
+
+
+def auto_model(config: DraftConfig) -> str:
+    """The model-based drafter that `auto` uses, a hidden-state one by preference; empty if there is none."""
+    models = [name for name in drafter_names(config) if name not in {*LOOKUPS, AUTO}]
+    return config.auto_model or max(models, key=lambda name: name != "model", default="")
+
+
+def checkpoint_kind(folder: Path, field: str) -> str:
+    """The name of the drafter in a checkpoint folder. Raises InvalidRequest for ``field`` if there is none."""
+    try:
+        return str(json.loads((folder / "config.json").read_text())["speculators_model_type"])
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        expected = "a drafter's folder, with config.json and model.safetensors"
+        raise InvalidRequest(field, expected=expected, got=str(folder), hint=repr(error)) from error
