@@ -298,7 +298,7 @@ def test_by_default_no_custom_resource_is_needed_and_images_are_of_the_charts_ve
     ],
 )
 def test_configured_drafters_are_used_by_default(config: Object, drafters: str, default: str) -> None:
-    maps = named(rendered(with_value(values_of("cpu-demo"), "drafts.main.config", config)), "ConfigMap")
+    maps = named(rendered({"image": {"repository": "r"}, "drafts": {"main": {"config": config}}}), "ConfigMap")
     (text,) = (each["data"]["config.yaml"] for name, each in maps.items() if name.startswith("draft"))
     draft = parse(DraftConfig, expanded(yaml.safe_load(text), {"POD_IP": "127.0.0.1", "CPUS": "1", "REDIS_URL": ""}))
     assert (" ".join(drafter_names(draft)), default_drafter(draft)) == (drafters, default)

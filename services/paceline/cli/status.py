@@ -169,6 +169,15 @@ def tiers_of(counters: Any) -> list[dict[str, str]] | None:
     return None
 
 
+def unused_drafter_lines(counters: Any) -> list[str]:
+    """Why drafters are unused, from the router's counters: one line for each cause."""
+    match counters:
+        case {"stats": {"workers": [*workers]}}:
+            unused = (each for worker in workers for each in worker.get("unused_drafters", ()))
+            return sorted({"drafter {name} is unused for {target}: {reason}".format_map(each) for each in unused})
+    return []
+
+
 def cache_line(tiers: Sequence[Mapping[str, str]]) -> str:
     """Which of them are used, and why others aren't."""
     used = [f"{tier['name']} {tier['place']}".strip() for tier in tiers if not tier["trouble"]]
@@ -184,6 +193,8 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
             f"{model['id']}: {model['verifiers']} verifiers, {model['drafts']} draft workers up; "
             f"drafters {drafters}; context {model['context_length']}; class {model['numerics_class'][:12]}"
         )
+    for line in unused_drafter_lines(status["router"]):
+        click.echo(line)
     tiers = tiers_of(status["router"])
     if tiers is not None:
         click.echo(cache_line(tiers))

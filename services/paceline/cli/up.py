@@ -18,7 +18,6 @@ from rich.console import Console
 from paceline.cli.answer import answer_of, colored, show, tell_closing
 from paceline.cli.errors import FAILED, INTERRUPTED, Failure, require, told
 from paceline.cli.welcome import measured, next_steps
-from paceline.engine.files import models
 from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
@@ -97,7 +96,7 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
     ready = False
     with _signals(cluster, progress) as seen:
         try:
-            await _fetch(cluster)
+            await asyncio.to_thread(cluster.prepare, lambda line: click.echo(line, err=True))
             async with cluster:
                 ready = True
                 click.echo(f"paceline ready http={cluster.http_url} grpc={cluster.grpc_address} logs={cluster.log_dir}")
@@ -115,15 +114,6 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
             return 0 if ready and not demo else INTERRUPTED
     click.echo(f"demo: started, answered and stopped in {time.monotonic() - began:.1f} s", err=True)
     return 0
-
-
-async def _fetch(cluster: LocalCluster) -> None:
-    """Fetch models first: a download takes longer than a worker may take to get ready."""
-    for name in cluster.models:
-        if name.partition(":")[0] != "fake":
-            began = time.monotonic()
-            await asyncio.to_thread(models.resolve, name, lambda line: click.echo(line, err=True))
-            click.echo(f"model {name}: here, after {time.monotonic() - began:.1f} s", err=True)
 
 
 async def _welcome(cluster: LocalCluster, *, keys: bool, measure: bool) -> None:

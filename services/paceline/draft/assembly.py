@@ -15,6 +15,7 @@ from paceline.drafters.continuation import AnswerHistory, ContinuationDrafter
 from paceline.drafters.interface import Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.selection import auto_model, default_drafter, drafter_names
+from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.runtime.command import Progress
@@ -167,6 +168,7 @@ def _model(config: DraftConfig, progress: Progress) -> Offered:
         vocab_size=info.vocab_size,
         context_length=info.context_length,
         tokenizer_fingerprint=text.fingerprint(loaded.tokenizer_files),
+        vocabulary=wire.to_vocabulary(text.vocabulary_digest(loaded.tokenizer_files)),
         eos_token_ids=info.eos_token_ids,
     )
     grammars = grammars_of(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
@@ -213,6 +215,7 @@ def _hidden(name: str, config: DraftConfig, progress: Progress) -> Offered:
         vocab_size=found.vocab_size,
         context_length=found.max_position_embeddings,
         tokenizer_fingerprint=text.fingerprint(loaded.tokenizer_files),
+        vocabulary=wire.to_vocabulary(text.vocabulary_digest(loaded.tokenizer_files)),
     )
     return Offered(drafter, model, given.context_tokens)
 

@@ -24,10 +24,12 @@ import yaml
 
 from paceline.local.cache import CacheSection, Keeping
 from paceline.local.child import ChildState, Observer, ProcessSpec
+from paceline.local.preflight import check_draft_model, fetch_models
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
 from paceline.nouns.errors import NotFound, Unavailable
 from paceline.runtime import trust
+from paceline.runtime.command import Progress
 from paceline.runtime.config import RouterConfig
 from paceline.runtime.ports import is_everywhere, require_free
 from paceline.runtime.process import ReadyLine
@@ -79,6 +81,18 @@ class LocalWorkers:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.stop()
+
+    def prepare(self, progress: Progress) -> None:
+        """Download and check the models, with no deadline. Blocks; optional before ``start``.
+
+        Raises:
+            InvalidRequest: the specification is wrong, or the draft model does not fit the target.
+            Unavailable: a model cannot be downloaded.
+        """
+        self._configurations.check()
+        fetched, engines = fetch_models(self.models, progress), self._configurations.engines()
+        if "draft" in engines:
+            check_draft_model(engines["draft"].model, engines["verifier"].model, fetched)
 
     async def start(self) -> None:
         """Start everything side by side; returns when all of it serves.

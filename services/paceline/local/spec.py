@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from pydantic import Field
 
@@ -16,7 +16,7 @@ from paceline.drafters import selection
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierConfig, load
+from paceline.runtime.config import Closed, DraftConfig, EngineConfig, RouterConfig, VerifierConfig, load
 
 KINDS: dict[str, type[Closed]] = {"verifier": VerifierConfig, "draft": DraftConfig, "router": RouterConfig}
 SECTIONS: dict[str, type[Closed]] = {**KINDS, "cache": CacheSection}
@@ -116,10 +116,24 @@ class Configurations:
             raise InvalidRequest(name, expected=error.expected, got=error.got, hint=error.hint) from error
         return self._prefer_draft_model(config) if isinstance(config, DraftConfig) else config
 
+    @property
+    def verifier(self) -> VerifierConfig:
+        """What all verifiers have in common."""
+        return cast(VerifierConfig, self.of("verifier", {}))
+
+    @property
+    def draft(self) -> DraftConfig:
+        """What all draft workers have in common."""
+        return cast(DraftConfig, self.of("draft", {}))
+
+    def engines(self) -> dict[str, EngineConfig]:
+        """The engines that workers will load, by service."""
+        draft = self.draft.loaded_engine if self._spec.drafts else None
+        return {"verifier": self.verifier.engine, **({"draft": draft} if draft else {})}
+
     def models(self) -> tuple[str, ...]:
         """Names of the models the workers load."""
-        engines = [getattr(self.of(service, {}), "engine", None) for service in KINDS]
-        return tuple(dict.fromkeys(engine.model for engine in engines if engine is not None))
+        return tuple(dict.fromkeys(engine.model for engine in self.engines().values()))
 
     def sharing(self) -> str:
         """Who computes with how many threads on this machine's CPUs, for people.

@@ -40,6 +40,7 @@ from paceline.nouns.messages import (
     VerifyTask,
 )
 from paceline.nouns.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.nouns.vocabulary import VocabularyDigest
 from paceline.nouns.workers import CacheTier, DrafterInfo, DraftInfo, VerifierInfo
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
@@ -551,6 +552,14 @@ def _check_protocol(version: str) -> None:
         raise Unsupported("protocol_version", got=version, hint=f"this router speaks {PROTOCOL_VERSION}")
 
 
+def to_vocabulary(digest: VocabularyDigest) -> common.VocabularyDigest:
+    return common.VocabularyDigest(size=digest.size, prefix_hashes=digest.prefix_hashes)
+
+
+def _from_vocabulary(message: common.VocabularyDigest) -> VocabularyDigest | None:
+    return VocabularyDigest(message.size, message.prefix_hashes) if message.size else None
+
+
 def from_verifier_description(message: verifier.VerifierDescription) -> VerifierInfo:
     """Raises Unsupported if the worker speaks another protocol."""
     _check_protocol(message.protocol_version)
@@ -571,6 +580,7 @@ def from_verifier_description(message: verifier.VerifierDescription) -> Verifier
         cost_curve=tuple((point.tokens, point.seconds) for point in message.cost_curve),
         projectors=tuple(message.projectors),
         codec_fingerprint=message.codec_fingerprint,
+        vocabulary=_from_vocabulary(model.vocabulary),
     )
 
 
@@ -587,6 +597,7 @@ def from_draft_description(message: draft.DraftDescription) -> DraftInfo:
                 drafter.projector,
                 drafter.model.model_id,
                 drafter.model.fingerprint,
+                _from_vocabulary(drafter.model.vocabulary),
             )
             for drafter in message.drafters
         ),

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
+from paceline.nouns.vocabulary import VocabularyDigest
+
 AUTO = "auto"  # the drafter that combines lookups and a model
 
 
@@ -43,6 +45,7 @@ class VerifierInfo:
     cost_curve: tuple[tuple[int, float], ...] = ()  # (rows, seconds)
     projectors: tuple[str, ...] = ()  # whose context features it keeps
     codec_fingerprint: str = ""  # of its tokenizer and chat template; empty if it offers none
+    vocabulary: VocabularyDigest | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +67,29 @@ class DrafterInfo:
     projector: str = ""  # that its features must come from
     model_id: str = ""
     fingerprint: str = ""  # of its weights; lookups have none
+    vocabulary: VocabularyDigest | None = None
 
-    def reads(self, verifier: VerifierInfo) -> bool:
-        """Whether it reads what the target writes."""
-        return self.tokenizer_fingerprint in {"", verifier.tokenizer_fingerprint}
+    def tokenizer_mismatch(self, verifier: VerifierInfo) -> str:
+        """Why it cannot read the target's token ids; empty if it can."""
+        if self.tokenizer_fingerprint in {"", verifier.tokenizer_fingerprint}:
+            return ""
+        if self.vocabulary is None or verifier.vocabulary is None:
+            return "its tokenizer.json differs from the target's, and one of the workers is too old to compare tokens"
+        return self.vocabulary.mismatch(verifier.vocabulary)
 
     def fits(self, verifier: VerifierInfo) -> bool:
         """Whether the target has all it needs."""
-        return self.reads(verifier) and (not self.needs_features or self.projector in verifier.projectors)
+        has_features = not self.needs_features or self.projector in verifier.projectors
+        return has_features and not self.tokenizer_mismatch(verifier)
+
+
+@dataclass(frozen=True, slots=True)
+class UnusedDrafter:
+    """A drafter that a target's requests do not get by default."""
+
+    name: str
+    target: str  # model id
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +110,7 @@ class DraftInfo:
         `auto` falls back to lookups if its model does not fit, and a drafter whose features the target does not keep
         to the first that needs none. A drafter with another sampler would rarely agree, so it does not fit either.
         """
-        if self.sampler_version and verifier.sampler_version and self.sampler_version != verifier.sampler_version:
+        if self._sampler_differs(verifier):
             return None
         name = wanted or self.default_drafter
         named = next((each for each in self.drafters if each.name == name), None)
@@ -100,6 +118,27 @@ class DraftInfo:
             return named
         if name == AUTO and self.fallback_drafter:
             return DrafterInfo(self.fallback_drafter, model_id="ngram")
-        if name != AUTO and not named.reads(verifier):
+        if name != AUTO and named.tokenizer_mismatch(verifier):
             return None
         return next((each for each in self.drafters if not each.needs_features and each.fits(verifier)), None)
+
+    def unused(self, default: str, verifier: VerifierInfo) -> list[UnusedDrafter]:
+        """The drafters that a target does not get by default; ``default`` is the router's, if it has one."""
+        reasons = {each.name: self._why_unused(each, default, verifier) for each in self.drafters if each.name != AUTO}
+        return [UnusedDrafter(name, verifier.model_id, reason) for name, reason in reasons.items() if reason]
+
+    def _why_unused(self, drafter: DrafterInfo, default: str, verifier: VerifierInfo) -> str:
+        if self._sampler_differs(verifier):
+            return f"its sampler version is {self.sampler_version} and the verifier's is {verifier.sampler_version}"
+        if not drafter.fits(verifier):
+            return drafter.tokenizer_mismatch(verifier) or "its checkpoint is not among the verifier's `projectors`"
+        chosen = self.drafter_for(default, verifier)
+        if chosen is None:
+            return f"the default drafter is {default or self.default_drafter}, which is not available"
+        if chosen.name in {AUTO, self.fallback_drafter}:
+            included = drafter.fingerprint in {"", chosen.fingerprint}
+            return "" if included else f"auto uses {chosen.model_id}; name it in a request or in `auto_model`"
+        return "" if chosen is drafter else f"the default drafter is {chosen.name}; name it in a request"
+
+    def _sampler_differs(self, verifier: VerifierInfo) -> bool:
+        return len({self.sampler_version, verifier.sampler_version} - {""}) > 1

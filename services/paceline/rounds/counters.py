@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from paceline.nouns.workers import CacheTier, Side
+from paceline.nouns.workers import CacheTier, Side, UnusedDrafter
 
 
 @dataclass(slots=True)
@@ -77,6 +77,7 @@ class WorkerState:
     recomputed_tokens: int = 0  # for that
     kv_usage: float = 0.0  # of verifiers: the share of their KV positions that sessions hold
     cache: tuple[CacheTier, ...] = ()  # where it keeps computed prefixes beyond its engine
+    unused_drafters: tuple[UnusedDrafter, ...] = ()  # of draft workers
 
 
 @dataclass(frozen=True, slots=True)

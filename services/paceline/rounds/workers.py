@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from paceline.nouns.errors import NotFound, quoted
 from paceline.nouns.messages import StepReport
 from paceline.nouns.requests import Model
-from paceline.nouns.workers import AUTO, DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.nouns.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
 from paceline.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
 
@@ -237,6 +237,14 @@ class Workers:
     def drafters(self, info: VerifierInfo) -> tuple[str, ...]:
         """Names of the drafters that draft workers offer for a target just now."""
         return tuple(sorted({drafter for _, drafter in self._fitting(info)}))
+
+    def unused_drafters(self, address: str, default: str) -> tuple[UnusedDrafter, ...]:
+        """A draft worker's drafters that some live verifier does not get by default."""
+        worker = self.draft_workers.get(address)
+        if worker is None or not worker.up:
+            return ()
+        targets = (each.info for each in self.verifiers.values() if each.up)
+        return tuple(dict.fromkeys(unused for info in targets for unused in worker.info.unused(default, info)))
 
     def _first(self, name: str) -> KnownVerifier:
         named = [each for each in self.verifiers.values() if each.info.model_id == name]

@@ -13,7 +13,7 @@ from typing import Any
 from paceline.nouns.errors import PacelineError, Unavailable
 from paceline.nouns.messages import DraftResult, StepReport, VerifyResult
 from paceline.nouns.requests import Event
-from paceline.nouns.workers import CacheTier, Side, VerifierInfo
+from paceline.nouns.workers import CacheTier, Side, UnusedDrafter, VerifierInfo
 from paceline.registry.sources import members
 from paceline.rounds.counters import WorkerState
 from paceline.rounds.membership import Key, MembershipChange
@@ -73,6 +73,7 @@ class Driver:
         )
         self._membership = rounds.workers.membership
         self._links: dict[Key, Link[Any]] = {}
+        self._logged_unused: set[UnusedDrafter] = set()
         self._made = 0  # links so far
         self._following: asyncio.Task[None] | None = None
 
@@ -140,6 +141,18 @@ class Driver:
             self._rounds.draft_worker_up(address, info, router_id, self._clock())
         self._changed.set()
         self.flush()
+        self._log_unused_drafters()
+
+    def _log_unused_drafters(self) -> None:
+        """Once for each cause, however many workers share it and however often they reconnect."""
+        workers = self._rounds.workers
+        for address in workers.draft_workers:
+            for unused in workers.unused_drafters(address, self._config.default_drafter):
+                if unused not in self._logged_unused:
+                    self._logged_unused.add(unused)
+                    log.warning(
+                        "drafter %s at %s is unused for %s: %s", unused.name, address, unused.target, unused.reason
+                    )
 
     def leaving(self, side: Side, address: str) -> None:
         """See Listener."""
@@ -296,4 +309,5 @@ class Driver:
             recomputed_tokens=step.recomputed_tokens,
             kv_usage=known.kv_usage if up and isinstance(known, KnownVerifier) else 0.0,
             cache=self._caches.get(address, ()) if up else (),
+            unused_drafters=self._rounds.workers.unused_drafters(address, self._config.default_drafter),
         )

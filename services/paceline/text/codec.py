@@ -14,6 +14,7 @@ from tokenizers import Tokenizer
 
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.requests import Toolbox
+from paceline.nouns.vocabulary import VocabularyDigest
 from paceline.runtime.apart import panics_as_errors
 from paceline.text.added_tokens import complete
 from paceline.text.answer import Detokenizer, Spelling
@@ -94,8 +95,21 @@ class TextCodec:
         return Detokenizer(self._spelling, prompt, special=special)
 
 
+def token_table(files: Mapping[str, bytes]) -> dict[int, str]:
+    """Tokens by id, added ones included. Raises InvalidRequest if a file is broken."""
+    tokenizer = _load(files[TOKENIZER_FILE])
+    complete(tokenizer, files)
+    # Sorted, so that every process picks the same token where two share an id.
+    return {token_id: token for token, token_id in sorted(tokenizer.get_vocab(with_added_tokens=True).items())}
+
+
+def vocabulary_digest(files: Mapping[str, bytes]) -> VocabularyDigest:
+    """What a drafter and its target must agree on."""
+    return VocabularyDigest.of(token_table(files))
+
+
 def fingerprint(files: Mapping[str, bytes]) -> str:
-    """SHA-256 over the tokenizer itself: drafter and target must agree on it, not on templates."""
+    """SHA-256 of tokenizer.json. Keys stored continuations, and pairs workers that send no vocabulary digest."""
     return hashlib.sha256(files[TOKENIZER_FILE]).hexdigest()
 
 

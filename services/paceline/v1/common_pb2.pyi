@@ -258,7 +258,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ModelDescription(_message.Message):
-    __slots__ = ("model_id", "fingerprint", "numerics_class", "numerics", "vocab_size", "context_length", "tokenizer_fingerprint", "eos_token_ids")
+    __slots__ = ("model_id", "fingerprint", "numerics_class", "numerics", "vocab_size", "context_length", "tokenizer_fingerprint", "eos_token_ids", "vocabulary")
     class NumericsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -274,6 +274,7 @@ class ModelDescription(_message.Message):
     CONTEXT_LENGTH_FIELD_NUMBER: _ClassVar[int]
     TOKENIZER_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     EOS_TOKEN_IDS_FIELD_NUMBER: _ClassVar[int]
+    VOCABULARY_FIELD_NUMBER: _ClassVar[int]
     model_id: str
     fingerprint: str
     numerics_class: str
@@ -282,7 +283,16 @@ class ModelDescription(_message.Message):
     context_length: int
     tokenizer_fingerprint: str
     eos_token_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, model_id: _Optional[str] = ..., fingerprint: _Optional[str] = ..., numerics_class: _Optional[str] = ..., numerics: _Optional[_Mapping[str, str]] = ..., vocab_size: _Optional[int] = ..., context_length: _Optional[int] = ..., tokenizer_fingerprint: _Optional[str] = ..., eos_token_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    vocabulary: VocabularyDigest
+    def __init__(self, model_id: _Optional[str] = ..., fingerprint: _Optional[str] = ..., numerics_class: _Optional[str] = ..., numerics: _Optional[_Mapping[str, str]] = ..., vocab_size: _Optional[int] = ..., context_length: _Optional[int] = ..., tokenizer_fingerprint: _Optional[str] = ..., eos_token_ids: _Optional[_Iterable[int]] = ..., vocabulary: _Optional[_Union[VocabularyDigest, _Mapping]] = ...) -> None: ...
+
+class VocabularyDigest(_message.Message):
+    __slots__ = ("size", "prefix_hashes")
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_HASHES_FIELD_NUMBER: _ClassVar[int]
+    size: int
+    prefix_hashes: bytes
+    def __init__(self, size: _Optional[int] = ..., prefix_hashes: _Optional[bytes] = ...) -> None: ...
 
 class CostPoint(_message.Message):
     __slots__ = ("tokens", "seconds")

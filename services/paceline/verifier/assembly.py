@@ -18,6 +18,7 @@ from paceline.engine.grammar import Grammars, grammars_of
 from paceline.engine.interface import EngineInfo
 from paceline.engine.loading import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.projection import Projector
+from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.runtime.command import Progress
@@ -127,6 +128,7 @@ def describe(verifier: Verifier, loaded: LoadedEngine) -> pb.VerifierDescription
             vocab_size=info.vocab_size,
             context_length=min(info.context_length, info.kv_tokens),  # what a session can have here
             tokenizer_fingerprint=text.fingerprint(loaded.tokenizer_files),
+            vocabulary=wire.to_vocabulary(text.vocabulary_digest(loaded.tokenizer_files)),
             eos_token_ids=info.eos_token_ids,
         ),
         cost_curve=[common.CostPoint(tokens=rows, seconds=seconds) for rows, seconds in loaded.engine.cost_curve()],

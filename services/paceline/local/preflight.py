@@ -1,0 +1,41 @@
+"""Downloads a local cluster's models and checks that they fit each other, before any process starts."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+
+from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.engine.files import models
+from paceline.engine.files.tokenizer import tokenizer_files
+from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.vocabulary import VocabularyDigest
+from paceline.text.codec import fingerprint, token_table
+
+
+def fetch_models(names: Iterable[str], progress: models.Progress) -> dict[str, models.LocalModel]:
+    """The models on disk, by name. Fake models have no files and are left out."""
+    fetched = {}
+    for name in names:
+        if name.partition(":")[0] != "fake":
+            began = time.monotonic()
+            fetched[name] = models.resolve(name, progress)
+            progress(f"model {name}: on disk after {time.monotonic() - began:.1f} s")
+    return fetched
+
+
+def check_draft_model(draft: str, target: str, fetched: Mapping[str, models.LocalModel]) -> None:
+    """Raise InvalidRequest if a router would not pair the two models."""
+    draft_files, target_files = (
+        tokenizer_files(fetched[name].folder) if name in fetched else fake_tokenizer_files() for name in (draft, target)
+    )
+    if fingerprint(draft_files) == fingerprint(target_files):
+        return
+    ours, theirs = token_table(draft_files), token_table(target_files)
+    reason = VocabularyDigest.of(ours).mismatch(VocabularyDigest.of(theirs))
+    if not reason:
+        return
+    first = min((index for index in ours.keys() & theirs.keys() if ours[index] != theirs[index]), default=None)
+    if first is not None:
+        reason += f" (id {first} is {ours[first]!r} in the draft model and {theirs[first]!r} in the target)"
+    raise InvalidRequest("draft_model", expected=f"a model with the vocabulary of {target}", got=draft, hint=reason)
