@@ -27,7 +27,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import yaml
 from pydantic import Field, ValidationError
 
 from paceline.nouns.errors import InvalidRequest, Unauthenticated
@@ -37,6 +36,7 @@ from paceline.router.rates import RateLimit
 from paceline.runtime.certificates import version_of
 from paceline.runtime.config import Closed, RouterConfig
 from paceline.runtime.ports import is_loopback
+from paceline.runtime.strict_yaml import YamlError, load_yaml
 
 log = logging.getLogger(__name__)
 
@@ -189,34 +189,14 @@ def _read(path: str) -> tuple[dict[Any, Any], int]:
     try:
         with Path(path).open(encoding="utf-8") as file:
             mode = os.fstat(file.fileno()).st_mode
-            pairs = yaml.load(file, Loader=_Texts)  # noqa: S506 - makes nothing but texts, lists and mappings
+            pairs = load_yaml(file.read(), secret=True)
     except (OSError, UnicodeDecodeError) as error:
         raise InvalidRequest("api_keys_file", expected="a readable file", got=path, hint=str(error)) from error
-    except (
-        yaml.YAMLError,
-        RecursionError,
-    ) as error:  # its text quotes the file, which holds secrets: tell the place only
-        mark = getattr(error, "problem_mark", None)
-        hint = f"line {mark.line + 1}" if mark else ""
-        raise InvalidRequest("api_keys_file", expected="valid YAML, each key once", got=path, hint=hint) from None
+    except YamlError as error:
+        raise InvalidRequest("api_keys_file", expected="valid YAML, each key once", got=path, hint=str(error)) from None
     if not isinstance(pairs, dict) or not pairs:
         raise InvalidRequest("api_keys_file", expected="a mapping of key to tenant, not empty", got=path)
     return pairs, mode
-
-
-class _Texts(yaml.BaseLoader):
-    """Reads keys and tenants as the texts they are, also those that look like numbers or dates.
-
-    Refuses a key given twice: the second tenant would silently win.
-    """
-
-    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        seen: set[str] = set()
-        for key, _ in node.value:
-            if str(key.value) in seen:
-                raise yaml.constructor.ConstructorError(problem="a key twice", problem_mark=key.start_mark)
-            seen.add(str(key.value))
-        return super().construct_mapping(node, deep)
 
 
 class _Entry(Closed):
@@ -232,7 +212,7 @@ class _Entry(Closed):
 
 
 def _parse(pairs: Mapping[Any, Any], config: RouterConfig) -> dict[str, Caller]:
-    """Callers by digest. Errors count entries and never quote a key."""
+    """Callers by digest. Errors count entries and quote no invalid value: a misplaced key could be in it."""
     path = config.api_keys_file
     if len(pairs) > MAX_KEYS:
         raise InvalidRequest("api_keys_file", expected=f"at most {MAX_KEYS} keys", got=len(pairs), hint=f"in {path}")
@@ -247,16 +227,16 @@ def _parse(pairs: Mapping[Any, Any], config: RouterConfig) -> dict[str, Caller]:
                 f"weight: 1 to {MAX_WEIGHT}, max_sessions: 1 or more, max_waiting: 0 or more, "
                 "requests_per_minute and tokens_per_minute: 1 or more"
             )
-            raise InvalidRequest(where, expected=expected, got=value, hint=f"in {path}")
+            raise InvalidRequest(where, expected=expected, got="another value", hint=f"in {path}")
         digest = _digest_of(key)
         if digest is None:
             expected = "a key of 8 to 512 printable characters, or sha256: and 64 hexadecimal digits"
-            raise InvalidRequest(where, expected=expected, got=f"the key of {caller.tenant}", hint=f"in {path}")
+            raise InvalidRequest(where, expected=expected, got="another key", hint=f"write KEY: TENANT in {path}")
         if callers.setdefault(digest, caller) != caller:
             raise InvalidRequest(where, expected="a key of one tenant", got="a key given before", hint=f"in {path}")
         if quotas.setdefault(caller.tenant, caller.quota) != caller.quota:
             expected = f"the weight, max_sessions and max_waiting that {caller.tenant} has in an earlier entry"
-            raise InvalidRequest(where, expected=expected, got=value, hint=f"in {path}")
+            raise InvalidRequest(where, expected=expected, got="other limits", hint=f"in {path}")
     return callers
 
 

@@ -13,15 +13,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args
 
-import yaml
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 from pydantic_core import ErrorDetails
 
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.requests import ContentPolicy
+from paceline.runtime.strict_yaml import YamlError, load_yaml
 
 _DEEPEST = 4  # of fields within groups and lists
-_NO_YAML = (yaml.YAMLError, ValueError, RecursionError)  # what its reader raises, ValueError for the 45th of a month
 
 
 class Closed(BaseModel):
@@ -511,17 +510,19 @@ def _group(group: type[Closed], location: Sequence[int | str]) -> type[Closed]:
 
 def _override(override: str, text: str) -> object:
     try:
-        return yaml.safe_load(text)
-    except _NO_YAML as error:
-        raise InvalidRequest("--set", expected="KEY=VALUE with a YAML value", got=override) from error
+        return load_yaml(text)
+    except YamlError as error:
+        raise InvalidRequest(
+            "--set", expected="KEY=VALUE with a YAML value", got=override.partition("=")[0], hint=str(error)
+        ) from error
 
 
 def _read(path: str, option: str) -> dict[str, Any]:
     try:
-        values = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
+        values = load_yaml(Path(path).read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError) as error:
         raise InvalidRequest(option, expected="a readable YAML file", got=path, hint=str(error)) from error
-    except _NO_YAML as error:
+    except YamlError as error:
         raise InvalidRequest(option, expected="valid YAML", got=path, hint=str(error)) from error
     if values is None:
         return {}
