@@ -119,7 +119,7 @@ class Pool(Pods):
     runtime_class_name: str = ""
     """Of its pods."""
     resources: Native = resources("2", "6Gi")
-    """Beside the device."""
+    """Beside the device. On CPUs, the KV cache is sized to fit the memory limit."""
     models: Models = Models()
 
 

@@ -71,7 +71,7 @@ pool:
   device: ""
   # Of its pods.
   runtimeClassName: ""
-  # Beside the device.
+  # Beside the device. On CPUs, the KV cache is sized to fit the memory limit.
   resources: {"requests": {"cpu": "2", "memory": "6Gi"}, "limits": {"memory": "6Gi"}}
   models:
     # A PersistentVolumeClaim of yours, mounted at /models; without one, each pod has an empty folder there.

@@ -157,7 +157,9 @@ def _model(config: DraftConfig, progress: Progress) -> Offered:
     from paceline.engine.grammar import grammars_of  # noqa: PLC0415
     from paceline.engine.loading import EngineSpec, load_engine  # noqa: PLC0415
 
-    loaded = load_engine(EngineSpec(**config.engine.model_dump()), progress)
+    loaded = load_engine(
+        EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes), progress
+    )
     info = loaded.engine.info
     progress(f"drafter model: {info.model_id}, {info.kv_tokens} KV tokens")
     model = common.ModelDescription(

@@ -18,6 +18,7 @@ from paceline.engine.files.quantised import scheme_of
 from paceline.engine.files.tokenizer import tokenizer_files
 from paceline.engine.files.weights import Weights, cut_off, empty_model, refusing, require_accounted
 from paceline.engine.interface import Engine
+from paceline.engine.kv.capacity import MAX_TOKENS, KvBudget, format_bytes
 from paceline.engine.projection import Projector
 from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.runtime.process import WARNING
@@ -35,11 +36,14 @@ class EngineSpec:
     weights: str = ""  # int8, int4 or w8a8, see quantised.py; empty keeps those of linear layers in dtype
     device: str = "cpu"
     threads: int | None = None  # CPU threads of a step; None leaves torch's default
-    kv_tokens: int = 65536  # KV positions held for all sessions together
+    kv_tokens: int | None = None  # KV positions for all sessions together; None sizes them from available memory
     row_tile: int | None = None  # rows of every matrix product; None is what suits the device
     deterministic: bool = True  # see TorchOptions
     model_id: str = ""  # the name tokens are attributed to; empty derives it from the model and its weights
     numerics: str = "auto"  # portable or native; see native.find
+    kv_memory_fraction: float | None = None  # this and the next two: see KvBudget
+    kv_max_bytes: int | None = None
+    host_reserved_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +68,7 @@ def load_engine(
             raise Unsupported("weights", got=spec.weights, hint="a fake model has none")
         options = fake.parse_options(spec.model)
         engine = fake.FakeEngine(
-            options, kv_tokens=spec.kv_tokens, model_id=spec.model_id or spec.model, projectors=projectors
+            options, kv_tokens=spec.kv_tokens or MAX_TOKENS, model_id=spec.model_id or spec.model, projectors=projectors
         )
         return LoadedEngine(engine, fake.fake_tokenizer_files())
     local = models.resolve(spec.model, progress)
@@ -95,7 +99,7 @@ def _load_torch(
         model_id=spec.model_id or local.model_id + suffix,
         fingerprint=identity,
         options=TorchOptions(
-            kv_tokens=spec.kv_tokens,
+            kv_tokens=spec.kv_tokens or KvBudget(spec.kv_memory_fraction, spec.kv_max_bytes, spec.host_reserved_bytes),
             row_tile=spec.row_tile,
             device=spec.device,
             deterministic=spec.deterministic,
@@ -106,6 +110,11 @@ def _load_torch(
     )
     reference.require_agreement(engine, expected, quantised=scheme is not None)
     curve = ", ".join(f"{rows} rows {1e3 * seconds:.0f} ms" for rows, seconds in engine.cost_curve())
+    info, origin = engine.info, "set by kv_tokens" if spec.kv_tokens else "sized from available memory"
+    say(f"KV cache: {info.kv_tokens} tokens, {engine.kv_bytes} bytes ({format_bytes(engine.kv_bytes)}), {origin}")
+    if not spec.kv_tokens and info.kv_tokens < min(info.context_length, MAX_TOKENS):
+        limit = f"memory limits the context of {info.model_id} to {info.kv_tokens} of {info.context_length} tokens"
+        say(f"{WARNING}{limit}; see engine.kv_memory_fraction")
     say(engine.running)
     say(f"ready: numerics class {engine.info.numerics_class}, a step takes {curve}")
     return engine

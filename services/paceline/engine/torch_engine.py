@@ -25,6 +25,8 @@ from paceline.engine.cpu.draw import NativeDraw
 from paceline.engine.files.quantised import scheme_of
 from paceline.engine.interface import EngineInfo, FeatureRows, Hidden, KvRequest, StepPlan, StepResult
 from paceline.engine.kv.blocks import Blocks
+from paceline.engine.kv.capacity import KvBudget
+from paceline.engine.kv.host_memory import available_bytes
 from paceline.engine.kv.pages import BlockTable, context_exceeded
 from paceline.engine.kv.prefix import salt_of
 from paceline.engine.kv.sizes import PAGE
@@ -44,7 +46,7 @@ _PROBE_ROWS = 16  # checks and measurements go by multiples of it, where rows ar
 class TorchOptions:
     """How a model runs."""
 
-    kv_tokens: int = 4096  # KV positions to hold, over all sessions
+    kv_tokens: int | KvBudget = 4096  # KV positions to hold over all sessions, or the memory to size them from
     row_tile: int | None = None  # rows per matrix product; None is what the products at hand want
     query_tile: int = 8  # rows of a session attention takes together
     device: str = "cpu"
@@ -89,8 +91,9 @@ class TorchEngine:
             numerics=options.numerics,
         )
         self._layout = replace(self._prepared.layout, max_blocks=self._max_blocks())
-        self._table = BlockTable(options.kv_tokens)
         self._widths = {each.fingerprint: each.width for each in projectors}
+        context = getattr(config, "max_position_embeddings", None)
+        self._table = BlockTable(self._kv_capacity(options.kv_tokens, context))
         self._store = KVStore(
             self._prepared.shapes, self._table, dtype=self._dtype, device=self._device, widths=self._widths,
             masked=self._masked,
@@ -106,7 +109,7 @@ class TorchEngine:
             model_id=model_id,
             fingerprint=fingerprint,
             vocab_size=config.vocab_size,
-            context_length=getattr(config, "max_position_embeddings", None) or self._table.tokens,
+            context_length=context or self._table.tokens,
             eos_token_ids=_eos_token_ids(model),
             numerics=facts,
             numerics_class=numerics.numerics_class(facts),
@@ -129,6 +132,24 @@ class TorchEngine:
         kernels = self._prepared.kernels
         self._fast = None if kernels is None else NativeDraw(kernels)
         self._curve: tuple[tuple[int, float], ...] = ()
+
+    def _kv_capacity(self, wanted: int | KvBudget, context: int | None) -> int:
+        if isinstance(wanted, int):
+            return wanted
+        on_host = self._device.type != "cuda"
+        if on_host:
+            available = available_bytes()
+        else:
+            torch.cuda.empty_cache()  # blocks freed while loading would count as used
+            available, _ = torch.cuda.mem_get_info(self._device)
+        width = sum(shape.kv_heads * (shape.key_dim + shape.value_dim) for shape in self._prepared.shapes)
+        token_bytes = (width + sum(self._widths.values())) * self._dtype.itemsize
+        return wanted.tokens(available, token_bytes=token_bytes, context=context, on_host=on_host)
+
+    @property
+    def kv_bytes(self) -> int:
+        """Size of the KV cache when full, context features included."""
+        return self._store.nbytes
 
     @property
     def info(self) -> EngineInfo:

@@ -22,8 +22,10 @@ from typing import Any, Self
 
 import yaml
 
+from paceline.engine.kv.host_memory import available_bytes
 from paceline.local.cache import CacheSection, Keeping
 from paceline.local.child import ChildState, Observer, ProcessSpec
+from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import check_draft_model, fetch_models
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
@@ -72,6 +74,7 @@ class LocalWorkers:
         self._keeping: Keeping | None = None
         self._supervisor = Supervisor(self.log_dir, observe=self._on_change, grace_s=spec.stop_grace_s)
         self._any_failed = False
+        self._memory: MemoryPlan = {}
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -83,16 +86,17 @@ class LocalWorkers:
         await self.stop()
 
     def prepare(self, progress: Progress) -> None:
-        """Download and check the models, with no deadline. Blocks; optional before ``start``.
+        """Download and check the models, and divide memory among the workers. Blocks; optional before ``start``.
 
         Raises:
-            InvalidRequest: the specification is wrong, or the draft model does not fit the target.
+            InvalidRequest: the specification is wrong, the draft model does not fit the target, or memory is short.
             Unavailable: a model cannot be downloaded.
         """
         self._configurations.check()
         fetched, engines = fetch_models(self.models, progress), self._configurations.engines()
         if "draft" in engines:
             check_draft_model(engines["draft"].model, engines["verifier"].model, fetched)
+        self._memory = plan_memory(self.spec, fetched, available_bytes())
 
     async def start(self) -> None:
         """Start everything side by side; returns when all of it serves.
@@ -212,7 +216,7 @@ class LocalWorkers:
     def _process(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
         service = name.partition("-")[0]
         kept = {} if self._keeping is None else self._keeping.defaults(service)
-        defaults = {trust.FIELD: self.cluster_token_file, **kept}
+        defaults = {trust.FIELD: self.cluster_token_file, **kept, **self._memory.get(service, {})}
         path = self._private(f"{name}.yaml")  # the URL of a Redis may hold a password
         path.write_text(yaml.safe_dump(self._configurations.of(service, values, defaults).model_dump(mode="json")))
         return ProcessSpec(

@@ -77,8 +77,13 @@ class EngineConfig(Closed):
     """cpu, cuda or cuda:N."""
     threads: int | None = Field(None, ge=1, le=512)
     """CPU threads of a step; by default all cores. Part of the numerics class."""
-    kv_tokens: int = Field(65536, ge=16)
-    """KV positions held for all sessions together."""
+    kv_tokens: int | None = Field(None, ge=16)
+    """KV cache capacity in tokens, for all sessions together. By default what fits in memory, up to 65,536."""
+    kv_memory_fraction: float | None = Field(None, gt=0, le=1)
+    """Without `kv_tokens`: the KV cache's share of the memory left after weights and other caches. By default 0.5 on a
+    CPU and 0.8 on a GPU."""
+    kv_max_bytes: int | None = Field(None, ge=1)
+    """Without `kv_tokens`: an upper limit on the KV cache. `paceline up` sets it to divide memory among its workers."""
     deterministic: bool = True
     """Whether a row's bits are the same whatever is computed beside it. Without it, products take whatever number of
     rows comes, and a near-tie may fall either way. Part of the numerics class."""
@@ -231,6 +236,11 @@ class VerifierConfig(Worker):
     capture: CaptureConfig = CaptureConfig()
     cache: CacheConfig = CacheConfig()
 
+    @property
+    def host_cache_bytes(self) -> int:
+        """Host memory that the prefix cache and both capture buffers may grow to."""
+        return self.cache.memory_bytes + (2 * self.capture.memory_bytes if self.capture.folder else 0)
+
 
 class HiddenDrafterConfig(Closed):
     """A hidden-state drafter: `dspark`, `dflash` or `eagle3`, whichever its folder says."""
@@ -291,6 +301,11 @@ class DraftConfig(Worker):
     """Longest suffix the ngram drafter matches."""
     continuation: ContinuationConfig = ContinuationConfig()
     """What is kept of earlier answers."""
+
+    @property
+    def host_cache_bytes(self) -> int:
+        """Host memory that earlier answers may grow to."""
+        return 8 * self.continuation.tokens * self.continuation.tenants
 
     @property
     def loaded_engine(self) -> EngineConfig | None:

@@ -37,7 +37,9 @@ def load(config: VerifierConfig, progress: Progress) -> LoadedEngine:
         raise InvalidRequest("projectors", expected="each projector once", got=list(config.projectors))
     for folder, each in zip(config.projectors, projectors, strict=True):
         progress(f"projector {each.fingerprint}: layers {', '.join(map(str, each.layers))}, of {folder}")
-    loaded = load_engine(EngineSpec(**config.engine.model_dump()), progress, projectors)
+    loaded = load_engine(
+        EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes), progress, projectors
+    )
     if not config.engine.weights:  # a quantised target is another model, near enough to draft for
         for folder, each in zip(config.projectors, projectors, strict=True):
             _require_fitting(folder, each, loaded.engine.info)

@@ -1,0 +1,94 @@
+"""Divides one machine's memory among the KV caches of a local cluster.
+
+Workers load concurrently and touch their KV pages only later, so each would count the same free memory as its own.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import cast
+
+from paceline.engine.files.footprint import footprint
+from paceline.engine.files.models import LocalModel
+from paceline.engine.kv.capacity import DEVICE_FRACTION, HOST_FRACTION, MIN_TOKENS, format_bytes
+from paceline.local.cache import OWN, CacheSection
+from paceline.local.spec import ClusterSpec, Configurations
+from paceline.nouns.errors import InvalidRequest
+from paceline.runtime.config import EngineConfig
+
+_PROCESS_BYTES = 256 << 20  # an interpreter with its libraries
+MemoryPlan = dict[str, dict[str, float]]  # default settings, by service
+
+
+@dataclass(frozen=True, slots=True)
+class _Pool:
+    service: str
+    count: int
+    engine: EngineConfig
+    weights: int  # bytes in each worker
+    token_bytes: int
+
+    @property
+    def device(self) -> str:
+        return self.engine.device.removesuffix(":0")
+
+
+def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available: int) -> MemoryPlan:
+    """KV limits for the workers, given the host's available bytes. Raises InvalidRequest if they cannot all fit."""
+    configs = Configurations(spec)
+    pools = []
+    for service, engine in configs.engines().items():
+        if engine.model in fetched:
+            size = footprint(fetched[engine.model], engine.dtype, engine.weights)
+            count, projectors = (
+                (spec.drafts, ()) if service == "draft" else (spec.verifiers, configs.verifier.projectors)
+            )
+            token_bytes = size.kv_per_token + len(projectors) * size.features_per_token
+            pools.append(_Pool(service, count, engine, size.weights, token_bytes))
+    plan = _divide_host([pool for pool in pools if pool.device == "cpu"], available, _overhead(spec, configs))
+    for pool in pools:
+        if pool.device != "cpu":
+            # By weights, so that a draft model that loads first leaves room for the target.
+            total = sum(other.count * other.weights for other in pools if other.device == pool.device)
+            plan[pool.service] = {"engine.kv_memory_fraction": max(0.01, DEVICE_FRACTION * pool.weights / total)}
+    return plan
+
+
+def _divide_host(pools: Sequence[_Pool], available: int, overhead: int) -> MemoryPlan:
+    """Every worker without an explicit capacity gets room for the same number of tokens."""
+    models = sum(pool.count * (pool.weights + (pool.engine.kv_tokens or 0) * pool.token_bytes) for pool in pools)
+    automatic = [pool for pool in pools if pool.engine.kv_tokens is None]
+    token_bytes = sum(pool.count * pool.token_bytes for pool in automatic)
+    plan: MemoryPlan = {}
+    for pool in automatic:
+        fraction = pool.engine.kv_memory_fraction or HOST_FRACTION
+        tokens = int((available - overhead - models) * fraction / token_bytes)
+        if tokens < MIN_TOKENS:
+            raise InvalidRequest(
+                "memory",
+                expected=f"about {format_bytes(models)} for models, {format_bytes(overhead)} for processes and prefix "
+                f"caches, and {format_bytes(MIN_TOKENS * token_bytes / fraction)} or more for KV caches",
+                got=f"{format_bytes(available)} available",
+                hint="use fewer workers, --weights int8, --cache none or a lower verifier.cache.memory_bytes, "
+                f"or set {pool.service}.engine.kv_tokens",
+            )
+        plan[pool.service] = {"engine.kv_max_bytes": tokens * pool.token_bytes}
+    return plan
+
+
+def _overhead(spec: ClusterSpec, configs: Configurations) -> int:
+    """Host memory that the cluster needs apart from its engines."""
+    cache, hidden = cast(CacheSection, configs.of("cache", {})), configs.draft.hidden
+    per_draft = configs.draft.host_cache_bytes
+    if spec.drafts and hidden.checkpoint and hidden.device == "cpu":
+        size = footprint(LocalModel(Path(os.path.expanduser(hidden.checkpoint)), ""), hidden.dtype)
+        per_draft += size.weights + hidden.context_tokens * size.kv_per_token
+    return (
+        (spec.verifiers + spec.drafts + spec.routers) * _PROCESS_BYTES
+        + spec.verifiers * configs.verifier.host_cache_bytes
+        + spec.drafts * per_draft
+        + (cache.redis_bytes if cache.redis == OWN else 0)
+    )

@@ -1,0 +1,90 @@
+"""KV capacity follows available memory: in a cgroup, in an engine and across a local cluster."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.engine.files.footprint import footprint
+from paceline.engine.files.models import LocalModel
+from paceline.engine.kv.capacity import KvBudget
+from paceline.engine.kv.host_memory import available_bytes
+from paceline.local.memory import MemoryPlan, plan_memory
+from paceline.local.spec import ClusterSpec
+from paceline.nouns.errors import InvalidRequest
+from paceline.runtime.config import VerifierConfig, parse
+from paceline.verifier.assembly import load
+
+from tests.unit.drafters.hidden_kit import write_target
+
+GIB = 1 << 30
+V2 = {"memory.max": 6 * GIB, "memory.current": 5 * GIB, "memory.stat": f"active_file {GIB}\ninactive_file {2 * GIB}"}
+V1 = {"memory.limit_in_bytes": 6 * GIB, "memory.usage_in_bytes": 3 * GIB, "memory.stat": f"total_active_file {GIB}"}
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "folder", "files", "gib"),
+    [
+        ("", "", {}, 15),
+        ("0::/", "", V2, 3),
+        ("0::/", "", {"memory.max": "max"}, 15),
+        ("0::/pod/container", "pod", V2, 3),
+        ("4:memory:/job\n0::/", "memory/job", V1, 3),
+        ("4:memory:/docker/abc", "memory", V1, 3),
+        ("4:memory:/", "memory", {"memory.limit_in_bytes": 2**63 - 4096}, 15),
+    ],
+)
+def test_available_memory(tmp_path: Path, cgroup: str, folder: str, files: dict[str, object], gib: int) -> None:
+    tree = {f"sys/fs/cgroup/{folder}/{name}": content for name, content in files.items()}
+    tree |= {"proc/meminfo": f"MemAvailable: {16 << 20} kB", "proc/self/status": f"RssFile:\t{1 << 20} kB"}
+    for name, content in {**tree, "proc/self/cgroup": cgroup}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{content}\n")
+    assert available_bytes(tmp_path) == gib * GIB
+
+
+@pytest.mark.parametrize(
+    ("gib", "on_host", "tokens"),
+    [(4, True, 12288), (5, False, 32768), (500, True, 65536), (2.4, True, 4096), (2.5, True, 4096)],
+)
+def test_capacity(gib: float, on_host: bool, tokens: int) -> None:
+    budget = KvBudget(host_reserved_bytes=GIB)
+    assert budget.tokens(int(gib * GIB), token_bytes=128 << 10, context=8192, on_host=on_host) == tokens
+
+
+def test_a_verifier_stays_within_its_budget(tmp_path: Path) -> None:
+    folder = write_target(tmp_path)
+    (folder / "tokenizer.json").write_bytes(fake_tokenizer_files()["tokenizer.json"])
+    token_bytes = footprint(LocalModel(folder, ""), "bfloat16").kv_per_token
+    lines: list[str] = []
+
+    def capacity(cache_bytes: int, **engine: int) -> int:
+        values = {"engine": {"model": str(folder), **engine}, "cache": {"memory_bytes": cache_bytes}}
+        return load(parse(VerifierConfig, values), lines.append).engine.info.kv_tokens
+
+    assert capacity(0, kv_max_bytes=800 * token_bytes) == 800
+    assert any(line.startswith(f"KV cache: 800 tokens, {816 * token_bytes} bytes") for line in lines)  # one zero page
+    assert capacity(1 << 60, kv_tokens=512) == 512
+    with pytest.raises(InvalidRequest, match=r"at least 256 tokens.*lower cache\.memory_bytes"):
+        capacity(1 << 60)
+
+
+def test_a_local_cluster_divides_memory(tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"num_hidden_layers": 32, "hidden_size": 1024}))  # 128 KiB a token
+    with (tmp_path / "model.safetensors").open("wb") as sparse:
+        sparse.truncate(GIB)
+
+    def plan(gib: float, *settings: str, **fields: Any) -> MemoryPlan:
+        spec = ClusterSpec(model="m", settings=settings, **fields)
+        return plan_memory(spec, {"m": LocalModel(tmp_path, "m")}, int(gib * GIB))
+
+    # Three verifiers take 3 GiB for weights and 3 for prefix caches; four processes take 1.
+    assert plan(13, verifiers=3, drafts=0) == {"verifier": {"engine.kv_max_bytes": GIB}}
+    with pytest.raises(InvalidRequest, match=r"3\.00 GiB for models.*7\.00 GiB available"):
+        plan(7, verifiers=3, drafts=0)
+    assert plan(1, "verifier.engine.kv_tokens=4096") == {}
+    assert plan(6.8125, "verifier.engine.kv_tokens=8192", draft_model="m") == {"draft": {"engine.kv_max_bytes": GIB}}
+    assert plan(1, "verifier.engine.device=cuda", verifiers=2) == {"verifier": {"engine.kv_memory_fraction": 0.4}}
