@@ -17,7 +17,7 @@ TOOLS_jaeger := jaeger-all-in-one=1.31
 PROTOS := $(wildcard proto/paceline/v1/*.proto)
 
 .DEFAULT_GOAL := help
-.PHONY: help run install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench wheel wheel-test arm interchange clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair wheel wheel-test arm interchange clean
 
 help: ## list the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -30,9 +30,12 @@ $(STAMP): pyproject.toml constraints.txt
 
 install: $(STAMP) ## make .venv with everything in it
 
-run: install ## start a cluster with the demo model, generate text, stop it
+run: install ## the demo model with and without speculation, side by side
 	$(BIN)/paceline models fetch demo
 	$(BIN)/paceline up --demo
+
+run-large: install ## the same with a 1.7B target and a 135M draft model (downloads 3.7 GB)
+	$(BIN)/paceline up --demo --model HuggingFaceTB/SmolLM2-1.7B-Instruct --draft-model HuggingFaceTB/SmolLM2-135M-Instruct
 
 proto: install ## regenerate the protobuf stubs
 	$(BIN)/python -m grpc_tools.protoc --proto_path=proto --python_out=services --pyi_out=services \
@@ -112,9 +115,13 @@ clients: install ## does the client people have work? (in .venv-clients, made fo
 	.venv-clients/bin/python -m pip install --progress-bar off -q -r bench/clients/requirements.txt
 	$(BIN)/python -m bench.clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY))
 
+bench-pair: install ## measure the speedup of the 1.7B and 135M pair, into bench/results too
+	$(BIN)/python -m bench.pair --check --report
+
 bench: install ## print every figure the README quotes, into bench/results too
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
 	$(BIN)/paceline models fetch demo
+	$(BIN)/python -m bench.pair --check --report
 	$(BIN)/python -m bench.engine --check --report
 	$(BIN)/python -m bench.sampler --check --report
 	$(BIN)/python -m bench.quantised --check --report

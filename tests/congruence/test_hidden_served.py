@@ -118,7 +118,7 @@ async def test_a_target_that_keeps_no_features_is_drafted_for_without_them(folde
         drafted = await answers(client, temperature=0.0, speculation=Speculation(mode="fixed", max_draft_tokens=4))
         models = await client.models()
     assert [each.token_ids for each in drafted] == [each.token_ids for each in plain]
-    assert models[0].drafters == ("ngram",)
+    assert models[0].drafters == ("auto", "ngram")
     assert drafted[1].speculation.accepted_tokens  # the repeated prompt is looked up
 
 

@@ -7,7 +7,6 @@ import time
 from pathlib import Path
 
 import click
-from rich.console import Console
 
 from paceline.cli.errors import told
 from paceline.engine.files import models
@@ -24,15 +23,8 @@ def command() -> None:
 def fetch(name: str) -> None:
     """Make NAME available: `demo`, a model folder, a GGUF file or a Hugging Face id. Prints its folder."""
     began = time.monotonic()
-    console = Console(stderr=True)
-    with console.status(f"fetching {name}") as status:
-
-        def say(line: str) -> None:
-            status.update(line)
-            if not console.is_terminal:
-                click.echo(line, err=True)
-
-        folder = models.fetch(name, say)
+    # No spinner: it would draw over the hub client's progress bar.
+    folder = models.fetch(name, lambda line: click.echo(line, err=True))
     click.echo(folder)
     if sys.stderr.isatty():
         click.echo(f"{name}: {_mebibytes(folder):.0f} MiB, {time.monotonic() - began:.1f} s", err=True)

@@ -15,15 +15,17 @@ from typing import Any
 import click
 from rich.console import Console
 
-from paceline.cli.answer import answer_of, colored, show, tell_closing
-from paceline.cli.errors import FAILED, INTERRUPTED, Failure, require, told
-from paceline.cli.welcome import measured, next_steps
+from paceline.cli.answer import colored
+from paceline.cli.errors import FAILED, INTERRUPTED, require, told
+from paceline.cli.evaluation.demo import compare
+from paceline.cli.welcome import active_drafters, measured, next_steps, wait_for_drafters
 from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
 from paceline.nouns.errors import Unavailable
 from paceline.router.auth import load_keys
+from paceline.runtime.command import leave
 from paceline.runtime.config import WEIGHTS, RouterConfig
 from paceline.runtime.process import obeyed
 
@@ -32,8 +34,6 @@ DEMO_PROMPTS = (
     "Explain in two sentences why a group of cyclists riding in a line is faster than one alone.",
     "Write a Python function that returns the average of a list of lap times.",
 )
-DEMO_TOKENS = 96
-DEMO_TIMEOUT_S = 120.0
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -66,7 +66,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @click.option("--set", "settings", multiple=True, metavar="SECTION.KEY=VALUE", help="One field; wins over the file.")
 @click.option("--log-dir", type=click.Path(file_okay=False, path_type=Path), help="[default: a temporary folder]")
 @click.option("--restart/--no-restart", default=True, help="Restart dead workers. [default: restart]")
-@click.option("--demo", is_flag=True, help="Answer two prompts, then stop.")
+@click.option("--demo", is_flag=True, help="Answer two prompts with and without speculation, show the gain, then stop.")
 @click.option(
     "--measure/--no-measure", default=None,
     help="Measure what speculation gains, on short answers. [default: if somebody watches]",
@@ -90,18 +90,24 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
     began = time.monotonic()
     progress = _Progress(began)
     cluster = LocalCluster(spec, observe=progress)
-    router = Configurations(spec).of("router", {})
+    configs = Configurations(spec)
+    router = configs.of("router", {})
     assert isinstance(router, RouterConfig)
     load_keys(router)  # refuses strangers' access without any, before models are fetched and loaded
-    ready = False
+    prepared = ready = False
     with _signals(cluster, progress) as seen:
         try:
             await asyncio.to_thread(cluster.prepare, lambda line: click.echo(line, err=True))
+            prepared = True
             async with cluster:
                 ready = True
                 click.echo(f"paceline ready http={cluster.http_url} grpc={cluster.grpc_address} logs={cluster.log_dir}")
+                if cluster.drafts:
+                    click.echo(f"drafters       {active_drafters(configs.draft, router.default_drafter)}", err=True)
+                    if demo or measure:
+                        await wait_for_drafters(cluster.grpc_address)
                 if demo:
-                    await _demo(cluster.grpc_address, color)
+                    await compare(cluster.grpc_address, DEMO_PROMPTS, color=color)
                 else:
                     click.echo(f"{cluster.sharing} (--threads, --set SERVICE.engine.threads)", err=True)
                     click.echo(f"ready after {time.monotonic() - began:.1f} s; Ctrl-C stops it\n", err=True)
@@ -111,6 +117,8 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
             if not seen:
                 raise
             click.echo("stopped", err=True)
+            if not prepared:
+                leave(INTERRUPTED)  # a normal exit would wait for the download threads
             return 0 if ready and not demo else INTERRUPTED
     click.echo(f"demo: started, answered and stopped in {time.monotonic() - began:.1f} s", err=True)
     return 0
@@ -125,17 +133,6 @@ async def _welcome(cluster: LocalCluster, *, keys: bool, measure: bool) -> None:
         click.echo("speculation    off: there is no draft worker, see --drafts", err=True)
     elif measure:
         click.echo(f"speculation    {await measured(cluster.grpc_address, DEMO_PROMPTS)}", err=True)
-
-
-async def _demo(address: str, color: bool) -> None:
-    for prompt in DEMO_PROMPTS:
-        click.echo(f"\n> {prompt}", err=True)
-        with answer_of(address, prompt, temperature=0, max_tokens=DEMO_TOKENS, timeout=DEMO_TIMEOUT_S) as stream:
-            # A thread, so that the loop sees signals and dead processes; closing the stream ends it.
-            shown = await asyncio.to_thread(show, stream, color=color)
-        tell_closing(shown, color=color)
-        if not shown.tokens:
-            raise Failure("demo: expected an answer, got no token; see the logs")
 
 
 @contextlib.contextmanager

@@ -22,6 +22,7 @@ from typing import Any, Self
 
 import yaml
 
+from paceline.engine.files.footprint import file_bytes
 from paceline.engine.kv.host_memory import available_bytes
 from paceline.local.cache import CacheSection, Keeping
 from paceline.local.child import ChildState, Observer, ProcessSpec
@@ -39,6 +40,7 @@ from paceline.runtime.process import ReadyLine
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 
 _POOLS = ("verifier", "draft")
+_SLOWEST_LOAD_BYTES_PER_S = 1 << 20  # weights are hashed, checked, packed and timed, perhaps from a network disk
 _STOP_STAGES = {"router": 0, "draft": 1, "verifier": 2}
 
 
@@ -67,6 +69,8 @@ class LocalWorkers:
         self.log_dir = spec.log_dir or Path(tempfile.gettempdir())  # a folder in it, once started
         self.cluster_token_file = ""
         """File with the token the workers want, once started; empty if they take it from the environment, too."""
+        self.start_timeout_s = spec.start_timeout_s
+        """For each process to get ready; ``prepare`` extends it by the size of the models."""
         self._temporary = False
         self._observe = observe
         self._changed = asyncio.Event()
@@ -97,6 +101,8 @@ class LocalWorkers:
         if "draft" in engines:
             check_draft_model(engines["draft"].model, engines["verifier"].model, fetched)
         self._memory = plan_memory(self.spec, fetched, available_bytes())
+        to_load = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
+        self.start_timeout_s = self.spec.start_timeout_s + to_load // _SLOWEST_LOAD_BYTES_PER_S
 
     async def start(self) -> None:
         """Start everything side by side; returns when all of it serves.
@@ -222,7 +228,7 @@ class LocalWorkers:
         return ProcessSpec(
             name,
             (*self.spec.commands[service], "--config", str(path)),
-            ready_timeout_s=self.spec.start_timeout_s,
+            ready_timeout_s=self.start_timeout_s,
             restart=self.spec.restart,
             stop_stage=_STOP_STAGES[service],
         )
@@ -287,7 +293,7 @@ class LocalCluster(LocalWorkers):
         values = {
             "verifiers": pools["verifier"],
             "drafts": pools["draft"],
-            "start_timeout_s": self.spec.start_timeout_s,
+            "start_timeout_s": self.start_timeout_s,
         }
         return self._process("router", values)
 

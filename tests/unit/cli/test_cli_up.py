@@ -17,15 +17,16 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from paceline.cli.errors import Failure
+from paceline.cli.evaluation.demo import compare
 from paceline.cli.main import paceline
 from paceline.cli.up import run
 from paceline.local.child import NEVER
-from paceline.local.cluster import ClusterSpec
+from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.nouns.errors import Unavailable
 
 from tests.redis_servers import program
 from tests.signals import ignoring
-from tests.unit.cli.cli_scripted import Scripted, completed, service_commands, started
+from tests.unit.cli.cli_scripted import TARGET_ONLY, Scripted, completed, service_commands, started, tokens
 from tests.waiting import PATIENCE_S, until, until_blocking, until_gone
 
 READY = re.compile(r"paceline ready http=(http://127\.0\.0\.1:\d+) grpc=(127\.0\.0\.1:\d+) logs=(\S+)\n")
@@ -134,10 +135,29 @@ async def test_the_demo_answers_two_prompts_and_stops(tmp_path: Path, capsys: py
         assert await run(_demo_spec(tmp_path, server), demo=True, color=False) == 0
     out, err = capsys.readouterr()
     assert READY.match(out)
-    assert out.endswith("One two three four five six\n" * 2)
-    assert err.count("τ 2.50") == 2
+    assert len(re.findall(r"One two three four five six +│ One two three four five six", out)) == 2
+    assert len(re.findall(r"decode [\d.]+ → [\d.]+ tokens/s, [\d.]+× plain, identical text", out)) == 3
+    assert "drafters       auto: ngram, continuation\n" in err
+    assert not any(request.speculation.continuations for request in server.requests)
     assert re.search(r"demo: started, answered and stopped in \d+\.\d s\n$", err)
     assert psutil.Process().children() == []
+
+
+async def test_a_demo_whose_answers_differ_fails() -> None:
+    scripts = iter([started(), tokens(0, "x", *[TARGET_ONLY] * count), completed(count)] for count in (1, 2, 3))
+    with Scripted(lambda *_: iter(next(scripts))) as server, pytest.raises(Failure, match="differ"):
+        await compare(server.address, ["one"], color=False)
+
+
+async def test_the_start_timeout_grows_with_the_model(tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text("{}")
+    with (tmp_path / "model.safetensors").open("wb") as sparse:
+        sparse.truncate(1000 << 20)
+    settings = ("verifier.engine.kv_tokens=64",)
+    cluster = LocalCluster(ClusterSpec(model=str(tmp_path), commands=service_commands(tmp_path), settings=settings))
+    cluster.prepare(lambda line: None)
+    async with cluster:
+        assert yaml.safe_load((cluster.log_dir / "router.yaml").read_text())["start_timeout_s"] == 1300
 
 
 async def test_a_demo_without_an_answer_fails(tmp_path: Path) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import shlex
 
-from paceline.cli.welcome import TimedAnswers, gain, measured, next_steps
+from paceline.cli.welcome import TimedAnswers, active_drafters, gain, measured, next_steps
+from paceline.local.spec import ClusterSpec, Configurations
 
 from tests.unit.cli.cli_scripted import Scripted
 
@@ -54,3 +55,10 @@ async def test_it_is_measured_on_answers_with_and_without() -> None:
 
 async def test_nobody_to_ask_is_no_error() -> None:
     assert (await measured("127.0.0.1:1", ["one"])).startswith("not measured: no server took the request")
+
+
+def test_active_drafters_are_listed() -> None:
+    draft = Configurations(ClusterSpec(draft_model="small")).draft
+    assert active_drafters(draft, "") == "auto: ngram, continuation, model (small); only on request: dspark"
+    assert active_drafters(draft, "dspark") == "dspark; only on request: ngram, continuation, model"
+    assert active_drafters(draft, "typo").startswith("none: the default drafter typo is not among ngram")

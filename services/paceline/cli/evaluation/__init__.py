@@ -1,1 +1,1 @@
-"""What `paceline eval` tells of drafters: tables, JSON and pictures."""
+"""Reports on drafters, for `paceline eval` and `paceline up --demo`."""
