@@ -22,12 +22,17 @@ from typing import Any, Self
 
 import yaml
 
+from paceline.engine.files.footprint import file_bytes
+from paceline.engine.kv.host_memory import available_bytes
 from paceline.local.cache import CacheSection, Keeping
 from paceline.local.child import ChildState, Observer, ProcessSpec
+from paceline.local.memory import MemoryPlan, plan_memory
+from paceline.local.preflight import check_draft_model, fetch_models
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
 from paceline.nouns.errors import NotFound, Unavailable
 from paceline.runtime import trust
+from paceline.runtime.command import Progress
 from paceline.runtime.config import RouterConfig
 from paceline.runtime.ports import is_everywhere, require_free
 from paceline.runtime.process import ReadyLine
@@ -35,6 +40,7 @@ from paceline.runtime.process import ReadyLine
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 
 _POOLS = ("verifier", "draft")
+_SLOWEST_LOAD_BYTES_PER_S = 1 << 20  # weights are hashed, checked, packed and timed, perhaps from a network disk
 _STOP_STAGES = {"router": 0, "draft": 1, "verifier": 2}
 
 
@@ -63,6 +69,8 @@ class LocalWorkers:
         self.log_dir = spec.log_dir or Path(tempfile.gettempdir())  # a folder in it, once started
         self.cluster_token_file = ""
         """File with the token the workers want, once started; empty if they take it from the environment, too."""
+        self.start_timeout_s = spec.start_timeout_s
+        """For each process to get ready; ``prepare`` extends it by the size of the models."""
         self._temporary = False
         self._observe = observe
         self._changed = asyncio.Event()
@@ -70,6 +78,7 @@ class LocalWorkers:
         self._keeping: Keeping | None = None
         self._supervisor = Supervisor(self.log_dir, observe=self._on_change, grace_s=spec.stop_grace_s)
         self._any_failed = False
+        self._memory: MemoryPlan = {}
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -79,6 +88,21 @@ class LocalWorkers:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.stop()
+
+    def prepare(self, progress: Progress) -> None:
+        """Download and check the models, and divide memory among the workers. Blocks; optional before ``start``.
+
+        Raises:
+            InvalidRequest: the specification is wrong, the draft model does not fit the target, or memory is short.
+            Unavailable: a model cannot be downloaded.
+        """
+        self._configurations.check()
+        fetched, engines = fetch_models(self.models, progress), self._configurations.engines()
+        if "draft" in engines:
+            check_draft_model(engines["draft"].model, engines["verifier"].model, fetched)
+        self._memory = plan_memory(self.spec, fetched, available_bytes())
+        to_load = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
+        self.start_timeout_s = self.spec.start_timeout_s + to_load // _SLOWEST_LOAD_BYTES_PER_S
 
     async def start(self) -> None:
         """Start everything side by side; returns when all of it serves.
@@ -198,13 +222,13 @@ class LocalWorkers:
     def _process(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
         service = name.partition("-")[0]
         kept = {} if self._keeping is None else self._keeping.defaults(service)
-        defaults = {trust.FIELD: self.cluster_token_file, **kept}
+        defaults = {trust.FIELD: self.cluster_token_file, **kept, **self._memory.get(service, {})}
         path = self._private(f"{name}.yaml")  # the URL of a Redis may hold a password
         path.write_text(yaml.safe_dump(self._configurations.of(service, values, defaults).model_dump(mode="json")))
         return ProcessSpec(
             name,
             (*self.spec.commands[service], "--config", str(path)),
-            ready_timeout_s=self.spec.start_timeout_s,
+            ready_timeout_s=self.start_timeout_s,
             restart=self.spec.restart,
             stop_stage=_STOP_STAGES[service],
         )
@@ -269,7 +293,7 @@ class LocalCluster(LocalWorkers):
         values = {
             "verifiers": pools["verifier"],
             "drafts": pools["draft"],
-            "start_timeout_s": self.spec.start_timeout_s,
+            "start_timeout_s": self.start_timeout_s,
         }
         return self._process("router", values)
 

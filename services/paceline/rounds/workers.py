@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from paceline.nouns.errors import NotFound, quoted
 from paceline.nouns.messages import StepReport
 from paceline.nouns.requests import Model
-from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.nouns.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
 from paceline.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
 
@@ -238,6 +238,14 @@ class Workers:
         """Names of the drafters that draft workers offer for a target just now."""
         return tuple(sorted({drafter for _, drafter in self._fitting(info)}))
 
+    def unused_drafters(self, address: str, default: str) -> tuple[UnusedDrafter, ...]:
+        """A draft worker's drafters that some live verifier does not get by default."""
+        worker = self.draft_workers.get(address)
+        if worker is None or not worker.up:
+            return ()
+        targets = (each.info for each in self.verifiers.values() if each.up)
+        return tuple(dict.fromkeys(unused for info in targets for unused in worker.info.unused(default, info)))
+
     def _first(self, name: str) -> KnownVerifier:
         named = [each for each in self.verifiers.values() if each.info.model_id == name]
         return min(named or [self._departed[name]], key=lambda each: (not each.serving, -each.info.context_length))
@@ -259,5 +267,6 @@ class Workers:
     def _fitting(self, info: VerifierInfo) -> Iterable[tuple[str, str]]:
         for worker in self.draft_workers.values():
             for drafter in worker.info.drafters:
-                if worker.serving and worker.info.drafter_for(drafter.name, info) is drafter:
+                found = worker.info.drafter_for(drafter.name, info) if worker.serving else None
+                if found is drafter or (found is not None and drafter.name == AUTO):
                     yield worker.address, drafter.name

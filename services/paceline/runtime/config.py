@@ -13,15 +13,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args
 
-import yaml
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
 from pydantic_core import ErrorDetails
 
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.requests import ContentPolicy
+from paceline.runtime.strict_yaml import YamlError, load_yaml
 
 _DEEPEST = 4  # of fields within groups and lists
-_NO_YAML = (yaml.YAMLError, ValueError, RecursionError)  # what its reader raises, ValueError for the 45th of a month
 
 
 class Closed(BaseModel):
@@ -78,8 +77,13 @@ class EngineConfig(Closed):
     """cpu, cuda or cuda:N."""
     threads: int | None = Field(None, ge=1, le=512)
     """CPU threads of a step; by default all cores. Part of the numerics class."""
-    kv_tokens: int = Field(65536, ge=16)
-    """KV positions held for all sessions together."""
+    kv_tokens: int | None = Field(None, ge=16)
+    """KV cache capacity in tokens, for all sessions together. By default what fits in memory, up to 65,536."""
+    kv_memory_fraction: float | None = Field(None, gt=0, le=1)
+    """Without `kv_tokens`: the KV cache's share of the memory left after weights and other caches. By default 0.5 on a
+    CPU and 0.8 on a GPU."""
+    kv_max_bytes: int | None = Field(None, ge=1)
+    """Without `kv_tokens`: an upper limit on the KV cache. `paceline up` sets it to divide memory among its workers."""
     deterministic: bool = True
     """Whether a row's bits are the same whatever is computed beside it. Without it, products take whatever number of
     rows comes, and a near-tie may fall either way. Part of the numerics class."""
@@ -232,6 +236,11 @@ class VerifierConfig(Worker):
     capture: CaptureConfig = CaptureConfig()
     cache: CacheConfig = CacheConfig()
 
+    @property
+    def host_cache_bytes(self) -> int:
+        """Host memory that the prefix cache and both capture buffers may grow to."""
+        return self.cache.memory_bytes + (2 * self.capture.memory_bytes if self.capture.folder else 0)
+
 
 class HiddenDrafterConfig(Closed):
     """A hidden-state drafter: `dspark`, `dflash` or `eagle3`, whichever its folder says."""
@@ -275,11 +284,13 @@ class DraftConfig(Worker):
 
     engine: EngineConfig | None = EngineConfig(model="demo@layers=6")
     """The draft model of the `model` drafter; null runs without one."""
-    drafters: tuple[str, ...] = ("ngram", "continuation", "model", "auto")
-    """Drafters offered. `auto` takes, per session and round, a lookup's drafts (`ngram`, and `continuation` where it is
-    offered) or the other one's, whichever gain more."""
-    default_drafter: str = "ngram"
-    """The drafter of sessions that name none."""
+    drafters: tuple[str, ...] | None = None
+    """Drafters offered. By default `ngram`, `continuation`, `model` if there is an `engine`, the drafter in
+    `hidden.checkpoint` if there is one, and `auto`, which chooses between lookups and a model in every round."""
+    default_drafter: str = ""
+    """The drafter for requests that name none. By default the only one offered, or `auto` if there are several."""
+    auto_model: Literal["", "model", "dspark", "dflash", "eagle3"] = ""
+    """The model-based drafter that `auto` uses if there are two; by default the hidden-state drafter."""
     hidden: HiddenDrafterConfig = HiddenDrafterConfig()
     """What the drafters `dspark`, `dflash` and `eagle3` need."""
     max_draft_tokens: int = Field(32, ge=1, le=64)
@@ -290,6 +301,16 @@ class DraftConfig(Worker):
     """Longest suffix the ngram drafter matches."""
     continuation: ContinuationConfig = ContinuationConfig()
     """What is kept of earlier answers."""
+
+    @property
+    def host_cache_bytes(self) -> int:
+        """Host memory that earlier answers may grow to."""
+        return 8 * self.continuation.tokens * self.continuation.tenants
+
+    @property
+    def loaded_engine(self) -> EngineConfig | None:
+        """``engine``, unless the `model` drafter is not offered."""
+        return self.engine if self.drafters is None or "model" in self.drafters else None
 
 
 class AuditConfig(Closed):
@@ -504,17 +525,19 @@ def _group(group: type[Closed], location: Sequence[int | str]) -> type[Closed]:
 
 def _override(override: str, text: str) -> object:
     try:
-        return yaml.safe_load(text)
-    except _NO_YAML as error:
-        raise InvalidRequest("--set", expected="KEY=VALUE with a YAML value", got=override) from error
+        return load_yaml(text)
+    except YamlError as error:
+        raise InvalidRequest(
+            "--set", expected="KEY=VALUE with a YAML value", got=override.partition("=")[0], hint=str(error)
+        ) from error
 
 
 def _read(path: str, option: str) -> dict[str, Any]:
     try:
-        values = yaml.safe_load(Path(path).read_text(encoding="utf-8"))
+        values = load_yaml(Path(path).read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError) as error:
         raise InvalidRequest(option, expected="a readable YAML file", got=path, hint=str(error)) from error
-    except _NO_YAML as error:
+    except YamlError as error:
         raise InvalidRequest(option, expected="valid YAML", got=path, hint=str(error)) from error
     if values is None:
         return {}
