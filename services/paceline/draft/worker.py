@@ -20,6 +20,7 @@ from paceline.drafters.interface import (
     DraftSession,
     FeatureDrafter,
     Features,
+    PrefillingDrafter,
     SharedDrafter,
 )
 from paceline.nouns.errors import InvalidRequest, Overloaded, StaleLease
@@ -36,6 +37,7 @@ from paceline.nouns.messages import (
     Timing,
 )
 from paceline.nouns.params import SamplingParams
+from paceline.rounds.pricing import Prices
 from paceline.runtime.apart import apart
 
 # Sessions -------------------------------------------------------------------------------------------------------------
@@ -63,8 +65,8 @@ class Waiting:
     def ask(self, now: float) -> Ask:
         """What its drafter is asked."""
         fence, task = self.task.fence, self.task
-        token_s, row_s = task.token_us / MICRO, task.row_us / MICRO
-        return Ask(fence.session_id, fence.base_len, self.max_tokens, self.deadline_s - now, token_s, row_s)
+        prices = Prices(task.token_us / MICRO, tuple(row_us / MICRO for row_us in task.rows_us or (task.row_us,)))
+        return Ask(fence.session_id, fence.base_len, self.max_tokens, self.deadline_s - now, prices)
 
     def timing(self, started: float, ended: float, now: float) -> Timing:
         """Where its time went, if it was worked on from ``started`` to ``ended`` and is answered now."""
@@ -340,6 +342,7 @@ class DrafterBatch:
     expired: tuple[Answer, ...]  # came too late to be worked on; to be sent at once
     features: tuple[Taken, ...] = ()
     reader: FeatureDrafter | None = None  # the drafter, if it reads features
+    prefiller: PrefillingDrafter | None = None  # the drafter, if it prefills
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,10 +372,18 @@ class Lane:
     features: list[Taken] = field(default_factory=list)
     running: DrafterBatch | None = None
     reader: FeatureDrafter | None = None  # the drafter, if it reads features
+    prefiller: PrefillingDrafter | None = None  # the drafter, if it prefills
 
     def __post_init__(self) -> None:
         if isinstance(self.drafter, FeatureDrafter):
             self.reader = self.drafter
+        if isinstance(self.drafter, PrefillingDrafter):
+            self.prefiller = self.drafter
+
+    @property
+    def has_background_work(self) -> bool:
+        """Whether a batch is due even without tasks. Valid only while none is running."""
+        return bool(self.changes) or self.laden or (self.prefiller is not None and self.prefiller.prefill_pending)
 
     @property
     def laden(self) -> bool:
@@ -454,6 +465,8 @@ def run(batch: DrafterBatch, clock: Callable[[], float]) -> Outcome:
         check(drafter)
         for session_id in failed:
             drafter.close(session_id)
+    if batch.prefiller is not None and not batch.asks:
+        batch.prefiller.prefill()
     forgotten = reader.forgotten() if reader is not None else frozenset()
     return Outcome(tuple(proposals), started, clock(), forgotten, failed)
 
@@ -658,10 +671,10 @@ class DraftWorker:
         are just coming wait for them (see ``held_until``).
         """
         lane = self._lanes[drafter]
-        if lane.running is not None or not (lane.queue or lane.changes or lane.laden):
+        if lane.running is not None or not (lane.queue or lane.has_background_work):
             return None
         late, live = lane.due(now)
-        if not (late or live or lane.changes or lane.laden):
+        if not (late or live or lane.has_background_work):
             return None
         closed, opened = lane.take_changes()
         asks = tuple(waiting.ask(now) for waiting in live)
@@ -669,7 +682,9 @@ class DraftWorker:
             answer for waiting in late if (answer := self._answer(waiting, empty(lane.drafter), now, now, now))
         )
         features, lane.features = tuple(lane.features), []
-        lane.running = DrafterBatch(lane.drafter, closed, opened, tuple(live), asks, expired, features, lane.reader)
+        lane.running = DrafterBatch(
+            lane.drafter, closed, opened, tuple(live), asks, expired, features, lane.reader, lane.prefiller
+        )
         return lane.running
 
     def held_until(self, drafter: str) -> float | None:

@@ -13,6 +13,7 @@ from typing import Protocol, runtime_checkable
 
 from paceline.nouns.messages import PrefixDigest, Proposal, SessionOpen
 from paceline.nouns.params import SamplingParams
+from paceline.rounds.pricing import FREE, Prices
 
 
 @dataclass(slots=True, eq=False)
@@ -61,8 +62,9 @@ class Ask:
     base_len: int
     max_tokens: int  # K >= 1
     budget_s: float = math.inf  # the answer is of no use after this long from the start of the batch
-    token_s: float = 0.0  # time in which a token is committed; 0 = not known
-    row_s: float = 0.0  # what each token that is verified adds to a step
+    prices: Prices = FREE
+    hint: tuple[int, ...] = ()  # a lookup's guess at the same positions
+    alternative_gain: float = 0.0  # expected net gain of that guess, in tokens; a model that cannot beat it is not run
 
     def __post_init__(self) -> None:
         assert self.base_len > 0, self
@@ -131,6 +133,18 @@ class LookupDrafter(Drafter, Protocol):
 
     def look_up(self, asks: Sequence[Ask]) -> list[Lookup]:
         """As ``propose``, and how much each rests on."""
+        ...
+
+
+@runtime_checkable
+class PrefillingDrafter(Protocol):
+    """A drafter that reads prompts while no round waits for it, which is mostly during the target's prefill."""
+
+    @property
+    def prefill_pending(self) -> bool: ...
+
+    def prefill(self) -> None:
+        """Compute one bounded chunk. Blocks."""
         ...
 
 

@@ -4,26 +4,28 @@ It samples with the target's sampler, options and noise coordinates, so at any t
 wherever their distributions mostly agree. Where the options leave no token, a draft ends. In rejection mode it draws
 with noise of its own, from its likeliest tokens, and says from what.
 
-A call runs at most K engine steps, one per draft position, for all sessions at once. Sessions that are behind (a new
-prompt, tokens drafted by somebody else) catch up in chunks inside those same steps and start drafting when they are
-done: a long prompt uses up its own steps and delays nobody. A session that is still behind after them answers empty
-and goes on from there the next time.
+A call runs at most K engine steps, one per draft position, for all sessions at once; each session stops when another
+token would not pay (``length``). Prompts are prefilled in chunks between calls, starting from the engine's prefix
+cache. A session that is slightly behind catches up inside the draft steps. One that is far behind gets no drafts until
+its prefill is done, unless its request fixes K.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from paceline.drafters.interface import Ask, DraftSession
+from paceline.drafters.kv_cache import DraftKvCache
+from paceline.drafters.length import DraftLength, LengthPolicy
 from paceline.drafters.pace import Pace
 from paceline.drafters.shaping import DraftShaping
 from paceline.engine import isolation
 from paceline.engine.grammar import Grammars
-from paceline.engine.interface import Engine, Slice, SliceResult, StepPlan
+from paceline.engine.interface import DraftEngine, DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
 from paceline.nouns.messages import Proposal, SparseDistribution
 from paceline.runtime.complaints import Complaints
 from paceline.sampling.sampler import NOTHING
@@ -32,67 +34,78 @@ from paceline.sampling.shaping import Shaping
 log = logging.getLogger(__name__)
 
 STEP_TOKENS = 128
-RESERVE_TOKENS = 64
+PREFILL_DEADLINE_SHARE = 0.25  # of a draft deadline that one prefill chunk may hold up other sessions' rounds
+MIN_PREFILL_TOKENS = 8
 
 
 @dataclass(slots=True)
 class _State:
-    """What the engine holds of a session.
-
-    Invariant: held[:agreed] == session.tokens[:agreed]; len(held) <= reserved.
-    """
-
     session: DraftSession
-    held: list[int] = field(default_factory=list)  # tokens whose KV the engine holds, drafts included
-    agreed: int = 0
-    reserved: int = 0  # KV positions
+    length: DraftLength
     shaping: Shaping | None = None  # after ``session.tokens`` up to where the last ask stood
     broken: Exception | None = None  # what went wrong with it: there are no more drafts under this lease
 
 
 @dataclass(slots=True)
 class _Run:
-    """One ask under way."""
+    """One ask in progress."""
 
     state: _State
-    count: int  # draft tokens wanted
+    sequence: DraftSequence
+    computed: list[int]  # see DraftKvCache.prepare
+    max_tokens: int
     ends: frozenset[int]  # tokens after which nothing follows
-    feed: list[int]  # tokens to be written before the next one can be sampled
     drafts: list[int] = field(default_factory=list)
-    stuck: bool = False  # the options leave nothing to draft
+    stopped: bool = False
     distributions: list[SparseDistribution] = field(default_factory=list)  # rejection mode: of each draft
 
     @property
-    def wants(self) -> bool:
-        return len(self.drafts) < self.count and not (self.drafts and self.drafts[-1] in self.ends) and not self.stuck
+    def active(self) -> bool:
+        return len(self.drafts) < self.max_tokens and not self.stopped
+
+    @property
+    def needs_full_sampler(self) -> bool:
+        return self.state.shaping is not None or self.sequence.sampling.rejects
 
     def piece(self, rows: int) -> Slice:
-        session, shaping = self.state.session, self.state.shaping
-        samples = 1 if rows >= len(self.feed) else 0
+        sequence, shaping = self.sequence, self.state.shaping
+        samples = self.active and rows >= len(sequence.pending)
         return Slice(
-            session_id=session.session_id,
-            start=len(self.state.held),
-            tokens=tuple(self.feed[:rows]),
-            samples=samples,
-            sampling=session.sampling,
-            prompt_len=session.prompt_len,
-            choice=session.choice,
+            session_id=sequence.session_id,
+            start=sequence.start,
+            tokens=tuple(sequence.pending[:rows]),
+            samples=int(samples),
+            sampling=sequence.sampling,
+            prompt_len=sequence.prompt_len,
+            choice=sequence.choice,
             shaping=(shaping.row(self.drafts),) if shaping and samples else (),
-            proposes=session.sampling.rejects,
+            proposes=sequence.sampling.rejects,
+            confidence=samples and not sequence.sampling.rejects,
         )
 
     def take(self, piece: Slice, result: SliceResult) -> None:
         if result.error is not None:
-            self.state.broken, self.stuck = result.error, True
+            self.state.broken, self.stopped = result.error, True
             return
-        self.state.held.extend(piece.tokens)
+        self.advance(len(piece.tokens))
         self.distributions.extend(result.distributions)
-        drawn = [token for token in result.samples if token != NOTHING]
-        self.stuck = len(drawn) < len(result.samples)
-        self.feed = self.feed[len(piece.tokens) :] + drawn
-        self.drafts.extend(drawn)
-        if result.samples:
+        if NOTHING in result.samples:
+            self.stopped = True
+        elif result.samples:
+            self.append(result.samples[0], result.confidence)
             self.force()
+
+    def advance(self, rows: int) -> None:
+        """The engine has computed this many pending tokens."""
+        self.computed += self.sequence.pending[:rows]
+        del self.sequence.pending[:rows]
+        self.sequence.start += rows
+
+    def append(self, token: int, confidence: float | None) -> None:
+        self.sequence.pending.append(token)
+        self.drafts.append(token)
+        self.state.length.add(token, confidence)
+        self.stopped = token in self.ends
 
     def force(self) -> None:
         """Draft what the grammar leaves no choice about: the model need not be asked, it would say the same.
@@ -100,19 +113,19 @@ class _Run:
         Not in rejection mode, where a draft comes with what it was drawn from.
         """
         shaping = self.state.shaping
-        if shaping is not None and self.wants and not self.state.session.sampling.rejects:
-            forced = shaping.forced(self.drafts)[: self.count - len(self.drafts)]
-            self.feed = [*self.feed, *forced]
-            self.drafts.extend(forced)
+        if shaping is not None and self.active and not self.sequence.sampling.rejects:
+            for token in shaping.forced(self.drafts)[: self.max_tokens - len(self.drafts)]:
+                self.append(token, 1.0)
 
     def proposal(self, drafter: str, model_id: str) -> Proposal:
-        return Proposal(tuple(self.drafts), drafter, model_id, distributions=tuple(self.distributions))
+        drafted = Proposal(tuple(self.drafts), drafter, model_id, distributions=tuple(self.distributions))
+        return self.state.length.trim(drafted)
 
 
 class ModelDrafter:
     """Drafts with a model.
 
-    The model must read the target's tokens: routers compare tokenizer fingerprints before they pair the two.
+    The model must read the target's tokens: routers compare vocabularies before they pair the two.
 
     Args:
         engine: driven by this drafter alone.
@@ -128,7 +141,13 @@ class ModelDrafter:
         self._info = engine.info
         self._shaping = DraftShaping(vocab_size=self._info.vocab_size, eos=self._info.eos_token_ids, grammars=grammars)
         self._pace = Pace(engine.cost_curve(), step_tokens)
-        self._states: OrderedDict[str, _State] = OrderedDict()  # least recently asked about first
+        self._step_tokens = step_tokens
+        self._stepper = engine.draft_stepper(step_tokens) if isinstance(engine, DraftEngine) else None
+        self._cache = DraftKvCache(engine)
+        self._lengths = LengthPolicy()
+        self._states: dict[str, _State] = {}
+        self._prefill_queue: dict[str, _State] = {}
+        self._prefill_budget_s = math.inf
         self._steps = 0
         self._complain = Complaints(log)
 
@@ -137,97 +156,128 @@ class ModelDrafter:
         return self._info.model_id
 
     def open(self, session: DraftSession) -> None:
-        state = self._states.get(session.session_id)
-        if state is None:
-            self._states[session.session_id] = _State(session)
-        else:  # a new lease of the same text: whatever agrees with it needn't be computed again
-            state.session, state.agreed, state.shaping, state.broken = session, 0, None, None
+        state = _State(session, self._lengths.new_session(session))
+        self._states[session.session_id] = self._prefill_queue[session.session_id] = state
 
     def close(self, session_id: str) -> None:
-        state = self._states.pop(session_id, None)
-        if state is not None:
-            self._drop_kv(state)
+        self._states.pop(session_id, None)
+        self._prefill_queue.pop(session_id, None)
+        self._cache.release(session_id)
+
+    @property
+    def prefill_pending(self) -> bool:
+        """See PrefillingDrafter."""
+        return bool(self._prefill_queue)
+
+    def prefill(self) -> None:
+        """See PrefillingDrafter. Sessions take turns, so that a long prompt does not hold up a short one."""
+        if not self._prefill_queue:
+            return
+        session_id = next(iter(self._prefill_queue))
+        state = self._prefill_queue.pop(session_id)
+        # Work done in advance never evicts another session.
+        run = self._prepare(state, len(state.session.tokens), 0, protected=self._states)
+        if run is None:
+            return
+        budget_s = self._prefill_budget_s if len(self._states) > 1 else math.inf
+        with self._discarding_failures([run]):
+            self._engine_step([run], max(MIN_PREFILL_TOKENS, self._pace.rows(budget_s, 1, 1)))
+        if run.sequence.pending and not run.stopped:
+            self._prefill_queue[session_id] = state
 
     def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
         """See Drafter. A session that breaks the engine's steps has no more drafts under this lease.
 
-        Raises whatever the engine raises if it is broken itself, after forgetting the KV state of the sessions asked
-        about.
+        Raises whatever the engine raises if it is broken itself, after discarding the KV cache of these sessions.
         """
         budget_s = self._pace.budget_s(ask.budget_s for ask in asks)
-        for ask in asks:
-            self._states.move_to_end(ask.session_id)
-        busy = {ask.session_id for ask in asks}
-        runs = [self._begin(ask, busy) if ask.budget_s >= budget_s else None for ask in asks]
+        self._prefill_budget_s = PREFILL_DEADLINE_SHARE * budget_s
+        batch = {ask.session_id for ask in asks}
+        runs = [self._begin(ask, batch) if ask.budget_s >= budget_s else None for ask in asks]
+        started = [run for run in runs if run is not None]
         if not any(ask.budget_s >= budget_s for ask in asks):
             self._pace.refuse()
-        try:
-            self._draft([run for run in runs if run is not None], budget_s)
-        except Exception:
-            for ask in asks:
-                self._drop_kv(self._states[ask.session_id])
-            raise
-        for run in runs:
-            if run is not None and run.state.broken is not None:
-                self._drop_kv(run.state)
-                name, cause = run.state.session.session_id, run.state.broken
-                self._complain("session %s broke the draft model's step by itself: %r", name, cause, cause=cause)
+        elif not started:
+            self._pace.skip()
+        with self._discarding_failures(started):
+            self._draft(started, budget_s)
         empty = Proposal((), self.name, self.model_id)
         return [run.proposal(self.name, self.model_id) if run else empty for run in runs]
 
-    def _begin(self, ask: Ask, busy: set[str]) -> _Run | None:
-        """None if the model cannot read the text, or has no room for it."""
+    @contextmanager
+    def _discarding_failures(self, runs: Sequence[_Run]) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            for run in runs:
+                self._cache.discard(run.sequence.session_id)
+            raise
+        for run in runs:
+            if run.state.broken is not None:
+                name, cause = run.sequence.session_id, run.state.broken
+                self._cache.discard(name)
+                self._complain("session %s broke the draft model's step by itself: %r", name, cause, cause=cause)
+
+    def _begin(self, ask: Ask, batch: Collection[str]) -> _Run | None:
+        """None if the session gets no drafts in this round."""
         state = self._states[ask.session_id]
-        if state.broken is not None:
+        state.length.begin(ask)
+        if not state.length.worth_starting(ask.max_tokens, token_s=self._pace.per_row_s(len(batch))):
             return None
-        session = state.session
-        count = min(ask.max_tokens, self._info.context_length - ask.base_len)
-        start = min(_common(state.held, session.tokens, ask.base_len, state.agreed), ask.base_len - 1)
-        feed = session.tokens[start : ask.base_len]
-        if count <= 0 or max(feed) >= self._info.vocab_size or not self._fit(state, ask.base_len + count, busy):
+        run = self._prepare(state, ask.base_len, ask.max_tokens, protected=batch)
+        if run is None:
             return None
-        state.agreed = start
-        del state.held[start:]
-        state.shaping = self._shaping.at(session, state.shaping, ask.base_len)
-        run = _Run(state, count, self._shaping.ends(session.sampling), feed)
+        if len(run.sequence.pending) <= self._step_tokens:
+            self._prefill_queue.pop(ask.session_id, None)
+        else:
+            self._prefill_queue[ask.session_id] = state
+            if ask.prices.token_s:
+                return None
+        state.shaping = self._shaping.at(state.session, state.shaping, ask.base_len)
         run.force()
         return run
 
-    def _fit(self, state: _State, length: int, busy: set[str]) -> bool:
-        """Reserve room, at the cost of sessions that nobody is asking about, least recently asked about first."""
-        if length <= state.reserved:
-            return True
-        rounded = min(math.ceil(length / RESERVE_TOKENS) * RESERVE_TOKENS, self._info.context_length)
-        idle = (key for key, other in self._states.items() if other.reserved and key not in busy)
-        session_id = state.session.session_id
-        while not self._engine.reserve(session_id, rounded):
-            victim = next(idle, None)
-            if victim is None:
-                return False
-            self._drop_kv(self._states[victim])
-        state.reserved = rounded
-        return True
-
-    def _drop_kv(self, state: _State) -> None:
-        self._engine.free(state.session.session_id)
-        state.held, state.agreed, state.reserved = [], 0, 0
+    def _prepare(self, state: _State, base_len: int, max_tokens: int, *, protected: Collection[str]) -> _Run | None:
+        """None if the model cannot read the text, or has no room for it."""
+        session, room = state.session, self._info.context_length - base_len
+        if state.broken is not None or room <= 0:
+            return None
+        max_tokens = min(max_tokens, room)
+        computed = self._cache.prepare(session, base_len, base_len + max_tokens, protected)
+        if computed is None:
+            return None
+        pending = session.tokens[len(computed) : base_len]
+        if max(pending) >= self._info.vocab_size:
+            return None
+        sequence = DraftSequence(
+            session.session_id, session.sampling, session.prompt_len, session.choice, len(computed), pending
+        )
+        return _Run(state, sequence, computed, max_tokens, self._shaping.ends(session.sampling))
 
     def _draft(self, runs: Sequence[_Run], budget_s: float) -> None:
-        spent_s = 0.0
-        steps = max((run.count for run in runs), default=0)
+        steps = max((run.max_tokens for run in runs), default=0)
+        # Sessions that are up to date go first, and must not wait for those catching up.
+        active = sorted(runs, key=lambda run: len(run.sequence.pending))
+        stepper = None if any(run.needs_full_sampler for run in runs) else self._stepper
         for step in range(steps):
-            active = sorted((run for run in runs if run.wants), key=lambda run: len(run.feed))
-            # Short feeds are drafts and what the last verdict added; they go first, and must not wait for long ones.
-            soon = sum(min(len(run.feed), 1 + steps) for run in active)
-            rows = self._pace.rows(budget_s - spent_s, steps - step, soon)
-            if not active or not rows:
+            token_s = self._pace.per_row_s(len(active))
+            active = [run for run in active if run.active and run.state.length.worth_extending(token_s)]
+            if not active:
                 return
-            spent_s += self._step(active, rows)
+            pending = [len(run.sequence.pending) for run in active]
+            urgent = sum(min(count, 1 + steps) for count in pending)
+            rows = min(sum(pending), self._pace.rows(budget_s, steps - step, urgent))
+            if not rows:
+                return
+            fits = rows == sum(pending)
+            duration_s = _fast_step(stepper, active) if stepper and fits else self._engine_step(active, rows)
+            self._pace.observe(rows, duration_s)
+            budget_s -= duration_s
 
-    def _step(self, active: Iterable[_Run], rows: int) -> float:
-        """One engine step of at most ``rows`` rows; returns its duration in seconds."""
+    def _engine_step(self, runs: Sequence[_Run], rows: int) -> float:
+        """One general step of at most ``rows`` rows. Returns its duration in seconds."""
         pieces: list[tuple[_Run, Slice]] = []
-        for run in active:
+        for run in runs:
             if rows:
                 piece = run.piece(rows)
                 pieces.append((run, piece))
@@ -236,14 +286,16 @@ class ModelDrafter:
         result = isolation.step(self._engine, StepPlan(self._steps, tuple(piece for _, piece in pieces)))
         for (run, piece), drawn in zip(pieces, result.by_slice(), strict=True):
             run.take(piece, drawn)
-        self._pace.observe(sum(len(piece.tokens) for _, piece in pieces), result.duration_s)
         return result.duration_s
 
 
-def _common(held: Sequence[int], tokens: Sequence[int], limit: int, agreed: int) -> int:
-    """Length of the common prefix of held and tokens[:limit], of which ``agreed`` is known already."""
-    end = min(len(held), limit)
-    for position in range(min(agreed, end), end):
-        if held[position] != tokens[position]:
-            return position
-    return end
+def _fast_step(stepper: DraftStepper, runs: Sequence[_Run]) -> float:
+    duration_s = stepper.step([run.sequence for run in runs])
+    for run in runs:
+        sequence = run.sequence
+        run.advance(len(sequence.pending))
+        if sequence.sampled < 0:
+            run.state.broken, run.stopped = FloatingPointError("the logits are not finite"), True
+        else:
+            run.append(sequence.sampled, sequence.confidence)
+    return duration_s

@@ -5,8 +5,11 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
+from paceline.rounds.cost import MAX_SLOWDOWN, CostCurve
+
 LEARNING_RATE = 0.3  # weight of the newest step in what steps cost
 LEAST_LEVEL = 1e-3
+SKIP_DECAY = 0.99
 OPTIMISM = 0.8  # what a step is believed to cost, per batch refused, relative to before
 
 
@@ -24,16 +27,25 @@ class Pace:
 
     def __init__(self, curve: Sequence[tuple[int, float]], step_tokens: int) -> None:
         assert step_tokens > 0, step_tokens
-        self._seconds = [_seconds(curve, rows) for rows in range(1, step_tokens + 1)]
-        for i in range(1, step_tokens):  # measured curves jitter; more rows never count as cheaper
-            self._seconds[i] = max(self._seconds[i], self._seconds[i - 1])
+        fitted = CostCurve(curve)
+        self._seconds = [fitted.seconds(rows) for rows in range(1, step_tokens + 1)]
         self._level = 1.0  # what steps cost now, relative to the curve
 
     def observe(self, rows: int, seconds: float) -> None:
         """A step of so many rows took so long."""
         expected = self._seconds[min(rows, len(self._seconds)) - 1]
         if expected > 0:
-            self._level += LEARNING_RATE * (max(LEAST_LEVEL, seconds / expected) - self._level)
+            level = min(MAX_SLOWDOWN * self._level, max(LEAST_LEVEL, seconds / expected))
+            self._level += LEARNING_RATE * (level - self._level)
+
+    def per_row_s(self, rows: int) -> float:
+        """One row's share of a step with this many."""
+        rows = max(1, min(rows, len(self._seconds)))
+        return self._seconds[rows - 1] * self._level / rows
+
+    def skip(self) -> None:
+        """A batch was not worth a step. The estimate decays, so that one that is too high gets corrected."""
+        self._level = max(LEAST_LEVEL, self._level * SKIP_DECAY)
 
     def refuse(self) -> None:
         """A batch was answered without a step, for lack of time."""
@@ -59,14 +71,3 @@ class Pace:
 
     def _affordable(self, seconds: float) -> int:
         return bisect_right(self._seconds, seconds / self._level)
-
-
-def _seconds(curve: Sequence[tuple[int, float]], rows: int) -> float:
-    """The next measured point's time, for the steps of a curve are flat up to a tile; past the last: in proportion."""
-    if not curve:
-        return 0.0
-    for measured, seconds in curve:
-        if rows <= measured:
-            return seconds
-    measured, seconds = curve[-1]
-    return seconds * rows / measured

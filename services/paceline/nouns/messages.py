@@ -165,6 +165,7 @@ class DraftTask:
     token_us: int = 0  # time in which a token is committed; 0 = not known
     row_us: int = 0  # what each token that is verified adds to a step
     trace: Trace = NO_TRACE
+    rows_us: tuple[int, ...] = ()  # row_us for each successive draft token; the last one repeats
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +215,11 @@ class Proposal:
     def __post_init__(self) -> None:
         assert not self.distributions or len(self.distributions) == len(self.tokens)
         assert not self.confidence or len(self.confidence) == len(self.tokens)
+
+    def prefix(self, length: int) -> Proposal:
+        """The proposal cut to its first tokens."""
+        tokens, confidence, distributions = self.tokens[:length], self.confidence[:length], self.distributions[:length]
+        return Proposal(tokens, self.drafter, self.proposer_model_id, confidence, distributions)
 
 
 EMPTY_PROPOSAL = Proposal(())

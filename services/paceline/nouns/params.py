@@ -17,6 +17,7 @@ MAX_BAD_WORDS = 256
 MAX_BAD_WORD_TOKENS = 32
 MAX_LOGPROBS = 20
 MAX_GRAMMAR_CHARS = 65536
+MAX_DRAFT_TOKENS = 64
 COLDEST = 1e-5  # below it only the rounding of logits could keep the likeliest token from coming: it is greedy
 
 
@@ -187,8 +188,8 @@ class SpeculationParams:
                 "speculation.max_draft_tokens",
                 self.max_draft_tokens,
                 low=0,
-                high=64,
-                expected="a whole number, 0 to 64",
+                high=MAX_DRAFT_TOKENS,
+                expected=f"a whole number, 0 to {MAX_DRAFT_TOKENS}",
             )
         if self.mode is SpeculationMode.FIXED and self.max_draft_tokens is None:
             raise InvalidRequest(

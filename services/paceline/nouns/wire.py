@@ -288,6 +288,7 @@ def to_draft_task(task: DraftTask, into: draft.DraftTask | None = None) -> draft
     message.deadline_us = task.deadline_us
     message.token_us = task.token_us
     message.row_us = task.row_us
+    message.rows_us.extend(task.rows_us)
     if trace := to_trace(task.trace):
         message.trace.CopyFrom(trace)
     return message
@@ -302,6 +303,7 @@ def from_draft_task(message: draft.DraftTask) -> DraftTask:
         deadline_us=message.deadline_us,
         token_us=message.token_us,
         row_us=message.row_us,
+        rows_us=tuple(message.rows_us[:]),
         trace=from_trace(message.trace),
     )
 

@@ -14,12 +14,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from paceline.rounds.controller import StepCosts
 from paceline.rounds.cost import CostCurve, Ema
-from paceline.rounds.payoff import Load
 
 GAIN = 0.1  # predicted gain that a change of the number of cohorts must bring …
 PATIENCE = 8  # … at so many boundaries in a row
 STAGGER = 0.5  # of a verify step: two batches closer together than this would be merged into one step
+DEADLINE_STEPS = 3.0  # verify steps that a round waits for its drafts; later ones could hardly pay
+DEADLINE_SLACK_S = 0.05  # on top of them, for scheduling delays, which do not shrink with the model
 
 
 @dataclass(slots=True)
@@ -48,12 +50,12 @@ class Cohorts:
     """The sessions of one verifier.
 
     Args:
-        draft_deadline_s: the longest a batch waits.
+        draft_deadline_s: the longest a batch waits; None derives it from measured step times.
         pinned: 1 or 2 cohorts, or 0 to choose from measured times.
         curve: what a step costs by its rows.
     """
 
-    def __init__(self, *, draft_deadline_s: float, pinned: int = 0, curve: CostCurve | None = None) -> None:
+    def __init__(self, *, draft_deadline_s: float | None, pinned: int = 0, curve: CostCurve | None = None) -> None:
         self.count = pinned or 1
         self.curve = curve or CostCurve()
         self.draft_s = Ema()  # from asking for drafts to their arrival, rounds without drafts included as 0
@@ -61,12 +63,11 @@ class Cohorts:
         self._pinned = bool(pinned)
         self._draft_deadline_s = draft_deadline_s
         self._rows_per_session = Ema()
-        self._tokens_per_session = Ema()  # committed in a round
         self._cohorts = (_Cohort(), _Cohort())
         self._alone = _Cohort()
         self._home: dict[str, _Cohort] = {}
         self._votes = 0
-        self._loads: dict[bool, Load] = {}  # of members and of newcomers, until a step ends, or a session comes or goes
+        self._costs: StepCosts | None = None  # cached until a step ends, or a session comes or goes
 
     def __len__(self) -> int:
         return len(self._home)
@@ -85,7 +86,7 @@ class Cohorts:
         home = self._alone if alone else self._choose(previous)
         if home is not previous:
             self._home[session_id] = home
-            self._loads.clear()
+            self._costs = None
         if home.gathering_since is None:
             home.gathering_since = now
         if draft_deadline is None:
@@ -102,7 +103,7 @@ class Cohorts:
     def remove(self, session_id: str) -> None:
         """A session is over, or has left this verifier."""
         home = self._home.pop(session_id, None)
-        self._loads.clear()
+        self._costs = None
         if home is not None:
             home.discard(session_id)
 
@@ -150,7 +151,7 @@ class Cohorts:
             return None
         if home is self._alone:
             return home.gathering_since
-        latest = home.gathering_since + self._draft_deadline_s
+        latest = home.gathering_since + self.draft_deadline_s
         if home.drafting:
             return latest
         at = max(home.ready.values())
@@ -167,32 +168,25 @@ class Cohorts:
         """Expected time from a batch of so many sessions leaving to its verdicts, seconds."""
         return self.curve.seconds(sessions * self._rows_per_session.get(1.0)) + self.network_s.get(0.0)
 
-    def load(self, session_id: str) -> Load:
-        """What the next round of a session will share its step with, if the others go on as they do."""
-        home = self._home.get(session_id)
-        member = home is not None and home is not self._alone
-        if member not in self._loads:
-            self._loads[member] = self._load((sum(self.sizes) - member) / self.count)
-        return self._loads[member]
+    @property
+    def costs(self) -> StepCosts:
+        """What the rounds of the next batch cost."""
+        if self._costs is None:
+            network_s = self.network_s.get(0.0)
+            batch_size = max(1.0, sum(self.sizes) / self.count)
+            self._costs = StepCosts(lambda rows: self.curve.seconds(rows) + network_s, batch_size)
+        return self._costs
 
-    def _load(self, others: float) -> Load:
-        network_s = self.network_s.get(0.0)
-        return Load(
-            seconds=lambda rows: self.curve.seconds(rows) + network_s,
-            rows=others * self._rows_per_session.get(1.0),
-            tokens=others * self._tokens_per_session.get(1.0),
-            wait_s=self.draft_s.get(0.0) if others else 0.0,
-            company=others + 1,
-        )
-
-    def observe_commit(self, tokens: int, network_s: float) -> None:
-        """A session's round committed so many tokens, and so much of it went to the network."""
-        self._tokens_per_session.add(tokens)
-        self.network_s.add(network_s)
+    @property
+    def draft_deadline_s(self) -> float:
+        """How long a round waits for its drafts."""
+        if self._draft_deadline_s is not None:
+            return self._draft_deadline_s
+        return DEADLINE_STEPS * self.costs.plain.token_s * self.costs.batch_size + DEADLINE_SLACK_S
 
     def observe_step(self, sessions: int, rows: int, seconds: float) -> None:
         """A verify step took so long."""
-        self._loads.clear()
+        self._costs = None
         if sessions > 0 and rows > 0:
             self.curve.observe(rows, seconds)
             if rows <= 16 * sessions:  # a prefill says nothing about the rows of a round

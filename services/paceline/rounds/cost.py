@@ -1,4 +1,4 @@
-"""What a verify step costs by its rows, and what drafts cost by their number: measured once, corrected ever since."""
+"""The time of a step by its rows: measured at start-up, and corrected by the steps that are run."""
 
 from __future__ import annotations
 
@@ -6,21 +6,20 @@ import math
 from bisect import bisect_left
 from collections.abc import Sequence
 
-KNOTS = (1, 2, 4, 8, 16)  # rows at which a curve can bend, beside those it was measured at
-RATE = 0.05  # weight of one pair of steps in the curve's shape
+KNOTS = (1, 2, 3, 4, 6, 8, 12, 16)  # rows at which a curve can bend, beside those it was measured at
+RATE = 0.08  # weight of one pair of steps in the curve's shape
 FAR = 0.3  # logarithm of what a pair of steps can say at most: beyond it, something else held one of them up
-MEMORY = 30.0  # drafts that count in what drafts cost
-SLOW = 3.0  # times what is expected: what took longer was held up
+MAX_SLOWDOWN = 2.0  # times the estimate: a longer step was stalled, and counts as no more than this
 
 
 class Ema:
-    """An exponential moving average; the first value counts in full."""
+    """An exponential moving average; without an initial value, the first one counts in full."""
 
     __slots__ = ("_alpha", "value")
 
-    def __init__(self, alpha: float = 0.2) -> None:
+    def __init__(self, alpha: float = 0.2, initial: float | None = None) -> None:
         self._alpha = alpha
-        self.value: float | None = None
+        self.value = initial
 
     def add(self, value: float) -> None:
         self.value = value if self.value is None else self.value + self._alpha * (value - self.value)
@@ -42,9 +41,11 @@ class CostCurve:
     def __init__(self, points: Sequence[tuple[int, float]] = ()) -> None:
         measured = _rising(sorted((rows, seconds) for rows, seconds in points if rows > 0 and seconds > 0))
         between = [rows for rows in KNOTS if measured and measured[0][0] < rows < measured[-1][0]]
-        at, took = [float(rows) for rows, _ in measured], [seconds for _, seconds in measured]
-        self._rows = sorted({*map(float, between), *at})
-        self._seconds = [_interpolated(at, took, rows) for rows in self._rows]
+        self._rows = sorted({*map(float, between), *(float(rows) for rows, _ in measured)})
+        # A step is bound by memory at few rows and by arithmetic at many. Interpolating the squares follows that bend,
+        # where a straight line would overprice the first draft tokens.
+        at, took = [float(rows) ** 2 for rows, _ in measured], [seconds**2 for _, seconds in measured]
+        self._seconds = [math.sqrt(_interpolated(at, took, rows**2)) for rows in self._rows]
         self._scale = Ema()
         self._last: tuple[int, float] | None = None
 
@@ -58,10 +59,9 @@ class CostCurve:
             before, took = self._last
             surprise = math.log(seconds / took) - math.log(self._shape(rows) / self._shape(before))
             surprise = min(FAR, max(-FAR, surprise))
-            self._bend(rows, RATE * surprise)
-            self._bend(before, -RATE * surprise)
+            self._tilt(before, rows, RATE * surprise)
         self._last = (rows, seconds)
-        self._scale.add(seconds / self._shape(rows))
+        self._scale.add(min(seconds / self._shape(rows), MAX_SLOWDOWN * self._scale.get(math.inf)))
 
     def seconds(self, rows: float) -> float:
         """Expected seconds of a step; 0 when nothing is known yet."""
@@ -70,12 +70,14 @@ class CostCurve:
     def _shape(self, rows: float) -> float:
         return _interpolated(self._rows, self._seconds, rows)
 
-    def _bend(self, rows: int, by: float) -> None:
-        """Raise the curve there by a factor exp(by); the others follow where it would fall."""
-        at = min(range(len(self._rows)), key=lambda i: abs(math.log(self._rows[i] / rows)))
-        level = self._seconds[at] = self._seconds[at] * math.exp(by)
-        for i, seconds in enumerate(self._seconds):
-            self._seconds[i] = min(seconds, level) if i < at else max(seconds, level)
+    def _tilt(self, lowered: int, raised: int, by: float) -> None:
+        """Scale by exp(-by) at one row count and exp(by) at another, smoothly between them and evenly beyond."""
+        span = math.log(raised / lowered)
+        by *= min(1.0, abs(span))  # steps of nearly equal size differ mostly by noise
+        floor = 0.0
+        for index, rows in enumerate(self._rows):
+            position = min(1.0, max(0.0, math.log(rows / lowered) / span))
+            floor = self._seconds[index] = max(floor, self._seconds[index] * math.exp(by * (2 * position - 1)))
 
 
 def _rising(points: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:
@@ -98,40 +100,3 @@ def _interpolated(rows: Sequence[float], seconds: Sequence[float], at: float) ->
     right = min(bisect_left(rows, at), len(rows) - 1)
     x, y = rows[right - 1], seconds[right - 1]
     return max(y + (seconds[right] - y) * (at - x) / (rows[right] - x), 1e-9)
-
-
-class DraftTimes:
-    """Seconds from asking for K draft tokens to having them: a + b·K, by discounted least squares, a and b >= 0.
-
-    Until different K were seen, all of it is put down to b: a smaller K that might be cheap is tried, and then known.
-    """
-
-    __slots__ = ("_k", "_kk", "_kt", "_n", "_t")
-
-    def __init__(self) -> None:
-        self._n = self._k = self._kk = self._t = self._kt = 0.0
-
-    def add(self, k: int, seconds: float) -> None:
-        """An answer to a question for ``k`` tokens came after so long."""
-        if self._n:
-            seconds = min(seconds, SLOW * self.seconds(k))
-        keep = 1 - 1 / MEMORY
-        self._n = keep * self._n + 1
-        self._k = keep * self._k + k
-        self._kk = keep * self._kk + k * k
-        self._t = keep * self._t + seconds
-        self._kt = keep * self._kt + k * seconds
-
-    def seconds(self, k: float) -> float:
-        """Expected seconds; 0 when nothing is known yet."""
-        if not self._n:
-            return 0.0
-        rigid = self._n + 0.1  # the little that pulls a towards 0
-        determinant = rigid * self._kk - self._k * self._k
-        start = (self._t * self._kk - self._k * self._kt) / determinant
-        each = (rigid * self._kt - self._k * self._t) / determinant
-        if each < 0:
-            start, each = self._t / self._n, 0.0
-        elif start < 0:
-            start, each = 0.0, self._kt / self._kk
-        return start + each * k

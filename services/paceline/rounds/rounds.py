@@ -18,7 +18,7 @@ session, on whichever side, so whatever an earlier one still answers is told fro
 What a late, repeated or foreign message may do is count itself: output changes only by a verdict whose fence is that
 of the round under way.
 
-**Whose deadline.** A draft has one, of milliseconds: the round leaves without it. A verdict has none but the request's
+**Whose deadline.** A draft has one, of a few steps: the round leaves without it. A verdict has none but the request's
 own, for a step can take long and say nothing of the verifier's health. A heartbeat names the sessions whose rounds the
 verifier has, so a round that was lost on the way is noticed, and its session opened again.
 
@@ -47,7 +47,7 @@ import heapq
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
 from typing import TypeVar
@@ -83,15 +83,16 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.nouns.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationMode, SpeculationParams
 from paceline.nouns.requests import Committed, Completed, Event, Started, Waits
 from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 from paceline.rounds.affinity import Affinity, beginnings
 from paceline.rounds.cohorts import Cohorts
+from paceline.rounds.controller import DraftedRound, DrafterStats, SpeculationController
 from paceline.rounds.cost import CostCurve
 from paceline.rounds.counters import LeaseState, RoundCounters
-from paceline.rounds.patience import Patience
-from paceline.rounds.payoff import POSITIONS, DrafterRecord, Payoff
+from paceline.rounds.pending_draft import PendingDraft
+from paceline.rounds.pricing import FREE
 from paceline.rounds.steering import Restriction, Scope, Steering
 from paceline.rounds.workers import KnownDraftWorker, KnownVerifier, Workers
 
@@ -132,7 +133,7 @@ NEXT: Mapping[Phase, frozenset[Phase]] = {  # every phase can end, and lose its 
 class Policy:
     """Settings; times in seconds."""
 
-    draft_deadline_s: float = 0.1
+    draft_deadline_s: float | None = None  # None derives it from measured step times
     silence_s: float = 5.0  # after which a verifier is suspect
     open_deadline_s: float = 10.0
     grace_s: float = 4.0  # how long an answer under way waits while no verifier of its model is up
@@ -221,14 +222,14 @@ class Lease:
     chosen_for: int = 0  # tokens of the session that a verifier had probably computed
     drafter: DrafterInfo | None = None  # on a draft worker
     stands_in: bool = False  # for one that a guardrail has turned off
-    max_k: int = POSITIONS  # as guardrails have it
+    max_k: int = MAX_DRAFT_TOKENS  # as guardrails have it
 
 
 class Session:
     """One sequence being generated. Invariant: ``tokens`` is the prompt and every committed token; ``digest`` covers
     exactly these. Moments are in the caller's clock, seconds."""
 
-    def __init__(self, spec: SessionSpec, model: VerifierInfo, draft_deadline_s: float) -> None:
+    def __init__(self, spec: SessionSpec, model: VerifierInfo) -> None:
         self.spec, self.session_id = spec, spec.session_id
         self.longest = len(spec.prompt) + spec.sampling.max_tokens  # positions it may grow to
         self.model = model  # of the verifier it is on, or would be
@@ -266,8 +267,8 @@ class Session:
         self.verify: Fence | None = None  # of the verify task under way
         self.pairing, self.paired = UNPAIRED, (0, 0)  # and the epochs of the leases that it tells of
         # Drafting.
-        self.patience = Patience(draft_deadline_s)
-        self.payoff: Payoff | None = None  # of its drafter, once it has one
+        self.pending_draft = PendingDraft()
+        self.controller: SpeculationController | None = None  # of its drafter, once it has one
         # Where all its rounds' time went, as in Waits.
         self.total_draft_us = self.total_verify_us = self.total_network_us = 0
         self.total_router_us = 0.0
@@ -340,7 +341,7 @@ class Rounds:
         self.perf = perf
         self._observers, self._traced = observers, traced and bool(observers)
         self._ready = Ready()
-        self._records: dict[tuple[str, DrafterInfo], DrafterRecord] = {}  # by target model; new weights begin anew
+        self._drafter_stats: dict[tuple[str, DrafterInfo], DrafterStats] = {}  # by target model and drafter
         # A heap; a timer that is out of date does nothing.
         self._timers: list[tuple[float, int, Callable[[float], None]]] = []
         self._set = 0  # timers so far: among equal times the first set is the first run
@@ -369,7 +370,7 @@ class Rounds:
 
     def submit(self, spec: SessionSpec, model: VerifierInfo, now: float) -> None:
         """Take on a session. Its events, or the error that ends it, come out of ``ready``."""
-        session = self.sessions[spec.session_id] = Session(spec, model, self.policy.draft_deadline_s)
+        session = self.sessions[spec.session_id] = Session(spec, model)
         session.since = now if spec.arrived is None else spec.arrived
         self.counters.answers_started += 1
         self._at(spec.deadline, partial(self._expire, spec.session_id, spec.deadline))
@@ -627,10 +628,10 @@ class Rounds:
         limit = self._restriction(session, found[1])
         other = self._drafter_for(session, limit.instead) if limit is not None and limit.instead else None
         worker, drafter = other or found
-        record = self._records.setdefault((session.model.model_id, drafter), DrafterRecord())
-        if session.payoff is None or session.payoff.record is not record:
-            session.payoff = Payoff(record)
-        session.patience.forget()
+        stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
+        if session.controller is None or session.controller.stats is not stats:
+            session.controller = SpeculationController(stats)
+        session.pending_draft = PendingDraft()
         session.draft = self._open(session, worker, drafter.name)
         session.draft.drafter, session.draft.stands_in = drafter, other is not None
         if (limit := self._restriction(session, drafter)) is not None:
@@ -654,7 +655,7 @@ class Rounds:
             lease = session.draft
             if lease is not None and lease.drafter is not None:
                 limit = self._restriction(session, lease.drafter)
-                lease.max_k = POSITIONS if limit is None else limit.max_k
+                lease.max_k = MAX_DRAFT_TOKENS if limit is None else limit.max_k
                 passed_over = lease.drafter.model_id in steering.passed_over(session.session_id)
                 if lease.stands_in or passed_over or (limit is not None and limit.instead):
                     self._leave_draft_worker(session, now, release=True)
@@ -836,7 +837,7 @@ class Rounds:
             session.note_pairing(session.verifier)
         waits = self._ask(session, cohorts, now)
         alone = session.rounds_on_verifier == 0
-        cohorts.begin(session.session_id, now, now + self.policy.draft_deadline_s if waits else None, alone=alone)
+        cohorts.begin(session.session_id, now, session.pending_draft.deadline if waits else None, alone=alone)
         if waits:
             session.enter(Phase.DRAFTING)
         else:
@@ -845,36 +846,39 @@ class Rounds:
 
     def _ask(self, session: Session, cohorts: Cohorts, now: float) -> bool:
         """Ask for drafts, if that is wanted and pays; whether the round waits for them."""
-        lease, patience = session.draft, session.patience
+        lease, pending = session.draft, session.pending_draft
         worker = self.workers.draft_workers.get(lease.worker) if lease is not None and lease.incarnation else None
-        if lease is None or worker is None or not patience.may_ask(now):
+        if lease is None or worker is None or not pending.may_ask(now):
             return False
-        mode, payoff = session.spec.speculation.mode, session.payoff
-        assert payoff is not None, "it comes with the draft worker"
-        most, price = min(lease.max_k, self._most(session, worker)), (0.0, 0.0)
-        if mode is SpeculationMode.AUTO:  # who fixes K wants drafts, whatever they cost
+        controller = session.controller
+        assert controller is not None, "it comes with the draft worker"
+        max_tokens, prices = min(lease.max_k, self._most(session, worker)), FREE
+        if session.spec.speculation.mode is SpeculationMode.AUTO:  # a fixed K is drafted whatever it costs
             if session.rounds_on_verifier == 0:
                 return False  # the step is a prefill, which a draft could only delay
-            most = payoff.choose(most, cohorts.load(session.session_id))
-            price = payoff.prices
-        if most <= 0 or not worker.breaker.allows(session.session_id, now):
+            prices = controller.stats.prices(cohorts.costs)
+            max_tokens = controller.next_round(max_tokens, prices)
+        timeout_s = cohorts.draft_deadline_s
+        if max_tokens <= 0 or not worker.breaker.allows(session.session_id, now, timeout_s):
             return False
         fence = session.fence(lease)
-        patience.ask(fence, now)
+        pending.ask(fence, now, timeout_s)
+        rows_us = tuple(int(row_s * 1e6) for row_s in prices.rows_s)
         task = DraftTask(
             fence=fence,
             appended=tuple(session.tokens[lease.held_len :]),
             append_from=lease.held_len,
-            max_draft_tokens=most,
-            deadline_us=int(self.policy.draft_deadline_s * WORKER_SHARE * 1e6),
-            token_us=int(price[0] * 1e6),
-            row_us=int(price[1] * 1e6),
+            max_draft_tokens=max_tokens,
+            deadline_us=int(timeout_s * WORKER_SHARE * 1e6),
+            token_us=int(prices.token_s * 1e6),
+            row_us=sum(rows_us) // len(rows_us),
+            rows_us=rows_us,
             trace=session.trace,
         )
         self._ready.drafts[lease.worker].append(task)
-        if not (patience.waits and worker.breaker.closed):
+        if not (pending.on_time and worker.breaker.closed):
             return False
-        session.asked = most
+        session.asked = max_tokens
         return True
 
     def _most(self, session: Session, worker: KnownDraftWorker) -> int:
@@ -896,13 +900,13 @@ class Rounds:
     def _on_draft(self, session: Session, result: DraftResult, now: float) -> None:
         """Only the answer to the last question asked under the present lease counts."""
         lease = session.draft
-        if lease is None or not session.patience.expects(result.fence) or result.fence.lease_epoch != lease.epoch:
+        if lease is None or not session.pending_draft.expects(result.fence) or result.fence.lease_epoch != lease.epoch:
             self.counters.ignored_messages += 1
             self._in_vain(result.outcome)
             return
-        took_s = session.patience.answered(now)
+        took_s = session.pending_draft.answered(now)
         worker = self.workers.draft_workers.get(lease.worker)
-        if worker is not None and took_s <= self.policy.draft_deadline_s:
+        if worker is not None and session.pending_draft.on_time:
             worker.breaker.answered()
         waited = session.phase is Phase.DRAFTING
         if waited:
@@ -952,7 +956,7 @@ class Rounds:
         session.verify = session.fence(session.verifier)
         feed = session.draft.feed if session.draft is not None else None
         off = session.draft is not None and not session.draft.max_k
-        rests = off or (session.payoff is not None and session.payoff.rests)
+        rests = off or (session.controller is not None and not session.controller.speculates)
         return VerifyTask(session.verify, session.proposal, session.trace, feed, rests)
 
     def verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, now: float) -> None:
@@ -1063,21 +1067,14 @@ class Rounds:
     def _learn(self, session: Session, verdict: Verdict) -> None:
         """What a round says of what rounds cost, and of whether its drafts paid."""
         assert session.verifier is not None, "a session is verified only while a verifier holds it"
-        cohorts, payoff = self.cohorts[session.verifier.worker], session.payoff
-        cohorts.observe_commit(len(verdict.tokens), session.network_us / 1e6)
-        if payoff is None or not session.asked:
+        cohorts = self.cohorts[session.verifier.worker]
+        cohorts.network_s.add(session.network_us / 1e6)
+        if session.controller is None or not session.asked or session.spec.speculation.mode is not SpeculationMode.AUTO:
             return
-        theirs = not verdict.drafter  # else what was verified are the verifier's own drafts
-        asked, drafted = session.asked, len(session.proposal.tokens)
-        verified, accepted = (verdict.verify_len, verdict.accepted) if theirs else (0, 0)
-        draft_s = session.ready_at - session.began
-        if session.spec.speculation.mode is SpeculationMode.AUTO:
-            payoff.observe(
-                asked=asked, drafted=drafted, verified=verified, accepted=accepted, draft_s=draft_s,
-                missed=session.missed, load=cohorts.load(session.session_id),
-            )  # fmt: skip
-        elif not session.missed:  # it has no choice to make; others learn from it
-            payoff.record.observe(asked=asked, drafted=drafted, verified=verified, accepted=accepted, draft_s=draft_s)
+        # The verifier's own drafts say nothing about the drafter.
+        verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
+        drafted = DraftedRound(session.ready_at - session.began, verified, accepted, bool(session.proposal.confidence))
+        session.controller.observe(drafted, cohorts.costs)
 
     def _lost_round(self, session: Session) -> None:
         """A round has no verdict, and never will. Workers' spans of it keep their parent."""
@@ -1113,12 +1110,12 @@ class Rounds:
     def _missed(self, session: Session, now: float) -> None:
         """A draft did not come in time: the round goes on without it."""
         session.missed = True
-        session.patience.missed(now)
+        session.pending_draft.missed()
         assert session.verifier is not None, "a session drafts only while a verifier holds it"
-        self.cohorts[session.verifier.worker].draft_s.add(self.policy.draft_deadline_s)
+        self.cohorts[session.verifier.worker].draft_s.add(now - session.began)
         self._drafted(session, EMPTY_PROPOSAL, now)
         worker = self.workers.draft_workers.get(session.draft.worker) if session.draft is not None else None
-        if worker is None or not worker.breaker.missed(session.patience.asked_at, now):
+        if worker is None or not worker.breaker.missed(session.pending_draft.asked_at, now):
             return
         if self.workers.better_draft_exists(worker.address, session.model, session.spec.drafter):
             for session_id in sorted(worker.sessions):
@@ -1177,4 +1174,4 @@ def _within(proposal: Proposal, vocab_size: int) -> Proposal:
     if proposal.distributions or max(proposal.tokens, default=0) < vocab_size:
         return proposal
     keep = next(place for place, token in enumerate(proposal.tokens) if token >= vocab_size)
-    return replace(proposal, tokens=proposal.tokens[:keep], confidence=proposal.confidence[:keep])
+    return proposal.prefix(keep)

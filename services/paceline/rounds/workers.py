@@ -10,6 +10,7 @@ from paceline.nouns.errors import NotFound, quoted
 from paceline.nouns.messages import StepReport
 from paceline.nouns.requests import Model
 from paceline.nouns.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
+from paceline.rounds.cohorts import DEADLINE_SLACK_S
 from paceline.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
 
@@ -78,16 +79,16 @@ class Workers:
     """All workers, by address.
 
     Args:
-        draft_deadline_s: how long a draft worker may take to answer; its breaker first pauses twice as long.
+        draft_deadline_s: the fixed draft deadline, if there is one; a worker's breaker first pauses twice as long.
         breaker_max_s: the longest pause.
     """
 
-    def __init__(self, *, draft_deadline_s: float, breaker_max_s: float) -> None:
+    def __init__(self, *, draft_deadline_s: float | None, breaker_max_s: float) -> None:
         self.verifiers: dict[str, KnownVerifier] = {}
         self.draft_workers: dict[str, KnownDraftWorker] = {}
         self.membership = Membership()
         self._departed: dict[str, KnownVerifier] = {}  # by model, the last one forgotten
-        self._draft_deadline_s = draft_deadline_s
+        self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
         self._breaker_max_s = breaker_max_s
 
     def verifier_up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:

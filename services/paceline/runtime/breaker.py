@@ -42,15 +42,15 @@ class Breaker:
         self._until = 0.0
         self._heard = float("-inf")
         self._probe: str | None = None
-        self._probed = 0.0
+        self._probe_deadline = 0.0
 
     @property
     def closed(self) -> bool:
         """Whether answers are worth waiting for; a probe's may not be."""
         return self.state is BreakerState.CLOSED
 
-    def allows(self, who: str, now: float) -> bool:
-        """Whether they may ask now. Half-open lets one ask, and waits for what becomes of it."""
+    def allows(self, who: str, now: float, timeout_s: float | None = None) -> bool:
+        """Whether they may call now. Half-open admits one probe, which has ``timeout_s`` or the default to succeed."""
         if self.state is BreakerState.CLOSED:
             return True
         if self.state is BreakerState.OPEN and now >= self._until:
@@ -58,9 +58,9 @@ class Breaker:
         if self.state is not BreakerState.HALF_OPEN:
             return False
         if self._probe is None:
-            self._probe, self._probed = who, now
+            self._probe, self._probe_deadline = who, now + (timeout_s or self._patience_s)
             return True
-        if now > self._probed + self._patience_s:
+        if now > self._probe_deadline:
             self.fail(now)
         return False
 

@@ -109,3 +109,9 @@ class RecordingEngine(FakeEngine):
     def rows(self) -> int:
         """Rows computed so far."""
         return sum(plan.rows for plan in self.plans)
+
+
+def agreeing(drafts, text, base, length):
+    """How many of the drafts after ``base`` match ``text[:length]``."""
+    count = min(len(drafts), length - base)
+    return next((i for i in range(count) if drafts[i] != text[base + i]), count)

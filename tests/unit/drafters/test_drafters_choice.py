@@ -8,13 +8,14 @@ from dataclasses import replace
 
 from paceline.drafters.choice import ChoiceDrafter, FeatureChoiceDrafter, chooser
 from paceline.drafters.continuation import AnswerHistory, ContinuationDrafter
-from paceline.drafters.evidence import agreeing
 from paceline.drafters.interface import Ask, DraftSession, FeatureDrafter, Features, SharedDrafter
+from paceline.drafters.length import LengthPolicy
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns.messages import Proposal
 from paceline.nouns.params import SamplingParams, VerificationMode
+from paceline.rounds.pricing import Prices
 
-from tests.unit.draft.draft_kit import opening
+from tests.unit.draft.draft_kit import agreeing, opening
 
 TOKEN_S, ROW_S, COST_S = 0.01, 0.0003, 0.003
 
@@ -26,25 +27,31 @@ class Oracle:
 
     def __init__(self, text: Sequence[int], chance: float, cost_s: float = COST_S) -> None:
         self.text, self.chance, self.cost_s = list(text), chance, cost_s
-        self.now = 0.0
+        self.policy, self.lengths = LengthPolicy(), {}
         self.rng = random.Random(1)
         self.asked: list[Ask] = []
         self.open_sessions: set[str] = set()
 
-    def clock(self) -> float:
-        return self.now
-
     def open(self, session: DraftSession) -> None:
         self.open_sessions.add(session.session_id)
+        self.lengths[session.session_id] = self.policy.new_session(session)
 
     def close(self, session_id: str) -> None:
         self.open_sessions.discard(session_id)
 
     def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
         assert all(ask.session_id in self.open_sessions for ask in asks)
-        self.asked += asks
-        self.now += self.cost_s
-        return [Proposal(tuple(self._drafts(ask)), self.name, self.model_id) for ask in asks]
+        return [self._propose(ask, self.cost_s / len(asks)) for ask in asks]
+
+    def _propose(self, ask: Ask, cost_s: float) -> Proposal:
+        length, tokens = self.lengths[ask.session_id], []
+        length.begin(ask)
+        if length.worth_starting(ask.max_tokens, round_s=cost_s):
+            self.asked.append(ask)
+            tokens = self._drafts(ask)
+        for token in tokens:
+            length.add(token, None)
+        return length.trim(Proposal(tuple(tokens), self.name, self.model_id))
 
     def _drafts(self, ask: Ask) -> list[int]:
         truth = self.text[ask.base_len : ask.base_len + ask.max_tokens]
@@ -79,7 +86,7 @@ class Written:
     def run(self, until: int, k: int = 6) -> Written:
         tokens = self.session.tokens
         while len(tokens) < until:
-            (proposal,) = self.drafter.propose([Ask("s", len(tokens), k, token_s=TOKEN_S, row_s=ROW_S)])
+            (proposal,) = self.drafter.propose([Ask("s", len(tokens), k, prices=Prices(TOKEN_S, (ROW_S,)))])
             accepted = agreeing(proposal.tokens, self.text, len(tokens), len(self.text))
             tokens.extend(self.text[len(tokens) : len(tokens) + accepted + 1])
             self.proposals.append(proposal)
@@ -101,7 +108,7 @@ def random_text(length: int, seed: int = 0) -> list[int]:
 
 
 def made(model: Oracle) -> ChoiceDrafter:
-    return chooser(model, NgramDrafter(), clock=model.clock)
+    return chooser(model, NgramDrafter())
 
 
 def test_where_the_text_repeats_lookup_is_taken_and_the_model_is_left_alone() -> None:
@@ -117,7 +124,7 @@ def test_what_was_answered_before_is_taken_from_there() -> None:
     rng = random.Random(5)
     text = [rng.randrange(10**4) for _ in range(300)]
     model = Oracle(text, 0.6)
-    choice = chooser(model, NgramDrafter(), ContinuationDrafter(AnswerHistory()), clock=model.clock)
+    choice = chooser(model, NgramDrafter(), ContinuationDrafter(AnswerHistory()))
     first = Written(choice, text).run(280)
     assert first.share("continuation") == 0
     choice.close("s")
@@ -261,7 +268,7 @@ def test_closing_and_opening_again() -> None:
     written = Written(drafter, text).run(100)
     again = replace(written.session, tokens=list(written.session.tokens))
     drafter.open(again)
-    (proposal,) = drafter.propose([Ask("s", len(again.tokens), 4, token_s=TOKEN_S)])
+    (proposal,) = drafter.propose([Ask("s", len(again.tokens), 4, prices=Prices(TOKEN_S))])
     assert proposal.tokens
     drafter.close("s")
     drafter.close("s")
@@ -280,6 +287,6 @@ def test_sessions_share_what_a_pass_of_the_model_costs() -> None:
         drafter.open(DraftSession.opened(opening(name, text[:100], sampling=SamplingParams(max_tokens=10_000)), "auto"))
     before = len(model.asked)
     for _ in range(3):
-        drafter.propose([Ask(name, 100, 4, token_s=TOKEN_S, row_s=ROW_S) for name in names])
+        drafter.propose([Ask(name, 100, 4, prices=Prices(TOKEN_S, (ROW_S,))) for name in names])
     assert asked_alone < 60
     assert len(model.asked) - before >= 16

@@ -10,12 +10,11 @@ from typing import Any
 import pytest
 from paceline.cache.continuations import Continuation, Whose, contexts_of
 from paceline.drafters.continuation import AnswerHistory, ContinuationDrafter
-from paceline.drafters.evidence import agreeing
 from paceline.drafters.interface import Ask, DraftSession
 from paceline.drafters.passages import Passages
 from paceline.nouns.params import SamplingParams, VerificationMode
 
-from tests.unit.draft.draft_kit import opening
+from tests.unit.draft.draft_kit import agreeing, opening
 
 GREEDY = SamplingParams(temperature=0.0, max_tokens=10_000)
 TEMPLATE_END = [7, 8, 9]  # every prompt's

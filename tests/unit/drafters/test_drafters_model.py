@@ -11,6 +11,7 @@ from paceline.drafters.pace import Pace
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan
 from paceline.nouns.params import SamplingParams
+from paceline.rounds.pricing import Prices
 
 from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session
 
@@ -198,8 +199,8 @@ def test_drafting_ends_in_time_for_the_most_urgent_session() -> None:
 def test_pace_shares_the_time_and_prefers_some_drafts_to_none() -> None:
     pace = Pace(((8, 0.010), (16, 0.009), (32, 0.040)), 64)
     assert pace.rows(float("inf"), 4, 4) == 64
-    assert pace.rows(0.160, 4, 4) == 32  # in proportion past the last point: 33 rows take longer
-    assert pace.rows(0.040, 4, 4) == 16  # 10 ms each; the 9 ms of 16 rows count as the 10 ms of 8
+    assert pace.rows(0.161, 4, 4) == 32  # 33 rows take longer
+    assert pace.rows(0.040, 4, 4) == 16  # 10 ms each
     assert pace.rows(0.030, 4, 4) == 4  # a share of 7.5 ms is too short for a step
     assert pace.rows(0.005, 4, 4) == 0
     assert pace.budget_s([1.0, 0.5, 0.001]) == 0.5
@@ -223,3 +224,48 @@ def test_a_drafter_measured_on_a_busy_machine_is_tried_again() -> None:
     drafted = [len(drafter.propose([Ask("s", 3, 4, 0.05)])[0].tokens) for _ in range(40)]
     assert drafted[0] == 0
     assert drafted[-1] == 4
+
+
+def prefill(drafter):
+    for _ in range(100):
+        drafter.prefill()
+    assert not drafter.prefill_pending
+
+
+def test_a_prompt_is_prefilled_in_chunks_before_the_first_round():
+    engine = RecordingEngine(OPTIONS)
+    drafter = ModelDrafter(engine, step_tokens=16)
+    held = session(tokens=[n % 60 for n in range(100)], sampling=SAMPLED)
+    drafter.open(held)
+    prefill(drafter)
+    assert [plan.rows for plan in engine.plans] == [16] * 6 + [4]
+    held.tokens.append(5)
+    assert propose(drafter, held, 4) == plain(held, 4)
+    assert engine.rows == 104
+
+
+def test_a_priced_round_does_not_wait_for_an_unfinished_prefill():
+    engine = RecordingEngine(OPTIONS)
+    drafter = ModelDrafter(engine, step_tokens=16)
+    drafter.open(session(tokens=[n % 60 for n in range(100)], sampling=SAMPLED))
+    ask = Ask("s", 100, 4, prices=Prices(token_s=1.0))
+    assert (drafter.propose([ask])[0].tokens, engine.rows) == ((), 0)
+    prefill(drafter)
+    assert len(drafter.propose([ask])[0].confidence) == 4
+
+
+@pytest.mark.parametrize(("tenant", "cached"), [("a", 64), ("b", 0)])
+def test_the_next_turn_starts_from_its_own_tenants_cached_prompt_and_answer(tenant, cached):
+    engine = RecordingEngine(OPTIONS)
+    drafter = ModelDrafter(engine)
+    first = session("first", list(range(60)), sampling=SAMPLED, tenant="a")
+    drafter.open(first)
+    first.tokens.extend(propose(drafter, first, 6))
+    drafter.close("first")
+    before = engine.rows
+    second = session("second", [*first.tokens, 1, 2, 3, 4], sampling=SAMPLED, tenant=tenant)
+    drafter.open(second)
+    prefill(drafter)
+    assert engine.rows - before == 70 - cached
+    assert propose(drafter, second, 4) == plain(second, 4)
+    engine.check_integrity()

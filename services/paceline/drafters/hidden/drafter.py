@@ -21,6 +21,7 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.speaking import Run, Speaker, empty
 from paceline.drafters.interface import FEATURE_BYTES, Ask, DraftSession, Features
+from paceline.drafters.length import DraftLength, LengthPolicy
 from paceline.drafters.pace import Pace
 from paceline.drafters.shaping import DraftShaping
 from paceline.nouns.messages import Proposal
@@ -38,6 +39,7 @@ class _State:
     """A session. Invariant: its context is that of session.tokens[:length]."""
 
     session: DraftSession
+    draft_length: DraftLength
     length: int = 0
     reserved: int = 0
     shaping: Shaping | None = None
@@ -78,12 +80,13 @@ class ContextDrafter:
         self._speaker = Speaker(served.network.target_ids, config.vocab_size, served.fast)
         self._states: OrderedDict[str, _State] = OrderedDict()  # least recently asked about first
         self._forgotten: set[str] = set()
+        self._lengths = LengthPolicy()
         self._pace = Pace(self._measured(), MAX_BLOCKS)
 
     def open(self, session: DraftSession) -> None:
         """See Drafter. Its features are awaited from the first on."""
         self.close(session.session_id)
-        self._states[session.session_id] = _State(session)
+        self._states[session.session_id] = _State(session, self._lengths.new_session(session))
 
     def close(self, session_id: str) -> None:
         if self._states.pop(session_id, None) is not None:
@@ -119,6 +122,8 @@ class ContextDrafter:
         if asks and not any(ask.budget_s >= budget_s for ask in asks):
             self._pace.refuse()
         ready = [run for run in runs if run is not None]
+        if not ready:
+            self._pace.skip()
         estimates: list[tuple[float, ...]] = []
         left_s = budget_s
         while len(estimates) < len(ready):
@@ -134,21 +139,30 @@ class ContextDrafter:
             left_s -= spent_s
         told = iter(estimates)
         none = empty(self.name, self.model_id)
-        return [run.proposal(self.name, self.model_id, next(told)) if run else none for run in runs]
+        return [self._proposal(run, next(told)) if run else none for run in runs]
+
+    def _proposal(self, run: Run, confidences: Sequence[float]) -> Proposal:
+        length = self._states[run.session.session_id].draft_length
+        for position, token in enumerate(run.drafts):
+            length.add(token, confidences[position] if confidences else None)
+        return length.trim(run.proposal(self.name, self.model_id, confidences))
 
     def _pass(self, runs: Sequence[Run]) -> list[tuple[float, ...]]:
         asks = [BlockAsk(run.session.session_id, run.previous, run.base_len - 1, run.session.tokens) for run in runs]
         return self._speaker.speak(self._backend.begin(asks), runs)
 
     def _begin(self, ask: Ask, busy: Collection[str]) -> Run | None:
-        """None if the context is not that of the ask, or there is no room for a block after it."""
+        """None if the context is not that of the ask, there is no room for a block, or a pass would not pay."""
         state = self._states[ask.session_id]
         session = state.session
         complete = state.length == ask.base_len - 1 and state.length >= self._backend.least
         if not complete or not self._fit(state, state.length + self._size, busy):
             return None
         state.shaping = self._shaping.at(session, state.shaping, ask.base_len)
-        count = min(ask.max_tokens, self._most)
+        state.draft_length.begin(ask)
+        count = state.draft_length.block_length(min(ask.max_tokens, self._most))
+        if not state.draft_length.worth_starting(count, round_s=self._pace.per_row_s(len(busy))):
+            return None
         return Run(session, ask.base_len, count, self._shaping.ends(session.sampling), state.shaping)
 
     def _follows(self, features: Features, busy: Collection[str]) -> bool:

@@ -1,0 +1,100 @@
+"""Tracks a draft model's KV cache: rollback of rejected drafts, eviction, and prefix caching within a tenant."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from paceline.drafters.interface import DraftSession
+from paceline.engine.interface import Engine, KvRequest
+
+RESERVE_TOKENS = 64  # reservations grow by multiples of this
+
+
+@dataclass(slots=True)
+class _Entry:
+    session: DraftSession
+    computed: list[int]  # tokens whose KV the engine holds, drafts included
+    num_committed: int  # leading ones that are the session's text; they are shared, and cannot be rolled back
+    num_reserved: int
+
+    def continues_as(self, session: DraftSession, base_len: int) -> bool:
+        """Whether the shared part is still a proper prefix of the text, which a new lease may have changed."""
+        count = self.num_committed
+        if session is self.session:
+            return count < base_len
+        return (
+            count < base_len
+            and session.tenant == self.session.tenant
+            and session.tokens[:count] == self.computed[:count]
+        )
+
+
+class DraftKvCache:
+    """The sessions that hold KV pages in an engine."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._entries: OrderedDict[str, _Entry] = OrderedDict()  # least recently used first
+
+    def prepare(
+        self, session: DraftSession, base_len: int, max_len: int, protected: Collection[str]
+    ) -> list[int] | None:
+        """Roll a session back to its text and reserve ``max_len`` positions, evicting any but the ``protected`` ones.
+
+        Returns:
+            The tokens already computed, fewer than ``base_len``; the caller appends those it computes. None if there
+            is no room.
+        """
+        session_id = session.session_id
+        if session_id in self._entries and not self._entries[session_id].continues_as(session, base_len):
+            self.release(session_id)
+        if max_len > self._engine.info.kv_tokens:
+            return None
+        while (entry := self._reserve(session, base_len, max_len)) is None:
+            victim = next((other for other in self._entries if other not in protected), None)
+            if victim is None:
+                return None
+            self.release(victim)
+        self._entries.move_to_end(session_id)
+        entry.session = session
+        self._commit(entry, base_len - 1)
+        return entry.computed
+
+    def release(self, session_id: str) -> None:
+        """Free a session's pages, leaving its text in the prefix cache for the next turn of the chat."""
+        entry = self._entries.pop(session_id, None)
+        if entry is not None:
+            self._commit(entry, len(entry.session.tokens))
+            self._engine.free(session_id)
+
+    def discard(self, session_id: str) -> None:
+        """Free a session's pages after a failed step, and keep nothing of them."""
+        self._entries.pop(session_id, None)
+        self._engine.free(session_id, keep=False)
+
+    def _reserve(self, session: DraftSession, base_len: int, max_len: int) -> _Entry | None:
+        session_id = session.session_id
+        entry = self._entries.get(session_id)
+        rounded = min(-(-max_len // RESERVE_TOKENS) * RESERVE_TOKENS, self._engine.info.context_length)
+        if entry is None:
+            cached = self._engine.admit(KvRequest(session_id, session.tokens[:base_len], rounded, session.tenant))
+            if cached is None:
+                return None
+            entry = self._entries[session_id] = _Entry(session, session.tokens[:cached], cached, rounded)
+        elif max_len > entry.num_reserved:
+            if not self._engine.reserve(session_id, rounded):
+                return None
+            entry.num_reserved = rounded
+        return entry
+
+    def _commit(self, entry: _Entry, limit: int) -> None:
+        """Keep and publish the computed tokens that match the session's first ``limit``."""
+        tokens, count = entry.session.tokens, entry.num_committed
+        end = min(len(entry.computed), limit)
+        while count < end and entry.computed[count] == tokens[count]:
+            count += 1
+        entry.num_committed = count
+        del entry.computed[count:]
+        self._engine.publish(entry.session.session_id, tokens, count)

@@ -1,0 +1,121 @@
+"""The router's part of ``auto`` mode: whether a request asks for drafts, and at what prices (see ``pricing``).
+
+A request speculates while its measured net gain, plus a prior from other requests, is positive. Measurements decay, so
+a request that stopped tries again by itself, and the more an attempt lost, the later. Whatever is drafted, n rounds are
+charged at most ``MAX_PRIOR + MAX_ROUND_LOSS`` tokens, times ``1 + n * DECAY``, more than they gained.
+
+Drafters that report confidences choose the length themselves, token by token. For the others it follows from the
+request's acceptance rate. Decisions depend on past rounds alone, so they cannot change the output.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise, repeat
+
+from paceline.rounds.cost import Ema
+from paceline.rounds.pricing import FREE, Prices
+
+DECAY = 1 / 256  # of a request's measured gain, per round
+PRIOR_ROUNDS = 8.0  # weight of the drafter's mean gain
+MIN_PRIOR, MAX_PRIOR = 2.0, 4.0  # tokens
+MAX_ROUND_LOSS = 1.5  # tokens; below MIN_PRIOR, so that one stalled round cannot stop a request
+MAX_GAIN = 8.0  # tokens; limits how long a good stretch of text excuses a bad one
+PRICED_POSITIONS = 8
+INITIAL_ACCEPTANCE = 0.6
+
+
+class StepCosts:
+    """Verify times of a batch whose requests all draft alike.
+
+    Args:
+        seconds: of a step by its rows; 0 while nothing was measured.
+        batch_size: requests in the step.
+    """
+
+    def __init__(self, seconds: Callable[[float], float], batch_size: float = 1.0) -> None:
+        self._seconds, self.batch_size = seconds, batch_size
+
+    def per_request_s(self, draft_tokens: float) -> float:
+        """One request's share of a step in which each verifies this many draft tokens."""
+        return self._seconds(self.batch_size * (1 + draft_tokens)) / self.batch_size
+
+    @cached_property
+    def plain(self) -> Prices:
+        """Prices at the speed of plain decoding."""
+        shares = [self.per_request_s(count) for count in range(PRICED_POSITIONS + 1)]
+        return Prices(shares[0], tuple(max(0.0, after - before) for before, after in pairwise(shares)))
+
+
+@dataclass(slots=True)
+class DraftedRound:
+    """A round that waited for drafts."""
+
+    wait_s: float
+    verified: int
+    accepted: int
+    had_confidences: bool = False
+
+
+class DrafterStats:
+    """Recent rounds of all requests with one drafter and one target."""
+
+    def __init__(self) -> None:
+        self.wait_s, self.verified, self.accepted = Ema(0.1, 0.0), Ema(0.1, 0.0), Ema(0.1, 0.0)
+        self.gain = Ema(0.02, MAX_PRIOR / PRIOR_ROUNDS)
+        self.reports_confidences = False
+        self._prices: tuple[StepCosts | None, Prices] = None, FREE
+
+    def prices(self, costs: StepCosts) -> Prices:
+        """Prices at the speed that speculation has reached: the faster it is, the more its time is worth."""
+        if self._prices[0] is not costs:  # once for all requests of a step
+            round_s = self.wait_s.get(0.0) / costs.batch_size + costs.per_request_s(self.verified.get(0.0))
+            token_s = min(costs.plain.token_s, round_s / (1 + self.accepted.get(0.0)))
+            self._prices = costs, Prices(token_s, costs.plain.rows_s)
+        return self._prices[1]
+
+    def observe(self, drafted: DraftedRound, gain: float) -> None:
+        """Record a round and its net gain in tokens."""
+        self.wait_s.add(drafted.wait_s)
+        self.verified.add(drafted.verified)
+        self.accepted.add(drafted.accepted)
+        self.gain.add(gain)
+        if drafted.verified:
+            self.reports_confidences = drafted.had_confidences
+
+
+class SpeculationController:
+    """One request with one drafter."""
+
+    def __init__(self, stats: DrafterStats) -> None:
+        self.stats = stats
+        self._prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.get(0.0)))
+        self._gain = 0.0
+        self._acceptance = Ema(0.1, INITIAL_ACCEPTANCE)
+
+    @property
+    def speculates(self) -> bool:
+        """Whether the next round asks for drafts."""
+        return self._gain + self._prior > 0
+
+    def next_round(self, max_tokens: int, prices: Prices) -> int:
+        """The most draft tokens to ask for, 0 to ``max_tokens``. Call it once per round."""
+        speculates = self.speculates
+        self._gain *= 1 - DECAY
+        if not speculates or max_tokens <= 0:
+            return 0
+        if self.stats.reports_confidences:
+            return max_tokens
+        return max(1, prices.best_prefix(repeat(self._acceptance.get(0.0), max_tokens))[0])
+
+    def observe(self, drafted: DraftedRound, costs: StepCosts) -> None:
+        """Record what a round's drafts gained and cost."""
+        extra_s = drafted.wait_s / costs.batch_size + costs.per_request_s(drafted.verified) - costs.plain.token_s
+        gain = max(-MAX_ROUND_LOSS, drafted.accepted - costs.plain.cost(extra_s))
+        self._gain = min(MAX_GAIN, self._gain + gain)
+        self.stats.observe(drafted, gain)
+        if not drafted.had_confidences:
+            for position in range(min(drafted.accepted + 1, drafted.verified)):
+                self._acceptance.add(position < drafted.accepted)

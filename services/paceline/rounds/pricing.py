@@ -1,0 +1,41 @@
+"""The rule behind every speculation decision: spend time only where it is expected to commit more tokens than the same
+time commits otherwise. Gains and costs are both counted in tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Prices:
+    """What time is worth on a verifier, from its measured steps."""
+
+    token_s: float = 0.0  # seconds per committed token; 0 makes everything free, as when a request fixes K
+    rows_s: tuple[float, ...] = (0.0,)  # seconds that each successive draft token adds to a step; the last one repeats
+
+    def cost(self, seconds: float) -> float:
+        """Tokens that would be committed in this time."""
+        return seconds / self.token_s if self.token_s else 0.0
+
+    def row_cost(self, position: int) -> float:
+        """Cost of verifying the draft token at a position, counted from 0."""
+        return self.cost(self.rows_s[min(position, len(self.rows_s) - 1)])
+
+    def best_prefix(self, confidences: Iterable[float]) -> tuple[int, float]:
+        """How many draft tokens are worth verifying, and their expected net gain.
+
+        Args:
+            confidences: for each token, the probability that it is accepted if all before it are.
+        """
+        best_length, best_gain = 0, 0.0
+        survival, gain = 1.0, 0.0
+        for position, confidence in enumerate(confidences):
+            survival *= confidence
+            gain += survival - self.row_cost(position)
+            if gain >= best_gain:
+                best_length, best_gain = position + 1, gain
+        return best_length, best_gain
+
+
+FREE = Prices()

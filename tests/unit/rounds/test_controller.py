@@ -1,0 +1,118 @@
+"""The speculation controller in simulated rounds. Times are in steps of plain decoding."""
+
+import random
+from dataclasses import dataclass, field
+from itertools import count
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from paceline.rounds.cohorts import Cohorts
+from paceline.rounds.controller import (
+    DECAY,
+    MAX_PRIOR,
+    MAX_ROUND_LOSS,
+    DraftedRound,
+    DrafterStats,
+    SpeculationController,
+    StepCosts,
+)
+from paceline.rounds.cost import CostCurve
+from paceline.rounds.pricing import FREE, Prices
+
+
+def costs(row_s=0.1, batch_size=1):
+    return StepCosts(lambda rows: 1 + row_s * (rows - 1), batch_size)
+
+
+def geometric(rate, seed=1):
+    rng = random.Random(seed)
+    return lambda position: next(n for n in count() if rng.random() >= rate)
+
+
+@dataclass
+class Request:
+    step: StepCosts = field(default_factory=costs)
+    wait_s: float = 0.2
+    fixed_k: int | None = None
+    controller: SpeculationController = field(default_factory=lambda: SpeculationController(DrafterStats()))
+    seconds: float = 0.0
+    tokens: int = 0
+    asked: list = field(default_factory=list)
+
+    def run(self, acceptable, tokens):
+        end = self.tokens + tokens
+        while self.tokens < end:
+            announced = self.controller.speculates
+            k = self.controller.next_round(8, self.controller.stats.prices(self.step))
+            assert bool(k) == announced  # the verifier holds back hidden states by this announcement
+            k = k if self.fixed_k is None else self.fixed_k
+            accepted = min(k, acceptable(self.tokens))
+            self.seconds += self.step.per_request_s(k) + bool(k) * self.wait_s / self.step.batch_size
+            if k:
+                self.controller.observe(DraftedRound(self.wait_s, k, accepted), self.step)
+            self.tokens += 1 + accepted
+            self.asked.append(k)
+        return self
+
+    @property
+    def rate(self):
+        return self.tokens / self.seconds
+
+
+def test_a_prefix_is_worth_its_survivals_less_its_rows():
+    prices = Prices(token_s=10, rows_s=(1, 3))
+    assert prices.best_prefix([0.8, 0.5, 0.5]) == (2, pytest.approx(0.8 - 0.1 + 0.4 - 0.3))
+    assert prices.best_prefix([0.05]) == (0, 0)
+    assert FREE.best_prefix([0.01] * 30)[0] == 30
+
+
+@pytest.mark.parametrize("batch_size", [1, 4, 16])
+@pytest.mark.parametrize("rate", [0.0, 0.3, 0.6, 0.8, 0.95])
+def test_it_comes_close_to_the_best_fixed_k(rate, batch_size):
+    step = costs(batch_size=batch_size)
+    best = max(Request(step, fixed_k=k).run(geometric(rate), 3000).rate for k in range(9))
+    assert Request(step).run(geometric(rate), 3000).rate > 0.94 * best
+
+
+@given(
+    pattern=st.lists(st.integers(0, 8), min_size=1, max_size=40),
+    wait_s=st.floats(0, 0.7),
+    row_s=st.floats(0, 0.1),
+    tokens=st.integers(1, 400),
+)
+def test_the_loss_is_bounded_on_any_text(pattern, wait_s, row_s, tokens):
+    request = Request(costs(row_s), wait_s).run(lambda position: pattern[position % len(pattern)], tokens)
+    assert request.seconds - request.tokens <= (MAX_PRIOR + MAX_ROUND_LOSS) * (1 + DECAY * len(request.asked))
+
+
+def test_it_stops_on_unpredictable_text_and_resumes_when_drafts_pay():
+    request = Request().run(lambda position: 0, 1000)
+    assert request.rate > 0.975
+    assert all(request.run(lambda position: 8, 300).asked[-30:])
+
+
+def test_one_stalled_round_does_not_stop_a_request_even_of_a_poor_drafter():
+    stats = Request().run(lambda position: 0, 3000).controller.stats
+    controller = SpeculationController(stats)
+    controller.observe(DraftedRound(wait_s=1000, verified=0, accepted=0), costs())
+    assert controller.next_round(8, stats.prices(costs())) > 0
+
+
+def test_an_unlucky_start_does_not_stop_a_request():
+    assert all(Request(costs(0.25)).run(lambda position: 3 * (position > 3), 64).asked)
+
+
+def test_a_drafter_with_confidences_chooses_its_own_length():
+    controller = SpeculationController(DrafterStats())
+    assert controller.next_round(8, costs(0.3).plain) == 2
+    controller.observe(DraftedRound(0.1, 2, 1, had_confidences=True), costs(0.3))
+    assert controller.next_round(8, costs(0.3).plain) == 8
+
+
+def test_the_draft_deadline_follows_the_step_time_unless_it_is_set():
+    derived, fixed = (Cohorts(draft_deadline_s=value, curve=CostCurve([(1, 0.2)])) for value in (None, 0.1))
+    assert derived.draft_deadline_s == pytest.approx(0.65)
+    for cohorts in (derived, fixed):
+        cohorts.observe_step(1, 1, 0.01)
+    assert (derived.draft_deadline_s, fixed.draft_deadline_s) == pytest.approx((0.08, 0.1))

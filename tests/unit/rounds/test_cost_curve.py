@@ -1,0 +1,41 @@
+"""The estimate of a step's time by its rows."""
+
+from __future__ import annotations
+
+import math
+import random
+
+import pytest
+from paceline.rounds.cost import CostCurve
+
+
+def test_a_curve_measured_while_the_machine_was_busy_never_falls() -> None:
+    curve = CostCurve(((1, 0.024), (16, 0.021), (32, 0.05)))
+    times = [curve.seconds(rows) for rows in range(1, 40)]
+    assert times == sorted(times)
+    assert curve.seconds(1) == pytest.approx(math.sqrt(0.024 * 0.021))
+
+
+def test_steps_correct_the_shape_of_a_curve_though_the_machine_drifts() -> None:
+    rng = random.Random(3)
+    curve = CostCurve(((1, 0.02), (16, 0.02), (64, 0.06)))
+    level = 0.01
+    for step in range(600):
+        level *= math.exp(rng.gauss(0, 0.02))
+        rows = 1 if step % 3 else rng.choice((5, 7, 9))
+        curve.observe(rows, level * (1 + 0.04 * (rows - 1)) * math.exp(rng.gauss(0, 0.05)))
+    assert curve.seconds(8) / curve.seconds(1) == pytest.approx(1.28, abs=0.08)
+    times = [curve.seconds(rows) for rows in range(1, 80)]
+    assert times == sorted(times)
+
+
+def test_the_first_rows_of_a_memory_bound_step_are_the_cheapest() -> None:
+    curve = CostCurve([(rows, math.hypot(0.1, 0.02 * rows)) for rows in (1, 8, 16)])
+    assert curve.seconds(3) == pytest.approx(math.hypot(0.1, 0.06))
+
+
+def test_one_stalled_step_moves_the_estimate_little() -> None:
+    curve = CostCurve([(1, 0.1)])
+    curve.observe(1, 0.1)
+    curve.observe(1, 30.0)
+    assert curve.seconds(1) < 0.13
