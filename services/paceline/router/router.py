@@ -15,6 +15,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
+from paceline.guardrails.rules import read_rules
 from paceline.nouns.errors import DeadlineExceeded, Leaving, NotFound, PacelineError, StaleLease, Unavailable
 from paceline.nouns.facts import AnswerFact
 from paceline.nouns.messages import Finish
@@ -32,6 +33,7 @@ from paceline.router.placements import Placements
 from paceline.router.resolve import resolve, texts_of
 from paceline.router.spans import NoSpans, RouterSpans
 from paceline.runtime.config import RouterConfig
+from paceline.runtime.trust import Trust
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, Encoded, Texts, require_room
 from paceline.text.pool import TextPool
@@ -117,6 +119,16 @@ def policy_of(config: RouterConfig) -> Policy:
     )
 
 
+def _check_files(config: RouterConfig) -> None:
+    """Raise InvalidRequest for unusable credentials or guardrails, before any background task is started.
+
+    A half-constructed router cannot be closed, so it would leak its tasks and threads on every retry.
+    """
+    Trust.of(config)
+    if config.guardrails_file:
+        read_rules(config.guardrails_file)
+
+
 class Router:
     """Answers requests with the workers of one configuration. Make it with ``connect``; it belongs to one event loop.
 
@@ -124,7 +136,7 @@ class Router:
         clock: monotonic seconds.
         rng: seeds and ids are drawn from it; by default the operating system's.
         spans: telemetry.
-        texts: encodes long texts; closed with the router.
+        texts: encodes long texts. The caller closes a pool it passes in; by default the router owns one.
         on_round: told of every round that ends.
         on_answer: told of every request that is over.
     """
@@ -140,6 +152,7 @@ class Router:
         on_round: Observer | None = None,
         on_answer: Callable[[AnswerFact], None] | None = None,
     ) -> None:
+        _check_files(config)
         self.config = config
         self._clock = clock
         self._rng = rng or random.SystemRandom()
@@ -167,6 +180,7 @@ class Router:
             rng=self._rng,
         )
         self._texts = texts or TextPool()
+        self._owns_texts = texts is None
         self._placements = Placements(config.affinity_redis) if config.affinity and config.affinity_redis else None
         self._places = Places(config.max_sessions, config.max_waiting)
         self._admission = Admission(self._places, clock)
@@ -191,6 +205,7 @@ class Router:
         """Start connecting to all workers; returns once a target is up and the others had a moment to come.
 
         Workers that are away are tried again for as long as the router lives. For the arguments see the class.
+        A failed or cancelled attempt stops everything it started and leaves its arguments usable for a retry.
 
         Raises:
             Unavailable: no target was reached within ``timeout_s``.
@@ -198,7 +213,11 @@ class Router:
         router = cls(
             config, clock=clock, rng=rng, spans=spans, texts=texts, on_round=on_round, on_answer=on_answer
         )  # fmt: skip
-        await router._start(timeout_s)
+        try:
+            await router._start(timeout_s)
+        except BaseException:
+            await asyncio.shield(router.close())
+            raise
         return router
 
     async def _start(self, timeout_s: float) -> None:
@@ -207,7 +226,6 @@ class Router:
         if self._placements is not None:
             await self._placements.start()
         if not await self._driver.until(lambda: workers.up(Side.VERIFIER) > 0, timeout_s):
-            await self.close()
             raise Unavailable(f"no target verifier reached ({self._driver.unreached(Side.VERIFIER)})")
         await self._driver.until(lambda: sum(map(workers.up, Side)) == self._driver.members, SETTLE_S)
 
@@ -228,7 +246,8 @@ class Router:
         if self._placements is not None:
             await self._placements.aclose()
         await self._oversight.close()
-        self._texts.close()
+        if self._owns_texts:
+            self._texts.close()
 
     # Answers ----------------------------------------------------------------------------------------------------
 

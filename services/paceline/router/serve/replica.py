@@ -159,7 +159,7 @@ class Replica:
             stops.append(self._http.stop())
         stopping = asyncio.gather(*stops)
         await self._backend.close(leave_s)
+        self._texts.close()  # before the servers stop, so requests still being tokenized get an error response
         await self._grpc.stop(TELL_S)  # sooner than it was told: whoever watches its health would stay
         await stopping
-        self._texts.close()
         await asyncio.gather(asyncio.to_thread(self._shut_down), *(server.stop(0) for server in self._probed))
