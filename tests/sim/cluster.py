@@ -13,6 +13,7 @@ from paceline.nouns.workers import Member, Side
 from paceline.rounds.membership import MembershipChange
 from paceline.rounds.rounds import Open, Rounds, SessionSpec
 from paceline.rounds.workers import Workers
+from paceline.verifier.service import Heartbeats
 
 from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureLine
 from tests.sim.network import Connection
@@ -57,13 +58,14 @@ class Cluster:
     def run(self, listed: str | None = None) -> list[Outcome]:
         """Returns what each client saw; all workers are ``listed`` at first. Raises AssertionError if anything
         hangs."""
+        if self.scenario.startup_s:
+            self._delay_starts()
         self.register(listed)
         for side, address in self.links:
             if side is Side.VERIFIER:
                 self._beat(address)
-        for index in range(self.scenario.sessions):
-            self.world.after(self.world.rng.uniform(0, self.scenario.arrivals_s), partial(self._ask, f"s{index}"))
-        self._plan_trouble()
+        self._plan_requests()
+        self.world.after(self.scenario.busy_at, self._plan_trouble)
         self.world.run(self._done, LIMIT_S)
         unfinished = [outcome.spec.session_id for outcome in self.outcomes.values() if not outcome.ended]
         assert not unfinished, f"never ended: {unfinished}"
@@ -79,6 +81,12 @@ class Cluster:
         return len(self.outcomes) == self.scenario.sessions and all(o.ended for o in self.outcomes.values())
 
     # Clients ----------------------------------------------------------------------------------------------------
+
+    def _plan_requests(self) -> None:
+        scenario = self.scenario
+        for index in range(scenario.sessions):
+            start = scenario.busy_at if index else scenario.busy_at - scenario.idle_s / 2
+            self.world.after(start + self.world.rng.uniform(0, scenario.arrivals_s), partial(self._ask, f"s{index}"))
 
     def _ask(self, session_id: str) -> None:
         rng = self.world.rng
@@ -175,14 +183,14 @@ class Cluster:
         link = self.links[Side.VERIFIER, address]
         worker, router_id = link.worker, link.router_id
         if link.up and isinstance(worker, SimVerifier) and worker.alive:
-            held = worker.verifier.rounds_of(router_id)
-
-            def arrive() -> None:
-                self.rounds.heartbeat(address, held, self.world.now)
-                self._flush()
-
-            link.to_router(router_id, arrive)
+            Heartbeats(link.streams, worker.verifier).beat()
+            for message in link.stream.take():
+                link.to_router(router_id, partial(self._heartbeat, address, message.heartbeat.session_ids))
         self.world.after(HEARTBEAT_S, partial(self._beat, address))
+
+    def _heartbeat(self, address: str, session_ids: Sequence[str]) -> None:
+        self.rounds.heartbeat(address, session_ids, self.world.now)
+        self._flush()
 
     def _drafts(self, address: str, router_id: str, results: list[DraftResult]) -> None:
         def arrive() -> None:
@@ -279,6 +287,13 @@ class Cluster:
         outage = rng.uniform(0.05, self.scenario.outage_max_s)
         self.world.after(rng.uniform(0, 0.05), partial(self._break, side, address, outage + 0.05))
         self.world.after(outage, partial(self._restart, side, address))
+
+    def _delay_starts(self) -> None:
+        """Workers are listed at once, but refuse connections until their models are loaded."""
+        for (side, address), link in self.links.items():
+            link.worker.crash()
+            loading_s = self.world.rng.uniform(0.1, 0.9) * self.scenario.startup_s
+            self.world.after(loading_s, partial(self._restart, side, address))
 
     def _restart(self, side: Side, address: str) -> None:
         link = self.links[side, address]

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from paceline.nouns.errors import DeadlineExceeded, PacelineError, Unavailable
+from paceline.runtime.worker import RouterStream, Streams
 
 from tests.sim.workers import SimDraft, SimVerifier
 from tests.sim.world import World
@@ -22,6 +23,16 @@ class Weather:
     drop: float = 0.0
     duplicate: float = 0.0
     call_loss: float = 0.0  # a unary call's request or answer is lost
+
+
+class SimStream(RouterStream):
+    """The worker's end of a connection, read without an event loop."""
+
+    def take(self) -> list[Any]:
+        return [self._unsent.get_nowait() for _ in range(self._unsent.qsize())]
+
+    def _overflow(self, message: Any) -> None:
+        raise AssertionError("the simulation never read this stream")
 
 
 class Connection:
@@ -42,6 +53,9 @@ class Connection:
         assert self.worker.alive
         self.up = True
         self._connects += 1
+        # The stream stays anonymous until its first batch, the worst case for a worker: older routers behave this way.
+        self.streams = Streams(SimStream, farewell=None)
+        self.stream = self.streams.add()
         return self.router_id
 
     def to_worker(self, tasks: list[Any]) -> None:
@@ -49,6 +63,7 @@ class Connection:
 
         def arrive() -> None:
             if self.worker.alive and self.worker.life == life and self.router_id == router_id:
+                self.stream.name(router_id)
                 self.worker.receive(router_id, tasks)
 
         self._carry(f"▶ {self.worker.address} {len(tasks)}", arrive)

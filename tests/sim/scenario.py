@@ -33,6 +33,8 @@ class Scenario:
     drafts: int = 2
     sessions: int = 6
     arrivals_s: float = 0.1
+    startup_s: float = 0.0  # workers come up one by one within this time
+    idle_s: float = 0.0  # then the cluster is idle for this long, except for one request halfway through
     weather: Weather = FAIR
     verifier_faults: int = 0  # crashes and broken streams
     draft_faults: int = 0
@@ -65,6 +67,11 @@ class Scenario:
             default_k=4,
         )
     )
+
+    @property
+    def busy_at(self) -> float:
+        """When the load and the faults begin."""
+        return self.startup_s + self.idle_s
 
 
 @dataclass(slots=True)
@@ -135,5 +142,6 @@ def scenario_of(seed: int) -> Scenario:
         Scenario(kv_tokens=512, sessions=12, output=(50, 250), verifier_faults=1, features=True, cancels=0.1),
         Scenario(verifiers=3, sessions=10, departures=6, verifier_room=5, verifier_faults=1, draft_faults=1),
         Scenario(verifiers=3, sessions=10, lists=12, departures=3, verifier_faults=3, draft_faults=2, trouble_s=0.4),
+        Scenario(verifiers=3, sessions=10, startup_s=30, idle_s=60, departures=2, verifier_faults=2, draft_faults=1),
     )
     return kinds[seed % len(kinds)]

@@ -259,6 +259,10 @@ class Link(Generic[TaskT]):
             self._listener.down(self._dialect.side, self.address)
 
     async def _write(self, call: Any) -> None:
+        if self._dialect.side is Side.VERIFIER:
+            # Older verifiers send heartbeats only once a batch has identified the router, so start with an empty one.
+            async with asyncio.timeout(WRITE_TIMEOUT_S):
+                await call.write(self._dialect.encode(self._router_id, ()))
         while True:
             await self._wake.wait()
             self._wake.clear()

@@ -6,7 +6,7 @@ import asyncio
 import importlib
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing, nullcontext
 from functools import partial
 from typing import Any, Protocol
@@ -143,9 +143,9 @@ class Streams:
         for stream in self._open:
             stream.close()
 
-    def by_router(self) -> dict[str, RouterStream]:
-        """The latest stream of each router that has said who it is."""
-        return {stream.router_id: stream for stream in self._open if stream.router_id}
+    def __iter__(self) -> Iterator[RouterStream]:
+        """Every open stream, including those whose router has not sent a message yet."""
+        return iter(self._open)
 
     def latest(self, router_id: str) -> RouterStream | None:
         """The stream that leads to a router; None if it is gone."""

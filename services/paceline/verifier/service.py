@@ -129,17 +129,21 @@ class VerdictStreams(Streams):
 class Heartbeats:
     """Tells every router, now and then, which rounds are here: see ``rounds``."""
 
-    def __init__(self, streams: VerdictStreams, verifier: Verifier, *, every_s: float = HEARTBEAT_S) -> None:
+    def __init__(self, streams: Streams, verifier: Verifier, *, every_s: float = HEARTBEAT_S) -> None:
         self._streams, self._verifier, self._every_s = streams, verifier, every_s
 
     async def run(self) -> None:
         """Beat until cancelled."""
         while True:
             await asyncio.sleep(self._every_s)
-            kv_held = self._verifier.kv_held
-            for router_id, stream in self._streams.by_router().items():
-                held = self._verifier.rounds_of(router_id)
-                stream.send(pb.VerifyBatchResult(heartbeat=pb.Heartbeat(session_ids=held, kv_held=kv_held)))
+            self.beat()
+
+    def beat(self) -> None:
+        """Send a heartbeat on every stream, used or not: routers place no sessions on a silent verifier."""
+        kv_held = self._verifier.kv_held
+        for stream in self._streams:
+            held = self._verifier.rounds_of(stream.router_id)
+            stream.send(pb.VerifyBatchResult(heartbeat=pb.Heartbeat(session_ids=held, kv_held=kv_held)))
 
     def close(self) -> None:
         """Nothing is held."""

@@ -139,6 +139,7 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
     def __init__(self, script: VerifierScript | None = None, incarnation: str = "t-1") -> None:
         super().__init__(incarnation)
         self.script = script or VerifierScript()
+        self.router_ids: set[str] = set()
 
     def register(self, server: grpc.aio.Server) -> None:
         verifier_grpc.add_VerifierServiceServicer_to_server(self, server)  # type: ignore[no-untyped-call]
@@ -175,6 +176,9 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
 
         async def read() -> None:
             async for message in requests:
+                self.router_ids.add(message.router_id)
+                if not message.tasks:
+                    continue
                 self.message_sizes.append(len(message.tasks))
                 waiting.extend(wire.from_verify_task(task) for task in message.tasks)
                 came.set()

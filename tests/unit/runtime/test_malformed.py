@@ -67,7 +67,9 @@ async def test_a_target_goes_on_after_broken_rounds_and_bytes_that_are_no_messag
             await stream.write(GARBAGE)
         later = wire.to_verify_task(verifier_kit.task(source, answer[:1], round_id=2))
         await stream.write(verifier.VerifyBatch(router_id="r1", tasks=[later]).SerializeToString())
-        (last,) = verifier.VerifyBatchResult.FromString(await bounded(stream.read())).results
+        while not (results := verifier.VerifyBatchResult.FromString(await bounded(stream.read())).results):
+            pass  # a heartbeat
+        (last,) = results
         assert tuple(last.verdict.tokens) == answer[1:2]
     assert quiet(caplog)
     assert sum("cannot be decoded" in line for line in caplog.messages) == 1

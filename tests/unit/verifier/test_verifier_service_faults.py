@@ -38,7 +38,8 @@ async def test_a_broken_round_does_not_harm_those_beside_it() -> None:
         await target.open(source)
         stream = target.rounds()
         await stream.write(pb.VerifyBatch(router_id="r1", tasks=[broken, wire.to_verify_task(task(source))]))
-        message = await bounded(stream.read())
+        while (message := await bounded(stream.read())).HasField("heartbeat"):
+            pass
         assert message.results[0].fence == broken.fence
         assert message.results[0].resync.reason == common.Resync.REASON_UNKNOWN_SESSION
         ((result,), _) = await read(stream)
