@@ -27,6 +27,8 @@ from paceline.runtime.apart import panics_as_errors
 REPLACEMENT = "\ufffd"  # stands for bytes that are no text
 _TAIL = 4  # tokens of text that what follows may depend on: a character has at most 4 bytes
 _FALLBACK = re.compile(r"<0x([0-9A-Fa-f]{2})>")
+# CPython's incremental decoder buffers these two bytes as an incomplete character, though nothing can complete them.
+_SURROGATE_PREFIX = re.compile(rb"\xed[\xa0-\xbf]")
 
 
 def _byte_symbols() -> Mapping[str, int]:
@@ -138,7 +140,7 @@ class Detokenizer:
 
     def _decode(self, added: bytes) -> str:
         data = self._partial + added
-        text, used = utf_8_decode(data, "replace", False)
+        text, used = utf_8_decode(data, "replace", _SURROGATE_PREFIX.fullmatch(data[-2:]) is not None)
         self._partial = data[used:]
         if self._owed and used:
             self._owed = False

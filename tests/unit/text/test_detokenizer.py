@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from codecs import getincrementaldecoder
+from itertools import product
 
 import pytest
 from hypothesis import given
@@ -15,6 +16,7 @@ from tests.unit.text.tokenizers_kit import KINDS, Kind
 CODECS = {name: kind.codec for name, kind in KINDS.items()}
 kinds = pytest.mark.parametrize("name", KINDS)
 writing_bytes = pytest.mark.parametrize("codec", [CODECS["byte-level"], CODECS["byte-fallback"], CODECS["unigram"]])
+with_byte_tokens = pytest.mark.parametrize("name", ["byte-level", "byte-fallback", "unigram"])
 TOKENS = st.lists(st.integers(0, 2**16), max_size=12)
 
 
@@ -23,7 +25,8 @@ def one_shot(kind: Kind, prompt: list[int], answer: list[int]) -> str:
     before, whole = kind.bytes_of(prompt), kind.bytes_of(prompt + answer)
     decoder = getincrementaldecoder("utf-8")("replace")
     decoder.decode(before)
-    begun = len(decoder.getstate()[0])
+    pending = decoder.getstate()[0]
+    begun = len(pending) if len(pending.decode(errors="replace")) == 1 else 0  # a surrogate prefix begins nothing
     added = whole[len(before) - begun :]
     text = added.decode(errors="replace")
     completed = not begun or text[:1] != "\ufffd" or added.startswith("\ufffd".encode())
@@ -41,6 +44,39 @@ def test_pieces_are_what_the_answer_adds_to_the_prompt(name: str, prompt: list[i
     prompt, answer = ([token % codec.vocab_size for token in tokens] for tokens in (prompt, answer))
     detokenizer = codec.detokenizer(prompt)
     assert "".join(fed(detokenizer, answer)) + detokenizer.flush() == one_shot(kind, prompt, answer)
+
+
+def byte_tokens(kind: Kind) -> dict[int, int]:
+    """The token of each byte value."""
+    spelled = {kind.says(name): token for name, token in sorted(kind.tokenizer.get_vocab().items())}
+    return {byte: spelled[bytes([byte])] for byte in range(256)}
+
+
+@with_byte_tokens
+@pytest.mark.parametrize(
+    ("prompt", "answer", "text"),
+    [
+        (b"", b"\xed\xa0", "\ufffd\ufffd"),
+        (b"\xed", b"\xbf", "\ufffd"),
+        (b"\xed\xa0", b"", ""),
+        (b"\xed\xa0", b"a", "a"),
+        (b"\xed\x9f", b"\xbf", "\ud7ff"),
+    ],
+)
+def test_a_surrogate_prefix_is_two_invalid_bytes(name: str, prompt: bytes, answer: bytes, text: str) -> None:
+    token = byte_tokens(KINDS[name])
+    assert CODECS[name].decode([token[byte] for byte in answer], prompt=[token[byte] for byte in prompt]) == text
+
+
+@with_byte_tokens
+def test_all_short_sequences_of_utf8_boundary_bytes(name: str) -> None:
+    """Random tokens rarely form overlong, surrogate or out-of-range sequences, so these are enumerated."""
+    token = byte_tokens(KINDS[name])
+    for sequence in product(b" \x80\x90\xa0\xc2\xe0\xed\xf0\xf4\xff", repeat=3):
+        tokens = [token[byte] for byte in sequence]
+        for cut in range(3):
+            prompt, answer = tokens[:cut], tokens[cut:]
+            assert CODECS[name].decode(answer, prompt=prompt) == one_shot(KINDS[name], prompt, answer), (sequence, cut)
 
 
 @kinds

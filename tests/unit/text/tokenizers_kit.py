@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
 
 from paceline.text.codec import TextCodec
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
@@ -65,6 +66,7 @@ def _with_special(tokenizer: Tokenizer) -> Tokenizer:
     return tokenizer
 
 
+@cache
 def _says_bytes(name: str) -> bytes:
     """A byte-level token: printable characters stand for themselves, the other bytes for U+0100 and on."""
     printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
