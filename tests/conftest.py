@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import sys
+import zlib
+
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 from paceline.runtime.compute import wait_briefly
 
 from tests import signals
@@ -11,16 +15,34 @@ from tests import signals
 signals.restore_for_children()
 wait_briefly()  # as the services do, before anything loads torch: threads that spin take the CPUs from those they await
 
-# How long an example takes, or to find one, is the machine's business.
-hypothesis.settings.register_profile(
-    "unhurried", hypothesis.settings(), deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
-)
-hypothesis.settings.load_profile("unhurried")
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Property tests draw the same examples on every run; ``--hypothesis-seed`` selects other ones."""
+    hypothesis.settings.register_profile(
+        "seeded",
+        derandomize=config.getoption("hypothesis_seed") is None,  # it would override the seed
+        database=None,
+        max_examples=config.getoption("examples"),
+        deadline=None,  # no test depends on the machine's speed
+        suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    )
+    hypothesis.settings.load_profile("seeded")
+    # Hypothesis also draws literals from whichever project modules are imported, which makes a seed's examples depend
+    # on test selection and order. It has no setting for this, so keep its pool of literals empty.
+    providers._get_local_constants = lambda: providers._local_constants
+
+
+@pytest.fixture(autouse=True)
+def seed_torch(request: pytest.FixtureRequest) -> None:
+    """Seed torch's global generator for each test, without importing torch where it is not needed."""
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(zlib.crc32(str(request.config.getoption("hypothesis_seed")).encode()))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """See ``tests/scripts``, ``tests/sim`` and ``tests/deploy``."""
     parser.addoption("--seeds", type=int, default=32, help="how many clusters are simulated (default: 32)")
+    parser.addoption("--examples", type=int, default=100, help="per property test, unless it sets its own number")
     parser.addoption("--fleet", action="store_true", help="run the tests marked `fleet` too, which take minutes")
     parser.addoption("--crds", metavar="FOLDER", help="JSON schemas of custom resources, to hold the chart to")
     parser.addoption("--rewrite", action="store_true", help="write the transcripts of interaction scripts anew")

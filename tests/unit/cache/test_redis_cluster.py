@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -28,7 +29,7 @@ BUS = 10_000  # a master talks to others on a port so much higher
 
 
 async def test_a_cluster_is_asked_once_per_shard_and_outlives_a_master() -> None:
-    keys = [os.urandom(32) for _ in range(512)]
+    keys = [random.Random(seed).randbytes(32) for seed in range(512)]
     async with cluster() as (servers, ports), reaching(f"redis://127.0.0.1:{ports[0]}") as shards:
         store = RedisStore(shards)
         assert len(shards._shards) == MASTERS

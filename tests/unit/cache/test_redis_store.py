@@ -97,7 +97,7 @@ async def test_places_are_found_without_records_and_cost_little() -> None:
 
 
 async def test_a_prefix_of_512_blocks_is_looked_up_in_one_round_trip() -> None:
-    keys = [os.urandom(32) for _ in range(512)]
+    keys = [random.Random(seed).randbytes(32) for seed in range(512)]
     async with serving() as server, reaching(server.url) as shards:
         store, index = RedisStore(shards), RedisIndex(shards)
         for key in (*keys[:3], keys[4]):
@@ -151,7 +151,7 @@ async def test_a_server_that_is_flushed_or_closes_connections_costs_only_what_it
 async def test_a_full_server_makes_room() -> None:
     async with serving(max_bytes=16 << 20) as server, reaching(server.url) as shards:
         store = RedisStore(shards)
-        keys = [os.urandom(32) for _ in range(40)]
+        keys = [random.Random(seed).randbytes(32) for seed in range(40)]
         for key in keys:
             assert await store.keep(key, record(key, 1 << 20), None)
         found = await store.fetch(keys)
