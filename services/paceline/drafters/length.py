@@ -21,6 +21,7 @@ _NO_LOOKUP, _LOOKUP_AGREES, _LOOKUP_DIFFERS = range(3)
 _LOOKUP_ODDS = (1.0, 2.5, 0.7)  # prior factor on the odds in each of these cases
 _PRIORS = tuple(odds * level / (odds * level + 1 - level) for odds in _LOOKUP_ODDS for level in _LEVELS)
 _INITIAL_SHARES = (0.05, 0.1, 0.1, 0.1, 0.1, 0.1, 0.15, 0.3, 0.0)
+_ONLY_UNKNOWN = (0.0,) * _UNKNOWN + (1.0,)
 _SHARE_RATE = 1 / 64  # per drafted token
 _RECOVERY_RATE = 1 / 256  # per round, towards the initial shares: a model that is not run cannot show that it improved
 
@@ -41,7 +42,7 @@ class DraftLength:
     def __init__(self, session: DraftSession, acceptance: SessionAcceptance) -> None:
         self._session, self._acceptance = session, acceptance
         self._rejects = session.sampling.rejects
-        self._initial_shares = (0.0,) * _UNKNOWN + (1.0,) if self._rejects else _INITIAL_SHARES
+        self._initial_shares = _ONLY_UNKNOWN if self._rejects else _INITIAL_SHARES
         self._shares = list(self._initial_shares)  # how often each level of confidence occurs
 
     def begin(self, ask: Ask) -> None:
@@ -84,6 +85,8 @@ class DraftLength:
     def add(self, token: int, confidence: float | None) -> None:
         """Record a drafted token and the model's own confidence, if it has one."""
         level = _UNKNOWN if confidence is None or self._rejects else bisect_right(_EDGES, confidence)
+        if level == _UNKNOWN:
+            self._initial_shares, self._shares = _ONLY_UNKNOWN, list(_ONLY_UNKNOWN)
         self._shares[level] += _SHARE_RATE
         lookup = _NO_LOOKUP if not self._hint else _LOOKUP_AGREES if self._hint[0] == token else _LOOKUP_DIFFERS
         self._hint = self._hint[1:] if lookup == _LOOKUP_AGREES else ()

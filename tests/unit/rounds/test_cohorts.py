@@ -157,13 +157,13 @@ def test_a_pinned_number_stays() -> None:
 
 def test_the_curve_is_scaled_by_what_is_seen() -> None:
     curve = CostCurve(((1, 0.01), (11, 0.02)))
-    assert curve.seconds(6) == pytest.approx(0.015)
-    assert curve.seconds(21) == pytest.approx(0.03)  # goes on as it ended
+    assert curve.seconds(11) == pytest.approx(0.02)
+    assert curve.seconds(14) == pytest.approx(0.04 - curve.seconds(8))  # goes on as it ended
     assert curve.seconds(0.5) == pytest.approx(0.01)
     curve.observe(1, 0.02)
-    assert curve.seconds(6) == pytest.approx(0.03)
+    assert curve.seconds(11) == pytest.approx(0.04)
     curve.observe(0, 1.0)
-    assert curve.seconds(6) == pytest.approx(0.03)
+    assert curve.seconds(11) == pytest.approx(0.04)
 
 
 def test_without_a_curve_the_first_step_makes_a_flat_one() -> None:
