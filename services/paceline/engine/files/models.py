@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import gc
 import hashlib
 import os
 import re
@@ -296,6 +297,7 @@ def _fetch_hub(repo: str, say: Progress, *, revision: str | None = None, into: P
         folder = Path(download(allow_patterns=["*.safetensors", *BESIDE]))
         if not any(folder.glob("*.safetensors")):  # older models are pickled
             folder = Path(download(allow_patterns=["pytorch_model*.bin", *BESIDE]))
+        gc.collect()  # the hub client's progress bars redraw over later output until they are collected
         return folder
     except (OSError, ValueError) as error:  # the hub's own errors are both
         reason = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
