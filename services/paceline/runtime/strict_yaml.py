@@ -27,13 +27,15 @@ def load_yaml(text: str, *, secret: bool = False) -> Any:
         if root is None:
             return None
         _require_unique_keys(root, secret=secret)
-        return loader.construct_document(root)  # type: ignore[no-untyped-call]
+        return loader.construct_document(root)
     except YamlError:
         raise
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         place = f"line {mark.line + 1}, column {mark.column + 1}" if mark else "syntax error"
         problem = ", ".join(filter(None, (error.context, error.problem)))
+        if (space := text.find("\N{NO-BREAK SPACE}")) >= 0:  # invisible, and common in text pasted from a web page
+            place += f" (there is a no-break space on line {len(text[: space + 1].splitlines())})"
         raise YamlError(place if secret else f"{place}: {problem}") from None
     except RecursionError:
         raise YamlError("it is nested too deeply") from None

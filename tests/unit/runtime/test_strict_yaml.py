@@ -42,6 +42,11 @@ def test_a_syntax_error_does_not_quote_the_line() -> None:
     assert "hunter2" not in str(caught.value)
 
 
+def test_a_no_break_space_is_pointed_out() -> None:
+    with pytest.raises(YamlError, match="no-break space on line 1"):
+        load_yaml("a:\N{NO-BREAK SPACE}1\nb: 2")
+
+
 def test_no_module_bypasses_the_loader() -> None:
     for path in Path(paceline.__file__).parent.rglob("*.py"):
         assert not any(call in path.read_text(encoding="utf-8") for call in ("yaml.safe_load", "yaml.load")), path
