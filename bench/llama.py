@@ -21,6 +21,7 @@ import time
 import zipfile
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -61,12 +62,40 @@ def _fetch_gguf(staging: Path) -> Path:
     return folder
 
 
+@dataclass(frozen=True, slots=True)
+class Drafting:
+    """llama.cpp's own speculation: up to ``n_max`` tokens of a draft model, while their probability is ``p_min``."""
+
+    gguf: str
+    n_max: int
+    p_min: float
+
+
+@dataclass(frozen=True, slots=True)
+class Completion:
+    """One greedy answer, timed by llama.cpp itself."""
+
+    text: str
+    tokens: int
+    prefill_s: float
+    decode_s: float
+    drafted: int
+    accepted: int
+
+    @property
+    def rate(self) -> float:
+        """Tokens per second after the first token, which the prefill yields."""
+        return (self.tokens - 1) / self.decode_s
+
+
 class LlamaCpp:
     """A server with so many slots: streams it works on at once. ``async with`` starts it and leaves no process."""
 
-    def __init__(self, gguf: str, *, threads: int, slots: int) -> None:
+    def __init__(self, gguf: str, *, threads: int, slots: int, drafting: Drafting | None = None) -> None:
         self.slots = slots
         self._command = [sys.executable, "-m", "bench.llama", gguf, f"--threads={threads}", f"--slots={slots}"]
+        if drafting is not None:
+            self._command.append(f"--drafting={json.dumps(asdict(drafting))}")
         self._process: asyncio.subprocess.Process | None = None
 
     async def __aenter__(self) -> Self:
@@ -88,18 +117,32 @@ class LlamaCpp:
 
     async def speed(self, prompts: Sequence[Prompt], tokens: int) -> float:
         """Tokens per second of greedy answers to all prompts at once, each of ``tokens``, reading prompts included."""
+        told = await self._request(prompts, tokens, ignore_eos=True)
+        count = sum(each["tokens"] for each in told["answers"])
+        if count != len(prompts) * tokens:
+            raise RuntimeError(f"llama.cpp: expected {len(prompts)} answers of {tokens} tokens, got {count}")
+        return float(count / told["seconds"])
+
+    async def complete(self, prompt: Prompt, max_tokens: int) -> Completion:
+        """One greedy answer, which may end early."""
+        return Completion(**(await self._request([prompt], max_tokens, ignore_eos=False))["answers"][0])
+
+    @property
+    def pid(self) -> int:
+        """Of the running server."""
+        assert self._process is not None
+        return self._process.pid
+
+    async def _request(self, prompts: Sequence[Prompt], tokens: int, *, ignore_eos: bool) -> Any:
         longest = max(map(len, prompts))
         if longest + tokens > CONTEXT:
             raise ValueError(f"expected prompts of at most {CONTEXT - tokens} tokens, got {longest}")
         assert self._process is not None
         assert self._process.stdin is not None
-        asked = {"prompts": [list(prompt) for prompt in prompts], "tokens": tokens}
+        asked = {"prompts": [list(prompt) for prompt in prompts], "tokens": tokens, "ignore_eos": ignore_eos}
         self._process.stdin.write(json.dumps(asked).encode() + b"\n")
         await self._process.stdin.drain()
-        told = json.loads(await self._line(_ANSWER_LIMIT_S))
-        if told["tokens"] != len(prompts) * tokens:
-            raise RuntimeError(f"llama.cpp: expected {len(prompts)} answers of {tokens} tokens, got {told['tokens']}")
-        return float(told["tokens"] / told["seconds"])
+        return json.loads(await self._line(_ANSWER_LIMIT_S))
 
     async def _line(self, limit_s: float) -> bytes:
         assert self._process is not None
@@ -123,22 +166,22 @@ class LlamaCpp:
 # In the process of its own ------------------------------------------------------------------------------------------
 
 
-def serve(gguf: str, *, threads: int, slots: int) -> None:
-    """Answer ``{"prompts", "tokens"}`` lines with ``{"tokens", "seconds"}`` lines until there are no more."""
+def serve(gguf: str, *, threads: int, slots: int, drafting: Drafting | None) -> None:
+    """Answer ``{"prompts", "tokens", "ignore_eos"}`` lines with ``{"answers", "seconds"}`` lines."""
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # whatever else is printed is for people
-    server = _server(gguf, threads=threads, slots=slots)
+    server = _server(gguf, threads=threads, slots=slots, drafting=drafting)
     print("ready", file=answers, flush=True)
     for line in sys.stdin:
         asked = json.loads(line)
         started = time.perf_counter()
         with ThreadPoolExecutor(len(asked["prompts"])) as streams:
-            counts = list(streams.map(partial(_answer, server, asked["tokens"]), asked["prompts"]))
-        told = {"tokens": sum(counts), "seconds": time.perf_counter() - started}
+            done = list(streams.map(partial(_answer, server, asked["tokens"], asked["ignore_eos"]), asked["prompts"]))
+        told = {"answers": [asdict(each) for each in done], "seconds": time.perf_counter() - started}
         print(json.dumps(told), file=answers, flush=True)
 
 
-def _server(gguf: str, *, threads: int, slots: int) -> Any:
+def _server(gguf: str, *, threads: int, slots: int, drafting: Drafting | None) -> Any:
     llama: Any = importlib.import_module(_MODULE)
     options = llama.CommonParams()
     options.model.path = gguf
@@ -148,15 +191,28 @@ def _server(gguf: str, *, threads: int, slots: int) -> Any:
     options.cache_prompt = options.cache_idle_slots = False
     options.cache_ram_mib = 0
     options.verbosity = 0
+    if drafting is not None:
+        options.speculative.types = [llama.common_speculative_type.COMMON_SPECULATIVE_TYPE_DRAFT_SIMPLE]
+        draft = options.speculative.draft
+        draft.mparams.path, draft.n_max, draft.p_min = drafting.gguf, drafting.n_max, drafting.p_min
+        draft.cpuparams.n_threads = draft.cpuparams_batch.n_threads = threads
     return llama.Server(options)
 
 
-def _answer(server: Any, tokens: int, prompt: list[int]) -> int:
-    asked = {"prompt": prompt, "n_predict": tokens, "ignore_eos": True, "cache_prompt": False}
+def _answer(server: Any, tokens: int, ignore_eos: bool, prompt: list[int]) -> Completion:
+    asked = {"prompt": prompt, "n_predict": tokens, "ignore_eos": ignore_eos, "cache_prompt": False}
     told = server.handle_completions({**asked, "temperature": 0.0, "samplers": ["top_k"], "top_k": 1})
     if "usage" not in told:
         raise RuntimeError(f"llama.cpp: expected an answer, got {told}")
-    return int(told["usage"]["completion_tokens"])
+    timings = told["timings"]
+    return Completion(
+        text=told["choices"][0]["text"],
+        tokens=told["usage"]["completion_tokens"],
+        prefill_s=timings["prompt_ms"] / 1e3,
+        decode_s=timings["predicted_ms"] / 1e3,
+        drafted=timings.get("draft_n", 0),
+        accepted=timings.get("draft_n_accepted", 0),
+    )
 
 
 def main() -> int:
@@ -164,8 +220,9 @@ def main() -> int:
     options.add_argument("gguf")
     options.add_argument("--threads", type=int, required=True)
     options.add_argument("--slots", type=int, required=True)
+    options.add_argument("--drafting", type=lambda text: Drafting(**json.loads(text)), metavar="JSON")
     arguments = options.parse_args()
-    serve(arguments.gguf, threads=arguments.threads, slots=arguments.slots)
+    serve(arguments.gguf, threads=arguments.threads, slots=arguments.slots, drafting=arguments.drafting)
     return 0
 
 
