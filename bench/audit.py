@@ -169,8 +169,9 @@ async def kill(folder: Path) -> bool:
     recorded = {each.request["request_id"]: {t.index: t.id for t in each.tokens()} for each in answers(folder, bool)}
     tokens = [recorded[each.started.request_id].get(t.index) == t.id for each in got for t in each.tokens]
     resumes, marked = sum(each.resumes for each in got), sum(each.unaudited for each in got)
+    complete = bool(tokens) and all(tokens)
     return stats.bars({
-        f"tokens with their record: {sum(tokens)} of {len(tokens)}; {resumes} resumes, {marked} marked": all(tokens),
+        f"tokens with their record: {sum(tokens)} of {len(tokens)}; {resumes} resumes, {marked} marked": complete,
         f"{len(files_of(folder))} files as written:": not findings(folder) and resumes > 0,
     })  # fmt: skip
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import statistics
 import subprocess
 import sys
 import time
@@ -183,7 +184,7 @@ async def lookups(shards: Shards) -> bool:
             await look(keys)
             cpu_ms.append(1e3 * (time.process_time() - began))
         each = (shards.counts.round_trips - trips) / LOOKUPS
-        good = each <= ROUND_TRIPS_BAR and min(cpu_ms) <= CPU_BAR_MS  # others on the machine only add to it
+        good = each <= ROUND_TRIPS_BAR and statistics.median(cpu_ms) <= CPU_BAR_MS
         print(f"bar: {what} of {BLOCKS} blocks in at most {ROUND_TRIPS_BAR} round trips and {CPU_BAR_MS:g} ms of CPU: "
               f"{each:g} and {stats.spread(cpu_ms)} {'met' if good else 'MISSED'}")  # fmt: skip
         met &= good

@@ -142,7 +142,7 @@ async def measure(arguments: Namespace) -> bool:
     met &= stats.at_least("near repeats over plain decoding", stats.ratio(near[1].speeds, near[0].speeds), NEAR_BAR)
     cost = stats.ratio(plain.costs, drafted.costs)
     met &= stats.at_least("never seen before, tokens per CPU second over plain decoding's", cost, UNSEEN_BAR)
-    same = bench.differing == 0
+    same = bench.compared > 0 and bench.differing == 0
     print(f"bar: answers that differ from plain decoding: {bench.differing} of {bench.compared} tokens compared "
           f"{'met' if same else 'MISSED'}")  # fmt: skip
     return met and same

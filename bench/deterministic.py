@@ -107,7 +107,7 @@ def main() -> int:
             print(f"other mode: {others} of {all_tokens} tokens differ")
             print(f"deterministic mode takes {seconds / other_seconds:.2f} times as long as the other")
         print(f"deterministic: {differing} of {tokens} tokens differ between {len(SETTINGS)} settings")
-    return 0 if not differing or not arguments.check else 1
+    return 0 if (tokens and not differing) or not arguments.check else 1
 
 
 if __name__ == "__main__":

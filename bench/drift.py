@@ -180,9 +180,10 @@ async def drift(stage: Stage) -> dict[str, bool]:
     enough = stage.rounds.total() + 150
     await stage.serve("back", lambda: stage.rounds.total() > enough)
     fired = stage.events.get("fired", [])
+    full_speed = stats.at_least("off: tokens/s over plain decoding's", off, 0.95)
     return {
         f"fires once, within {FIRES_WITHIN} rounds: {fired}": len(fired) == 1 and fired[0] <= FIRES_WITHIN,
-        f"off: {drafted} rounds with drafts, tokens/s over plain decoding's {off}": not drafted and off.high >= 0.95,
+        f"off: at that speed, and no round with drafts: {drafted}": full_speed and not drafted,
         "comes back:": "recovered" in stage.events and stage.rounds.total() > enough,
     }
 
@@ -232,7 +233,8 @@ async def calm(stage: Stage, rounds: int) -> dict[str, bool]:
 
     await asyncio.gather(*(client() for _ in range(16)))
     alarms = len(stage.events.get("fired", ()))
-    return {f"at most one alarm in {stage.rounds.total()} rounds of {next(seeds)} answers: {alarms}": alarms <= 1}
+    total = stage.rounds.total()
+    return {f"at most one alarm in {total} rounds of {next(seeds)} answers: {alarms}": total > 0 and alarms <= 1}
 
 
 async def shown(part: str, rounds: int) -> bool:

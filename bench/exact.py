@@ -68,7 +68,7 @@ async def against_reference(arguments: Namespace) -> bool:
         f"transformers generate: {differences} differences, {ties} ties",
         flush=True,
     )
-    return differences == 0 and ties <= MAX_TIES
+    return tokens > 0 and differences == 0 and ties <= MAX_TIES
 
 
 def settings() -> list[tuple[str, SpeculationParams, int]]:
@@ -109,7 +109,7 @@ async def between_settings(arguments: Namespace) -> bool:
                 total += report(f"{kind}, {name}", got, expected)
                 tokens += sum(len(answer.tokens) for answer in got)
     print(f"(b) bfloat16 deterministic: {total} of {tokens} tokens differ between {2 * len(settings())} settings")
-    return total == 0
+    return tokens > 0 and total == 0
 
 
 def main() -> int:

@@ -159,6 +159,8 @@ class Peers:
         if self.llamas:
             met &= over_llama("1 session", self.one, LLAMA_BARS[0])
             met &= over_llama(f"{SESSIONS} sessions", self.many, LLAMA_BARS[1])
+        else:
+            met &= stats.at_least("1 session, over llama.cpp", None, LLAMA_BARS[0])
         return met
 
 

@@ -63,7 +63,7 @@ def main() -> int:
             count, total = differing_tokens(got, expected), sum(len(answer.tokens) for answer in got)
             differing += count
             print(f"{name}: {total} tokens in {time.perf_counter() - started:.0f} s, {count} differ from {names[0]}'s")
-        met = len(names) > 1 and not differing
+        met = len(names) > 1 and bool(expected) and not differing
         print(f"bar: no token differs between {', '.join(names)}: {differing} {'met' if met else 'MISSED'}")
     return 0 if met or not arguments.check else 1
 

@@ -135,12 +135,11 @@ def same(seen: dict[str, list[Answer]]) -> bool:
 
 
 def compared(name: str, ours: Sequence[Answer], theirs: Sequence[Answer], bar: float) -> bool:
-    """Whether a bar is met; with few answers there is none."""
+    """Whether a bar is met; with few answers the estimate has no interval."""
     pairs = [each.seconds for each in ours], [each.seconds for each in theirs]
     if len(ours) >= stats.MIN_REPEATS:
         return stats.at_most(name, stats.ratio(*pairs), bar)
-    print(f"{name}: {sum(pairs[0]) / sum(pairs[1]):.3g}; the bar is {bar:g}, and takes {stats.MIN_REPEATS} requests")
-    return True
+    return stats.at_most(name, sum(pairs[0]) / sum(pairs[1]) if ours else None, bar)
 
 
 # Killed in the middle -------------------------------------------------------------------------------------------------

@@ -165,18 +165,16 @@ class Bench:
     async def _worst(self) -> bool:
         suspects = sorted(self.cases, key=lambda case: case.ratio)[: self.arguments.suspects]
         if not suspects:
-            print(f"whether a prompt is below {WORST_BAR:g} is not measured without --suspects")
-            return True
+            return stats.at_least("worst prompt (needs --suspects)", None, WORST_BAR)
         fresh = [Case(case.domain, case.turns) for case in suspects]
         await self.pairs(fresh, AGAIN, "the worst again")
-        met = True
+        ratios = []
         print(f"the {len(fresh)} prompts that looked worst, {AGAIN} fresh pairs each (95 % intervals)")
         for before, case in zip(suspects, fresh, strict=True):
             again = stats.ratio([each.seconds for each in case.plain], [each.seconds for each in case.auto])
             print(f"  {case.name}: first {before.ratio:.3f}, again {again}")
-            met &= again.high >= WORST_BAR
-        print(f"bar: no prompt below {WORST_BAR:g}: {'met' if met else 'MISSED'}")
-        return met
+            ratios.append(again)
+        return stats.at_least("worst prompt", min(ratios, key=float), WORST_BAR)
 
     async def over_hugging_face(self, rivals: HuggingFace) -> bool:
         """What is served against transformers' plain greedy ``generate``."""
@@ -233,7 +231,7 @@ class Bench:
 
     def equality(self) -> bool:
         """Whether every answer compared was plain decoding's."""
-        met = self.differing == 0
+        met = self.compared > 0 and self.differing == 0
         print(f"\nbar: answers that differ from plain decoding: {self.differing} of {self.compared} tokens compared "
               f"{'met' if met else 'MISSED'}")  # fmt: skip
         return met

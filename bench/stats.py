@@ -21,6 +21,9 @@ class Interval:
     low: float
     high: float
 
+    def __float__(self) -> float:
+        return float(self.value)
+
     def __str__(self) -> str:
         return f"{self.value:.3g} [{self.low:.3g}, {self.high:.3g}]"
 
@@ -37,6 +40,18 @@ def ratio(numerator: Sequence[float], denominator: Sequence[float]) -> Interval:
     spread = statistics.stdev(logs) / math.sqrt(len(logs))
     reach = float(scipy_stats.t.ppf(0.975, len(logs) - 1)) * spread
     return Interval(math.exp(mean), math.exp(mean - reach), math.exp(mean + reach))
+
+
+def median(values: Sequence[float]) -> Interval | float | None:
+    """The median with a distribution-free interval from order statistics.
+
+    Fewer than six values have no such 95 % interval and give the bare median; no values give None.
+    """
+    if not values:
+        return None
+    ordered, middle = sorted(values), statistics.median(values)
+    rank = int(scipy_stats.binom.ppf(0.025, len(values), 0.5))
+    return Interval(middle, ordered[rank - 1], ordered[-rank]) if rank else middle
 
 
 def interleaved(repeats: int, *works: Callable[[], object]) -> list[list[float]]:
@@ -68,21 +83,28 @@ def millis(seconds: Sequence[float]) -> str:
 
 
 def bars(met: Mapping[str, bool]) -> bool:
-    """Print bars that need no interval; whether all are met."""
+    """Print bars that need no interval; whether there are any and all are met."""
     for words, holds in met.items():
         print(f"bar: {words} {'met' if holds else 'MISSED'}", flush=True)
-    return all(met.values())
+    return bool(met) and all(met.values())
 
 
-def at_most(name: str, interval: Interval, bar: float) -> bool:
-    """Print a bar; it is missed only when even the low end of the interval lies above it."""
-    met = interval.low <= bar
-    print(f"bar: {name} at most {bar:g}: {interval} {'met' if met else 'MISSED'}")
-    return met
+def at_most(name: str, estimate: Interval | float | None, bar: float) -> bool:
+    """Print an upper bar; whether the estimate meets it. None stands for no data, which fails."""
+    return _judge(f"{name} at most {bar:g}", estimate, lambda value: value <= bar)
 
 
-def at_least(name: str, interval: Interval, bar: float) -> bool:
-    """Print a bar; it is missed only when even the high end of the interval lies below it."""
-    met = interval.high >= bar
-    print(f"bar: {name} at least {bar:g}: {interval} {'met' if met else 'MISSED'}")
+def at_least(name: str, estimate: Interval | float | None, bar: float) -> bool:
+    """Print a lower bar; whether the estimate meets it. None stands for no data, which fails."""
+    return _judge(f"{name} at least {bar:g}", estimate, lambda value: value >= bar)
+
+
+def _judge(name: str, estimate: Interval | float | None, meets: Callable[[float], bool]) -> bool:
+    """The estimate decides: judging by the favourable end of the interval would let noise pass a bar."""
+    if estimate is None or not math.isfinite(estimate):
+        return bars({f"{name}: no data": False})
+    met = meets(float(estimate))
+    straddles = isinstance(estimate, Interval) and meets(estimate.low) != meets(estimate.high)
+    figure = str(estimate) if isinstance(estimate, Interval) else f"{estimate:.3g}"
+    print(f"bar: {name}: {figure} {'met' if met else 'MISSED'}{' (inconclusive)' if straddles else ''}", flush=True)
     return met

@@ -95,7 +95,7 @@ def measure(phoenix: Path, jaeger: Path, stack: ExitStack) -> bool:
     of_jaeger = [
         tuple(each.values())[:4] for each in json.loads(subprocess.check_output([*asking, "--json"]))["tokens"]
     ]
-    return stats.bars(
+    return bool(streamed) and stats.bars(
         {"Phoenix has every token as it was streamed:": of_phoenix == streamed, "so has Jaeger:": of_jaeger == streamed}
     )
 

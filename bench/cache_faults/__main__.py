@@ -78,7 +78,7 @@ def judge(streams: Sequence[Stream], plain: Phase, phases: Sequence[Phase]) -> b
     counts = {phase.name: phase.counts for phase in phases}
     unnoticed = [fault.name for fault in FAULTS if not fault.shows_in(counts[fault.name])]
     bars = {
-        f"answers lost or different: {len(wrong)} of {len(answers)}": not wrong,
+        f"answers lost or different: {len(wrong)} of {len(answers)}": bool(answers) and not wrong,
         f"first tokens after {first_s:.2f} s, at most {first_bar:.2f}": first_s <= first_bar,
         f"no token more than {gap_s:.2f} s after the one before, at most {gap_bar:.2f}": gap_s <= gap_bar,
         f"faults that no counter tells: {', '.join(unnoticed) or 'none'}": not unnoticed,

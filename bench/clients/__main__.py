@@ -150,7 +150,7 @@ async def measure(arguments: argparse.Namespace) -> bool:
         tried += await against_cluster(wanted, options, arguments)
     print(f"{'client':30}{'version':10}{'what it was to do':36}")
     print(*tried, sep="\n")
-    return all(not each.wrong for each in tried)
+    return bool(tried) and all(not each.wrong for each in tried)
 
 
 def main() -> int:
