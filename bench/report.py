@@ -32,12 +32,20 @@ def begun(
     path, *given = sys.argv if argv is None else argv
     arguments = options.parse_args(given)
     name = Path(path).parent.name if Path(path).stem == "__main__" else Path(path).stem
-    file = results / f"{name}-{machine.slug(processor().name)}.txt"
-    with copied(file) if arguments.report else nullcontext():
-        words = (Path(each).name if each.startswith("../") else each for each in given)  # nobody else has those folders
-        print(" ".join(["python -m", f"bench.{name}", *words]))
-        print("\n".join(machine.description(getattr(arguments, "threads", None))), flush=True)
+    with copied(file_of(name, results)) if arguments.report else nullcontext():
+        print(header(name, given, getattr(arguments, "threads", None)), flush=True)
         yield arguments
+
+
+def file_of(name: str, results: Path = RESULTS) -> Path:
+    """Where a report from this processor is stored."""
+    return results / f"{name}-{machine.slug(processor().name)}.txt"
+
+
+def header(name: str, given: Sequence[str], threads: int | None = None) -> str:
+    """The command and the machine. Paths outside the repository are cut to their names: nobody else has them."""
+    words = (Path(each).name if each.startswith(("../", "/")) else each for each in given)
+    return "\n".join([" ".join(["python -m", f"bench.{name}", *words]), *machine.description(threads)])
 
 
 @contextmanager

@@ -1,0 +1,69 @@
+"""The cost of a draft token against the time to read the draft model's weights."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import statistics
+from collections.abc import Mapping
+from functools import cache
+from typing import Any
+
+from paceline.engine.files import models
+from safetensors import safe_open
+
+from bench import stats
+from bench.pair.testbed import Testbed
+from bench.roofline.probe import Probe, Stream
+
+BAR = 1.3
+K, ROUNDS, PROMPTS = 4, 6, 10
+_READS, _IDLE_S = 9, 0.5
+
+
+def weight_bytes(engine: Mapping[str, Any]) -> int:
+    """Bytes that one draft step reads: the layers' matrices and the output head, without quantisation scales."""
+    full = 4 if engine["dtype"] == "float32" else 2
+    formats = {"": (full, full), "int8": (1, 1), "w8a8": (1, 1), "int4": (0.5, 1)}
+    layer_bytes, head_bytes = formats[engine["weights"]]
+    layers, head = _parameters(engine["model"])
+    return int(layers * layer_bytes + head * head_bytes)
+
+
+@cache
+def _parameters(model: str) -> tuple[int, int]:
+    """Of the layers and of the output head, which has the embedding's shape whether tied or not."""
+    sizes = {}
+    for path in models.fetch(model).glob("*.safetensors"):
+        with safe_open(path, "pt") as file:
+            sizes |= {name: math.prod(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
+    return sum(size for name, size in sizes.items() if ".layers." in name), sizes["model.embed_tokens.weight"]
+
+
+@cache
+def _memory(size: int, threads: int) -> Stream:
+    return Stream(Probe(threads), size)
+
+
+async def read_seconds(bed: Testbed) -> float:
+    """The time to read the draft's weights at the bandwidth that all the target's threads reach now."""
+    await asyncio.sleep(_IDLE_S)  # a cancelled request's last step would lower the bandwidth
+    size = weight_bytes(bed.engine("draft"))
+    memory = _memory(size, bed.engine("verifier")["threads"])
+    return size / statistics.median(memory.rate() for _ in range(_READS))
+
+
+async def draft_token(bed: Testbed) -> bool:
+    """The router's draft wait per drafted token, paired with a bandwidth measurement for each prompt."""
+    prompts, size = bed.prompts[:PROMPTS], weight_bytes(bed.engine("draft"))
+    waits, reads, late = [], [], 0
+    for prompt in prompts:
+        window = await bed.client.steady_rounds(prompt, K, ROUNDS)
+        drafted, late = window["drafted_tokens"], late + window["missed_drafts"]
+        waits.append(window["draft_wait_us"] / 1e6 / drafted if drafted else math.inf)
+        reads.append(await read_seconds(bed))
+    print(f"drafter model, K = {K}, {len(prompts)} prompts x {ROUNDS} rounds, {late} late drafts")
+    print(f"draft wait per drafted token: {stats.millis(waits)} ms")
+    print(f"reading {size / 1e6:.0f} MB at {size / statistics.median(reads) / 1e9:.1f} GB/s: {stats.millis(reads)} ms")
+    ratios = [wait / read for wait, read in zip(waits, reads, strict=True)]
+    return stats.at_most("draft token over the time to read the draft's weights", stats.median(ratios), BAR)

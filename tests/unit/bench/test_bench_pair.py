@@ -1,0 +1,85 @@
+"""The pair benchmark's arithmetic, prompts and failure handling."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bench import report
+from bench.arguments import prompts
+from bench.pair import workload
+from bench.pair.__main__ import main
+from bench.pair.ceiling import excuses, oracle_rate
+from bench.pair.client import Answer, decode_rate
+from bench.pair.pairs import alternating, identical
+
+
+def test_decode_rate_leaves_out_the_whole_first_chunk() -> None:
+    assert Answer(0, [10, 10, 10, 11, 11, 12]).rate == 1.5
+    with pytest.raises(ValueError, match="no decode rate"):
+        decode_rate([Answer(0, [10, 10])])
+
+
+def test_decode_rate_of_a_batch_starts_after_the_last_prefill() -> None:
+    assert decode_rate([Answer(0, [1, 2, 6]), Answer(0, [5, 6, 7])]) == 1.5
+
+
+@pytest.mark.parametrize(
+    ("hits", "costs", "draft_s", "seconds"),
+    [
+        ("0000", {1: 1, 4: 1.3}, 0, 4),
+        ("1111", {1: 1, 4: 1.3}, 0.1, 1.6),
+        ("1011", {1: 1, 4: 1.3}, 0, 2.2),
+        ("1111", {1: 1, 4: 1.3}, 2, 4),
+        ("1111", {1: 1, 2: 1, 3: 5, 4: 5}, 0, 2),
+        ("10", {1: 1, 2: 1.5, 3: 1.2}, 0, 1.2),
+    ],
+)
+def test_the_oracle_takes_the_cheapest_rounds(
+    hits: str, costs: dict[int, float], draft_s: float, seconds: float
+) -> None:
+    assert oracle_rate([each == "1" for each in hits], costs, draft_s) == pytest.approx(len(hits) / seconds)
+
+
+def test_a_miss_is_excused_only_close_to_a_ceiling_below_the_bar() -> None:
+    assert excuses(1.9, ceiling=2.0, bar=2.2)
+    assert not excuses(1.7, ceiling=2.0, bar=2.2)
+    assert not excuses(2.15, ceiling=2.25, bar=2.2)
+
+
+def test_changed_missing_and_absent_tokens_fail() -> None:
+    plain = Answer(0, tokens=[1, 2])
+    assert identical([(plain, Answer(0, tokens=[1, 2]))])
+    assert not identical([(plain, Answer(0, tokens=[1, 3]))])
+    assert not identical([(plain, Answer(0, tokens=[1]))])
+    assert not identical([])
+
+
+def test_order_alternates() -> None:
+    assert [alternating(turn, "ab")[0] for turn in range(3)] == ["a", "b", "a"]
+
+
+def test_held_out_prompts_are_even_and_not_in_the_tuning_set() -> None:
+    held_out = workload.load(workload.HELD_OUT, 4)
+    assert [each.kind for each in held_out] == ["chat", "code", "json", "math", "stories"] * 4
+    assert len({each.text for each in held_out}.difference(*prompts().values())) == 20
+
+
+def test_long_prompts_differ_from_the_first_word() -> None:
+    assert len({workload.lengthened(workload.WARM_UP, 50).system.split()[0] for _ in range(3)}) == 3
+
+
+@pytest.mark.parametrize("option", ["--cases=nothing", "--per-kind=0", "--per-kind=5", "--prompts=nowhere"])
+def test_bad_options_are_refused(option: str) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main([option])
+
+
+def test_a_crash_fails_its_case_and_keeps_the_others(tmp_path: Path) -> None:
+    kept = report.file_of("pair_demo", tmp_path)
+    kept.write_text("earlier")
+    assert main(["--check", "--report", "--cases=greedy,long", "--set=router.unknown=1"], tmp_path) == 1
+    assert kept.read_text() == "earlier"
+    for name in ("greedy", "long"):
+        assert "InvalidRequest MISSED" in report.file_of(f"pair_{name}", tmp_path).read_text()
