@@ -63,7 +63,7 @@ def forward(drafter: HiddenDrafter, batch: Sequence[SampleBlocks]) -> Tensor:
     """Rows of all blocks, [sum of A, K, H]."""
     device = drafter.fc.weight.device
     lengths = [len(blocks.states) for blocks in batch]
-    projected = drafter.project(torch.cat([blocks.states for blocks in batch]).to(device))
+    projected = drafter.project(torch.cat([blocks.states for blocks in batch]).to(device, drafter.lm_head.dtype))
     positions = torch.cat([torch.arange(length) for length in lengths]).to(device)
     keys, values = drafter.context(projected, positions)
     size = drafter.config.block_size

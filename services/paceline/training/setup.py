@@ -19,6 +19,7 @@ from paceline.engine.numerics import fingerprint
 from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.config import WEIGHTS
 from paceline.training import fresh
+from paceline.training.precision import compute_dtype
 from paceline.training.recipe import Recipe
 from paceline.training.samples import SampleSet
 from paceline.training.targets import TargetDistributions
@@ -75,7 +76,7 @@ def _new(recipe: Recipe, samples: SampleSet, target: models.LocalModel, at: Surr
 def _trained(folder: Path, target: models.LocalModel) -> HiddenDrafter:
     """A drafter of before, to be trained on."""
     drafter = checkpoint.load(folder, target, dtype=torch.float32).requires_grad_(True)
-    for name in ("embed_tokens", "lm_head"):  # frozen: bfloat16 is what they are multiplied in
+    for name in ("embed_tokens", "lm_head"):  # frozen, and rounded as in a new drafter
         setattr(drafter, name, getattr(drafter, name).to(torch.bfloat16))
     return drafter
 
@@ -109,7 +110,9 @@ def _trainer(
     at: Surroundings, recipe: Recipe, drafter: HiddenDrafter, samples: SampleSet, target: models.LocalModel
 ) -> Trainer:
     drafter.to(at.device)
-    head = TargetWeights(target.folder).head().to(torch.bfloat16).to(at.device)
+    dtype = compute_dtype(at.device)
+    drafter.lm_head = drafter.lm_head.to(dtype)
+    head = TargetWeights(target.folder).head().to(at.device, dtype)
     name = f"targets-{at.workers.rank}.bin" if at.workers.count > 1 else "targets.bin"
     distributions = TargetDistributions(head, drafter.vocabulary, samples.lengths, at.out / name)
     return Trainer(at.out, recipe, drafter, samples, distributions, workers=at.workers)

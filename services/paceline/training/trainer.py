@@ -225,4 +225,5 @@ class Trainer:
         return self._elapsed + self._clock() - self._began
 
     def _autocast(self) -> Any:
-        return torch.autocast(self.drafter.fc.weight.device.type, dtype=torch.bfloat16)
+        head = self.drafter.lm_head
+        return torch.autocast(head.device.type, dtype=torch.bfloat16, enabled=head.dtype == torch.bfloat16)
