@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import statistics
-from collections.abc import Mapping
 from functools import cache
-from typing import Any
 
+from paceline.drafters.selection import draft_weights
 from paceline.engine.files import models
+from paceline.runtime.config import DraftConfig
 from safetensors import safe_open
 
 from bench import stats
@@ -21,12 +21,14 @@ K, ROUNDS, PROMPTS = 4, 6, 10
 _READS, _IDLE_S = 9, 0.5
 
 
-def weight_bytes(engine: Mapping[str, Any]) -> int:
+def weight_bytes(config: DraftConfig) -> int:
     """Bytes that one draft step reads: the layers' matrices and the output head, without quantisation scales."""
-    full = 4 if engine["dtype"] == "float32" else 2
+    engine = config.engine
+    assert engine is not None
+    full = 4 if engine.dtype == "float32" else 2
     formats = {"": (full, full), "int8": (1, 1), "w8a8": (1, 1), "int4": (0.5, 1)}
-    layer_bytes, head_bytes = formats[engine["weights"]]
-    layers, head = _parameters(engine["model"])
+    layer_bytes, head_bytes = formats[draft_weights(config)]
+    layers, head = _parameters(engine.model)
     return int(layers * layer_bytes + head * head_bytes)
 
 
@@ -48,14 +50,14 @@ def _memory(size: int, threads: int) -> Stream:
 async def read_seconds(bed: Testbed) -> float:
     """The time to read the draft's weights at the bandwidth that all the target's threads reach now."""
     await asyncio.sleep(_IDLE_S)  # a cancelled request's last step would lower the bandwidth
-    size = weight_bytes(bed.engine("draft"))
+    size = weight_bytes(bed.draft_config)
     memory = _memory(size, bed.engine("verifier")["threads"])
     return size / statistics.median(memory.rate() for _ in range(_READS))
 
 
 async def draft_token(bed: Testbed) -> bool:
     """The router's draft wait per drafted token, paired with a bandwidth measurement for each prompt."""
-    prompts, size = bed.prompts[:PROMPTS], weight_bytes(bed.engine("draft"))
+    prompts, size = bed.prompts[:PROMPTS], weight_bytes(bed.draft_config)
     waits, reads, late = [], [], 0
     for prompt in prompts:
         window = await bed.client.steady_rounds(prompt, K, ROUNDS)

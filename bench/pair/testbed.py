@@ -15,6 +15,7 @@ import httpx
 import yaml
 from paceline.local.cache import OWN
 from paceline.local.cluster import ClusterSpec, LocalCluster
+from paceline.runtime.config import DraftConfig, load
 
 from bench.pair import workload
 from bench.pair.client import DEFAULT, PLAIN, Client
@@ -43,6 +44,10 @@ class Testbed:
     def engine(self, service: str) -> Any:
         """The engine section of the configuration a worker was started with."""
         return yaml.safe_load((self.cluster.log_dir / f"{service}-0.yaml").read_text())["engine"]
+
+    @property
+    def draft_config(self) -> DraftConfig:
+        return load(DraftConfig, str(self.cluster.log_dir / "draft-0.yaml"))
 
     async def pair(self, prompt: Prompt, temperature: float = 0.0) -> Pair:
         """Plain and default decoding of a prompt, measured once."""

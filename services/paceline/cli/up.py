@@ -49,7 +49,9 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 )  # fmt: skip
 @click.option("--dtype", type=click.Choice(["float32", "bfloat16", "float16"]), help="Of both models.")
 @click.option("--weights", type=click.Choice(WEIGHTS), help="Quantise the target's weights.")
-@click.option("--draft-weights", type=click.Choice(WEIGHTS), help="Quantise the draft model's weights.")
+@click.option(
+    "--draft-weights", type=click.Choice(WEIGHTS), help="Quantise the draft model's weights. [default: int8 on a CPU]"
+)
 @click.option(
     "--threads",
     type=click.IntRange(min=1),

@@ -14,7 +14,7 @@ from paceline.drafters.choice import chooser
 from paceline.drafters.continuation import AnswerHistory, ContinuationDrafter
 from paceline.drafters.interface import Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.drafters.selection import auto_model, default_drafter, drafter_names
+from paceline.drafters.selection import auto_model, default_drafter, draft_weights, drafter_names
 from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
@@ -157,9 +157,8 @@ def _model(config: DraftConfig, progress: Progress) -> Offered:
     from paceline.engine.grammar import grammars_of  # noqa: PLC0415
     from paceline.engine.loading import EngineSpec, load_engine  # noqa: PLC0415
 
-    loaded = load_engine(
-        EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes), progress
-    )
+    spec = EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes)
+    loaded = load_engine(replace(spec, preferred_weights=draft_weights(config)), progress)
     info = loaded.engine.info
     progress(f"drafter model: {info.model_id}, {info.kv_tokens} KV tokens")
     model = common.ModelDescription(

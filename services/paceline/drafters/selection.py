@@ -43,3 +43,15 @@ def checkpoint_kind(folder: Path, field: str) -> str:
     except (OSError, ValueError, KeyError, TypeError) as error:
         expected = "a drafter's folder, with config.json and model.safetensors"
         raise InvalidRequest(field, expected=expected, got=str(folder), hint=repr(error)) from error
+
+
+def draft_weights(config: DraftConfig) -> str:
+    """The draft model's quantisation scheme, or empty for none.
+
+    int8 halves the bytes that a step reads and hardly changes acceptance. Only the CPU kernels multiply it directly.
+    """
+    engine = config.engine
+    if engine is None:
+        return ""
+    suitable = (engine.device, engine.dtype) == ("cpu", "bfloat16") and engine.model.split(":")[0] != "fake"
+    return engine.weights or ("int8" if config.auto_weights and suitable else "")

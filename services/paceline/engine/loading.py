@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +44,7 @@ class EngineSpec:
     kv_memory_fraction: float | None = None  # this and the next two: see KvBudget
     kv_max_bytes: int | None = None
     host_reserved_bytes: int = 0
+    preferred_weights: str = ""  # used if ``weights`` is empty and the model tolerates it; the model id stays the same
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +74,19 @@ def load_engine(
         return LoadedEngine(engine, fake.fake_tokenizer_files())
     local = models.resolve(spec.model, progress)
     say(f"loading {local.model_id} from {local.folder}")
-    return LoadedEngine(_load_torch(spec, local, say, projectors), tokenizer_files(local.folder, local.sampling))
+    return LoadedEngine(_load_preferred(spec, local, say, projectors), tokenizer_files(local.folder, local.sampling))
+
+
+def _load_preferred(
+    spec: EngineSpec, local: models.LocalModel, say: models.Progress, projectors: Sequence[Projector]
+) -> Engine:
+    if spec.preferred_weights and not spec.weights:
+        quantised = replace(spec, weights=spec.preferred_weights, model_id=spec.model_id or local.model_id)
+        try:
+            return _load_torch(quantised, local, say, projectors)
+        except InvalidRequest as error:
+            say(f"loading again without {spec.preferred_weights} weights: {error}")
+    return _load_torch(spec, local, say, projectors)
 
 
 def _load_torch(

@@ -152,6 +152,12 @@ class Configurations:
         pools = ("verifier", self._spec.verifiers), ("draft", self._spec.drafts)
         return max(0, _cores() - max(count * (self._threads(service) or 0) for service, count in pools))
 
+    def _pools_share_cores(self) -> bool:
+        draft = self.draft.loaded_engine or self.draft.hidden
+        pools = ("verifier", self._spec.verifiers), ("draft", self._spec.drafts)
+        threads = sum(count * (self._threads(service) or 0) for service, count in pools)
+        return self.verifier.engine.device == draft.device == "cpu" and threads > _cores()
+
     def _threads(self, service: str) -> int | None:
         """Those that a worker computes with; None if it doesn't."""
         found = self.of(service, {})
@@ -164,7 +170,9 @@ class Configurations:
             return {"redis": "", "folder": ""} if spec.cache == NO_CACHE else {"redis": spec.cache}
         if service == "router":
             ports = {"http_port": spec.http_port, "grpc_port": spec.grpc_port}
-            return {**ports, "replicas": spec.routers, "leave_s": LEAVE_S}
+            # Overlapping draft and verify steps on the same cores only slows both down.
+            lockstep = {"cohorts": 1} if self._pools_share_cores() else {}
+            return {**ports, "replicas": spec.routers, "leave_s": LEAVE_S, **lockstep}
         model = spec.model if service == "verifier" else spec.draft_model or NO_MODEL
         pool = max(1, spec.verifiers if service == "verifier" else spec.drafts)
         threads = spec.threads or max(1, _cores() // pool)

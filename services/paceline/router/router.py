@@ -108,7 +108,7 @@ _LEAVING = "this router is about to stop; the answer can go on elsewhere"
 def policy_of(config: RouterConfig) -> Policy:
     """The part of the configuration that is about rounds."""
     return Policy(
-        draft_deadline_s=config.draft_deadline_ms / 1e3,
+        draft_deadline_s=None if config.draft_deadline_ms is None else config.draft_deadline_ms / 1e3,
         silence_s=config.silence_ms / 1e3,
         open_deadline_s=2 * config.silence_ms / 1e3,
         grace_s=2 * config.reconnect_max_s,

@@ -291,6 +291,9 @@ class DraftConfig(Worker):
     """The drafter for requests that name none. By default the only one offered, or `auto` if there are several."""
     auto_model: Literal["", "model", "dspark", "dflash", "eagle3"] = ""
     """The model-based drafter that `auto` uses if there are two; by default the hidden-state drafter."""
+    auto_weights: bool = True
+    """Quantise a bfloat16 draft model on a CPU to int8 unless `engine.weights` is set. It keeps its model id, and the
+    output does not change."""
     hidden: HiddenDrafterConfig = HiddenDrafterConfig()
     """What the drafters `dspark`, `dflash` and `eagle3` need."""
     max_draft_tokens: int = Field(32, ge=1, le=64)
@@ -380,14 +383,14 @@ class RouterConfig(Service):
     """What a request leaves open is sampled as the model's generation_config.json recommends; else nothing is cut."""
     max_tokens_limit: int | None = Field(None, ge=1)
     """Most tokens a request may ask for; null for as many as the context has room for. Also the default."""
-    default_draft_tokens: int = Field(8, ge=0, le=64)
+    default_draft_tokens: int = Field(11, ge=0, le=64)
     """K at most when the request names none; how many pay is measured."""
     default_drafter: str = ""
     """The drafter when the request names none; empty leaves it to the draft worker."""
     tool_format: Literal["", "deepseek", "hermes", "json", "llama", "mistral"] = ""
     """How models write calls of tools; empty goes by each one's chat template. `json` is ours, held to a grammar."""
-    draft_deadline_ms: float = Field(100.0, gt=0)
-    """A round waits for its draft at most this long, then goes without."""
+    draft_deadline_ms: float | None = Field(None, gt=0)
+    """How long a round waits for its draft before it goes without. By default three measured verify steps plus 50 ms."""
     silence_ms: float = Field(5_000.0, gt=0)
     """A verdict later than this counts as a lost verifier."""
     cohorts: int = Field(0, ge=0, le=2)
