@@ -53,7 +53,8 @@ NAMES = [name for cases in CASES.values() for name in cases]
 
 async def run_cases(target: str, arguments: Namespace, header: str, results: Path) -> dict[str, bool]:
     """The selected cases of one cluster, which is restarted only after a crash."""
-    passed, bed = {}, None
+    passed: dict[str, bool] = {}
+    bed: Testbed | None = None
     async with AsyncExitStack() as stack:
         for name in (name for name in CASES[target] if name in arguments.cases):
             began = time.monotonic()
@@ -61,7 +62,8 @@ async def run_cases(target: str, arguments: Namespace, header: str, results: Pat
             with report.copied(report.file_of(f"pair_{name}", results)) if arguments.report else nullcontext():
                 print(f"{header}\n\ncase {name}, {target} target", flush=True)
                 try:
-                    bed = bed or await stack.enter_async_context(started(target, arguments))
+                    if bed is None:
+                        bed = await stack.enter_async_context(started(target, arguments))
                     print(f"{' + '.join(Path(each).name for each in bed.cluster.models)}; {bed.cluster.sharing}")
                     passed[name] = await CASES[target][name](bed)
                     print(f"peak memory since the cluster started, MB: {cluster_peaks(bed.cluster)}")

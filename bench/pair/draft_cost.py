@@ -35,7 +35,7 @@ def weight_bytes(config: DraftConfig) -> int:
 @cache
 def _parameters(model: str) -> tuple[int, int]:
     """Of the layers and of the output head, which has the embedding's shape whether tied or not."""
-    sizes = {}
+    sizes: dict[str, int] = {}
     for path in models.fetch(model).glob("*.safetensors"):
         with safe_open(path, "pt") as file:
             sizes |= {name: math.prod(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118

@@ -1,0 +1,39 @@
+"""The native draft step against the engine's general one."""
+
+import pytest
+import torch
+from paceline.engine.interface import DraftSequence, Slice
+from paceline.nouns.params import SamplingParams
+
+from tests.congruence.engine_tiny import GREEDY, configs, plan, tiny_engine, tokens_of
+
+SAMPLINGS = (GREEDY, SamplingParams(temperature=0.8, seed=2**40 + 1), SamplingParams(temperature=1, top_p=0.7, seed=3))
+
+
+@pytest.mark.parametrize(("dtype", "weights"), [(torch.float32, ""), (torch.bfloat16, "int8")])
+def test_it_samples_the_same_tokens(dtype, weights):
+    engine = tiny_engine(configs()["llama"], dtype, weights=weights)
+    stepper = engine.draft_stepper(128)
+    texts = [list(tokens_of(length, length)) for length in (1, 14, 62)]  # they grow across a page and a block
+    sequences = [
+        DraftSequence(str(choice), sampling, len(text), choice, 0, list(text))
+        for choice, (sampling, text) in enumerate(zip(SAMPLINGS, texts, strict=True))
+    ]
+    for name in ("0", "1", "2", "reference"):
+        assert engine.reserve(name, 80)
+    for _ in range(6):
+        stepper.step(sequences)
+        for each, text in zip(sequences, texts, strict=True):
+            whole = Slice("reference", 0, tuple(text), 1, each.sampling, each.prompt_len, each.choice, confidence=True)
+            (expected,) = engine.step(plan(whole)).by_slice()
+            assert (each.sampled,) == expected.samples
+            assert 0 < each.confidence <= 1
+            if each.sampling.greedy:
+                assert each.confidence == pytest.approx(expected.confidence, rel=1e-4)
+            each.start, each.pending = len(text), [each.sampled]
+            text.append(each.sampled)
+    engine.check_integrity()
+
+
+def test_an_engine_without_kernels_offers_none():
+    assert tiny_engine(configs()["llama"], native=False).draft_stepper(8) is None
