@@ -15,6 +15,7 @@
 #include <atomic>
 #include <climits>
 #include <cstdint>
+#include <initializer_list>
 
 class Barrier {
   public:
@@ -35,7 +36,29 @@ class Barrier {
         sleeping_.fetch_sub(1);
     }
 
+    // Runs task(owner, index) once for every index below count(owner) of every thread, then waits for the team.
+    //
+    // A thread works through its own tasks in order, which keeps its reads sequential, and then takes over what its
+    // neighbour has left: cores differ in speed whenever one also serves an event loop or a busy sibling hyperthread.
+    template <class Count, class Task> void share(Count count, Task task) {
+        const long self = omp_get_thread_num(), team = omp_get_num_threads();
+        if (team == 1 || team > MAX_STEALING_THREADS) {
+            for (long index = 0; index < count(self); index++) task(self, index);
+            return wait();
+        }
+        // A counter holds the round in its high half, so that it needs no reset.
+        const int64_t base = int64_t(round_.load(std::memory_order_relaxed)) << 32;
+        for (const long owner : {self, (self + 1) % team}) {
+            std::atomic<int64_t>& next = next_[owner].value;
+            const int64_t end = base + count(owner);
+            for (int64_t seen = next.load(), claim; (claim = seen < base ? base : seen) < end;)
+                if (next.compare_exchange_weak(seen, claim + 1)) task(owner, claim - base), seen = claim + 1;
+        }
+        wait();
+    }
+
   private:
+    static constexpr long MAX_STEALING_THREADS = 64;
     static constexpr int64_t SPIN_NS = 6'000, YIELD_NS = 1'000'000;
 
     static void pause() {
@@ -67,4 +90,7 @@ class Barrier {
     alignas(64) std::atomic<int32_t> round_{0};
     alignas(64) std::atomic<int32_t> arrived_{0};
     std::atomic<int32_t> sleeping_{0};
+    struct alignas(64) {
+        std::atomic<int64_t> value{0};
+    } next_[MAX_STEALING_THREADS];
 };

@@ -37,6 +37,25 @@ INLINE Reg fma_in_place(Reg a, Reg b, Reg sum) {
 #endif
 }
 
+// sums[r][c] += input of row r · weight(c). The shorter side of the tile stays in registers.
+template <int ROWS, int COUNT, class Weight>
+INLINE void multiply_add(Reg (&sums)[ROWS][COUNT], const float* inputs, Weight weight) {
+    constexpr bool HOLD_INPUTS = ROWS < COUNT;
+    constexpr int HELD = HOLD_INPUTS ? ROWS : COUNT;
+    Reg held[HELD];
+#pragma GCC unroll 8
+    for (int i = 0; i < HELD; i++) held[i] = HOLD_INPUTS ? spread(inputs[i * CHUNK_INPUTS]) : weight(i);
+#pragma GCC unroll 12
+    for (int j = 0; j < ROWS * COUNT / HELD; j++) {
+        const Reg other = HOLD_INPUTS ? weight(j) : spread(inputs[j * CHUNK_INPUTS]);
+#pragma GCC unroll 8
+        for (int i = 0; i < HELD; i++) {
+            Reg& sum = HOLD_INPUTS ? sums[i][j] : sums[j][i];
+            sum = HOLD_INPUTS ? fma_in_place(other, held[i], sum) : fma_in_place(held[i], other, sum);
+        }
+    }
+}
+
 // A chunk converted to float32. Several inputs per iteration amortise the loop and its prefetches.
 struct Unpacked {
     static constexpr int STEPS = 4, BYTES = STEPS * PANEL * sizeof(float), COLUMN_BYTES = sizeof(Reg);
@@ -60,7 +79,6 @@ template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float
     constexpr int COUNT = tile_columns(ROWS);
     constexpr bool UNPACKED = std::is_same_v<W, Unpacked>;
     constexpr int PREFETCHED = UNPACKED ? 1 : W::BYTES * COUNT / (2 * COLUMNS);
-    const W unpacker{};
     const uint8_t* ahead = chunk.prefetch;
     const long gap = chunk.gap, ahead_gap = chunk.prefetch_gap, stride = chunk.prefetch_stride;
     const float* end = x + chunk.inputs;
@@ -85,17 +103,8 @@ template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float
 #pragma GCC unroll 4
             for (int s = 0; s < W::STEPS; s++) {
                 // Hides that both steps read the same words: kept in registers, they would spill accumulators.
-                if (ROWS > 4 || ROWS == 1) asm("" : "+r"(weights));
-                Reg w[COUNT];
-#pragma GCC unroll 8
-                for (int c = 0; c < COUNT; c++) w[c] = unpacker.unpack(weights + c / COLUMNS * gap, s, c % COLUMNS);
-#pragma GCC unroll 12
-                for (int r = 0; r < ROWS; r++) {
-                    const Reg factor = spread(input[r * CHUNK_INPUTS + s]);
-#pragma GCC unroll 8
-                    for (int c = 0; c < COUNT; c++)
-                        sums[r][c] = ROWS > 4 ? fma_in_place(w[c], factor, sums[r][c]) : fma(w[c], factor, sums[r][c]);
-                }
+                asm("" : "+r"(weights));
+                multiply_add(sums, input + s, [&](int c) { return W{}.unpack(weights + c / COLUMNS * gap, s, c % COLUMNS); });
             }
             input += W::STEPS, weights += W::BYTES, ahead += stride;
             next_input += ROWS * W::STEPS * COUNT / (2 * COLUMNS);
@@ -121,7 +130,8 @@ template <class W, class T> class Product {
     Product(const T* x, const Linear& linear, const T* residual, T* out, long rows, long k, long n)
         : linear_(linear), out_{(const T*)linear.bias, residual, out, n}, rows_(rows), k_(k),
           tiles_(std::max(1L, (rows + MAX_TILE_ROWS - 1) / MAX_TILE_ROWS)), tile_rows_(rows / tiles_),
-          taller_tiles_(rows % tiles_), passes_(tiles_ * 2 * COLUMNS / tile_columns(tile_rows_)) {
+          taller_tiles_(rows % tiles_),
+          passes_(taller_tiles_ * passes_of(tile_rows_ + 1) + (tiles_ - taller_tiles_) * passes_of(tile_rows_)) {
         struct alignas(64) Line {
             float numbers[LANES];
         };
@@ -163,6 +173,8 @@ template <class W, class T> class Product {
 
   private:
     static constexpr long INPUT_BYTES = W::BYTES / W::STEPS;  // of one input's weights in a panel
+
+    static long passes_of(int rows) { return 2 * COLUMNS / tile_columns(rows); }
 
     void write_out(long panel, const float* sums) const {
         for (long r = 0; r < rows_; r++)

@@ -166,6 +166,14 @@ template <class W, class T> struct Product {
     }
 };
 
+// Consecutive panels for each thread of the team.
+struct Split {
+    long panels, threads = omp_get_num_threads();
+
+    long begin(long thread) const { return panels * thread / threads; }
+    long count(long thread) const { return begin(thread + 1) - begin(thread); }
+};
+
 // Computes two panels, or one if the numbers are equal.
 template <class P> void compute(const P& product, long first, long second) {
     product.panel(first);
@@ -200,13 +208,13 @@ void with(const T* x, const Linear& l, const T* residual, T* out, long rows, lon
 template <class T>
 void product(Barrier& team, const T* x, const Linear& l, const T* residual, T* out, long rows, long k, long n) {
     with(x, l, residual, out, rows, k, n, [&](const auto& found) {
-        const long panels = (n + PANEL - 1) / PANEL;
-        const long thread = omp_get_thread_num(), threads = omp_get_num_threads();
-        const long begin = panels * thread / threads, end = panels * (thread + 1) / threads, half = (end - begin + 1) / 2;
-        for (long panel = begin; panel < begin + half; panel++)
-            compute(found, panel, panel + half < end ? panel + half : panel);
+        const Split split{(n + PANEL - 1) / PANEL};
+        const auto pairs = [&](long thread) { return (split.count(thread) + 1) / 2; };
+        team.share(pairs, [&](long thread, long index) {
+            const long first = split.begin(thread) + index, second = first + pairs(thread);
+            compute(found, first, second < split.begin(thread + 1) ? second : first);
+        });
     });
-    team.wait();
 }
 
 template <class T>
@@ -217,17 +225,16 @@ void gated(Barrier& team, const T* x, const Linear& l, T* both, T* out, long row
     }
     // Whoever computes gates computes the ups that go with them, so nobody waits for others before multiplying them.
     with<T>(x, l, nullptr, both, rows, k, 2 * width, [&](const auto& found) {
-        const long panels = width / PANEL;
-#pragma omp for schedule(static) nowait
-        for (long panel = 0; panel < panels; panel++) {
-            compute(found, panel, panels + panel);
+        const Split split{width / PANEL};
+        team.share([&](long thread) { return split.count(thread); }, [&](long thread, long index) {
+            const long panel = split.begin(thread) + index;
+            compute(found, panel, split.panels + panel);
             for (long r = 0; r < rows; r++) {
                 const T* gates = both + r * 2 * width + panel * PANEL;
                 gate_row(gates, gates + width, PANEL, out + r * width + panel * PANEL);
             }
-        }
+        });
     });
-    team.wait();
 }
 
 namespace {
