@@ -61,7 +61,9 @@ class Router:
 
     def __init__(self) -> None:
         self.now, self.connections = 0.0, 0
-        self.rounds = Rounds(Policy(draft_deadline_s=0.1, default_k=4, silence_s=5.0), Workers(draft_deadline_s=0.1, breaker_max_s=1.0))
+        self.rounds = Rounds(
+            Policy(draft_deadline_s=0.1, default_k=4, silence_s=5.0), Workers(draft_deadline_s=0.1, breaker_max_s=1.0)
+        )
         self.openings: dict[tuple[str, Side], Open] = {}
         self.questions: dict[str, tuple[str, DraftTask]] = {}
         self.tasks: dict[str, tuple[str, VerifyTask]] = {}

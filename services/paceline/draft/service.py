@@ -79,7 +79,8 @@ class FeatureStream:
 
     def wake(self) -> None:
         """There may be something to tell."""
-        self._ready.set()
+        if self._intake.reply_due(self.name):
+            self._ready.set()
 
     def close(self) -> None:
         """End the stream."""
@@ -177,7 +178,8 @@ class LaneRunner:
 
     def wake(self) -> None:
         """Something was submitted, opened or released."""
-        self._work.set()
+        if self._worker.has_work(self.drafter):
+            self._work.set()
 
     def close(self) -> None:
         """Give the thread back; a run under way ends by itself."""

@@ -183,6 +183,7 @@ def _micros(seconds: float) -> int:
 
 
 WINDOW_BYTES = 8 * 1024 * 1024  # of one stream, taken and not used up
+MIN_CREDIT_BYTES = WINDOW_BYTES // 32
 WAIT_S = 0.01  # an ask waits for its last features at most so long: they left the target before the ask did
 WAIT_ROWS = 128  # and only if no more than these are missing: others come later than that
 MAX_DOUBLINGS = 10
@@ -219,6 +220,10 @@ class Intake:
         """A stream is over."""
         self._credits.pop(source, None)
         self._wants.pop(source, None)
+
+    def reply_due(self, source: str) -> bool:
+        """Whether a reply is worth a message. Returning credit in every round would delay each round's drafts."""
+        return self._credits.get(source, 0) >= MIN_CREDIT_BYTES or bool(self._wants.get(source))
 
     def reply(self, source: str) -> DraftReply | None:
         """What is to be told on a stream now; None if nothing is."""
@@ -671,7 +676,7 @@ class DraftWorker:
         are just coming wait for them (see ``held_until``).
         """
         lane = self._lanes[drafter]
-        if lane.running is not None or not (lane.queue or lane.has_background_work):
+        if not self.has_work(drafter):
             return None
         late, live = lane.due(now)
         if not (late or live or lane.has_background_work):
@@ -686,6 +691,11 @@ class DraftWorker:
             lane.drafter, closed, opened, tuple(live), asks, expired, features, lane.reader, lane.prefiller
         )
         return lane.running
+
+    def has_work(self, drafter: str) -> bool:
+        """Whether an idle drafter has anything to plan."""
+        lane = self._lanes[drafter]
+        return lane.running is None and (bool(lane.queue) or lane.has_background_work)
 
     def held_until(self, drafter: str) -> float | None:
         """When ``plan`` is to be called though nothing happened: tasks wait for features no longer; None if none do."""

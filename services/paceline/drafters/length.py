@@ -95,6 +95,8 @@ class DraftLength:
 
     def trim(self, proposal: Proposal) -> Proposal:
         """The tokens that are worth verifying, with calibrated confidences."""
+        if proposal.confidence and not self._ask.prices.token_s:
+            return proposal  # at a fixed K, `paceline eval` measures the calibration of the drafter's own head
         length, _ = self._ask.prices.best_prefix(self._confidences)
         calibrated = replace(proposal, confidence=tuple(self._confidences))
         return calibrated if self._rejects else calibrated.prefix(length)

@@ -19,12 +19,13 @@ from paceline.rounds.cost import Ema
 from paceline.rounds.pricing import FREE, Prices
 
 DECAY = 1 / 256  # of a request's measured gain, per round
-PRIOR_ROUNDS = 8.0  # weight of the drafter's mean gain
-MIN_PRIOR, MAX_PRIOR = 2.0, 4.0  # tokens
-MAX_ROUND_LOSS = 1.5  # tokens; below MIN_PRIOR, so that one stalled round cannot stop a request
+PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
+MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
+MAX_ROUND_LOSS = 1.0  # tokens; below MIN_PRIOR, so that one stalled round cannot stop a request
 MAX_GAIN = 8.0  # tokens; limits how long a good stretch of text excuses a bad one
 PRICED_POSITIONS = 8
 INITIAL_ACCEPTANCE = 0.6
+INITIAL_GAIN = 0.7  # tokens per round
 
 
 class StepCosts:
@@ -64,7 +65,7 @@ class DrafterStats:
 
     def __init__(self) -> None:
         self.wait_s, self.verified, self.accepted = Ema(0.1, 0.0), Ema(0.1, 0.0), Ema(0.1, 0.0)
-        self.gain = Ema(0.02, MAX_PRIOR / PRIOR_ROUNDS)
+        self.gain = Ema(0.02, INITIAL_GAIN)
         self.reports_confidences = False
         self._prices: tuple[StepCosts | None, Prices] = None, FREE
 

@@ -1012,7 +1012,7 @@ class Rounds:
         session.rounds_on_verifier += 1
         self._ready.events.append((session.session_id, committed))
         self._count(session, committed, timing, now)
-        self._learn(session, verdict)
+        self._learn(session, verdict, _network_us(now - session.sent, timing) / 1e6)
         if verdict.finish is None:
             self._begin(session, now)
             return
@@ -1064,11 +1064,11 @@ class Rounds:
         )
         self._tell(fact)
 
-    def _learn(self, session: Session, verdict: Verdict) -> None:
+    def _learn(self, session: Session, verdict: Verdict, verify_network_s: float) -> None:
         """What a round says of what rounds cost, and of whether its drafts paid."""
         assert session.verifier is not None, "a session is verified only while a verifier holds it"
         cohorts = self.cohorts[session.verifier.worker]
-        cohorts.network_s.add(session.network_us / 1e6)
+        cohorts.network_s.add(verify_network_s)
         if session.controller is None or not session.asked or session.spec.speculation.mode is not SpeculationMode.AUTO:
             return
         # The verifier's own drafts say nothing about the drafter.

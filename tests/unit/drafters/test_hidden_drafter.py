@@ -128,7 +128,8 @@ def test_greedy_drafts_are_the_networks(config: HiddenConfig) -> None:
             drafts = drafts[: drafts.index(EOS) + 1]
         assert proposal.tokens == tuple(drafts)
         assert (proposal.drafter, proposal.proposer_model_id) == (config.drafter, "tiny-dspark")
-        assert proposal.confidence == (() if estimates is None else pytest.approx(estimates[0].tolist(), rel=1e-4))
+        expected = [0.7] * len(drafts) if estimates is None else estimates[0].tolist()  # the prior, without a head
+        assert proposal.confidence == pytest.approx(expected, rel=1e-4)
 
 
 def test_both_backends_draft_alike_and_no_more_than_asked() -> None:

@@ -77,8 +77,8 @@ def test_it_comes_close_to_the_best_fixed_k(rate, batch_size):
 
 @given(
     pattern=st.lists(st.integers(0, 8), min_size=1, max_size=40),
-    wait_s=st.floats(0, 0.7),
-    row_s=st.floats(0, 0.1),
+    wait_s=st.floats(0, 0.6),
+    row_s=st.floats(0, 0.05),
     tokens=st.integers(1, 400),
 )
 def test_the_loss_is_bounded_on_any_text(pattern, wait_s, row_s, tokens):

@@ -18,6 +18,8 @@ from torch import Tensor
 
 from paceline.drafters.hidden.backend import BlockAsk, DrafterBackend, Piece
 from paceline.drafters.hidden.eagle.network import EagleDrafter
+from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
+from paceline.drafters.hidden.native_backend import NativeBackend
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.speaking import Run, Speaker, empty
 from paceline.drafters.interface import FEATURE_BYTES, Ask, DraftSession, Features
@@ -28,7 +30,6 @@ from paceline.nouns.messages import Proposal
 from paceline.sampling.sampler import DrawFast
 from paceline.sampling.shaping import Shaping
 
-MAX_BLOCKS = 64  # of one pass
 RESERVE_TOKENS = 64
 _DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16, "float32": torch.float32}
 _WARM_BLOCKS = (1, 2, 4, 8)
@@ -148,6 +149,8 @@ class ContextDrafter:
         return length.trim(run.proposal(self.name, self.model_id, confidences))
 
     def _pass(self, runs: Sequence[Run]) -> list[tuple[float, ...]]:
+        if isinstance(self._backend, NativeBackend) and all(map(self._backend.fused.supports, runs)):
+            return self._backend.fused.draft(runs)
         asks = [BlockAsk(run.session.session_id, run.previous, run.base_len - 1, run.session.tokens) for run in runs]
         return self._speaker.speak(self._backend.begin(asks), runs)
 

@@ -35,15 +35,20 @@ class DrafterRMSNorm(nn.Module):
         return self.weight * (wide * scale).to(x.dtype)
 
 
+def frequencies(head_dim: int, theta: float, device: torch.device) -> Tensor:
+    """The rotary embedding's radians per position, [head_dim / 2]."""
+    rates: Tensor = theta ** -(torch.arange(0, head_dim, 2, dtype=torch.float32, device=device) / head_dim)
+    return rates
+
+
 def rotation(
     positions: Tensor, head_dim: int, theta: float, dtype: torch.dtype, scaling: RopeScaling | None = None
 ) -> Rotation:
     """Cosines and sines of the rotary embedding (Su et al., arXiv 2104.09864) at these positions, [N] -> [N, 1, d]."""
-    exponents = torch.arange(0, head_dim, 2, dtype=torch.float32, device=positions.device) / head_dim
-    frequencies = theta**-exponents
+    rates = frequencies(head_dim, theta, positions.device)
     if scaling is not None:
-        frequencies = _stretched(frequencies, scaling)
-    angles = positions.float()[:, None] * frequencies[None, :]
+        rates = _stretched(rates, scaling)
+    angles = positions.float()[:, None] * rates[None, :]
     both = torch.cat((angles, angles), dim=-1)[:, None, :]
     return both.cos().to(dtype), both.sin().to(dtype)
 

@@ -7,6 +7,7 @@ Block rows are written behind the context, where the next context positions will
 from __future__ import annotations
 
 import ctypes
+from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -15,7 +16,8 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.backend import BlockAsk, BlockDrafting, Drafting, Piece
-from paceline.drafters.hidden.layers import DrafterLayer, DrafterRMSNorm, rotation
+from paceline.drafters.hidden.fused_pass import FusedPass
+from paceline.drafters.hidden.layers import DrafterLayer, DrafterRMSNorm, frequencies
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.engine.batch import RAGGED_PAGES
 from paceline.engine.cpu.attention import place
@@ -87,7 +89,8 @@ class NativeBackend:
         markov = network.markov_head
         self._markov = None if markov is None else NativeLinear(markov.markov_w2.weight, None, kernels=kernels)
         self._masked = network.embed_tokens[config.mask_token_id].to(network.dtype).expand(config.block_size, -1)
-        self._angles = rotation(torch.arange(0), config.head_dim, config.rope_theta, network.dtype)
+        self._frequencies = frequencies(config.head_dim, config.rope_theta, torch.device("cpu"))
+        self.fused = FusedPass(network, kernels, self._table, self._decoders, head=self._head, markov=self._markov)
 
     @property
     def dtype(self) -> torch.dtype:
@@ -150,7 +153,7 @@ class NativeBackend:
     def _step(self, rows: Sequence[_Rows], tile: int) -> tuple[_Step, Tensor, Tensor]:
         """Where rows lie, and what they are rotated by."""
         positions: list[int] = []
-        tiles: list[list[int]] = []
+        tiles: list[int] = []
         pages: list[int] = []
         for each in rows:
             end = each.start + each.count
@@ -158,20 +161,10 @@ class NativeBackend:
             assert len(held) * PAGE >= end, (each, len(held))
             for offset in range(0, each.count, tile):
                 count = min(tile, each.count - offset)
-                tiles.append([len(positions) + offset, count, each.start + offset, len(pages)])
+                tiles += len(positions) + offset, count, each.start + offset, len(pages)
             positions += range(each.start, end)
             pages += held + [0] * (-len(held) % RAGGED_PAGES)
-        cosines, sines = self._rotation(max(positions) + 1)
-        index = torch.tensor(positions)
-        return _Step(tiles, pages), cosines[index].squeeze(1), sines[index].squeeze(1)
-
-    def _rotation(self, length: int) -> tuple[Tensor, Tensor]:
-        """Cosines and sines of all positions there were so far, and somewhat more."""
-        if len(self._angles[0]) < length:
-            config = self._config
-            positions = torch.arange(2 * length)
-            self._angles = rotation(positions, config.head_dim, config.rope_theta, self.dtype)
-        return self._angles
+        return _Step(tiles, pages), *self._kernels.rotary(torch.tensor(positions), self._frequencies, 1.0)
 
     def _linear(self, *weights: Tensor) -> Any:
         linear = NativeLinear(torch.cat(weights), None, kernels=self._kernels)
@@ -205,11 +198,11 @@ class NativeBackend:
 
 
 class _Step:
-    """``StepArguments`` and the tensors they point to."""
+    """``StepArguments`` and the arrays they point to."""
 
-    def __init__(self, tiles: list[list[int]], pages: list[int]) -> None:
-        self._tiles, self._pages = torch.tensor(tiles), torch.tensor(pages)
+    def __init__(self, tiles: list[int], pages: list[int]) -> None:
+        self._tiles, self._pages = array("q", tiles), array("q", pages)
         self._arguments = StepArguments(
-            self._tiles.data_ptr(), self._pages.data_ptr(), len(tiles), torch.get_num_threads()
+            self._tiles.buffer_info()[0], self._pages.buffer_info()[0], len(tiles) // 4, torch.get_num_threads()
         )
         self.address = ctypes.addressof(self._arguments)

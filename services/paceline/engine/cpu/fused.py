@@ -166,7 +166,7 @@ class FusedStack(nn.Module):
         assert len(arguments) == len(layers) > 0
         self._kernels = kernels
         self.decoders = (DecoderArguments * len(arguments))(*arguments)
-        self.workspace_width = max(_room(each) for each in arguments)
+        self._room = max(workspace_width(each) for each in arguments)
         self._bound: weakref.ref[KVStore] | None = None  # a scratch store may go
         self.tapped: Taker | None = None  # who listens to the layers' outputs, if somebody does
 
@@ -178,7 +178,7 @@ class FusedStack(nn.Module):
         self.bind(attention.store)
         rows = hidden_states[0].clone()
         cos, sin = position_embeddings
-        room = rows.new_empty(len(rows), self.workspace_width)
+        room = rows.new_empty(len(rows), self._room)
         start = 0
         for end in self._stops():
             first = ctypes.addressof(self.decoders) + start * ctypes.sizeof(DecoderArguments)
@@ -334,7 +334,7 @@ def _weights(linear: nn.Module) -> tuple[Tensor, Tensor | None]:
     return weights
 
 
-def _room(decoder: DecoderArguments) -> int:
+def workspace_width(decoder: DecoderArguments) -> int:
     """Elements per row layers.cpp works in."""
     shape = decoder.attention
     heads: int = 3 * shape.heads + 2 * shape.kv_heads

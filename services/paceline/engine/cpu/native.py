@@ -51,7 +51,7 @@ class LinearArguments(ctypes.Structure):
 
 
 class DecoderArguments(ctypes.Structure):
-    """``Decoder`` of layers.cpp."""
+    """``Decoder`` of kernels.h."""
 
     _fields_ = [
         ("attention", LayerArguments),
@@ -77,7 +77,7 @@ class StepArguments(ctypes.Structure):
 
 
 class ModelArguments(ctypes.Structure):
-    """``Model`` of layers.cpp."""
+    """``Model`` of draft.cpp."""
 
     _fields_ = [
         ("decoders", ctypes.c_void_p), ("layers", ctypes.c_long),
@@ -88,7 +88,7 @@ class ModelArguments(ctypes.Structure):
 
 
 class DraftStepArguments(ctypes.Structure):
-    """``DraftStep`` of layers.cpp."""
+    """``DraftStep`` of draft.cpp."""
 
     _fields_ = [
         ("attention", StepArguments), ("rows", ctypes.c_long), ("sequences", ctypes.c_long),
@@ -97,6 +97,16 @@ class DraftStepArguments(ctypes.Structure):
         ("sampled", ctypes.c_void_p), ("confidences", ctypes.c_void_p),
         ("states", ctypes.c_void_p), ("cos", ctypes.c_void_p), ("sin", ctypes.c_void_p), ("room", ctypes.c_void_p),
         ("logits", ctypes.c_void_p),
+    ]  # fmt: skip
+
+
+class BlockHeadsArguments(ctypes.Structure):
+    """``BlockHeads`` of draft.cpp."""
+
+    _fields_ = [
+        ("steps", ctypes.c_long), ("target_ids", ctypes.c_void_p), ("target_vocab", ctypes.c_long),
+        ("markov_embedding", ctypes.c_void_p), ("markov", LinearArguments), ("rank", ctypes.c_long),
+        ("confidence", ctypes.c_void_p),
     ]  # fmt: skip
 
 
@@ -128,6 +138,7 @@ class Kernels:
         self.attend = _function(library, f"attend_{name}", pointer, pointer, pointer)
         self.layers = _function(library, f"layers_{name}", pointer, long, *[pointer] * 5, long)
         self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)
+        self.draft_block = _function(library, f"draft_block_{name}", pointer, pointer, pointer)
         self.inject = _function(library, f"inject_{name}", pointer, long, *[pointer] * 5, long, long)
 
     @property

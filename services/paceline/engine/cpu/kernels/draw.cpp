@@ -363,17 +363,17 @@ double sampled_confidence(const T* logits, long vocab, long token, double temper
 }  // namespace
 
 template <class T>
-long draw_draft(const T* logits, long vocab, const int64_t* place, const double* options, double& confidence) {
+long draw_draft(const T* logits, long vocab, const int64_t* place, const double* options, double* confidence) {
     const Noise noise{uint32_t(place[0]), uint32_t(place[1]), uint32_t(place[2]), uint32_t(place[3])};
     const long token = draw_row(logits, vocab, {options[0], options[1], options[2], options[3]}, noise);
-    if (token != NOT_FINITE)
-        confidence = options[0] == 0 ? greedy_confidence(logits, vocab, token)
-                                     : sampled_confidence(logits, vocab, token, options[0], noise);
+    if (confidence && token != NOT_FINITE)
+        *confidence = options[0] == 0 ? greedy_confidence(logits, vocab, token)
+                                      : sampled_confidence(logits, vocab, token, options[0], noise);
     return token;
 }
 
-template long draw_draft(const float*, long, const int64_t*, const double*, double&);
-template long draw_draft(const bf16*, long, const int64_t*, const double*, double&);
+template long draw_draft(const float*, long, const int64_t*, const double*, double*);
+template long draw_draft(const bf16*, long, const int64_t*, const double*, double*);
 
 // logits: [rows, vocab]; places: [rows, 4], low and high word of the seed, position, choice; tokens: [rows], -1 where
 // the logits hold NaN or no finite maximum. options: [rows, 4], temperature, top-k (0 is off), top-p (1 is off), min-p. A

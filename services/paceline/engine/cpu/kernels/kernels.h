@@ -38,6 +38,14 @@ struct Linear {
     long inputs;         // bits that rows are rounded to first: 8, or 0 to leave them
 };
 
+struct Decoder {
+    Layer attention;
+    Linear inward, outward, widen, narrow;  // q, k, v together; o; gate and up together; down
+    const void *norms[2];                   // before attention, before the gate
+    double eps[2];
+    long width, inner;
+};
+
 // One layer's inputs: row r, head h begins at r * row stride + h * head stride.
 struct Inputs {
     const void *query, *key, *value;
@@ -58,6 +66,10 @@ void gated(Barrier& team, const T* x, const Linear& l, T* both, T* out, long row
 template <class T> void norm(Barrier& team, const T* x, const T* weight, float eps, T* out, long rows, long width);
 template <class T> void gate(Barrier& team, const T* both, T* out, long rows, long width);
 template <class T> void attend(Barrier& team, const Layer& l, const Step& s, const Inputs& in);
+// Decoder layers; see layers.cpp.
+template <class T>
+void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& step, T* x, const T* cos, const T* sin,
+                T* room, long rows);
 // Keys and values, and rotated queries.
 template <class T> void write(Barrier& team, const Layer& l, const Step& s, const Inputs& in);
 
@@ -69,6 +81,6 @@ template <class T> void gate_row(const T* gate, const T* up, long width, T* out)
 // cos, sin: [rows, 2 * half]; see rotary.cpp.
 template <class T>
 void rotary(const int64_t* positions, const float* frequencies, double scaling, T* cos, T* sin, long rows, long half);
-// Samples one draft token, and says how clearly it won. place, options: [4] each; see draw.cpp.
+// Samples one draft token, and says how clearly it won unless `confidence` is null. place, options: [4] each; see draw.cpp.
 template <class T>
-long draw_draft(const T* logits, long vocab, const int64_t* place, const double* options, double& confidence);
+long draw_draft(const T* logits, long vocab, const int64_t* place, const double* options, double* confidence);

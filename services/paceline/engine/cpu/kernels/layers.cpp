@@ -4,42 +4,10 @@
 #include "kernels.h"
 
 extern "C" {
-struct Decoder {
-    Layer attention;
-    Linear inward, outward, widen, narrow;  // q, k, v together; o; gate and up together; down
-    const void *norms[2];                   // before attention, before the gate
-    double eps[2];
-    long width, inner;
-};
-
 // One layer's part in what a drafter reads: keys and values, side by side, of context features.
 struct Injected {
     Layer attention;
     Linear inward;
-};
-
-// A whole model.
-struct Model {
-    const Decoder* decoders;
-    long layers;
-    const void *embedding, *norm;  // [vocab, width]; the final RMSNorm
-    double eps;
-    Linear head;
-    long vocab;
-    const float* frequencies;  // of the rotary embedding
-    double scaling;
-};
-
-// One draft step: each sequence feeds some rows and samples after its last one. The caller keeps all buffers.
-struct DraftStep {
-    Step attention;
-    long rows, sequences;
-    const int64_t *tokens, *positions;  // [rows]
-    const int64_t *last_rows, *places;  // [sequences]; [sequences, 4], see draw.cpp
-    const double* options;              // [sequences, 4]
-    int64_t* sampled;                   // [sequences]
-    double* confidences;                // [sequences]
-    void *states, *cos, *sin, *room, *logits;
 };
 }
 
@@ -78,6 +46,8 @@ const T* normed(Barrier& team, const T* x, const void* weight, double eps, T* ro
     return own.data();
 }
 
+}  // namespace
+
 template <class T>
 void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& step, T* x, const T* cos, const T* sin,
                 T* room, long rows) {
@@ -99,6 +69,12 @@ void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& 
     }
 }
 
+// For draft.cpp.
+template void run_layers(Barrier&, const Decoder*, long, const Step&, float*, const float*, const float*, float*, long);
+template void run_layers(Barrier&, const Decoder*, long, const Step&, bf16*, const bf16*, const bf16*, bf16*, long);
+
+namespace {
+
 template <class T>
 void run(const Decoder* decoders, long count, const Step& step, T* x, const T* cos, const T* sin, T* room, long rows) {
     Barrier team;
@@ -109,34 +85,9 @@ void run(const Decoder* decoders, long count, const Step& step, T* x, const T* c
     }
 }
 
-template <class T> void draft_step(const Model& m, const DraftStep& s) {
-    const long width = m.decoders[0].width;
-    T *x = (T*)s.states, *cos = (T*)s.cos, *sin = (T*)s.sin, *room = (T*)s.room, *logits = (T*)s.logits;
-    for (long r = 0; r < s.rows; r++)
-        std::memcpy(x + r * width, (const T*)m.embedding + s.tokens[r] * width, width * sizeof(T));
-    rotary(s.positions, m.frequencies, m.scaling, cos, sin, s.rows, m.decoders[0].attention.key_dim / 2);
-    Barrier team;
-#pragma omp parallel num_threads(s.attention.threads)
-    {
-        const Denormals small;
-        run_layers(team, m.decoders, m.layers, s.attention, x, cos, sin, room, s.rows);
-#pragma omp for schedule(static) nowait
-        for (long i = 0; i < s.sequences; i++)
-            norm_row(x + s.last_rows[i] * width, (const T*)m.norm, float(m.eps), width, room + i * width);
-        team.wait();
-        product<T>(team, room, m.head, nullptr, logits, s.sequences, width, m.vocab);
-#pragma omp for schedule(static) nowait
-        for (long i = 0; i < s.sequences; i++)
-            s.sampled[i] = draw_draft(logits + i * m.vocab, m.vocab, s.places + 4 * i, s.options + 4 * i, s.confidences[i]);
-    }
-}
-
 }  // namespace
 
 extern "C" {
-void paceline_draft_step_float32(const Model* model, const DraftStep* step) { draft_step<float>(*model, *step); }
-void paceline_draft_step_bfloat16(const Model* model, const DraftStep* step) { draft_step<bf16>(*model, *step); }
-
 // x: [rows, width]; cos, sin: [rows, key_dim]; room: [rows, 2 * kv_heads * key_dim].
 void paceline_inject_float32(const Injected* layers, long count, const Step* step, const float* x, const float* cos,
                              const float* sin, float* room, long rows, long width) {
