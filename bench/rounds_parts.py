@@ -10,12 +10,14 @@ import importlib
 import json
 import random
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import paceline
 
 SESSIONS, ROUNDS, K = 64, 100, 8
+NAMES = [str(number) for number in range(SESSIONS)]
 REBUILT = (Path(paceline.__file__).parent / "rounds").exists()  # else from before, when these modules lay elsewhere
 
 
@@ -23,30 +25,60 @@ def module(package: str, name: str, *, before: str = "speculation") -> Any:
     return importlib.import_module(f"paceline.{package if REBUILT else before}.{name}")
 
 
+def _controller_round(cohorts: Any) -> Callable[[str, int], int]:
+    control = module("rounds", "controller")
+    stats = control.DrafterStats()
+    controllers = {name: control.SpeculationController(stats) for name in NAMES}
+
+    def one_round(name: str, acceptable: int) -> int:
+        k: int = controllers[name].next_round(K, stats.prices(cohorts.costs))
+        controllers[name].observe(control.DraftedRound(0.002, k, min(k, acceptable)), cohorts.costs)
+        return k
+
+    return one_round
+
+
+def _payoff_round(cohorts: Any) -> Callable[[str, int], int]:
+    """The same in released checkouts."""
+    payoff = module("rounds", "payoff")
+    record = payoff.DrafterRecord()
+    sessions = {name: payoff.Payoff(record) for name in NAMES}
+    cohorts.observe_commit(3, 0.0)
+
+    def one_round(name: str, acceptable: int) -> int:
+        session, load = sessions[name], cohorts.load(name)
+        k: int = session.choose(K, load)
+        if not REBUILT:
+            session.prices(k, load)
+        session.observe(
+            asked=k,
+            drafted=k,
+            verified=k,
+            accepted=min(k, acceptable),
+            draft_s=0.002,
+            missed=False,
+            load=cohorts.load(name),
+        )
+        return k
+
+    return one_round
+
+
 def payoff_seconds() -> float:
     """With steps whose rows are cheap, as a GPU's are, so that every round asks."""
-    payoff = module("rounds", "payoff")
     curve = module("rounds", "cost").CostCurve([(1, 0.02), (512, 0.03)])
-    cohorts, record = module("rounds", "cohorts").Cohorts(draft_deadline_s=0.1, curve=curve), payoff.DrafterRecord()
-    sessions = {str(number): payoff.Payoff(record) for number in range(SESSIONS)}
-    for name in sessions:
+    cohorts = module("rounds", "cohorts").Cohorts(draft_deadline_s=0.1, curve=curve)
+    for name in NAMES:
         cohorts.begin(name, 0.0, None, alone=False)
     cohorts.draft_s.add(0.002)
-    cohorts.observe_commit(3, 0.0)
+    one_round = _controller_round(cohorts) if hasattr(cohorts, "costs") else _payoff_round(cohorts)
     luck = iter(random.Random(1).choices(range(5), k=SESSIONS * ROUNDS))  # noqa: S311  # which drafts are accepted
     began = time.process_time()
     for _ in range(ROUNDS):
         cohorts.observe_step(SESSIONS, 5 * SESSIONS, 0.026)
-        for name, session in sessions.items():
-            load = cohorts.load(name)
-            k = session.choose(K, load)
-            if not REBUILT:
-                session.prices(k, load)
-            assert k, "a round that asks for nothing costs less"
-            session.observe(
-                asked=k, drafted=k, verified=k, accepted=min(k, next(luck)), draft_s=0.002, missed=False,
-                load=cohorts.load(name),
-            )  # fmt: skip
+        for name in NAMES:
+            asked = one_round(name, next(luck))
+            assert asked, "a round that asks for nothing costs less"
     return (time.process_time() - began) / SESSIONS / ROUNDS
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import statistics
 import tempfile
@@ -96,8 +97,10 @@ async def started(target: str, arguments: Namespace) -> AsyncIterator[Testbed]:
             spec = replace(spec, model=arguments.model, draft_model=arguments.draft_model, weights=weights)
         # Without keep-alive, no request can race with the server closing an idle connection.
         limits = httpx.Limits(max_keepalive_connections=0)
+        cluster = LocalCluster(spec)
+        await asyncio.to_thread(cluster.prepare, progress)
         async with (
-            LocalCluster(spec) as cluster,
+            cluster,
             httpx.AsyncClient(base_url=cluster.http_url, timeout=_TIMEOUT_S, limits=limits, trust_env=False) as http,
         ):
             assert cluster.router is not None
