@@ -399,6 +399,15 @@ class Lane:
         """
         return sum(each.features.count for each in self.features) >= FEW_ROWS
 
+    def behind_prefill(self, task: DraftTask) -> bool:
+        """Whether a task would wait for its own session's prefill, as after a cache hit on the target alone.
+
+        The router would count that wait as a loss and stop speculating. A task with a fixed K has no prices, and waits.
+        """
+        if not task.token_us or self.prefiller is None or self.running is None or self.running.asks:
+            return False
+        return self.prefiller.is_prefilling(task.fence.session_id)
+
     def due(self, now: float) -> tuple[list[Waiting], list[Waiting]]:
         """Takes the tasks out of the queue that came too late, and those that may be worked on now.
 
@@ -655,7 +664,7 @@ class DraftWorker:
         lane.queue.pop(fence.session_id, None)
         # The round commits one token beyond the accepted ones, so the last token left needs no draft.
         count = min(task.max_draft_tokens, self.max_draft_tokens, held.tokens_left - 1)
-        if count <= 0 or held.failed or self._waiting() >= self.max_queue:
+        if count <= 0 or held.failed or self._waiting() >= self.max_queue or lane.behind_prefill(task):
             return held.finish(DraftResult(fence, empty(lane.drafter)))
         held.waiting = lane.queue[fence.session_id] = Waiting(held, task, router_id, now, count)
         return None

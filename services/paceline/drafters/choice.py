@@ -70,6 +70,9 @@ class ChoiceDrafter:
     def prefill_pending(self) -> bool:
         return self._prefiller is not None and self._prefiller.prefill_pending
 
+    def is_prefilling(self, session_id: str) -> bool:
+        return self._prefiller is not None and self._prefiller.is_prefilling(session_id)
+
     def prefill(self) -> None:
         if self._prefiller is not None:
             self._prefiller.prefill()

@@ -143,6 +143,10 @@ class PrefillingDrafter(Protocol):
     @property
     def prefill_pending(self) -> bool: ...
 
+    def is_prefilling(self, session_id: str) -> bool:
+        """Whether a session's prefill is unfinished. May be called while another thread runs ``prefill``."""
+        ...
+
     def prefill(self) -> None:
         """Compute one bounded chunk. Blocks."""
         ...

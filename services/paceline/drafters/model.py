@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 STEP_TOKENS = 128
 PREFILL_DEADLINE_SHARE = 0.25  # of a draft deadline that one prefill chunk may hold up other sessions' rounds
 MIN_PREFILL_TOKENS = 8
+MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the prefill
 
 
 @dataclass(slots=True)
@@ -141,7 +142,6 @@ class ModelDrafter:
         self._info = engine.info
         self._shaping = DraftShaping(vocab_size=self._info.vocab_size, eos=self._info.eos_token_ids, grammars=grammars)
         self._pace = Pace(engine.cost_curve(), step_tokens)
-        self._step_tokens = step_tokens
         self._stepper = engine.draft_stepper(step_tokens) if isinstance(engine, DraftEngine) else None
         self._cache = DraftKvCache(engine)
         self._lengths = LengthPolicy()
@@ -169,21 +169,32 @@ class ModelDrafter:
         """See PrefillingDrafter."""
         return bool(self._prefill_queue)
 
+    def is_prefilling(self, session_id: str) -> bool:
+        """See PrefillingDrafter."""
+        return session_id in self._prefill_queue
+
     def prefill(self) -> None:
         """See PrefillingDrafter. Sessions take turns, so that a long prompt does not hold up a short one."""
         if not self._prefill_queue:
             return
-        session_id = next(iter(self._prefill_queue))
-        state = self._prefill_queue.pop(session_id)
+        session_id, state = next(iter(self._prefill_queue.items()))
+        try:
+            unfinished = self._prefill_chunk(state)
+        finally:
+            del self._prefill_queue[session_id]
+        if unfinished:
+            self._prefill_queue[session_id] = state
+
+    def _prefill_chunk(self, state: _State) -> bool:
+        """Returns whether more is left."""
         # Work done in advance never evicts another session.
         run = self._prepare(state, len(state.session.tokens), 0, protected=self._states)
         if run is None:
-            return
+            return False
         budget_s = self._prefill_budget_s if len(self._states) > 1 else math.inf
         with self._discarding_failures([run]):
             self._engine_step([run], max(MIN_PREFILL_TOKENS, self._pace.rows(budget_s, 1, 1)))
-        if run.sequence.pending and not run.stopped:
-            self._prefill_queue[session_id] = state
+        return bool(run.sequence.pending) and not run.stopped
 
     def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
         """See Drafter. A session that breaks the engine's steps has no more drafts under this lease.
@@ -227,7 +238,7 @@ class ModelDrafter:
         run = self._prepare(state, ask.base_len, ask.max_tokens, protected=batch)
         if run is None:
             return None
-        if len(run.sequence.pending) <= self._step_tokens:
+        if len(run.sequence.pending) <= MAX_CATCH_UP_TOKENS:
             self._prefill_queue.pop(ask.session_id, None)
         else:
             self._prefill_queue[ask.session_id] = state

@@ -390,7 +390,7 @@ class RouterConfig(Service):
     tool_format: Literal["", "deepseek", "hermes", "json", "llama", "mistral"] = ""
     """How models write calls of tools; empty goes by each one's chat template. `json` is ours, held to a grammar."""
     draft_deadline_ms: float | None = Field(None, gt=0)
-    """How long a round waits for its draft before it goes without. By default three measured verify steps plus 50 ms."""
+    """How long a round waits for its draft at most. By default three measured verify steps plus 50 ms."""
     silence_ms: float = Field(5_000.0, gt=0)
     """A verdict later than this counts as a lost verifier."""
     cohorts: int = Field(0, ge=0, le=2)

@@ -14,6 +14,7 @@ from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
+from paceline.drafters.hidden.speaking import Run, Speaker
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.interface import Ask, DraftSession, FeatureDrafter, Features
 from paceline.drafters.shaping import DraftShaping
@@ -300,3 +301,24 @@ def test_a_session_that_breaks_a_pass_costs_the_others_no_draft(broken: str, mon
     outcome = run(batch, lambda: 0.0)
     assert outcome.proposals == (*whole[:2], Proposal((), drafter.name, drafter.model_id), whole[3])
     assert outcome.failed.keys() == {"bad"}
+
+
+@pytest.mark.parametrize("config", [CONFIG, dflash(), dflash(sample_from_anchor=True)])
+def test_the_fused_pass_drafts_what_the_general_sampler_does(config):
+    network = bf16_network(config)
+    native = native_or_skip(network)
+    cases = [("a", 70, GREEDY), ("b", 14, SamplingParams(temperature=1.5, top_k=20, seed=2**35))]
+    for name, length, _ in cases:
+        assert native.reserve(name, 96)
+        native.append([Piece(name, 0, STATES[:length])])
+    fused, general = (
+        [
+            Run(session(name, sampling=sampling), length + 1, config.draft_tokens, frozenset(), None)
+            for name, length, sampling in cases
+        ]
+        for _ in range(2)
+    )
+    blocks = native.begin([BlockAsk(name, TOKENS[length], length) for name, length, _ in cases])
+    expected = Speaker(network.target_ids, VOCAB).speak(blocks, general)
+    assert native.fused.draft(fused) == [pytest.approx(each, abs=0.01) for each in expected]
+    assert [each.drafts for each in fused] == [each.drafts for each in general]

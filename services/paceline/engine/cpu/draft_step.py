@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import time
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 
@@ -23,21 +24,26 @@ _QUERY_TILE = 8
 _WORD = 0xFFFFFFFF
 
 
+def _array(element: Any, length: int) -> Any:
+    """A ctypes array; its type stubs do not know that tuples and ranges can be assigned to it."""
+    return (element * length)()
+
+
 class DraftBuffers:
     """The inputs, activations and results of a native draft call."""
 
     def __init__(
         self, decoders: Sequence[DecoderArguments], vocab_size: int, dtype: torch.dtype, max_rows: int
     ) -> None:
-        self._tokens = (ctypes.c_int64 * max_rows)()
-        self._positions = (ctypes.c_int64 * max_rows)()
-        self._last_rows = (ctypes.c_int64 * max_rows)()
-        self.sampled = (ctypes.c_int64 * max_rows)()
-        self.confidences = (ctypes.c_double * max_rows)()
-        self._tiles = (ctypes.c_int64 * 4 * max_rows)()
-        self._places = (ctypes.c_int64 * 4 * max_rows)()
-        self._options = (ctypes.c_double * 4 * max_rows)()
-        self._pages = (ctypes.c_int64 * 0)()
+        self._tokens = _array(ctypes.c_int64, max_rows)
+        self._positions = _array(ctypes.c_int64, max_rows)
+        self._last_rows = _array(ctypes.c_int64, max_rows)
+        self.sampled = _array(ctypes.c_int64, max_rows)
+        self.confidences = _array(ctypes.c_double, max_rows)
+        self._tiles = _array(ctypes.c_int64 * 4, max_rows)
+        self._places = _array(ctypes.c_int64 * 4, max_rows)
+        self._options = _array(ctypes.c_double * 4, max_rows)
+        self._pages = _array(ctypes.c_int64, 0)
         layer = decoders[0]
         widths = {
             "states": layer.width,
@@ -83,7 +89,7 @@ class DraftBuffers:
             pages += holding.pages
             pages += [0] * (-len(pages) % RAGGED_PAGES)
         if len(pages) > len(self._pages):
-            self._pages = (ctypes.c_int64 * (2 * len(pages)))()
+            self._pages = _array(ctypes.c_int64, 2 * len(pages))
             self._step.attention.pages = ctypes.addressof(self._pages)
         self._pages[: len(pages)] = pages
         self._step.rows, self._step.sequences, self._step.attention.count = num_rows, len(sequences), num_tiles

@@ -1,0 +1,49 @@
+"""A draft worker prefills a prompt as soon as its session opens."""
+
+from dataclasses import replace
+
+from paceline.draft.worker import DraftWorker
+from paceline.drafters.choice import chooser
+from paceline.drafters.model import ModelDrafter
+from paceline.drafters.ngram import NgramDrafter
+
+from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
+
+PROMPT = list(range(60))
+
+
+def opened():
+    engine = RecordingEngine()
+    worker = DraftWorker(
+        [chooser(ModelDrafter(engine, step_tokens=16), NgramDrafter())], "auto", incarnation=INCARNATION
+    )
+    worker.open(opening(tokens=PROMPT), 0)
+    return worker, engine
+
+
+def step(worker):
+    batch = worker.plan("auto", 0)
+    return worker.complete(batch, worker.run(batch, lambda: 0), 0)
+
+
+def test_the_prefill_runs_without_a_task_and_then_the_worker_is_idle():
+    worker, engine = opened()
+    for _ in range(4):
+        step(worker)
+    assert (engine.rows, worker.has_work("auto")) == (60, False)
+
+
+def test_releasing_a_session_ends_its_prefill():
+    worker, engine = opened()
+    step(worker)
+    worker.release("s", 1)
+    step(worker)
+    assert (engine.rows, engine.kv_held, worker.has_work("auto")) == (16, 0, False)
+
+
+def test_only_a_fixed_k_waits_for_a_running_prefill():
+    worker, _ = opened()
+    step(worker)
+    assert worker.plan("auto", 0) is not None
+    assert worker.submit("r", replace(task(PROMPT, [1]), token_us=1000), 0).outcome.tokens == ()
+    assert worker.submit("r", task(PROMPT, [1, 2], round_id=2), 0) is None
