@@ -65,7 +65,8 @@ async def test_the_sdks_options_mean_what_they_say(cluster: Clients, name: str) 
         PROMPT, seed=SEED, temperature=0.8, max_tokens=30, speculation=speculation, choice=3, **given
     )
     assert list(answer.token_ids) == alone(options, choice=3)
-    assert answer.speculation.accepted_tokens > 0
+    # A two-token answer can end before the draft worker has opened its session.
+    assert answer.speculation.accepted_tokens > 0 or len(answer.token_ids) <= 2
 
 
 async def test_the_sdks_log_probabilities(cluster: Clients) -> None:

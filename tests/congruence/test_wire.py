@@ -37,6 +37,7 @@ from paceline.nouns.messages import (
     VerifyTask,
 )
 from paceline.nouns.params import SamplingParams, VerificationMode
+from paceline.nouns.vocabulary import VocabularyDigest
 from paceline.nouns.workers import CacheTier
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
@@ -145,7 +146,7 @@ def verdicts(draw: st.DrawFn) -> Verdict:
     )
 
 
-draft_tasks = st.builds(DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces)
+draft_tasks = st.builds(DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, st.lists(u64).map(tuple))
 draft_results = st.builds(DraftResult, fences, proposals() | resyncs, timings)
 # Confidences stay with the router, which decided with them what to send.
 sent = proposals().map(lambda proposal: replace(proposal, confidence=()))
@@ -181,6 +182,12 @@ PAIRS: list[Any] = [
     pytest.param(chunks(), wire.to_chunk, wire.from_chunk, id="chunk"),
     pytest.param(wants, wire.to_want, wire.from_want, id="want"),
     pytest.param(caches, wire.to_cache, wire.from_cache, id="cache"),
+    pytest.param(
+        st.dictionaries(st.integers(0, 99), st.text(), min_size=1).map(VocabularyDigest.of),
+        wire.to_vocabulary,
+        wire.from_vocabulary,
+        id="vocabulary",
+    ),
 ]
 
 

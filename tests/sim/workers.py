@@ -239,7 +239,7 @@ class SimDraft:
         guess = SimEngine(GUESS, sleep=None, duration=lambda _: 0.0, model_id="guess")
         guess.poison = self.world.poison
         drafters: tuple[Drafter, ...] = (
-            chooser(ModelDrafter(guess), NgramDrafter(), clock=lambda: self.world.now),
+            chooser(ModelDrafter(guess), NgramDrafter()),
             NgramDrafter(),
         )
         if self._reader is not None:

@@ -175,26 +175,27 @@ class ModelDrafter:
 
     def prefill(self) -> None:
         """See PrefillingDrafter. Sessions take turns, so that a long prompt does not hold up a short one."""
-        if not self._prefill_queue:
-            return
-        session_id, state = next(iter(self._prefill_queue.items()))
-        try:
-            unfinished = self._prefill_chunk(state)
-        finally:
-            del self._prefill_queue[session_id]
-        if unfinished:
-            self._prefill_queue[session_id] = state
-
-    def _prefill_chunk(self, state: _State) -> bool:
-        """Returns whether more is left."""
-        # Work done in advance never evicts another session.
-        run = self._prepare(state, len(state.session.tokens), 0, protected=self._states)
-        if run is None:
-            return False
         budget_s = self._prefill_budget_s if len(self._states) > 1 else math.inf
-        with self._discarding_failures([run]):
-            self._engine_step([run], max(MIN_PREFILL_TOKENS, self._pace.rows(budget_s, 1, 1)))
-        return bool(run.sequence.pending) and not run.stopped
+        rows = max(MIN_PREFILL_TOKENS, self._pace.rows(budget_s, 1, 1))
+        runs, taken, num_pending = [], [], 0
+        try:
+            for session_id, state in self._prefill_queue.items():
+                if num_pending >= rows:
+                    break
+                taken.append(session_id)
+                # Work done in advance never evicts another session.
+                if run := self._prepare(state, len(state.session.tokens), 0, protected=self._states):
+                    runs.append(run)
+                    num_pending += len(run.sequence.pending)
+            if runs:
+                with self._discarding_failures(runs):
+                    self._engine_step(runs, rows)
+        finally:
+            for session_id in taken:
+                del self._prefill_queue[session_id]
+        for run in runs:
+            if run.sequence.pending and not run.stopped:
+                self._prefill_queue[run.sequence.session_id] = run.state
 
     def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
         """See Drafter. A session that breaks the engine's steps has no more drafts under this lease.

@@ -558,7 +558,7 @@ def to_vocabulary(digest: VocabularyDigest) -> common.VocabularyDigest:
     return common.VocabularyDigest(size=digest.size, prefix_hashes=digest.prefix_hashes)
 
 
-def _from_vocabulary(message: common.VocabularyDigest) -> VocabularyDigest | None:
+def from_vocabulary(message: common.VocabularyDigest) -> VocabularyDigest | None:
     return VocabularyDigest(message.size, message.prefix_hashes) if message.size else None
 
 
@@ -582,7 +582,7 @@ def from_verifier_description(message: verifier.VerifierDescription) -> Verifier
         cost_curve=tuple((point.tokens, point.seconds) for point in message.cost_curve),
         projectors=tuple(message.projectors),
         codec_fingerprint=message.codec_fingerprint,
-        vocabulary=_from_vocabulary(model.vocabulary),
+        vocabulary=from_vocabulary(model.vocabulary),
     )
 
 
@@ -599,7 +599,7 @@ def from_draft_description(message: draft.DraftDescription) -> DraftInfo:
                 drafter.projector,
                 drafter.model.model_id,
                 drafter.model.fingerprint,
-                _from_vocabulary(drafter.model.vocabulary),
+                from_vocabulary(drafter.model.vocabulary),
             )
             for drafter in message.drafters
         ),

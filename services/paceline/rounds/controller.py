@@ -1,8 +1,8 @@
 """The router's part of ``auto`` mode: whether a request asks for drafts, and at what prices (see ``pricing``).
 
 A request speculates while its measured net gain, plus a prior from other requests, is positive. Measurements decay, so
-a request that stopped tries again by itself, and the more an attempt lost, the later. Whatever is drafted, n rounds are
-charged at most ``MAX_PRIOR + MAX_ROUND_LOSS`` tokens, times ``1 + n * DECAY``, more than they gained.
+a request that stopped tries again by itself, and the more an attempt lost, the later. So text that cannot be predicted
+costs the prior and one round at first, and then ``DECAY`` times that per round. An isolated stall is mostly excused.
 
 Drafters that report confidences choose the length themselves, token by token. For the others it follows from the
 request's acceptance rate. Decisions depend on past rounds alone, so they cannot change the output.
@@ -21,7 +21,8 @@ from paceline.rounds.pricing import FREE, Prices
 DECAY = 1 / 256  # of a request's measured gain, per round
 PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
 MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
-MAX_ROUND_LOSS = 1.0  # tokens; below MIN_PRIOR, so that one stalled round cannot stop a request
+STALL_LOSS = 1.0  # tokens charged for an isolated stall; below MIN_PRIOR, so that it cannot stop a request
+STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
 MAX_GAIN = 8.0  # tokens; limits how long a good stretch of text excuses a bad one
 PRICED_POSITIONS = 8
 INITIAL_ACCEPTANCE = 0.6
@@ -94,6 +95,8 @@ class SpeculationController:
         self.stats = stats
         self._prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.get(0.0)))
         self._gain = 0.0
+        self._rounds_since_stall = STALL_INTERVAL
+        self._excused = 0.0  # of the last stall; charged after all if another follows soon
         self._acceptance = Ema(0.1, INITIAL_ACCEPTANCE)
 
     @property
@@ -114,7 +117,14 @@ class SpeculationController:
     def observe(self, drafted: DraftedRound, costs: StepCosts) -> None:
         """Record what a round's drafts gained and cost."""
         extra_s = drafted.wait_s / costs.batch_size + costs.per_request_s(drafted.verified) - costs.plain.token_s
-        gain = max(-MAX_ROUND_LOSS, drafted.accepted - costs.plain.cost(extra_s))
+        gain = drafted.accepted - costs.plain.cost(extra_s)
+        self._rounds_since_stall += 1
+        if gain < -STALL_LOSS:
+            if self._rounds_since_stall > STALL_INTERVAL:
+                gain, self._excused = -STALL_LOSS, -STALL_LOSS - gain
+            else:
+                gain, self._excused = gain - self._excused, 0.0
+            self._rounds_since_stall = 0
         self._gain = min(MAX_GAIN, self._gain + gain)
         self.stats.observe(drafted, gain)
         if not drafted.had_confidences:

@@ -42,10 +42,7 @@ class CostCurve:
         measured = _rising(sorted((rows, seconds) for rows, seconds in points if rows > 0 and seconds > 0))
         between = [rows for rows in KNOTS if measured and measured[0][0] < rows < measured[-1][0]]
         self._rows = sorted({*map(float, between), *(float(rows) for rows, _ in measured)})
-        # A step is bound by memory at few rows and by arithmetic at many. Interpolating the squares follows that bend,
-        # where a straight line would overprice the first draft tokens.
-        at, took = [float(rows) ** 2 for rows, _ in measured], [seconds**2 for _, seconds in measured]
-        self._seconds = [math.sqrt(_interpolated(at, took, rows**2)) for rows in self._rows]
+        self._seconds = [_initial_estimate(measured, rows) for rows in self._rows]
         self._scale = Ema()
         self._last: tuple[int, float] | None = None
 
@@ -78,6 +75,14 @@ class CostCurve:
         for index, rows in enumerate(self._rows):
             position = min(1.0, max(0.0, math.log(rows / lowered) / span))
             floor = self._seconds[index] = max(floor, self._seconds[index] * math.exp(by * (2 * position - 1)))
+
+
+def _initial_estimate(measured: Sequence[tuple[int, float]], rows: float) -> float:
+    # A step is bound by memory at few rows and by arithmetic at many. Interpolating the squares follows that bend,
+    # where a straight line would overprice the first draft tokens.
+    power = 2 if len(measured) > 1 and rows < measured[1][0] else 1
+    at, took = [math.pow(count, power) for count, _ in measured], [math.pow(seconds, power) for _, seconds in measured]
+    return math.pow(_interpolated(at, took, math.pow(rows, power)), 1 / power)
 
 
 def _rising(points: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:

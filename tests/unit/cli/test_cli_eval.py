@@ -156,7 +156,7 @@ def test_a_folder_without_prompts_is_named(server: Scripted, tmp_path: Path) -> 
 
 # The report ---------------------------------------------------------------------------------------------------------
 
-MODEL = Model("m", "f", "c", 2048, ("d",), 1, 1, cost_curve=((1, 0.01), (5, 0.014), (9, 0.018)))
+MODEL = Model("m", "f", "c", 2048, ("d",), 1, 1, cost_curve=((1, 0.01), (2, 0.011), (5, 0.014), (9, 0.018)))
 
 
 def answered(*rounds: RoundSeen, draft_s: float = 0.0, verify_s: float = 0.01) -> Answered:

@@ -11,7 +11,8 @@ from paceline.rounds.cohorts import Cohorts
 from paceline.rounds.controller import (
     DECAY,
     MAX_PRIOR,
-    MAX_ROUND_LOSS,
+    STALL_INTERVAL,
+    STALL_LOSS,
     DraftedRound,
     DrafterStats,
     SpeculationController,
@@ -77,13 +78,15 @@ def test_it_comes_close_to_the_best_fixed_k(rate, batch_size):
 
 @given(
     pattern=st.lists(st.integers(0, 8), min_size=1, max_size=40),
-    wait_s=st.floats(0, 0.6),
-    row_s=st.floats(0, 0.05),
+    wait_s=st.floats(0, 4),
+    row_s=st.floats(0, 0.3),
     tokens=st.integers(1, 400),
 )
 def test_the_loss_is_bounded_on_any_text(pattern, wait_s, row_s, tokens):
     request = Request(costs(row_s), wait_s).run(lambda position: pattern[position % len(pattern)], tokens)
-    assert request.seconds - request.tokens <= (MAX_PRIOR + MAX_ROUND_LOSS) * (1 + DECAY * len(request.asked))
+    one_round = wait_s + 8 * row_s
+    excused = max(0, one_round - STALL_LOSS) * (1 + sum(map(bool, request.asked)) // STALL_INTERVAL)
+    assert request.seconds - request.tokens <= (MAX_PRIOR + one_round) * (1 + DECAY * len(request.asked)) + excused
 
 
 def test_it_stops_on_unpredictable_text_and_resumes_when_drafts_pay():

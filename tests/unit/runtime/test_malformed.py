@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.draft.worker import WINDOW_BYTES
+from paceline.draft.worker import MIN_CREDIT_BYTES, WINDOW_BYTES
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns import wire
 from paceline.runtime.calls import readable
@@ -97,7 +97,7 @@ async def test_features_go_on_after_broken_ones(caplog: pytest.LogCaptureFixture
     async with draft_service_kit.served(NgramDrafter()) as served:
         stream = raw(served.channel, "DraftService", "Features")
         assert draft.FeatureCredit.FromString(await bounded(stream.read())).bytes == WINDOW_BYTES
-        broken = draft.FeatureChunk(data=b"12345678")  # of no session, and of no position
+        broken = draft.FeatureChunk(data=bytes(MIN_CREDIT_BYTES))  # of no session, and of no position
         for _ in range(3):
             await stream.write(GARBAGE)
             await stream.write(broken.SerializeToString())
