@@ -344,7 +344,7 @@ template <class T> double greedy_confidence(const T* logits, long vocab, long to
 // acceptance better than its probability does.
 template <class T>
 double sampled_confidence(const T* logits, long vocab, long token, double temperature, const Noise& noise) {
-    constexpr double NEGLIGIBLE = 4;  // blocks whose best possible score is so far behind are skipped
+    constexpr double NEGLIGIBLE = 4;  // logits: blocks whose best possible score is so far behind are skipped
     const Race<T> race{logits, vocab, temperature, noise, {nullptr, 0}};
     double own = 0, total = 0;
     race.each_score(token / BLOCK, least(noise, token / BLOCK), [&](long other, double score) {
@@ -354,7 +354,7 @@ double sampled_confidence(const T* logits, long vocab, long token, double temper
         float peak;
         peak_of(logits + first, std::min(BLOCK, vocab - first), peak);
         const Least l = least(noise, first / BLOCK);
-        if (double(peak) / temperature - ln(l.value) + NEGLIGIBLE / std::max(temperature, 0.1) < own) continue;
+        if (double(peak) / temperature - ln(l.value) + NEGLIGIBLE / temperature < own) continue;
         race.each_score(first / BLOCK, l, [&](long, double score) { total += std::exp((score - own) * temperature); });
     }
     return 1 / total;
