@@ -104,6 +104,26 @@ template <class T> void write_tile(const Layer& l, const Step& s, const Inputs& 
     }
 }
 
+// Starts the misses with which a decoding tile begins, so that they overlap: its rows, which other threads computed,
+// the page that it writes, and the first block that it reads.
+template <class T> void prefetch_tile(const Layer& l, const Step& s, const Inputs& in, const int64_t* tile, long head) {
+    const long groups = l.heads / l.kv_heads, page_bytes = PAGE * (l.key_dim + l.value_dim) * sizeof(T);
+    for (long row = tile[0]; row < tile[0] + tile[1]; row++) {
+        prefetch((const T*)in.key + row * in.key_row + head * in.key_head, l.key_dim * sizeof(T));
+        prefetch((const T*)in.value + row * in.value_row + head * in.value_head, l.value_dim * sizeof(T));
+        for (long q = head * groups; q < (head + 1) * groups; q++) {
+            prefetch((const T*)in.query + row * in.query_row + q * in.query_head, l.key_dim * sizeof(T));
+            prefetch_for_write((T*)in.out + (row * l.heads + q) * l.value_dim, l.value_dim * sizeof(T));
+            if (in.rotated) prefetch_for_write((T*)in.rotated + (row * l.heads + q) * l.key_dim, l.key_dim * sizeof(T));
+        }
+    }
+    const int64_t* pages = s.pages + tile[3];
+    prefetch_for_write(keys_of<T>(l, pages[tile[2] / PAGE], head), page_bytes);
+    if (l.window) return;
+    for (long page = 0; page < std::min(PAGES, tile[2] / PAGE); page++)
+        prefetch(keys_of<T>(l, pages[page], head), page_bytes);
+}
+
 // Whether every session has one tile: then nobody looks at what another tile writes.
 bool one_tile_each(const Step& s) {
     for (long t = 1; t < s.count; t++)
@@ -349,6 +369,7 @@ template <class T> void attend(Barrier& team, const Layer& l, const Step& s, con
     for (long task = 0; task < s.count * l.kv_heads; task++) {
         const int64_t* tile = s.tiles + 4 * (task / l.kv_heads);
         const long head = task % l.kv_heads;
+        if (alone) prefetch_tile<T>(l, s, in, tile, head);
         if (alone) write_tile<T>(l, s, in, tile, head);
         Tile<T>{l, in, tile[0], tile[1], tile[2], s.pages + tile[3], head}.attend();
     }

@@ -16,12 +16,20 @@
 #include <climits>
 #include <cstdint>
 #include <initializer_list>
+#include <utility>
+
+#include "prefetch.h"
 
 class Barrier {
   public:
+    // Set by each thread for itself, and used up by its next wait.
+    static inline thread_local Lookahead lookahead;
+
     // Returns when all threads of the innermost team have called it as often as this one.
     void wait() {
         const int team = omp_get_num_threads();
+        Lookahead ahead = std::exchange(lookahead, {});
+        ahead.step();
         if (team == 1) return;
         const int32_t round = round_.load(std::memory_order_relaxed);
         if (arrived_.fetch_add(1, std::memory_order_acq_rel) + 1 == team) {
@@ -30,6 +38,8 @@ class Barrier {
             if (sleeping_.load()) futex(FUTEX_WAKE_PRIVATE, INT_MAX);
             return;
         }
+        while (ahead.step())
+            if (round_.load(std::memory_order_acquire) != round) return;
         if (waited(round, SPIN_NS, pause) || waited(round, YIELD_NS, [] { sched_yield(); })) return;
         sleeping_.fetch_add(1);
         while (round_.load() == round) futex(FUTEX_WAIT_PRIVATE, round);

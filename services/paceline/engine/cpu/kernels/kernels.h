@@ -56,6 +56,9 @@ struct Inputs {
 };
 }
 
+// Tells the calling thread's next barrier which product follows it. With `is_gated`, n is the width of `gated`.
+void look_ahead(const Linear& l, long k, long n, bool is_gated = false);
+
 // To be called by every thread of a team; each ends with all of them at the barrier. T: float or bf16. What threads give is
 // the same, but inputs may be each thread's own copy.
 template <class T>

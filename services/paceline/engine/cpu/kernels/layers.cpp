@@ -61,10 +61,18 @@ void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& 
         product<T>(team, first, d.inward, nullptr, inward, rows, d.width, packed);
         const Inputs inputs{inward,    inward + queries, inward + queries + keys, packed, a.key_dim, packed, a.key_dim,
                             packed,    a.key_dim,        cos,                     sin,    rotated,   attended};
+        look_ahead(d.outward, queries, d.width);
         attend<T>(team, a, step, inputs);
+        prefetch(d.norms[1], d.width * sizeof(T));
+        look_ahead(d.widen, d.width, d.inner, true);
         product<T>(team, attended, d.outward, x, x, rows, queries, d.width);
         const T* second = normed(team, x, d.norms[1], d.eps[1], room, rows, d.width);
+        look_ahead(d.narrow, d.inner, d.width);
         gated<T>(team, second, d.widen, both, inner, rows, d.width, d.inner);
+        if (i + 1 < count) {
+            prefetch(decoders[i + 1].norms[0], d.width * sizeof(T));
+            look_ahead(decoders[i + 1].inward, d.width, packed);
+        }
         product<T>(team, inner, d.narrow, x, x, rows, d.inner, d.width);
     }
 }

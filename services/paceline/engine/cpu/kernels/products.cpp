@@ -183,6 +183,13 @@ template <class W, class T> void compute(const blocked::Product<W, T>& product, 
     product.panels(first, second);
 }
 
+// Fetches what is needed after a panel's weights, while these are read. With many rows the product is compute-bound.
+template <class T> void prefetch_epilogue(const Linear& l, long panel, T* out, long rows, long k, long n) {
+    if (rows > 2 * MOST_ROWS) return;
+    if (l.scales && l.group >= k) prefetch(l.scales + panel * PANEL, PANEL * sizeof(bf16));
+    for (long r = 0; r < rows; r++) prefetch_for_write(out + r * n + panel * PANEL, PANEL * sizeof(T));
+}
+
 // Calls `each` with the product that the weights are for.
 template <class T, class Each>
 void with(const T* x, const Linear& l, const T* residual, T* out, long rows, long k, long n, Each each) {
@@ -190,8 +197,15 @@ void with(const T* x, const Linear& l, const T* residual, T* out, long rows, lon
     if constexpr (sizeof(T) == sizeof(bf16)) {
         if (l.inputs == 8) return each(integers::Product<T>(x, l, residual, out, rows, k, n));
         if (l.bits == 4) return each(Product<Int4Dots, T>(x, l, residual, out, rows, k, n));
-        if (l.bits == 8) return each(Product<Int8Dots, T>(x, l, residual, out, rows, k, n));
-        return each(Product<Bfloat16Dots, T>(x, l, residual, out, rows, k, n));
+        // Rows a power of two apart share a set of the 8-way L1 cache, so taller tiles need the blocked product's copy.
+        // Shorter ones are bound by memory, and on Zen 4 one uninterrupted stream reads it fastest.
+        const long tiles = (rows + MOST_ROWS - 1) / MOST_ROWS;
+        if (rows <= 8 * tiles) {
+            if (l.bits == 8) return each(Product<Int8Dots, T>(x, l, residual, out, rows, k, n));
+            return each(Product<Bfloat16Dots, T>(x, l, residual, out, rows, k, n));
+        }
+        if (l.bits == 8) return each(blocked::Product<Int8Dots, T>(x, l, residual, out, rows, k, n));
+        return each(blocked::Product<Bfloat16Dots, T>(x, l, residual, out, rows, k, n));
     }
 #endif
     if (l.inputs == 8) return each(integers::Product<T>(x, l, residual, out, rows, k, n));
@@ -205,14 +219,25 @@ void with(const T* x, const Linear& l, const T* residual, T* out, long rows, lon
 
 }  // namespace
 
+void look_ahead(const Linear& l, long k, long n, bool is_gated) {
+    const Split split{(n + PANEL - 1) / PANEL};
+    const long thread = omp_get_thread_num(), panel_bytes = k * PANEL * l.bits / 8;
+    const long tasks = is_gated ? split.count(thread) : (split.count(thread) + 1) / 2;
+    const uint8_t* first = (const uint8_t*)l.weights + split.begin(thread) * panel_bytes;
+    const uint8_t* second = first + (is_gated ? split.panels : tasks) * panel_bytes;
+    Barrier::lookahead = {first, second, std::min(Lookahead::MAX_BYTES, tasks * panel_bytes)};
+}
+
 template <class T>
 void product(Barrier& team, const T* x, const Linear& l, const T* residual, T* out, long rows, long k, long n) {
     with(x, l, residual, out, rows, k, n, [&](const auto& found) {
         const Split split{(n + PANEL - 1) / PANEL};
         const auto pairs = [&](long thread) { return (split.count(thread) + 1) / 2; };
         team.share(pairs, [&](long thread, long index) {
-            const long first = split.begin(thread) + index, second = first + pairs(thread);
-            compute(found, first, second < split.begin(thread + 1) ? second : first);
+            const long first = split.begin(thread) + index;
+            const long second = first + pairs(thread) < split.begin(thread + 1) ? first + pairs(thread) : first;
+            for (const long panel : {first, second}) prefetch_epilogue(l, panel, out, rows, k, n);
+            compute(found, first, second);
         });
     });
 }
@@ -228,6 +253,8 @@ void gated(Barrier& team, const T* x, const Linear& l, T* both, T* out, long row
         const Split split{width / PANEL};
         team.share([&](long thread) { return split.count(thread); }, [&](long thread, long index) {
             const long panel = split.begin(thread) + index;
+            for (const long each : {panel, split.panels + panel}) prefetch_epilogue(l, each, both, rows, k, 2 * width);
+            prefetch_epilogue(l, panel, out, rows, k, width);
             compute(found, panel, split.panels + panel);
             for (long r = 0; r < rows; r++) {
                 const T* gates = both + r * 2 * width + panel * PANEL;

@@ -71,7 +71,9 @@ template <class R, class E> INLINE R read(const E* at) {
 }
 
 INLINE Reg widen(Halves halves) {
-#if PACELINE_LANES == 8  // GCC converts halves of them, and joins these
+#if PACELINE_LANES == 16  // GCC would convert two halves and join them
+    return (Reg)((Words)_mm512_cvtepu16_epi32((__m256i)halves) << 16);
+#elif PACELINE_LANES == 8
     return (Reg)((Words)_mm256_cvtepu16_epi32((__m128i)halves) << 16);
 #else
     return (Reg)(__builtin_convertvector(halves, Words) << 16);
