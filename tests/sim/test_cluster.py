@@ -135,6 +135,12 @@ def test_a_session_drafts_while_it_pays_and_loses_little_where_it_does_not(draft
     assert pays or max(asked for _, asked in auto) < 10
 
 
+def test_no_drafts_are_requested_while_the_verifier_is_compute_bound() -> None:
+    scenario = replace(ALONE, speculation=(AUTO,), cost=Cost(step_s=0.0001, row_s=0.02))
+    cluster, _ = run(1, scenario)
+    assert cluster.links[Side.DRAFT, "d0"].worker.asked == []
+
+
 @pytest.mark.parametrize("mode", [SpeculationMode.AUTO, SpeculationMode.FIXED])
 def test_a_question_says_what_time_is_worth_unless_the_request_fixes_how_much_is_drafted(mode: SpeculationMode) -> None:
     scenario = replace(ALONE, speculation=(SpeculationParams(mode, 4),), draft_run_s=(0.0004, 0.0005))

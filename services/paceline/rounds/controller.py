@@ -26,6 +26,7 @@ STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the 
 MAX_GAIN = 8.0  # tokens; limits how long a good stretch of text excuses a bad one
 PRICED_POSITIONS = 8
 INITIAL_ACCEPTANCE = 0.6
+BEST_ACCEPTANCE = 0.9  # drafts that pay only above this rate gain less than asking for them costs
 INITIAL_GAIN = 0.7  # tokens per round
 
 
@@ -49,6 +50,11 @@ class StepCosts:
         """Prices at the speed of plain decoding."""
         shares = [self.per_request_s(count) for count in range(PRICED_POSITIONS + 1)]
         return Prices(shares[0], tuple(max(0.0, after - before) for before, after in pairwise(shares)))
+
+    @cached_property
+    def compute_bound(self) -> bool:
+        """Whether a draft token costs nearly a whole token. Asking for drafts would then only delay the batch."""
+        return not self.plain.best_prefix(repeat(BEST_ACCEPTANCE, PRICED_POSITIONS))[0]
 
 
 @dataclass(slots=True)

@@ -856,6 +856,8 @@ class Rounds:
         if session.spec.speculation.mode is SpeculationMode.AUTO:  # a fixed K is drafted whatever it costs
             if session.rounds_on_verifier == 0:
                 return False  # the step is a prefill, which a draft could only delay
+            if cohorts.costs.compute_bound:
+                return False
             prices = controller.stats.prices(cohorts.costs)
             max_tokens = controller.next_round(max_tokens, prices)
         timeout_s = cohorts.draft_deadline_s
@@ -943,13 +945,13 @@ class Rounds:
             for batch in cohorts.due(now):
                 self.counters.verify_batches += 1
                 self.counters.verify_batch_sessions += len(batch)
-                tasks = [self._verify(self.sessions[session_id], now) for session_id in batch]
+                tasks = [self._verify(self.sessions[session_id], cohorts, now) for session_id in batch]
                 if not any(task.proposal.tokens for task in tasks):
                     cohorts.draft_s.add(0.0)
                 self._ready.verifies[address].extend(tasks)
 
     @staticmethod
-    def _verify(session: Session, now: float) -> VerifyTask:
+    def _verify(session: Session, cohorts: Cohorts, now: float) -> VerifyTask:
         assert session.verifier is not None, "a session is ready only while a verifier holds it"
         session.enter(Phase.VERIFYING)
         session.sent = now
@@ -957,6 +959,8 @@ class Rounds:
         feed = session.draft.feed if session.draft is not None else None
         off = session.draft is not None and not session.draft.max_k
         rests = off or (session.controller is not None and not session.controller.speculates)
+        if feed is not None and session.spec.speculation.mode is SpeculationMode.AUTO:
+            rests = rests or cohorts.costs.compute_bound
         return VerifyTask(session.verify, session.proposal, session.trace, feed, rests)
 
     def verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, now: float) -> None:

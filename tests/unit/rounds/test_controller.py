@@ -113,6 +113,19 @@ def test_a_drafter_with_confidences_chooses_its_own_length():
     assert controller.next_round(8, costs(0.3).plain) == 8
 
 
+@pytest.mark.parametrize(
+    ("seconds", "batch_size", "expected"),
+    [
+        (lambda rows: max(10, rows), 1, False),
+        (lambda rows: max(10, rows), 16, True),
+        (lambda rows: 10 + rows, 16, False),
+        (lambda rows: 0.0, 16, False),  # nothing was measured yet
+    ],
+)
+def test_a_batch_is_compute_bound_when_a_row_costs_a_whole_token(seconds, batch_size, expected):
+    assert StepCosts(seconds, batch_size).compute_bound == expected
+
+
 def test_the_draft_deadline_follows_the_step_time_unless_it_is_set():
     derived, fixed = (Cohorts(draft_deadline_s=value, curve=CostCurve([(1, 0.2)])) for value in (None, 0.1))
     assert derived.draft_deadline_s == pytest.approx(0.65)

@@ -6,10 +6,10 @@
 // Two distant panels are computed together, because a core reads two streams faster than one.
 //
 // Accumulators are stored as float32 between chunks, so each output remains one ascending chain of fused multiply-adds.
-// With the hardware's bfloat16 dot products, an "input" below is a pair of bfloat16 in the 32 bits of a float.
 #pragma once
 
 #include <algorithm>
+#include <type_traits>
 
 #include "outputs.h"
 #include "weights.h"
@@ -23,13 +23,12 @@ constexpr int MAX_TILE_ROWS = REGISTER == 16 ? 12 : REGISTER == 1 ? 1 : 6;
 
 // Registers of outputs in a tile. Few rows take more, so that there are enough accumulators to hide the FMA latency.
 constexpr int tile_columns(int rows) {
-    if ((rows == 1 && REGISTER == 8) || (rows <= 6 && REGISTER == 16)) return 2 * COLUMNS;
+    if (rows == 1 && REGISTER >= 8) return 2 * COLUMNS;
     return REGISTER == 16 ? 2 : REGISTER == 8 ? (rows <= 2 ? 4 : 2) : REGISTER == 4 ? (rows <= 3 ? 8 : 4) : 8;
 }
 
 // A full AVX2 tile needs all 16 registers. Left to choose the instruction's form, GCC moves accumulators and spills them.
-template <class W> INLINE Reg fma_in_place(Reg a, Reg b, Reg sum) {
-    if constexpr (W::INPUTS == 2) return W::add(sum, (typename W::Weight)a, (typename W::Weight)b);
+INLINE Reg fma_in_place(Reg a, Reg b, Reg sum) {
 #if PACELINE_LANES == 8
     asm volatile("vfmadd231ps %2, %1, %0" : "+x"(sum) : "x"(a), "x"(b));
     return sum;
@@ -38,33 +37,27 @@ template <class W> INLINE Reg fma_in_place(Reg a, Reg b, Reg sum) {
 #endif
 }
 
-template <class W> INLINE Reg broadcast(const float* input) {
-    typename W::Element element;
-    std::memcpy(&element, input, sizeof element);
-    return (Reg)W::spread(element);
-}
-
 // sums[r][c] += input of row r · weight(c). The shorter side of the tile stays in registers.
-template <class W, int ROWS, int COUNT, class Weight>
+template <int ROWS, int COUNT, class Weight>
 INLINE void multiply_add(Reg (&sums)[ROWS][COUNT], const float* inputs, Weight weight) {
     constexpr bool HOLD_INPUTS = ROWS < COUNT;
     constexpr int HELD = HOLD_INPUTS ? ROWS : COUNT;
     Reg held[HELD];
 #pragma GCC unroll 8
-    for (int i = 0; i < HELD; i++) held[i] = HOLD_INPUTS ? broadcast<W>(inputs + i * CHUNK_INPUTS) : weight(i);
+    for (int i = 0; i < HELD; i++) held[i] = HOLD_INPUTS ? spread(inputs[i * CHUNK_INPUTS]) : weight(i);
 #pragma GCC unroll 12
     for (int j = 0; j < ROWS * COUNT / HELD; j++) {
-        const Reg other = HOLD_INPUTS ? weight(j) : broadcast<W>(inputs + j * CHUNK_INPUTS);
+        const Reg other = HOLD_INPUTS ? weight(j) : spread(inputs[j * CHUNK_INPUTS]);
 #pragma GCC unroll 8
         for (int i = 0; i < HELD; i++) {
             Reg& sum = HOLD_INPUTS ? sums[i][j] : sums[j][i];
-            sum = HOLD_INPUTS ? fma_in_place<W>(other, held[i], sum) : fma_in_place<W>(held[i], other, sum);
+            sum = HOLD_INPUTS ? fma_in_place(other, held[i], sum) : fma_in_place(held[i], other, sum);
         }
     }
 }
 
-// A chunk converted to what is multiplied. Several inputs per iteration amortise the loop and its prefetches.
-template <class W> struct Unpacked : W::Arithmetic {
+// A chunk converted to float32. Several inputs per iteration amortise the loop and its prefetches.
+struct Unpacked {
     static constexpr int STEPS = 4, BYTES = STEPS * PANEL * sizeof(float), COLUMN_BYTES = sizeof(Reg);
 
     Reg unpack(const uint8_t* at, int step, int column) const {
@@ -82,10 +75,9 @@ struct Chunk {
 };
 
 // Adds a chunk to the accumulators [ROWS][2 * PANEL]. x: [ROWS][CHUNK_INPUTS].
-template <int ROWS, class W> void accumulate(const W& tables, const float* x, Chunk& chunk, float* accumulators) {
+template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float* accumulators) {
     constexpr int COUNT = tile_columns(ROWS);
-    constexpr bool UNPACKED = W::BYTES == Unpacked<W>::BYTES;
-    const W format = tables;  // a copy can stay in registers
+    constexpr bool UNPACKED = std::is_same_v<W, Unpacked>;
     constexpr int PREFETCHED = UNPACKED ? 1 : W::BYTES * COUNT / (2 * COLUMNS);
     const uint8_t* ahead = chunk.prefetch;
     const long gap = chunk.gap, ahead_gap = chunk.prefetch_gap, stride = chunk.prefetch_stride;
@@ -112,8 +104,7 @@ template <int ROWS, class W> void accumulate(const W& tables, const float* x, Ch
             for (int s = 0; s < W::STEPS; s++) {
                 // Hides that both steps read the same words: kept in registers, they would spill accumulators.
                 asm("" : "+r"(weights));
-                const auto weight = [&](int c) { return (Reg)format.unpack(weights + c / COLUMNS * gap, s, c % COLUMNS); };
-                multiply_add<W>(sums, input + s, weight);
+                multiply_add(sums, input + s, [&](int c) { return W{}.unpack(weights + c / COLUMNS * gap, s, c % COLUMNS); });
             }
             input += W::STEPS, weights += W::BYTES, ahead += stride;
             next_input += ROWS * W::STEPS * COUNT / (2 * COLUMNS);
@@ -127,35 +118,29 @@ template <int ROWS, class W> void accumulate(const W& tables, const float* x, Ch
 }
 
 template <class W, int ROWS = MAX_TILE_ROWS>
-INLINE void accumulate_rows(const W& format, long rows, const float* x, Chunk& chunk, float* sums) {
+INLINE void accumulate_rows(long rows, const float* x, Chunk& chunk, float* sums) {
     if constexpr (ROWS > 1)
-        if (rows < ROWS) return accumulate_rows<W, ROWS - 1>(format, rows, x, chunk, sums);
-    accumulate<ROWS, W>(format, x, chunk, sums);
+        if (rows < ROWS) return accumulate_rows<W, ROWS - 1>(rows, x, chunk, sums);
+    accumulate<ROWS, W>(x, chunk, sums);
 }
 
 // One product; every thread converts all rows for itself.
 template <class W, class T> class Product {
   public:
     Product(const T* x, const Linear& linear, const T* residual, T* out, long rows, long k, long n)
-        : linear_(linear), out_{(const T*)linear.bias, residual, out, n}, rows_(rows), k_(k / W::INPUTS),
+        : linear_(linear), out_{(const T*)linear.bias, residual, out, n}, rows_(rows), k_(k),
           tiles_(std::max(1L, (rows + MAX_TILE_ROWS - 1) / MAX_TILE_ROWS)), tile_rows_(rows / tiles_),
           taller_tiles_(rows % tiles_),
           passes_(taller_tiles_ * passes_of(tile_rows_ + 1) + (tiles_ - taller_tiles_) * passes_of(tile_rows_)) {
         struct alignas(64) Line {
             float numbers[LANES];
         };
-        const long padded = (k_ + CHUNK_INPUTS - 1) / CHUNK_INPUTS * CHUNK_INPUTS;
+        const long padded = (k + CHUNK_INPUTS - 1) / CHUNK_INPUTS * CHUNK_INPUTS;
         sums_ = (float*)room_for<Line>(rows * (2 * PANEL + padded) / LANES);
         inputs_ = sums_ + rows * 2 * PANEL;
         for (long r = 0; r < rows; r++)
-            for (long begin = 0; begin < k_; begin += CHUNK_INPUTS) {
-                const long count = std::min(CHUNK_INPUTS, k_ - begin);
-                const T* from = x + r * k + begin * W::INPUTS;
-                float* to = inputs_ + begin * rows + r * CHUNK_INPUTS;
-                if constexpr (W::INPUTS == 2) std::memcpy(to, from, count * sizeof(float));
-                else
-                    for (long i = 0; i < count; i += LANES) store(to + i, load(from + i, count - i));
-            }
+            for (long i = 0; i < k; i += LANES)
+                store(inputs_ + (i / CHUNK_INPUTS * rows + r) * CHUNK_INPUTS + i % CHUNK_INPUTS, load(x + r * k + i, k - i));
     }
 
     // Computes two panels, or one if the numbers are equal.
@@ -164,10 +149,10 @@ template <class W, class T> class Product {
         const uint8_t* weights = (const uint8_t*)linear_.weights + first * k_ * INPUT_BYTES;
         const long gap = (second - first) * k_ * INPUT_BYTES;
         const long lead = PREFETCH_BYTES + (passes_ > 1 ? CHUNK_INPUTS * INPUT_BYTES : 0);
-        const bool unpack_once = rows_ >= UNPACK_ONCE_ROWS && k_ % Unpacked<W>::STEPS == 0;
+        const bool unpack_once = rows_ >= UNPACK_ONCE_ROWS && k_ % Unpacked::STEPS == 0;
         const long passes = gap ? passes_ : (passes_ + 1) / 2;
-        const long stride = ((unpack_once ? Unpacked<W>::STEPS : W::STEPS) * INPUT_BYTES + passes - 1) / passes;
-        const long chunk_inputs = passes_ > 1 || rows_ > 1 ? CHUNK_INPUTS : k_;
+        const long stride = ((unpack_once ? Unpacked::STEPS : W::STEPS) * INPUT_BYTES + passes - 1) / passes;
+        const long chunk_inputs = passes_ > 1 ? CHUNK_INPUTS : k_;
         std::memset(sums_, 0, rows_ * 2 * PANEL * sizeof(float));
         for (long begin = 0; begin < k_; begin += chunk_inputs) {
             const uint8_t* packed = weights + begin * INPUT_BYTES;
@@ -177,9 +162,9 @@ template <class W, class T> class Product {
                 unpack(packed, chunk.inputs, unpacked[0]);
                 if (gap) unpack(packed + gap, chunk.inputs, unpacked[1]);
                 chunk.weights = (const uint8_t*)unpacked, chunk.gap = gap ? sizeof unpacked[0] : 0;
-                all_tiles(Unpacked<W>{}, chunk, begin);
+                all_tiles<Unpacked>(chunk, begin);
             } else {
-                all_tiles(format_, chunk, begin);
+                all_tiles<W>(chunk, begin);
             }
         }
         write_out(first, sums_);
@@ -200,22 +185,21 @@ template <class W, class T> class Product {
             }
     }
 
-    void unpack(const uint8_t* chunk, long count, float* out) const {
+    static void unpack(const uint8_t* chunk, long count, float* out) {
         for (long i = 0; i < count; i += W::STEPS, chunk += W::BYTES)
             for (int s = 0; s < W::STEPS; s++)
-                for (int c = 0; c < COLUMNS; c++) put(out + (i + s) * PANEL + c * REGISTER, (Reg)format_.unpack(chunk, s, c));
+                for (int c = 0; c < COLUMNS; c++) put(out + (i + s) * PANEL + c * REGISTER, W{}.unpack(chunk, s, c));
     }
 
-    template <class Format> void all_tiles(const Format& format, Chunk& chunk, long begin) const {
+    template <class Format> void all_tiles(Chunk& chunk, long begin) const {
         for (long tile = 0, row = 0; tile < tiles_; tile++) {
             const long rows = tile_rows_ + (tile < taller_tiles_);
             const float* x = inputs_ + begin * rows_ + row * CHUNK_INPUTS;
-            accumulate_rows(format, rows, x, chunk, sums_ + row * 2 * PANEL);
+            accumulate_rows<Format>(rows, x, chunk, sums_ + row * 2 * PANEL);
             row += rows;
         }
     }
 
-    const W format_{};
     const Linear& linear_;
     Out<T> out_;
     long rows_, k_;

@@ -28,7 +28,6 @@ struct Next {
 
 // One fused multiply-add an input.
 struct Chain {
-    using Arithmetic = Chain;
     using Element = float;
     using Weight = Reg;
     static constexpr int INPUTS = 1;
@@ -88,7 +87,6 @@ struct Int4Weights : Chain {
 #ifdef PACELINE_DOTS
 // One fused dot product of a pair of inputs.
 struct Dots {
-    using Arithmetic = Dots;
     using Element = int32_t;
     using Weight = __m512bh;
     static constexpr int INPUTS = 2;
@@ -99,7 +97,7 @@ struct Dots {
 
 // bfloat16: as Bfloat16Weights.
 struct Bfloat16Dots : Dots {
-    static constexpr int STEPS = 1, BYTES = 128, SCALES = 0, COLUMN_BYTES = 64;
+    static constexpr int STEPS = 1, BYTES = 128, SCALES = 0;
 
     Weight unpack(const uint8_t* at, int, int column) const { return (__m512bh)_mm512_loadu_si512(at + column * 64); }
 };
@@ -107,7 +105,7 @@ struct Bfloat16Dots : Dots {
 // Integers of -127 to 127 as a sign bit and 7 bits: [in / 2][64], in the order that interleaving two tables' bytes
 // makes [32][2] of.
 struct Int8Dots : Dots {
-    static constexpr int STEPS = 1, BYTES = 64, SCALES = 1, COLUMN_BYTES = 0;  // both columns share a line
+    static constexpr int STEPS = 1, BYTES = 64, SCALES = 1;
     __m512i low[2], high[2];  // bytes of the bfloat16 of 0 to 127
 
     Int8Dots() {
