@@ -41,7 +41,8 @@ def test_what_is_recorded_is_what_would_be_recorded_now() -> None:
 
 
 def test_every_function_of_the_kernels_is_recorded() -> None:
-    sources = (source.read_text() for source in SOURCES.glob("*.cpp") if source.stem != "limits")  # which has no bits
+    without_results = {"limits", "team"}
+    sources = (source.read_text() for source in SOURCES.glob("*.cpp") if source.stem not in without_results)
     declared = {name for source in sources for name in re.findall(r"\b(paceline_\w+)\(", source)}
     called = {name for case in all_cases() for name, _ in case.calls}
     assert declared

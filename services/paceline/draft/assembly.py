@@ -203,8 +203,9 @@ def _hidden(name: str, config: DraftConfig, progress: Progress) -> Offered:
     slow = native.slow(dtype, device)
     if slow is not None:
         progress(f"{WARNING}{slow}")
+    int8 = config.auto_weights and dtype == torch.bfloat16
     loaded = load_drafter(
-        folder, models.resolve(target, progress), tokens=given.context_tokens, dtype=dtype, device=device
+        folder, models.resolve(target, progress), tokens=given.context_tokens, dtype=dtype, device=device, int8=int8
     )
     drafter = loaded.drafter
     progress(f"drafter {name}: {folder} for {target}, up to {found.draft_tokens} tokens, {loaded.kernels} kernels")

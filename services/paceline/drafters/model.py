@@ -17,6 +17,7 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 from paceline.drafters.interface import Ask, DraftSession
 from paceline.drafters.kv_cache import DraftKvCache
@@ -267,10 +268,15 @@ class ModelDrafter:
         return _Run(state, sequence, computed, max_tokens, self._shaping.ends(session.sampling))
 
     def _draft(self, runs: Sequence[_Run], budget_s: float) -> None:
+        if runs and self._stepper is not None and not any(run.needs_full_sampler for run in runs):
+            self._stepper.run_consecutively(partial(self._draft_steps, runs, budget_s, self._stepper))
+        else:
+            self._draft_steps(runs, budget_s, None)
+
+    def _draft_steps(self, runs: Sequence[_Run], budget_s: float, stepper: DraftStepper | None) -> None:
         steps = max((run.max_tokens for run in runs), default=0)
         # Sessions that are up to date go first, and must not wait for those catching up.
         active = sorted(runs, key=lambda run: len(run.sequence.pending))
-        stepper = None if any(run.needs_full_sampler for run in runs) else self._stepper
         for step in range(steps):
             token_s = self._pace.per_row_s(len(active))
             active = [run for run in active if run.active and run.state.length.worth_extending(token_s)]

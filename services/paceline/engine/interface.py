@@ -9,7 +9,7 @@ are not in the step.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
@@ -297,6 +297,10 @@ class DraftStepper(Protocol):
 
     def step(self, sequences: Sequence[DraftSequence]) -> float:
         """Compute all pending tokens and sample as ``Engine.step`` would. Returns the duration in seconds."""
+        ...
+
+    def run_consecutively(self, steps: Callable[[], None]) -> None:
+        """Call ``steps``, which calls ``step`` several times, and keep the compute threads awake in between."""
         ...
 
 

@@ -269,9 +269,14 @@ class TorchEngine:
     def _forward(self, plan: StepPlan, table: BlockTable, store: KVStore) -> Tensor:
         return self._run(plan, table, store)[0]
 
-    @torch.inference_mode()
     def _run(self, plan: StepPlan, table: BlockTable, store: KVStore) -> tuple[Tensor, tuple[Hidden | None, ...]]:
         """Logits, and the hidden states wanted."""
+        run, kernels = partial(self._run_model, plan, table, store), self._prepared.kernels
+        # Any other model leaves large operations to torch, which needs the threads itself.
+        return kernels.team.hold(run) if kernels is not None and self._prepared.whole is not None else run()
+
+    @torch.inference_mode()
+    def _run_model(self, plan: StepPlan, table: BlockTable, store: KVStore) -> tuple[Tensor, tuple[Hidden | None, ...]]:
         table.begin(plan)
         store.clear()
         batch = self._layout.lay_out(plan, table)

@@ -292,8 +292,8 @@ class DraftConfig(Worker):
     auto_model: Literal["", "model", "dspark", "dflash", "eagle3"] = ""
     """The model-based drafter that `auto` uses if there are two; by default the hidden-state drafter."""
     auto_weights: bool = True
-    """Quantise a bfloat16 draft model on a CPU to int8 unless `engine.weights` is set. It keeps its model id, and the
-    output does not change."""
+    """Quantise a bfloat16 draft model (unless `engine.weights` is set), DSpark or DFlash drafter to int8 on a CPU. It
+    keeps its model id, and the output does not change."""
     hidden: HiddenDrafterConfig = HiddenDrafterConfig()
     """What the drafters `dspark`, `dflash` and `eagle3` need."""
     max_draft_tokens: int = Field(32, ge=1, le=64)

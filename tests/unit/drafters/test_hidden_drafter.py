@@ -93,6 +93,17 @@ def test_kernels_compute_what_the_network_does_whatever_the_batch() -> None:
     torch.testing.assert_close(native.biased(base[0], previous), plain.biased(base[0], previous), **close)  # type: ignore[arg-type]
 
 
+def test_int8_weights_change_the_logits_by_rounding_only() -> None:
+    network = bf16_network()
+    logits = []
+    for backend in (native_or_skip(network), NativeBackend(network, kernels_for(network), 512, int8=True)):
+        assert backend.reserve("a", 96)
+        backend.append([Piece("a", 0, STATES[:50])])
+        logits.append(backend.base(backend.block([BlockAsk("a", 7, 50)])).float())
+    full, quantised = logits
+    assert 0 < (quantised - full).norm() / full.norm() < 0.05
+
+
 def test_contexts_have_the_bits_of_one_go_however_they_grew() -> None:
     network = bf16_network()
     native = native_or_skip(network)

@@ -69,8 +69,12 @@ class FusedPass:
     def draft(self, runs: Sequence[Run]) -> list[tuple[float, ...]]:
         """Fill the runs' drafts, and return their confidences. Raises FloatingPointError on non-finite logits."""
         buffers = self._buffers
-        buffers.fill([self._block(run) for run in runs], self._table, blocks=True)
-        self._kernels.draft_block(ctypes.addressof(self._model), ctypes.addressof(self._heads), buffers.address)
+
+        def run_blocks() -> None:
+            buffers.fill([self._block(run) for run in runs], self._table, blocks=True)
+            self._kernels.draft_block(ctypes.addressof(self._model), ctypes.addressof(self._heads), buffers.address)
+
+        self._kernels.team.hold(run_blocks)  # the other threads wake up while the buffers are filled
         confidences = []
         for index, run in enumerate(runs):
             column = slice(index, self._heads.steps * len(runs), len(runs))

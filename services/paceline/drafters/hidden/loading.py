@@ -55,19 +55,26 @@ def read_projector(folder: Path) -> Projector:
 
 
 def load_drafter(
-    folder: Path, target: LocalModel, *, tokens: int, dtype: torch.dtype = torch.bfloat16, device: torch.device = CPU
+    folder: Path,
+    target: LocalModel,
+    *,
+    tokens: int,
+    dtype: torch.dtype = torch.bfloat16,
+    device: torch.device = CPU,
+    int8: bool = False,
 ) -> LoadedDrafter:
     """A drafter for a target, on the best kernels there are.
 
     Args:
         tokens: context positions held for all sessions together.
+        int8: quantise a block drafter's weights where the CPU kernels run it.
 
     Raises InvalidRequest if it was trained for another target or its folder is broken, Unsupported for a variant that
     is not served, Unavailable if the target's tokenizer cannot be read.
     """
     with refusing(folder, "drafter"):
         config, tensors = checkpoint.read_config(folder), checkpoint.read_tensors(folder)
-        network, backend, kernels = _network(config, tensors, target, tokens, dtype=dtype, device=device)
+        network, backend, kernels = _network(config, tensors, target, tokens, dtype=dtype, device=device, int8=int8)
     files = tokenizer_files(target.folder)
     vocab_size = config.vocab_size
     eos = [token for token in json.loads(files[GENERATION])["eos_token_id"] if token < vocab_size]
@@ -91,6 +98,7 @@ def _network(
     *,
     dtype: torch.dtype,
     device: torch.device,
+    int8: bool,
 ) -> tuple[HiddenDrafter | EagleDrafter, DrafterBackend, Kernels | None]:
     if isinstance(config, EagleConfig):
         eagle = build_eagle(config, tensors, target, dtype=dtype).to(device)
@@ -100,7 +108,7 @@ def _network(
     kernels = kernels_for(network)
     if kernels is None:
         return network, TorchBackend(network, tokens), None
-    return network, NativeBackend(network, kernels, tokens), kernels
+    return network, NativeBackend(network, kernels, tokens, int8=int8), kernels
 
 
 def _shapes(config: HiddenConfig | EagleConfig) -> dict[str, list[int]]:

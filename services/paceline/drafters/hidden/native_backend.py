@@ -30,12 +30,14 @@ from paceline.engine.cpu.native import (
     StepArguments,
     kernels,
 )
+from paceline.engine.files.quantised import quantise
 from paceline.engine.kv.pages import BlockTable
 from paceline.engine.kv.sizes import PAGE
 from paceline.engine.kv.store import KVStore, LayerShape
 from paceline.engine.linear import NativeLinear
 
 _TILE = 8  # context rows of a session one thread writes
+_SERIAL_ROWS = 12  # so few context rows are written before a second thread has woken up
 
 
 def kernels_for(network: HiddenDrafter) -> Kernels | None:
@@ -65,10 +67,12 @@ class NativeBackend:
     Args:
         network: its weights are copied, but for the embedding.
         tokens: positions of all contexts together.
+        int8: quantise the weights, which halves what a pass reads.
     """
 
-    def __init__(self, network: HiddenDrafter, kernels: Kernels, tokens: int) -> None:
+    def __init__(self, network: HiddenDrafter, kernels: Kernels, tokens: int, *, int8: bool = False) -> None:
         config = network.config
+        self._int8 = int8
         self._config, self._network, self._kernels = config, network, kernels
         self._table = BlockTable(tokens)
         shape = LayerShape(config.num_key_value_heads, config.head_dim, config.head_dim)
@@ -85,9 +89,9 @@ class NativeBackend:
         self._injected = (InjectedArguments * count)(
             *(self._injection(at, layer) for at, layer in zip(attentions, layers, strict=True))
         )
-        self._head = NativeLinear(network.lm_head.to(network.dtype), None, kernels=kernels)
+        self._head = self._pack(network.lm_head.to(network.dtype))
         markov = network.markov_head
-        self._markov = None if markov is None else NativeLinear(markov.markov_w2.weight, None, kernels=kernels)
+        self._markov = None if markov is None else self._pack(markov.markov_w2.weight)
         self._masked = network.embed_tokens[config.mask_token_id].to(network.dtype).expand(config.block_size, -1)
         self._frequencies = frequencies(config.head_dim, config.rope_theta, torch.device("cpu"))
         self.fused = FusedPass(network, kernels, self._table, self._decoders, head=self._head, markov=self._markov)
@@ -110,7 +114,7 @@ class NativeBackend:
         rows = [_Rows(piece.session_id, piece.start, len(piece.features)) for piece in pieces]
         features = torch.cat([piece.features for piece in pieces]) if len(pieces) > 1 else pieces[0].features
         features = features.to(self.dtype).contiguous()
-        step, cos, sin = self._step(rows, _TILE)
+        step, cos, sin = self._step(rows, _TILE, _SERIAL_ROWS)
         config = self._config
         room = features.new_empty(len(features), 2 * config.num_key_value_heads * config.head_dim)
         self._kernels.inject(
@@ -150,7 +154,7 @@ class NativeBackend:
         found = self._network.confidence(rows, previous)
         return None if found is None else found.float().sigmoid()
 
-    def _step(self, rows: Sequence[_Rows], tile: int) -> tuple[_Step, Tensor, Tensor]:
+    def _step(self, rows: Sequence[_Rows], tile: int, serial_rows: int = 0) -> tuple[_Step, Tensor, Tensor]:
         """Where rows lie, and what they are rotated by."""
         positions: list[int] = []
         tiles: list[int] = []
@@ -164,10 +168,15 @@ class NativeBackend:
                 tiles += len(positions) + offset, count, each.start + offset, len(pages)
             positions += range(each.start, end)
             pages += held + [0] * (-len(held) % RAGGED_PAGES)
-        return _Step(tiles, pages), *self._kernels.rotary(torch.tensor(positions), self._frequencies, 1.0)
+        threads = torch.get_num_threads() if len(positions) > serial_rows else 1
+        return _Step(tiles, pages, threads), *self._kernels.rotary(torch.tensor(positions), self._frequencies, 1.0)
+
+    def _pack(self, weight: Tensor) -> NativeLinear:
+        int8 = self._int8 and weight.shape[1] % 4 == 0
+        return NativeLinear(quantise(weight.detach(), 8) if int8 else weight, None, kernels=self._kernels)
 
     def _linear(self, *weights: Tensor) -> Any:
-        linear = NativeLinear(torch.cat(weights), None, kernels=self._kernels)
+        linear = self._pack(torch.cat(weights))
         self._linears.append(linear)
         return linear.arguments()
 
@@ -200,9 +209,9 @@ class NativeBackend:
 class _Step:
     """``StepArguments`` and the arrays they point to."""
 
-    def __init__(self, tiles: list[int], pages: list[int]) -> None:
+    def __init__(self, tiles: list[int], pages: list[int], threads: int) -> None:
         self._tiles, self._pages = array("q", tiles), array("q", pages)
         self._arguments = StepArguments(
-            self._tiles.buffer_info()[0], self._pages.buffer_info()[0], len(tiles) // 4, torch.get_num_threads()
+            self._tiles.buffer_info()[0], self._pages.buffer_info()[0], len(tiles) // 4, threads
         )
         self.address = ctypes.addressof(self._arguments)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -110,6 +110,10 @@ class NativeDraftStepper:
     ) -> None:
         self._model, self._stack, self._kernels, self._table, self._store = model, stack, kernels, table, store
         self._buffers = DraftBuffers(list(stack.decoders), model.vocab, kernels.dtype, max_rows)
+
+    def run_consecutively(self, steps: Callable[[], None]) -> None:
+        """See DraftStepper."""
+        self._kernels.team.hold(steps)
 
     def step(self, sequences: Sequence[DraftSequence]) -> float:
         """See DraftStepper."""

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from paceline.engine.cpu.machine import processor
+from paceline.engine.cpu.team import ThreadTeam
 from paceline.engine.cpu.variants import NATIVE, PORTABLE, Variant, runnable
 from paceline.engine.files import models
 from paceline.nouns.errors import InvalidRequest, Unavailable
@@ -140,6 +141,7 @@ class Kernels:
         self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)
         self.draft_block = _function(library, f"draft_block_{name}", pointer, pointer, pointer)
         self.inject = _function(library, f"inject_{name}", pointer, long, *[pointer] * 5, long, long)
+        self.team = ThreadTeam(_function(library, "hold_team", pointer, ctypes.py_object, long))
 
     @property
     def portable(self) -> bool:

@@ -385,12 +385,7 @@ template void write<bf16>(Barrier&, const Layer&, const Step&, const Inputs&);
 namespace {
 
 template <class T> void attend_by_team(const Layer& l, const Step& s, const Inputs& in) {
-    Barrier team;
-#pragma omp parallel num_threads(s.threads)
-    {
-        const Denormals count;
-        attend<T>(team, l, s, in);
-    }
+    run_on_team(s.threads, [&](Barrier& team) { attend<T>(team, l, s, in); });
 }
 
 }  // namespace

@@ -54,10 +54,7 @@ template <class T> void draft_step(const Model& m, const DraftStep& s) {
     const long width = m.decoders[0].width;
     T *x = (T*)s.states, *cos = (T*)s.cos, *sin = (T*)s.sin, *room = (T*)s.room, *logits = (T*)s.logits;
     embed<T>(m, s);
-    Barrier team;
-#pragma omp parallel num_threads(s.attention.threads)
-    {
-        const Denormals small;
+    run_on_team(s.attention.threads, [&](Barrier& team) {
         run_layers(team, m.decoders, m.layers, s.attention, x, cos, sin, room, s.rows);
 #pragma omp for schedule(static) nowait
         for (long i = 0; i < s.sequences; i++)
@@ -67,7 +64,7 @@ template <class T> void draft_step(const Model& m, const DraftStep& s) {
 #pragma omp for schedule(static) nowait
         for (long i = 0; i < s.sequences; i++)
             s.sampled[i] = draw_draft(logits + i * m.vocab, m.vocab, s.places + 4 * i, s.options + 4 * i, s.confidences + i);
-    }
+    });
 }
 
 // A target token from logits over the draft vocabulary; negative if they are not finite.
@@ -103,10 +100,7 @@ template <class T> void draft_block(const Model& m, const BlockHeads& h, const D
     };
     for (long i = 0; i < count; i++) follow(i, s.tokens[i * (s.rows / count)]);
     embed<T>(m, s);
-    Barrier team;
-#pragma omp parallel num_threads(s.attention.threads)
-    {
-        const Denormals small;
+    run_on_team(s.attention.threads, [&](Barrier& team) {
         run_layers(team, m.decoders, m.layers, s.attention, x, (T*)s.cos, (T*)s.sin, room, s.rows);
 #pragma omp for schedule(static) nowait
         for (long at = 0; at < h.steps * count; at++) {
@@ -128,7 +122,7 @@ template <class T> void draft_block(const Model& m, const BlockHeads& h, const D
             }
             team.wait();
         }
-    }
+    });
 }
 
 }  // namespace

@@ -321,7 +321,13 @@ template <class T> long draw_row(const T* logits, long vocab, const Options& o, 
 template <class T>
 void draw(const T* logits, const int64_t* places, const double* options, int64_t* tokens, long rows, long vocab,
           long threads) {
-#pragma omp parallel for schedule(dynamic) num_threads(threads) if (rows > 1)
+    // Without top-k, top-p or min-p a row takes microseconds: a few are done before another thread has woken up.
+    bool parallel = rows > 12;
+    for (long r = 1; r < rows; r++) {
+        const double* option = options + 4 * r;
+        parallel |= option[0] != 0 && Options{option[0], option[1], option[2], option[3]}.cut();
+    }
+#pragma omp parallel for schedule(dynamic) num_threads(threads) if (parallel)
     for (long r = 0; r < rows; r++) {
         const Denormals count;
         const int64_t* place = places + 4 * r;

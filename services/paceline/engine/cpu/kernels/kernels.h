@@ -3,7 +3,7 @@
 
 #include <cstdint>
 
-#include "barrier.h"
+#include "team.h"
 #include "vectors.h"
 
 extern "C" {

@@ -16,10 +16,7 @@ namespace {
 template <class T>
 void inject(const Injected* layers, long count, const Step& step, const T* x, const T* cos, const T* sin, T* room,
             long rows, long width) {
-    Barrier team;
-#pragma omp parallel num_threads(step.threads)
-    {
-        const Denormals small;
+    run_on_team(step.threads, [&](Barrier& team) {
         for (long i = 0; i < count; i++) {
             const Layer& a = layers[i].attention;
             const long keys = a.kv_heads * a.key_dim;
@@ -28,7 +25,7 @@ void inject(const Injected* layers, long count, const Step& step, const T* x, co
                                 2 * keys, a.key_dim, cos,         sin, nullptr, nullptr};
             write<T>(team, a, step, inputs);
         }
-    }
+    });
 }
 
 constexpr long FEW = 8;  // rows that every thread norms for itself sooner than it would wait for the others
@@ -85,12 +82,7 @@ namespace {
 
 template <class T>
 void run(const Decoder* decoders, long count, const Step& step, T* x, const T* cos, const T* sin, T* room, long rows) {
-    Barrier team;
-#pragma omp parallel num_threads(step.threads)
-    {
-        const Denormals small;
-        run_layers(team, decoders, count, step, x, cos, sin, room, rows);
-    }
+    run_on_team(step.threads, [&](Barrier& team) { run_layers(team, decoders, count, step, x, cos, sin, room, rows); });
 }
 
 }  // namespace

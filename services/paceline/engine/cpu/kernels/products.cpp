@@ -13,7 +13,8 @@ namespace {
 
 // A block is rows × registers of outputs, one sum each. As many as the processor's registers hold beside a weight for
 // every column and an input; few rows take more columns, so that there are enough sums to hide an addition's time.
-constexpr int MOST_ROWS = REGISTER == 16 ? 12 : REGISTER == 1 ? 1 : 6;
+// AVX-512 has registers for 12 rows, but rows a power of two apart share one set of an 8-way L1 cache.
+constexpr int MOST_ROWS = REGISTER == 16 ? 8 : REGISTER == 1 ? 1 : 6;
 constexpr int columns_of(int rows) {
     return REGISTER == 16 ? 2 : REGISTER == 8 ? (rows <= 3 ? 4 : 2) : REGISTER == 4 ? (rows <= 3 ? 8 : 4) : 8;
 }
@@ -197,15 +198,8 @@ void with(const T* x, const Linear& l, const T* residual, T* out, long rows, lon
     if constexpr (sizeof(T) == sizeof(bf16)) {
         if (l.inputs == 8) return each(integers::Product<T>(x, l, residual, out, rows, k, n));
         if (l.bits == 4) return each(Product<Int4Dots, T>(x, l, residual, out, rows, k, n));
-        // Rows a power of two apart share a set of the 8-way L1 cache, so taller tiles need the blocked product's copy.
-        // Shorter ones are bound by memory, and on Zen 4 one uninterrupted stream reads it fastest.
-        const long tiles = (rows + MOST_ROWS - 1) / MOST_ROWS;
-        if (rows <= 8 * tiles) {
-            if (l.bits == 8) return each(Product<Int8Dots, T>(x, l, residual, out, rows, k, n));
-            return each(Product<Bfloat16Dots, T>(x, l, residual, out, rows, k, n));
-        }
-        if (l.bits == 8) return each(blocked::Product<Int8Dots, T>(x, l, residual, out, rows, k, n));
-        return each(blocked::Product<Bfloat16Dots, T>(x, l, residual, out, rows, k, n));
+        if (l.bits == 8) return each(Product<Int8Dots, T>(x, l, residual, out, rows, k, n));
+        return each(Product<Bfloat16Dots, T>(x, l, residual, out, rows, k, n));
     }
 #endif
     if (l.inputs == 8) return each(integers::Product<T>(x, l, residual, out, rows, k, n));
@@ -268,12 +262,7 @@ namespace {
 
 template <class T>
 void by_team(const T* x, const Linear& l, const T* residual, T* out, long rows, long k, long n, long threads) {
-    Barrier team;
-#pragma omp parallel num_threads(threads)
-    {
-        const Denormals count;
-        product(team, x, l, residual, out, rows, k, n);
-    }
+    run_on_team(threads, [&](Barrier& team) { product(team, x, l, residual, out, rows, k, n); });
 }
 
 }  // namespace

@@ -38,21 +38,11 @@ namespace {
 
 template <class T>
 void norm_by_team(const T* x, const T* weight, double eps, T* out, long rows, long width, long threads) {
-    Barrier team;
-#pragma omp parallel num_threads(threads) if (rows >= 4)
-    {
-        const Denormals count;
-        norm(team, x, weight, float(eps), out, rows, width);
-    }
+    run_on_team(rows >= 4 ? threads : 1, [&](Barrier& team) { norm(team, x, weight, float(eps), out, rows, width); });
 }
 
 template <class T> void gate_by_team(const T* both, T* out, long rows, long width, long threads) {
-    Barrier team;
-#pragma omp parallel num_threads(threads) if (rows >= 4)
-    {
-        const Denormals count;
-        gate(team, both, out, rows, width);
-    }
+    run_on_team(rows >= 4 ? threads : 1, [&](Barrier& team) { gate(team, both, out, rows, width); });
 }
 
 }  // namespace

@@ -1,0 +1,21 @@
+// See team.h.
+#include "team.h"
+
+// Calls callback(argument) in this thread, while the other threads of a team wait for the kernels that it calls.
+extern "C" void paceline_hold_team(void (*callback)(void*), void* argument, long threads) {
+    if (HeldTeam::current || threads == 1) return callback(argument);
+    HeldTeam held;
+#pragma omp parallel num_threads(threads)
+    if (omp_get_thread_num() == 0) {
+        HeldTeam::current = &held;
+        callback(argument);
+        HeldTeam::current = nullptr;
+        held.job = nullptr;
+        held.barrier.wait();
+    } else {
+        for (held.barrier.wait(); held.job; held.barrier.wait()) {
+            held.job(held.work, held.barrier);
+            held.barrier.wait();
+        }
+    }
+}
