@@ -104,11 +104,17 @@ class SpeculationController:
         self._rounds_since_stall = STALL_INTERVAL
         self._excused = 0.0  # of the last stall; charged after all if another follows soon
         self._acceptance = Ema(0.1, INITIAL_ACCEPTANCE)
+        self._batch_size = 0.0  # of the last round with drafts
 
     @property
     def speculates(self) -> bool:
         """Whether the next round asks for drafts."""
         return self._gain + self._prior > 0
+
+    def update_load(self, batch_size: float) -> None:
+        """Try again once the batch has halved: what lost in a large batch may gain in a small one."""
+        if batch_size <= self._batch_size / 2:
+            self._gain, self._batch_size = max(self._gain, 0.0), batch_size
 
     def next_round(self, max_tokens: int, prices: Prices) -> int:
         """The most draft tokens to ask for, 0 to ``max_tokens``. Call it once per round."""
@@ -124,6 +130,7 @@ class SpeculationController:
         """Record what a round's drafts gained and cost."""
         extra_s = drafted.wait_s / costs.batch_size + costs.per_request_s(drafted.verified) - costs.plain.token_s
         gain = drafted.accepted - costs.plain.cost(extra_s)
+        self._batch_size = costs.batch_size
         self._rounds_since_stall += 1
         if gain < -STALL_LOSS:
             if self._rounds_since_stall > STALL_INTERVAL:

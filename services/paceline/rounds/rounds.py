@@ -858,6 +858,7 @@ class Rounds:
                 return False  # the step is a prefill, which a draft could only delay
             if cohorts.costs.compute_bound:
                 return False
+            controller.update_load(cohorts.costs.batch_size)
             prices = controller.stats.prices(cohorts.costs)
             max_tokens = controller.next_round(max_tokens, prices)
         timeout_s = cohorts.draft_deadline_s

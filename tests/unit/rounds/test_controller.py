@@ -102,6 +102,16 @@ def test_one_stalled_round_does_not_stop_a_request_even_of_a_poor_drafter():
     assert controller.next_round(8, stats.prices(costs())) > 0
 
 
+def test_a_request_that_stopped_in_a_large_batch_resumes_when_the_batch_has_halved():
+    controller = SpeculationController(DrafterStats())
+    while controller.speculates:
+        controller.observe(DraftedRound(wait_s=1, verified=0, accepted=0), costs(batch_size=16))
+    controller.update_load(9)
+    assert not controller.speculates
+    controller.update_load(8)
+    assert controller.speculates
+
+
 def test_an_unlucky_start_does_not_stop_a_request():
     assert all(Request(costs(0.25)).run(lambda position: 3 * (position > 3), 64).asked)
 
