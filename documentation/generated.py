@@ -1,7 +1,6 @@
 """Pages that are made of something else: ``python -m documentation.generated`` writes them, ``--check`` compares.
 
 - ``docs/configuration.md``, of the models in ``runtime/config``
-- ``docs/reports.md``, of the reports in ``bench/results``
 - the Helm chart's values, their schema and README, of ``documentation/chart``
 """
 
@@ -29,9 +28,6 @@ _CONFIGURATION = """\
 Each service takes these fields from a YAML file (`--config`) and from `--set key=value`, which wins. `paceline up`
 takes them for those it runs, with the service's name before them: `--set verifier.engine.kv_tokens=131072`. An unknown
 field is an error."""
-_REPORTS = """\
-What benches printed, with the command, the commit and the processor. Machines were shared, so look at ratios. Brackets
-are 95 % intervals, a **bar** is what a bench holds itself to. `make bench` measures your machine."""
 _MADE = "<!-- Made by `make pages`; edit what it is made of. -->\n"
 
 
@@ -86,31 +82,8 @@ def _takes(told: dict[str, object]) -> str:
     return kind + "".join(text.format(f"{told[name]:,}") for text, name in bounds if name in told)
 
 
-def reports() -> str:
-    """The reports of all benches as they were printed, by processor."""
-    parts = [
-        _MADE,
-        "# Reports of measurements\n",
-        f"{_REPORTS}\n",
-    ]
-    found: dict[str, list[str]] = {}
-    for path in sorted((ROOT / "bench" / "results").glob("*.txt")):
-        text = path.read_text(encoding="utf-8").rstrip()
-        found.setdefault(_processor(text), []).append(f"### {path.name}\n\n```text\n{text}\n```\n")
-    for processor, each in sorted(found.items()):
-        parts += [f"## {processor}\n", *each]
-    return "\n".join(parts)
-
-
-def _processor(report: str) -> str:
-    """It stands in the third line, before the number of CPUs."""
-    lines = report.splitlines()
-    return lines[2].partition(",")[0] if len(lines) > 2 else "Unknown"
-
-
 PAGES: dict[str, Callable[[], str]] = {
     "docs/configuration.md": configuration,
-    "docs/reports.md": reports,
     "deploy/helm/paceline/values.yaml": chart.values,
     "deploy/helm/paceline/values.schema.json": chart.schema,
     "deploy/helm/paceline/README.md": chart.readme,

@@ -25,7 +25,7 @@ ELSEWHERE: dict[tuple[str, ...], ArgumentParser] = {  # commands that are proces
     ("dataset", "capture"): capture_command._parser(),
 }
 TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-_NUMBER = re.compile(r"\d+(?:\.\d+)?")
+PROCESSORS = ("amd-epyc-25-17-1", "amd-epyc-25-1-1")  # in the order of the columns
 
 
 def test_generated_pages_are_fresh(capsys: pytest.CaptureFixture[str]) -> None:
@@ -104,21 +104,28 @@ def test_every_promise_is_kept_and_held() -> None:
         assert "`" in shown
 
 
-def test_what_speculation_gains_is_what_reports_say() -> None:
-    """Each table's figures stand in the report that is named below it."""
-    parts = re.split(r"From `([^`]+\.txt)`", (DOCS / "gains.md").read_text())
-    for table, name in zip(parts[::2], parts[1::2], strict=False):
-        report = (ROOT / "bench" / "results" / name).read_text()
-        figures = [cell for row in rows(table) for cell in row if _NUMBER.fullmatch(cell)]
-        assert figures
-        assert [
-            figure for figure in figures if not re.search(rf"(?<![\d.]){re.escape(figure)}(?![\d.]*\d)", report)
-        ] == []
+def benchmark_figures() -> list[tuple[str, Path]]:
+    """Every figure of the benchmarks page, with the report of its row and processor."""
+    found = []
+    for _, _, *figures, report in (row for row in rows((DOCS / "benchmarks.md").read_text()) if len(row) > 3):
+        for figure, processor in zip(figures, PROCESSORS[-len(figures) :], strict=True):
+            found.append((figure, ROOT / "bench" / "results" / f"{report.strip('`')}-{processor}.txt"))
+    return found
 
 
-def test_what_the_readme_quotes_stands_in_a_report() -> None:
-    reports = "".join(path.read_text() for path in (ROOT / "bench" / "results").glob("*amd-epyc-25-1-1.txt"))
-    section = README.read_text().partition("## Numbers")[2].partition("## Develop")[0]
-    for what, figure, _ in rows(section):
-        for number in _NUMBER.findall(figure):
-            assert number in reports, f"{what}: {number}"
+def test_every_benchmark_figure_is_in_its_report_and_bold_if_it_missed() -> None:
+    figures = benchmark_figures()
+    assert len(figures) > 50
+    for figure, report in figures:
+        pattern = rf"(?<![\d.]){re.escape(figure.strip('*'))}(?![\d.]*\d)"
+        lines = [line for line in report.read_text().splitlines() if re.search(pattern, line)]
+        assert lines, (figure, report.name)
+        assert any("MISSED" in line for line in lines) == figure.startswith("**"), (figure, report.name)
+
+
+def test_the_readme_repeats_figures_of_the_benchmarks_page() -> None:
+    known = {(re.sub(r" \[.*\]", "", figure), report.stem.partition("-")[2]) for figure, report in benchmark_figures()}
+    headlines = list(rows(README.read_text().partition("## Speed")[2].partition("## Limits")[0]))
+    assert headlines
+    for _, *figures in headlines:
+        assert set(zip(figures, PROCESSORS, strict=True)) <= known
