@@ -1,4 +1,4 @@
-"""The Paceline client SDK: ``Client`` blocks, ``AsyncClient`` awaits; both survive the loss of a router.
+"""The Paceline SDK. ``Client`` is blocking and ``AsyncClient`` uses asyncio. Both resume after a router failure.
 
 with Client("127.0.0.1:9000") as client, client.stream("Once upon", max_tokens=64) as stream:
     for chunk in stream:
@@ -6,7 +6,7 @@ with Client("127.0.0.1:9000") as client, client.stream("Once upon", max_tokens=6
 print(stream.speculation.accepted_length)
 """
 
-from paceline_client._client import AsyncClient, AsyncStream, Client, Stream
+from paceline_client._async_client import AsyncClient, AsyncStream
 from paceline_client._errors import (
     AuthenticationError,
     ConnectionLostError,
@@ -21,6 +21,7 @@ from paceline_client._errors import (
 )
 from paceline_client._options import GenerateOptions, Speculation
 from paceline_client._retry import RetryPolicy
+from paceline_client._sync_client import Client, Stream
 from paceline_client._types import (
     Chunk,
     Finish,

@@ -1,4 +1,4 @@
-"""One answer put together from the messages of one stream or several, checked to be whole: nothing lost or repeated."""
+"""Assembles a response from one or more streams, and checks that no token is lost or repeated."""
 
 from __future__ import annotations
 
@@ -6,55 +6,55 @@ from paceline.v1 import generation_pb2
 
 from paceline_client._errors import ServerError
 from paceline_client._types import Chunk, Finish, SpeculationMetrics, Started, Token, TokenLogprobs, TokenSource, Usage
-from paceline_client._wire import finish_of, logprobs_of, metrics_of, source_of, started_of, usage_of
+from paceline_client._wire import parse_finish, parse_logprobs, parse_metrics, parse_source, parse_started, parse_usage
 
 
-class Assembly:
-    """The tokens and the text received, and where the session stands.
+class OutputAssembler:
+    """The output received so far, and the state of its session.
 
-    Invariant: ``tokens[i].index == i``; ``text`` is what the server said for exactly those tokens.
+    Invariant: ``tokens[i].index == i``, and ``text`` is the server's text for exactly those tokens.
     """
 
     def __init__(self) -> None:
-        self.started: Started | None = None  # of the first stream: the answer starts once
+        self.started: Started | None = None  # From the first stream only.
         self.session_id = ""
         self.numerics_class = ""
         self.lease_epoch = 0
         self.class_changed = False
-        self.lossy = self.unaudited = False
+        self.lossy = False
+        self.unaudited = False
         self.tokens: list[Token] = []
         self.prompt_logprobs: tuple[TokenLogprobs, ...] = ()
         self.finish: Finish | None = None
         self.usage: Usage | None = None
         self.metrics: SpeculationMetrics | None = None
-        self._text: list[str] = []
-        self._starts: dict[int, int] = {}  # index of a chunk's first token -> its place in _text
-        self._rounds: list[generation_pb2.Tokens] = []  # of the stream under way, tokens and text left out
-        self._before = SpeculationMetrics()  # counted from the rounds of lost streams
-        self._open = False  # the stream under way has started
+        self._text_parts: list[str] = []
+        self._text_index: dict[int, int] = {}  # A chunk's first token index -> its index in _text_parts.
+        self._rounds: list[generation_pb2.Tokens] = []  # The current stream's rounds, counts only.
+        self._earlier_metrics = SpeculationMetrics()  # Counted from the rounds of failed streams.
+        self._stream_started = False
 
     @property
     def text(self) -> str:
-        """All text received."""
-        return "".join(self._text)
+        return "".join(self._text_parts)
 
-    def lost(self) -> None:
-        """The stream under way is gone, and its totals with it: count its rounds ourselves."""
-        self._open = False
-        self._before = _counted(self._before, self._rounds, self.tokens)
+    def on_stream_lost(self) -> None:
+        """Count the current stream's rounds locally, because its Completed message will never arrive."""
+        self._stream_started = False
+        self._earlier_metrics = _count_rounds(self._earlier_metrics, self._rounds, self.tokens)
         self._rounds = []
 
     def start(self, message: generation_pb2.Started) -> None:
-        """Take a Started. Only the first starts the answer.
+        """Process a Started message.
 
-        Further ones move it: the first of a resumed stream, and one in the middle of a stream if the router had to
-        move the session to another numerics class.
+        The first one starts the response. Another arrives at the start of each resumed stream, and mid-stream if the
+        router migrates the session to a different numerics class.
         """
-        self._open = True
+        self._stream_started = True
         if self.started is None:
-            self.started = started_of(message)
+            self.started = parse_started(message)
         elif message.seed != self.started.seed:
-            raise self._broken(f"seed: expected {self.started.seed} again, got {message.seed}")
+            raise self._protocol_error(f"seed: expected {self.started.seed} again, got {message.seed}")
         elif message.class_changed or message.numerics_class != self.numerics_class:
             self.class_changed = True
         self.session_id = message.session_id
@@ -62,38 +62,40 @@ class Assembly:
         self.lease_epoch = message.lease_epoch
 
     def add(self, message: generation_pb2.Tokens) -> Chunk | None:
-        """Take what a round committed; None if it brings nothing, or nothing that was not here already."""
-        if not self._open:
-            raise self._broken("Tokens came before Started")
+        """Add a round's tokens and return them as a chunk, or return None if the round contains nothing new."""
+        if not self._stream_started:
+            raise self._protocol_error("Tokens came before Started")
         if len(message.sources) != len(message.token_ids):
-            raise self._broken(f"sources: expected {len(message.token_ids)}, got {len(message.sources)}")
+            raise self._protocol_error(f"sources: expected {len(message.token_ids)}, got {len(message.sources)}")
         if len(message.logprobs) not in {0, len(message.token_ids)}:
-            raise self._broken(f"logprobs: expected {len(message.token_ids)}, got {len(message.logprobs)}")
+            raise self._protocol_error(f"logprobs: expected {len(message.token_ids)}, got {len(message.logprobs)}")
         self.lease_epoch = max(self.lease_epoch, message.lease_epoch)
-        received = len(self.tokens)
-        if message.index > received:
-            raise self._broken(f"index: expected {received}, the tokens received so far, got {message.index}")
-        known = received - message.index
-        if known >= len(message.token_ids) and (known or not message.text):
+        num_received = len(self.tokens)
+        if message.index > num_received:
+            raise self._protocol_error(
+                f"index: expected {num_received}, the tokens received so far, got {message.index}"
+            )
+        num_repeated = num_received - message.index
+        if num_repeated >= len(message.token_ids) and (num_repeated or not message.text):
             self._check_repeat(message, len(message.token_ids))
             return None
         text = message.text
-        if known:
-            self._check_repeat(message, known)
-            text = self._unseen(message)
-        tokens = self._tokens(message, known)
+        if num_repeated:
+            self._check_repeat(message, num_repeated)
+            text = self._new_text(message)
+        tokens = self._parse_tokens(message, num_repeated)
         self.lossy |= message.lossy
         self.unaudited |= message.unaudited
-        prompt_logprobs = () if self.prompt_logprobs else logprobs_of(message.prompt_logprobs)
+        prompt_logprobs = () if self.prompt_logprobs else parse_logprobs(message.prompt_logprobs)
         self.prompt_logprobs = self.prompt_logprobs or prompt_logprobs
-        self._starts[received] = len(self._text)
-        self._text.append(text)
+        self._text_index[num_received] = len(self._text_parts)
+        self._text_parts.append(text)
         self.tokens.extend(tokens)
         self._rounds.append(
             generation_pb2.Tokens(drafted=message.drafted, verified=message.verified, accepted=message.accepted)
         )
         return Chunk(
-            index=received,
+            index=num_received,
             tokens=tokens,
             text=text,
             round_id=message.round_id,
@@ -108,19 +110,18 @@ class Assembly:
         )
 
     def complete(self, message: generation_pb2.Completed) -> None:
-        """Take the end of the answer."""
-        if not self._open:
-            raise self._broken("Completed came before Started")
-        self.finish = finish_of(message.finish)
-        self.usage = usage_of(message.usage)
+        if not self._stream_started:
+            raise self._protocol_error("Completed came before Started")
+        self.finish = parse_finish(message.finish)
+        self.usage = parse_usage(message.usage)
         self.lossy |= message.lossy
-        self.metrics = metrics_of(message.speculation, self._before)
+        self.metrics = parse_metrics(message.speculation, self._earlier_metrics)
 
-    def _tokens(self, message: generation_pb2.Tokens, skip: int) -> tuple[Token, ...]:
+    def _parse_tokens(self, message: generation_pb2.Tokens, skip: int) -> tuple[Token, ...]:
         tokens = []
-        logprobs = logprobs_of(message.logprobs)
+        logprobs = parse_logprobs(message.logprobs)
         for offset in range(skip, len(message.token_ids)):
-            source = source_of(message.sources[offset])
+            source = parse_source(message.sources[offset])
             accepted = source is TokenSource.ACCEPTED
             tokens.append(
                 Token(
@@ -137,40 +138,44 @@ class Assembly:
         return tuple(tokens)
 
     def _check_repeat(self, message: generation_pb2.Tokens, count: int) -> None:
-        have = [token.id for token in self.tokens[message.index : message.index + count]]
-        if have != list(message.token_ids[:count]):
-            raise self._broken(f"token_ids: expected {have} again at index {message.index}, got other tokens")
+        expected_ids = [token.id for token in self.tokens[message.index : message.index + count]]
+        if expected_ids != list(message.token_ids[:count]):
+            raise self._protocol_error(
+                f"token_ids: expected {expected_ids} again at index {message.index}, got other tokens"
+            )
 
-    def _unseen(self, message: generation_pb2.Tokens) -> str:
-        """The text of a partly repeated round less what was received for the repeated tokens.
+    def _new_text(self, message: generation_pb2.Tokens) -> str:
+        """Return the new text of a partly repeated round.
 
-        Text is a function of tokens, so it can be cut where both begin at the same token.
+        Text is a function of the tokens, so the repeated prefix can be cut if both chunks start at the same token.
         """
-        place = self._starts.get(message.index)
-        seen = None if place is None else "".join(self._text[place:])
+        part_index = self._text_index.get(message.index)
+        seen = None if part_index is None else "".join(self._text_parts[part_index:])
         if seen is None or not message.text.startswith(seen):
-            raise self._broken(f"text: expected to go on from the {len(self.tokens)} tokens received, got a repeat")
+            raise self._protocol_error(
+                f"text: expected a continuation of the {len(self.tokens)} tokens received, got a repeat"
+            )
         return message.text[len(seen) :]
 
-    def _broken(self, what: str) -> ServerError:
-        request_id = self.started.request_id if self.started else "of no id yet"
-        return ServerError(f"{what}; the server breaks the protocol, report it with request {request_id}")
+    def _protocol_error(self, problem: str) -> ServerError:
+        request_id = self.started.request_id if self.started else "(no id yet)"
+        return ServerError(f"{problem}; the server violated the protocol; report this with request {request_id}")
 
 
-def _counted(
+def _count_rounds(
     before: SpeculationMetrics, rounds: list[generation_pb2.Tokens], tokens: list[Token]
 ) -> SpeculationMetrics:
-    verify = [each for each in rounds if each.verified]
-    sources = [token.source for token in tokens]  # tokens are never taken back, so these counts are absolute
+    verify_rounds = [round_ for round_ in rounds if round_.verified]
+    sources = [token.source for token in tokens]  # Committed tokens are final, so these counts are totals.
     return SpeculationMetrics(
         rounds=before.rounds + len(rounds),
-        verify_rounds=before.verify_rounds + len(verify),
-        drafted_tokens=before.drafted_tokens + sum(each.drafted for each in rounds),
-        verified_tokens=before.verified_tokens + sum(each.verified for each in rounds),
+        verify_rounds=before.verify_rounds + len(verify_rounds),
+        drafted_tokens=before.drafted_tokens + sum(round_.drafted for round_ in rounds),
+        verified_tokens=before.verified_tokens + sum(round_.verified for round_ in rounds),
         accepted_tokens=sources.count(TokenSource.ACCEPTED),
         corrected_tokens=sources.count(TokenSource.CORRECTED),
         bonus_tokens=sources.count(TokenSource.BONUS),
         target_only_tokens=sources.count(TokenSource.TARGET_ONLY),
-        per_round_verified=before.per_round_verified + tuple(each.verified for each in verify),
-        per_round_accepted=before.per_round_accepted + tuple(each.accepted for each in verify),
+        per_round_verified=before.per_round_verified + tuple(round_.verified for round_ in verify_rounds),
+        per_round_accepted=before.per_round_accepted + tuple(round_.accepted for round_ in verify_rounds),
     )

@@ -1,58 +1,61 @@
-"""Where the servers are and who is calling: arguments first, then the environment."""
+"""Client configuration and gRPC channel options."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from paceline_client import _checks as checks
 from paceline_client._errors import InvalidRequestError
-from paceline_client._options import check_timeout
+from paceline_client._options import GenerateOptions, baggage_metadata, build_request, check_timeout, check_traceparent
+from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy
 
 DEFAULT_ADDRESS = "127.0.0.1:9000"
 DEFAULT_TIMEOUT_S = 600.0
 MODELS_TIMEOUT_S = 10.0
-ROUNDS_KEY = "paceline-rounds-per-message"  # metadata, not a field: older routers pass over it
-WHOLE = ((ROUNDS_KEY, "16"),)  # of a call whose answer is wanted whole
+ROUNDS_KEY = "paceline-rounds-per-message"  # Sent as metadata, which older routers ignore.
+BATCHED_ROUNDS = ((ROUNDS_KEY, "16"),)  # For non-streaming requests.
 
-# A gRPC target URI is handed on as it is; its grammar is gRPC's.
+Metadata = tuple[tuple[str, str], ...]
+
+# Target URIs are passed to gRPC, which validates them.
 _URI = re.compile(r"(?:dns|ipv4|ipv6|unix|unix-abstract|xds):\S+")
 _HOST_PORT = re.compile(r"(?:\[[0-9A-Fa-f:.%]+\]|[^\s:/\[\]]+):(\d{1,5})")
-_KEY = re.compile(r"[!-~]+")
-_URL_HINT = f"a URL is for clients of the HTTP API; gRPC has a port of its own, as in {DEFAULT_ADDRESS}"
+_API_KEY = re.compile(r"[!-~]+")
+_URL_HINT = f"URLs are for the HTTP API; the SDK needs the gRPC port, such as {DEFAULT_ADDRESS}"
 
 CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
-    # Retrying is this package's work: gRPC's own would repeat a request without what it knows.
+    # gRPC's own retries would restart a request instead of resuming it.
     ("grpc.enable_retries", 0),
-    # Started carries the prompt's tokens, which may be many.
+    # Started contains the whole tokenised prompt.
     ("grpc.max_receive_message_length", 64 * 1024 * 1024),
-    # A machine that vanished answers nothing: notice within 70 s. Faster pings would be refused by servers and
-    # ingresses that keep gRPC's defaults.
+    # Detect an unresponsive host within 70 s. Servers and ingresses with gRPC's defaults reject more frequent pings.
     ("grpc.keepalive_time_ms", 60_000),
-    ("grpc.client_idle_timeout_ms", 300_000),  # before the server takes it for a connection nobody uses
+    ("grpc.client_idle_timeout_ms", 300_000),  # Shorter than the server's idle timeout.
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),
-    # Come back as fast as the retry policy says: while gRPC itself pauses, attempts find nobody, whoever is back. And
-    # give up connecting to an address that swallows packets in time to try another.
+    # Keep gRPC's reconnect backoff short, because retries fail during it even if the server is back. The "min" option
+    # is the connect timeout, which leaves time to try another address when one drops packets.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.min_reconnect_backoff_ms", 5_000),
 )
 
-_LOCAL = re.compile(r"localhost:\d+|127(?:\.\d+){3}:\d+|\[::1\]:\d+")
+_LOOPBACK = re.compile(r"localhost:\d+|127(?:\.\d+){3}:\d+|\[::1\]:\d+")
 
 
 def channel_options(address: str) -> tuple[tuple[str, Any], ...]:
-    """How to connect to a server. One on this machine isn't behind the proxy that the environment may name."""
-    return (*CHANNEL_OPTIONS, ("grpc.enable_http_proxy", 0)) if _LOCAL.fullmatch(address) else CHANNEL_OPTIONS
+    """Return the channel options for an address. Loopback addresses bypass any proxy set in the environment."""
+    return (*CHANNEL_OPTIONS, ("grpc.enable_http_proxy", 0)) if _LOOPBACK.fullmatch(address) else CHANNEL_OPTIONS
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Everything a client is set up with, checked."""
+    """The validated settings of a client."""
 
     addresses: tuple[str, ...]
     api_key: str
@@ -68,11 +71,7 @@ class Config:
         retry: RetryPolicy,
         environ: Mapping[str, str] = os.environ,
     ) -> Config:
-        """Take what is given, else PACELINE_ADDRESS and PACELINE_API_KEY, else the defaults.
-
-        Raises:
-            InvalidRequestError: a value, wherever it came from, is malformed.
-        """
+        """Validate the arguments, falling back to PACELINE_ADDRESS and PACELINE_API_KEY."""
         field = "address"
         if address is None:
             address = environ.get("PACELINE_ADDRESS", DEFAULT_ADDRESS)
@@ -81,40 +80,46 @@ class Config:
         if api_key is None:
             api_key = environ.get("PACELINE_API_KEY")
             key_field = "PACELINE_API_KEY"
-        if api_key is not None and not _KEY.fullmatch(api_key):
-            # The key itself stays out of messages and logs.
+        if api_key is not None and not _API_KEY.fullmatch(api_key):
+            # Never put the key in a message, which may be logged.
             raise InvalidRequestError(
-                f"{key_field}: expected printable ASCII without spaces, got {len(api_key)} characters that are not; "
+                f"{key_field}: expected printable ASCII without spaces, got an invalid key of length {len(api_key)}; "
                 "leave it unset to send none"
             )
-        return cls(_addresses(field, address), api_key or "", check_timeout(timeout), retry)
+        return cls(_parse_addresses(field, address), api_key or "", check_timeout(timeout), retry)
 
-    def metadata(self, traceparent: str = "") -> tuple[tuple[str, str], ...]:
-        """What goes along with every call."""
-        out: tuple[tuple[str, str], ...] = ()
+    def metadata(self, traceparent: str = "") -> Metadata:
+        pairs: Metadata = ()
         if self.api_key:
-            out += (("authorization", f"Bearer {self.api_key}"),)
+            pairs += (("authorization", f"Bearer {self.api_key}"),)
         if traceparent:
-            out += (("traceparent", traceparent),)
-        return out
+            pairs += (("traceparent", traceparent),)
+        return pairs
+
+    def prepare_request(
+        self, prompt: str | Sequence[int] | None, options: GenerateOptions, now: float, random: Callable[[], float]
+    ) -> tuple[RequestState, Metadata]:
+        """Validate a request and return its initial state and its gRPC metadata."""
+        request = build_request(prompt, options)
+        timeout = options.get("timeout")
+        timeout_s = self.timeout_s if timeout is None else check_timeout(timeout)
+        state = RequestState(request, policy=self.retry, timeout_s=timeout_s, now=now, random=random)
+        return state, self.metadata(check_traceparent(options.get("traceparent", ""))) + baggage_metadata(options)
 
 
-def _addresses(field: str, value: str | Sequence[str]) -> tuple[str, ...]:
+def _parse_addresses(field: str, value: str | Sequence[str]) -> tuple[str, ...]:
     parts = [part.strip() for part in value.split(",")] if isinstance(value, str) else list(value)
     if not parts:
-        raise InvalidRequestError.of_field(field, expected="at least one host:port", got=value)
+        raise checks.invalid(field, expected="at least one host:port", got=value)
     for part in parts:
-        if not isinstance(part, str) or not _valid(part):
-            raise InvalidRequestError.of_field(
-                field,
-                expected="host:port, several separated by commas",
-                got=part,
-                hint=_URL_HINT if str(part).startswith(("http://", "https://")) else f"such as {DEFAULT_ADDRESS}",
-            )
+        if not isinstance(part, str) or not _is_valid_address(part):
+            hint = _URL_HINT if str(part).startswith(("http://", "https://")) else f"such as {DEFAULT_ADDRESS}"
+            expected = "host:port, several separated by commas"
+            raise checks.invalid(field, expected=expected, got=part, hint=hint)
     return tuple(parts)
 
 
-def _valid(address: str) -> bool:
+def _is_valid_address(address: str) -> bool:
     if _URI.fullmatch(address):
         return True
     host_port = _HOST_PORT.fullmatch(address)

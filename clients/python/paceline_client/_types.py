@@ -1,157 +1,158 @@
-"""What an answer is made of. All frozen: an answer that was received doesn't change."""
+"""The SDK's immutable response types."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
 
+from paceline_client._aliases import with_aliases
+
 
 class TokenSource(Enum):
-    """How a committed token came to be. Every token is exactly one of these."""
+    """How a committed token was produced. Every token has exactly one source."""
 
     ACCEPTED = "accepted"
-    """A draft token that the target agreed with."""
+    """A draft token that the target accepted."""
     CORRECTED = "corrected"
-    """The target's own token at the first disagreement."""
+    """The target's replacement for the first rejected draft token."""
     BONUS = "bonus"
-    """The target's own token after a fully accepted block."""
+    """The target's extra token after a fully accepted draft."""
     TARGET_ONLY = "target_only"
-    """The target's token of a round that carried no draft."""
+    """A token from a round without a draft."""
     UNKNOWN = "unknown"
-    """A source this client has no name for: the server is newer."""
+    """A source that was added by a newer server."""
 
 
 class FinishReason(Enum):
-    """Why generation ended."""
+    """The reason that generation ended."""
 
     STOP = "stop"
     """An end-of-sequence token, a stop token or a stop string."""
     LENGTH = "length"
     """``max_tokens`` or the model's context length was reached."""
     UNKNOWN = "unknown"
-    """A reason this client has no name for: the server is newer."""
+    """A reason that was added by a newer server."""
 
 
 @dataclass(frozen=True, slots=True)
 class TokenLogprobs:
-    """The target's log probabilities at one position, before temperature and options changed them."""
+    """The target's log probabilities at one position, before temperature and other sampling options are applied."""
 
     logprob: float
-    """Of the token itself."""
+    """The log probability of the token at this position."""
     rank: int
-    """Its place in the order of likelihood; 1 is the likeliest."""
+    """The token's rank by probability, starting at 1."""
     top_ids: tuple[int, ...] = ()
-    """The likeliest tokens, as many as were asked for, likeliest first."""
+    """The requested number of top tokens, most likely first."""
     top_logprobs: tuple[float, ...] = ()
-    """Their log probabilities."""
+    """The log probabilities of ``top_ids``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """One committed token and where it came from."""
+    """A committed token and its provenance."""
 
     id: int
-    """Token id in the target's vocabulary."""
+    """The id in the target's vocabulary."""
     index: int
-    """Position within the output; 0 is the first generated token."""
+    """The position in the output, starting at 0."""
     source: TokenSource
-    """How it came to be."""
     proposer_model_id: str | None
-    """The model whose draft it was; None unless ``source`` is accepted."""
+    """The model that drafted the token, or None unless ``source`` is ACCEPTED."""
     verifier_model_id: str
-    """The target that committed it."""
+    """The target model that committed the token."""
     round_id: int
-    """The round that committed it; grows within a lease."""
+    """The round that committed the token. Round ids increase within a lease."""
     drafter: str
-    """The drafter of that round; empty if nothing was drafted."""
+    """That round's drafter, or empty if nothing was drafted."""
     logprobs: TokenLogprobs | None = None
-    """If ``logprobs`` was asked for."""
+    """Set only if ``logprobs`` was requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """What one round committed."""
+    """The output of one round."""
 
     index: int
-    """Position within the output of the first token."""
+    """The output position of the first token."""
     tokens: tuple[Token, ...]
-    """The tokens, in order."""
     text: str
-    """Text that became final with them; may be empty while a character or a stop string is incomplete."""
+    """The newly finalised text. It may be empty while a character or a possible stop string is incomplete."""
     round_id: int
-    """The round; grows within a lease."""
+    """Round ids increase within a lease."""
     drafter: str
-    """The drafter of the round; empty if nothing was drafted."""
+    """The round's drafter, or empty if nothing was drafted."""
     drafted: int
-    """Draft tokens proposed."""
+    """The number of draft tokens proposed."""
     verified: int
-    """Draft tokens sent to verification."""
+    """The number of draft tokens sent for verification."""
     accepted: int
-    """Draft tokens the target agreed with."""
+    """The number of draft tokens accepted."""
     lossy: bool = False
-    """True if ``relaxed_acceptance`` accepted a draft token that the target alone would not have written."""
+    """Whether ``relaxed_acceptance`` accepted a token that the target would not have generated."""
     unaudited: bool = False
-    """Whether tokens left a router before its audit log had them."""
+    """Whether the router sent tokens before they were written to its audit log."""
     prompt_logprobs: tuple[TokenLogprobs, ...] = ()
-    """Of the prompt's tokens from the second on, with the first tokens, if ``prompt_logprobs`` was asked for."""
+    """If requested, the first chunk has an entry for every prompt token except the first."""
     confidence: tuple[float, ...] = ()
-    """How likely the drafter took each draft token to be accepted, if those before it are; empty if it did not say."""
+    """The drafter's estimated acceptance probability for each draft token, given that the earlier ones are accepted.
+    It is empty if the drafter gives no estimates."""
 
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """The answer has a place to be generated."""
+    """Request metadata, sent once the request has been assigned to a verifier."""
 
     request_id: str
-    """Names the answer in traces and in the audit log."""
+    """Identifies the request in traces and the audit log."""
     session_id: str
-    """The sequence on its target verifier."""
+    """Identifies the sequence on its verifier."""
     model: str
     """The target model."""
     fingerprint: str
-    """SHA-256 over the target's weights and configuration."""
+    """The SHA-256 of the target's weights and configuration."""
     numerics_class: str
-    """Hash of everything that fixes the bits of the target's logits."""
+    """A hash of everything that determines the target's logits bitwise."""
     prompt_token_ids: tuple[int, ...]
-    """The prompt as the target sees it."""
+    """The tokenised prompt, after any chat template."""
     seed: int
-    """Fixes the sampling noise; drawn by the server if the request had none."""
+    """The sampling seed. The server draws one if the request has none."""
     lease_epoch: int
-    """Grows each time the session is opened on a worker."""
+    """Increases each time the session is opened on a worker."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Why generation ended, and on what."""
+    """The finish reason and what triggered it."""
 
     reason: FinishReason
     stop_token_id: int | None = None
-    """The stop token that ended it, if one did."""
+    """The stop token that ended generation, if any."""
     stop_string: str | None = None
-    """The stop string that ended it, if one did; not part of the text."""
+    """The stop string that ended generation, if any. It is not included in the text."""
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Tokens of the whole answer, resumed or not."""
+    """Token counts for the whole request, across resumes."""
 
     prompt_tokens: int
     completion_tokens: int
     cached_tokens: int = 0
-    """Of the prompt's, those that had been computed before, for you."""
+    """The prompt tokens that were served from your prefix cache."""
 
 
 @dataclass(frozen=True, slots=True)
 class SpeculationMetrics:
-    """How speculation went over an answer.
+    """Speculative decoding metrics for one request.
 
-    Of a resumed answer, the counts cover all its streams; the times and ``missed_drafts`` only the last one, since
-    the numbers of a lost router are lost with it.
+    After a resume, the counts cover all streams. The times and ``missed_drafts`` cover only the last stream, because
+    a failed router never reports its totals.
     """
 
     rounds: int = 0
     verify_rounds: int = 0
-    """Rounds with verify length >= 1."""
+    """The number of rounds that verified at least one draft token."""
     drafted_tokens: int = 0
     verified_tokens: int = 0
     accepted_tokens: int = 0
@@ -159,56 +160,55 @@ class SpeculationMetrics:
     bonus_tokens: int = 0
     target_only_tokens: int = 0
     per_round_verified: tuple[int, ...] = ()
-    """Draft tokens verified, per verify round."""
+    """The number of draft tokens verified in each verify round."""
     per_round_accepted: tuple[int, ...] = ()
-    """Draft tokens accepted, per verify round."""
+    """The number of draft tokens accepted in each verify round."""
     missed_drafts: int = 0
-    """Draft answers that came too late or never."""
+    """The number of draft responses that arrived late or never."""
     draft_wait_us: int = 0
-    """Microseconds spent waiting for draft workers."""
+    """The time spent waiting for draft workers."""
     verify_wait_us: int = 0
-    """Microseconds spent waiting for the target verifier."""
+    """The time spent waiting for the verifier."""
     router_us: int = 0
-    """Microseconds the router itself took, waiting excluded."""
+    """The router's own processing time, excluding waits."""
     network_us: int = 0
-    """Microseconds of round trips less the workers' own residence time."""
+    """The round-trip time minus the time spent inside workers."""
 
     @property
     def acceptance_rate(self) -> float | None:
-        """Accepted / verified draft tokens; None if none were verified."""
+        """The fraction of verified draft tokens that were accepted, or None if none were verified."""
         return self.accepted_tokens / self.verified_tokens if self.verified_tokens else None
 
     @property
     def accepted_length(self) -> float | None:
-        """τ: committed tokens per verify round, the corrected or bonus token included; None without such rounds."""
+        """The mean tokens per verify round (τ), including the corrected or bonus token. None without verify rounds."""
         committed = self.accepted_tokens + self.corrected_tokens + self.bonus_tokens
         return committed / self.verify_rounds if self.verify_rounds else None
 
     @property
     def committed_per_round(self) -> float | None:
-        """Committed tokens per target step, over all rounds; None without rounds."""
+        """The mean tokens per target step over all rounds, or None if there were no rounds."""
         committed = self.accepted_tokens + self.corrected_tokens + self.bonus_tokens + self.target_only_tokens
         return committed / self.rounds if self.rounds else None
 
 
 @dataclass(frozen=True, slots=True)
 class Partial:
-    """What had arrived of an answer."""
+    """The part of a response that has been received."""
 
     text: str = ""
     tokens: tuple[Token, ...] = ()
     started: Started | None = None
-    """None if the server had not begun."""
+    """None if the response has not started."""
 
     @property
     def token_ids(self) -> tuple[int, ...]:
-        """The ids of ``tokens``."""
         return tuple(token.id for token in self.tokens)
 
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """A whole answer."""
+    """A complete response."""
 
     text: str
     tokens: tuple[Token, ...]
@@ -217,40 +217,40 @@ class Generation:
     usage: Usage
     speculation: SpeculationMetrics
     resumes: int = 0
-    """How often the answer went on after its stream was lost."""
+    """The number of times the request was resumed after its stream broke."""
     stall_s: float = 0.0
-    """Seconds without a stream that made progress, from each break to the next token."""
+    """The total seconds between each stream failure and the next token."""
     class_changed: bool = False
-    """True if it went on in another numerics class than it began in: near-ties may have fallen otherwise."""
+    """Whether the request moved to a different numerics class, where near-ties may resolve differently."""
     prompt_logprobs: tuple[TokenLogprobs, ...] = ()
-    """Of the prompt's tokens from the second on, if ``prompt_logprobs`` was asked for."""
+    """If requested, one entry for every prompt token except the first."""
     lossy: bool = False
-    """True if ``relaxed_acceptance`` changed a token."""
+    """Whether ``relaxed_acceptance`` changed a token."""
     unaudited: bool = False
-    """Whether tokens left a router before its audit log had them."""
+    """Whether a router sent tokens before they were written to its audit log."""
 
     @property
     def token_ids(self) -> tuple[int, ...]:
-        """The ids of ``tokens``."""
         return tuple(token.id for token in self.tokens)
 
 
+@with_aliases
 @dataclass(frozen=True, slots=True)
 class Model:
-    """A model the server offers."""
+    """A served model."""
 
     id: str
     fingerprint: str
-    """SHA-256 over weights and configuration."""
+    """The SHA-256 of the weights and configuration."""
     numerics_class: str
-    """Hash of everything that fixes the bits of its logits."""
+    """A hash of everything that determines the model's logits bitwise."""
     context_length: int
-    """Tokens of prompt and output together, at most."""
+    """The maximum number of prompt and output tokens combined."""
     drafters: tuple[str, ...]
-    """Names accepted by ``Speculation(drafter=...)``."""
+    """The names accepted by ``Speculation(drafter=...)``."""
     verifiers: int
-    """Target verifiers up just now."""
+    """The number of available verifiers."""
     drafts: int
-    """Draft workers up just now."""
+    """The number of available draft workers."""
     cost_curve: tuple[tuple[int, float], ...] = ()
-    """Seconds of a target's step by the tokens in it, as measured at its start-up."""
+    """Pairs of (tokens in a target step, seconds for that step), measured at start-up."""

@@ -1,4 +1,4 @@
-"""Protobuf messages → the types of this package."""
+"""Conversion of protobuf messages to the SDK's types."""
 
 from __future__ import annotations
 
@@ -29,13 +29,12 @@ _REASONS: dict[int, FinishReason] = {
 }
 
 
-def source_of(value: int) -> TokenSource:
-    """A source by its wire value; one a newer server added is UNKNOWN rather than the end of the answer."""
+def parse_source(value: int) -> TokenSource:
+    """Convert a token source. A value added by a newer server becomes UNKNOWN instead of failing the request."""
     return _SOURCES.get(value, TokenSource.UNKNOWN)
 
 
-def started_of(message: generation_pb2.Started) -> Started:
-    """What the server says before the first token."""
+def parse_started(message: generation_pb2.Started) -> Started:
     return Started(
         request_id=message.request_id,
         session_id=message.session_id,
@@ -48,8 +47,7 @@ def started_of(message: generation_pb2.Started) -> Started:
     )
 
 
-def finish_of(message: common_pb2.Finish) -> Finish:
-    """Why the answer ended."""
+def parse_finish(message: common_pb2.Finish) -> Finish:
     return Finish(
         reason=_REASONS.get(message.reason, FinishReason.UNKNOWN),
         stop_token_id=message.stop_token_id if message.HasField("stop_token_id") else None,
@@ -57,20 +55,18 @@ def finish_of(message: common_pb2.Finish) -> Finish:
     )
 
 
-def logprobs_of(messages: Iterable[common_pb2.TokenLogprobs]) -> tuple[TokenLogprobs, ...]:
-    """Log probabilities at some positions, in order."""
+def parse_logprobs(messages: Iterable[common_pb2.TokenLogprobs]) -> tuple[TokenLogprobs, ...]:
     return tuple(
-        TokenLogprobs(each.logprob, each.rank, tuple(each.top_ids), tuple(each.top_logprobs)) for each in messages
+        TokenLogprobs(entry.logprob, entry.rank, tuple(entry.top_ids), tuple(entry.top_logprobs)) for entry in messages
     )
 
 
-def usage_of(message: generation_pb2.Usage) -> Usage:
-    """Tokens used."""
+def parse_usage(message: generation_pb2.Usage) -> Usage:
     return Usage(message.prompt_tokens, message.completion_tokens, message.cached_tokens)
 
 
-def metrics_of(message: generation_pb2.SpeculationMetrics, before: SpeculationMetrics) -> SpeculationMetrics:
-    """The totals of the last stream, on top of the counts of the streams before it."""
+def parse_metrics(message: generation_pb2.SpeculationMetrics, before: SpeculationMetrics) -> SpeculationMetrics:
+    """Add the last stream's totals to the counts of the earlier streams."""
     return SpeculationMetrics(
         rounds=before.rounds + message.rounds,
         verify_rounds=before.verify_rounds + message.verify_rounds,
@@ -90,8 +86,7 @@ def metrics_of(message: generation_pb2.SpeculationMetrics, before: SpeculationMe
     )
 
 
-def models_of(message: generation_pb2.ListModelsResponse) -> tuple[Model, ...]:
-    """The models on offer."""
+def parse_models(message: generation_pb2.ListModelsResponse) -> tuple[Model, ...]:
     return tuple(
         Model(
             id=model.id,

@@ -9,9 +9,9 @@ import grpc
 import pytest
 from paceline_client import InvalidRequestError, RetryPolicy
 from paceline_client._config import Config
-from paceline_client._errors import Failure
-from paceline_client._retry import Retry
-from paceline_client._targets import Targets
+from paceline_client._errors import RpcFailure
+from paceline_client._failover import Failover
+from paceline_client._retry import RetryState
 
 
 def load(address: Any = None, api_key: str | None = None, **environ: str) -> Config:
@@ -68,47 +68,54 @@ def test_a_retry_policy_is_checked(options: Any) -> None:
 
 
 def test_a_policy_may_rule_out_any_attempt() -> None:
-    lost = Failure(grpc.StatusCode.UNAVAILABLE)
-    leaving = Failure(grpc.StatusCode.UNAVAILABLE, retry_after_s=0.0)
-    for failure in (lost, leaving):
-        assert Retry(RetryPolicy(budget_s=0), lambda: 0.0).failed(failure, 0.0, begun=True) is None
-    assert Retry(RetryPolicy(), lambda: 0.0).unary(lost, 0.0, deadline=0.05) is None
-    assert Retry(RetryPolicy(), lambda: 0.0).unary(Failure(grpc.StatusCode.NOT_FOUND), 0.0, deadline=9.0) is None
+    lost = RpcFailure(grpc.StatusCode.UNAVAILABLE)
+    draining = RpcFailure(grpc.StatusCode.UNAVAILABLE, retry_after_s=0.0)
+    for failure in (lost, draining):
+        assert RetryState(RetryPolicy(budget_s=0), lambda: 0.0).on_failure(failure, 0.0, started=True) is None
+    assert RetryState(RetryPolicy(), lambda: 0.0).on_unary_failure(lost, 0.0, deadline=0.05) is None
+    assert (
+        RetryState(RetryPolicy(), lambda: 0.0).on_unary_failure(
+            RpcFailure(grpc.StatusCode.NOT_FOUND), 0.0, deadline=9.0
+        )
+        is None
+    )
 
 
-NOBODY = Failure(grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses; last error: refused")
-REFUSED = Failure(grpc.StatusCode.UNAVAILABLE, "no verifier is up", retry_after_s=0.5)
-FULL = Failure(grpc.StatusCode.RESOURCE_EXHAUSTED, "full")
-LOST = Failure(grpc.StatusCode.UNAVAILABLE, "Socket closed")
+NOBODY = RpcFailure(grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses; last error: refused")
+REFUSED = RpcFailure(grpc.StatusCode.UNAVAILABLE, "no verifier is up", retry_after_s=0.5)
+FULL = RpcFailure(grpc.StatusCode.RESOURCE_EXHAUSTED, "full")
+LOST = RpcFailure(grpc.StatusCode.UNAVAILABLE, "Socket closed")
 
 
 @pytest.mark.parametrize("failure", [NOBODY, REFUSED, FULL])
 @pytest.mark.parametrize(
     "policy", [RetryPolicy(budget_s=90), RetryPolicy(budget_s=90, first_delay_s=0, lost_servers=0)]
 )
-def test_the_whole_budget_is_spent_where_nobody_serves(failure: Failure, policy: RetryPolicy) -> None:
-    for begun in (False, True):
-        retry, now = Retry(policy, lambda: 0.0), 0.0
-        while (delay := retry.failed(failure, now, begun=begun)) is not None:
+def test_retries_use_the_whole_budget_when_no_server_is_up(failure: RpcFailure, policy: RetryPolicy) -> None:
+    for started in (False, True):
+        retry, now = RetryState(policy, lambda: 0.0), 0.0
+        while (delay := retry.on_failure(failure, now, started=started)) is not None:
             now += delay
-        assert -0.6 < now - (90 if begun else 60) < 1e-6
+        assert -0.6 < now - (90 if started else 60) < 1e-6
 
 
-def test_servers_are_not_lost_without_end() -> None:
-    retry = Retry(RetryPolicy(lost_servers=2), lambda: 0.0)
-    told = [retry.failed(each, 0.0, begun=True) is not None for each in (NOBODY, LOST, REFUSED, NOBODY, LOST, LOST)]
-    assert told == [True, True, True, True, True, False]
+def test_lost_servers_are_limited() -> None:
+    retry = RetryState(RetryPolicy(lost_servers=2), lambda: 0.0)
+    retried = [
+        retry.on_failure(each, 0.0, started=True) is not None for each in (NOBODY, LOST, REFUSED, NOBODY, LOST, LOST)
+    ]
+    assert retried == [True, True, True, True, True, False]
 
 
-def test_a_failing_server_is_left_once_however_many_calls_see_it() -> None:
-    targets = Targets(["a", "b", "c"])
-    index, _ = targets.current()
-    targets.failed(index)
-    targets.failed(index)  # another call that was on it
-    assert targets.current() == (1, "b")
-    targets.failed(1)
-    targets.failed(2)
-    assert targets.current() == (0, "a")
+def test_concurrent_failures_cause_one_failover() -> None:
+    servers = Failover(["a", "b", "c"])
+    index, _ = servers.current()
+    servers.mark_failed(index)
+    servers.mark_failed(index)  # another call that was on it
+    assert servers.current() == (1, "b")
+    servers.mark_failed(1)
+    servers.mark_failed(2)
+    assert servers.current() == (0, "a")
 
 
 @pytest.mark.parametrize(
@@ -121,4 +128,4 @@ def test_a_failing_server_is_left_once_however_many_calls_see_it() -> None:
     ],
 )
 def test_internal_is_a_bug_unless_the_transport_says_it(text: str, transient: bool) -> None:
-    assert Failure(grpc.StatusCode.INTERNAL, text).transient is transient
+    assert RpcFailure(grpc.StatusCode.INTERNAL, text).transient is transient

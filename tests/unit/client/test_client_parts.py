@@ -248,6 +248,6 @@ def names() -> Callable[[], list[str]]:
 
 
 @pytest.mark.parametrize("wanted", [True, False])
-def test_a_router_from_before_continuations_hears_of_them_only_if_they_are_refused(wanted: bool) -> None:
+def test_continuations_is_sent_only_when_disabled(wanted: bool) -> None:
     sent = build_request("x", {"speculation": Speculation(continuations=wanted)}).speculation
     assert (sent.HasField("continuations"), sent.continuations) == (not wanted, False)

@@ -1,4 +1,4 @@
-"""Answers checked message by message: what doesn't fit is refused, what repeats is trimmed. Both clients."""
+"""Protocol checks: inconsistent messages are rejected and repeated tokens are trimmed. Both clients."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ SHORT = Response(
         ((started(), ONE, tokens_at(3, [ACCEPTED])), "index: expected 2, the tokens received so far, got 3"),
     ],
 )
-async def test_an_answer_that_breaks_the_protocol_is_refused(
+async def test_a_response_that_breaks_the_protocol_is_refused(
     kind: str, responses: tuple[Response, ...], message: str
 ) -> None:
     async with Server(FakeRouter(Act(responses=responses))) as server, AnyClient(kind, server.address) as client:
@@ -72,7 +72,7 @@ async def test_a_move_within_a_stream_is_no_second_start(kind: str) -> None:
     assert (resume.session_id, resume.numerics_class, resume.lease_epoch) == ("s-2", "class-b", 4)
 
 
-async def test_an_answer_is_lossy_if_one_of_its_rounds_was(kind: str) -> None:
+async def test_a_response_is_lossy_if_one_of_its_rounds_was(kind: str) -> None:
     lossy = Response(tokens=generation_pb2.Tokens(index=2, token_ids=[3], sources=[ACCEPTED], lossy=True))
     for rounds in ((ONE, lossy), (ONE,)):
         act = Act(responses=(started(), *rounds, completed([])))
@@ -117,7 +117,7 @@ async def test_repeated_tokens_are_trimmed(kind: str, repeat: int) -> None:
     ("act", "message"),
     [
         (Act(skip=2), "index: expected 4, the tokens received so far, got 6"),
-        (Act(repeat=2), "text: expected to go on"),  # token 2 is inside a round: its text can't be told apart
+        (Act(repeat=2), "text: expected a continuation"),  # token 2 is inside a round: its text can't be told apart
         (Act(responses=(started(seed=8),)), "seed: expected 7 again, got 8"),
         (
             Act(responses=(started(), OTHER)),

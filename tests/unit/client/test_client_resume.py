@@ -1,4 +1,4 @@
-"""A lost router: the answer goes on with no token lost or repeated, or fails with what had come. Both clients."""
+"""After a router failure, a request resumes exactly or fails with its partial output. Both clients."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def test_a_lost_stream_is_resumed(kind: str, code: grpc.StatusCode | None,
     )
 
 
-async def test_every_place_to_die_is_survived(kind: str) -> None:
+async def test_resumes_from_every_position(kind: str) -> None:
     for count in range(len(ANSWER) + 1):
         async with Server(FakeRouter(Act(tokens=count))) as server, AnyClient(kind, server.address) as client:
             whole(await client.generate())
@@ -164,7 +164,7 @@ async def test_before_the_start_the_same_request_goes_again(kind: str) -> None:
 async def test_before_the_start_it_ends_in_unavailable(kind: str) -> None:
     router = FakeRouter(*[Act(start=False, details="no target")] * 9)
     async with Server(router) as server, AnyClient(kind, server.address, retry=RetryPolicy(lost_servers=2)) as client:
-        with pytest.raises(UnavailableError, match=r"after 2 more attempts .* last: no target"):
+        with pytest.raises(UnavailableError, match=r"after 2 retries .* last error: no target"):
             await client.generate()
     assert len(router.requests) == 3
 
@@ -177,7 +177,7 @@ async def test_waits_grow_jittered_and_bounded(kind: str) -> None:
         Server(router) as server,
         AnyClient(kind, server.address, retry=policy, random=lambda: next(draws)) as client,
     ):
-        with pytest.raises(ConnectionLostError, match=r"after 4 tokens .* 5 more attempts") as caught:
+        with pytest.raises(ConnectionLostError, match=r"after 4 tokens .* 5 retries") as caught:
             await client.generate()
     assert client.waits == pytest.approx([0.2, 0.3, 0.4, 1.0, 1.0])
     assert caught.value.received is not None
@@ -202,7 +202,7 @@ def refusing(after_ms: int, **changes: Any) -> Act:
     return replace(Act(start=False), trailing=(("paceline-retry-after-ms", str(after_ms)),), **changes)
 
 
-async def test_an_answer_waits_for_servers_as_long_as_its_timeout_allows(kind: str) -> None:
+async def test_a_response_waits_for_servers_as_long_as_its_timeout_allows(kind: str) -> None:
     clock = Clock()
     router = FakeRouter(DIES, *[refusing(500)] * 50)
     async with Server(router) as server, AnyClient(kind, server.address, clock=clock) as client:
@@ -216,7 +216,7 @@ async def test_an_answer_waits_for_servers_as_long_as_its_timeout_allows(kind: s
     assert 290 < sum(client.waits) - answer.stall_s < 300
 
 
-async def test_an_answer_that_has_not_begun_waits_for_less(kind: str) -> None:
+async def test_a_response_that_has_not_begun_waits_for_less(kind: str) -> None:
     clock = Clock()
     router = FakeRouter(*[refusing(500)] * 500)
     async with (
@@ -228,7 +228,7 @@ async def test_an_answer_that_has_not_begun_waits_for_less(kind: str) -> None:
             await client.generate(timeout=300)
 
 
-async def test_a_leaving_server_is_left_at_once(kind: str) -> None:
+async def test_a_draining_server_causes_immediate_failover(kind: str) -> None:
     leaving = refusing(0, start=True, tokens=4)
     async with (
         Server(FakeRouter(leaving, refusing(0), leaving)) as server,
@@ -248,12 +248,12 @@ async def test_the_budget_of_lost_seconds_ends_it(kind: str) -> None:
         AnyClient(kind, server.address, retry=policy, random=lambda: 0.0, clock=clock) as client,
     ):
         clock.pass_waits(client)
-        with pytest.raises(ConnectionLostError, match=r"3 more attempts in 5\.0 s"):
+        with pytest.raises(ConnectionLostError, match=r"3 retries in 5\.0 s"):
             await client.generate()
     assert client.waits == pytest.approx([2.0, 2.0, 1.0])
 
 
-async def test_the_stall_is_told(kind: str) -> None:
+async def test_stall_time_is_reported(kind: str) -> None:
     clock = Clock()
     router = FakeRouter(DIES, Act(tokens=0), Act(tokens=2))
     async with (
@@ -300,7 +300,7 @@ async def test_a_resume_waits_for_a_full_server(kind: str) -> None:
         (Code.UNAUTHENTICATED, "key revoked", AuthenticationError),
     ],
 )
-async def test_what_repeating_can_not_help_fails_at_once_with_what_came(
+async def test_permanent_errors_fail_immediately_with_partial_output(
     kind: str, code: grpc.StatusCode, details: str, error: type[Exception]
 ) -> None:
     async with (

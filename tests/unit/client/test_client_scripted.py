@@ -1,4 +1,4 @@
-"""A scripted GenerationService over a real socket, and one face for both clients. No tests of its own.
+"""A scripted GenerationService over a real socket, and one interface for both clients. No tests of its own.
 
 The answer is a fixed list of tokens; token i has the text ``t{i} ``. Rounds commit 3, 1, 2, 3, 1, 2 … tokens.
 """

@@ -1,4 +1,4 @@
-"""Answers, errors and cancellation, over real sockets, for both clients."""
+"""Responses, errors and cancellation, over real sockets, for both clients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from paceline_client import (
     TokenSource,
     UnavailableError,
 )
-from paceline_client._wording import plain
+from paceline_client._grpc_messages import describe_grpc_error
 
 from tests.unit.client.test_client_scripted import (
     ANSWER,
@@ -47,7 +47,7 @@ def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-async def test_an_answer_comes_whole(kind: str) -> None:
+async def test_generate_returns_the_complete_response(kind: str) -> None:
     async with Server(FakeRouter()) as server, AnyClient(kind, server.address) as client:
         answer = await client.generate()
     assert answer.text == TEXT
@@ -169,7 +169,7 @@ async def test_cancelling_the_task_cancels_on_the_server() -> None:
         await bounded(server.router.cancelled.wait())
 
 
-async def test_the_timeout_ends_an_answer_and_keeps_what_came(kind: str) -> None:
+async def test_the_timeout_ends_a_response_and_keeps_partial_output(kind: str) -> None:
     async with Server(FakeRouter(Act(tokens=4, hang=True))) as server, AnyClient(kind, server.address) as client:
         for timeout_s in longer_and_longer():
             server.router.acts, server.router.requests = [Act(tokens=4, hang=True)], []
@@ -226,7 +226,7 @@ async def test_each_status_becomes_its_error_at_once(
         with pytest.raises(PacelineError) as caught:
             await client.generate()
     assert type(caught.value) is error
-    assert plain(details) in str(caught.value)
+    assert describe_grpc_error(details) in str(caught.value)
     assert client.waits == []
     assert len(router.requests) == 1
 
@@ -243,7 +243,7 @@ FULL = Act(start=False, code=Code.RESOURCE_EXHAUSTED, details="queue full; retry
         (replace(FULL, details="queue full"), None),
     ],
 )
-async def test_overload_says_when_to_come_back(kind: str, act: Act, seconds: float | None) -> None:
+async def test_overload_reports_retry_after(kind: str, act: Act, seconds: float | None) -> None:
     async with Server(FakeRouter(act)) as server, AnyClient(kind, server.address) as client:
         with pytest.raises(OverloadedError) as caught:
             await client.generate()
@@ -278,7 +278,7 @@ async def test_models_are_listed_with_retries(kind: str) -> None:
         await client.models()
 
 
-async def test_wrong_arguments_never_leave(kind: str) -> None:
+async def test_invalid_arguments_are_never_sent(kind: str) -> None:
     wrong: list[dict[str, Any]] = [{"temperature": -1}, {"timeout": 0}, {"traceparent": "x"}, {"stop": "word"}]
     async with Server(FakeRouter()) as server, AnyClient(kind, server.address) as client:
         for options in wrong:

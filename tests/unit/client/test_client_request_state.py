@@ -1,4 +1,4 @@
-"""The resuming state by itself: whatever breaks, wherever, the answer comes out whole. No sockets, no time."""
+"""RequestState without sockets or a clock: the response is complete wherever its streams fail."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from paceline.v1 import generation_pb2
 from paceline_client import Chunk, ConnectionLostError, Generation, RetryPolicy
-from paceline_client._errors import TRUNCATED, Failure
-from paceline_client._resume import Exchange
+from paceline_client._errors import TRUNCATED, RpcFailure
+from paceline_client._resume import RequestState
 
 from tests.unit.client.test_client_scripted import ANSWER, Act, FakeRouter, whole
 
-LOST = Failure(grpc.StatusCode.UNAVAILABLE, "gone")
-FULL = Failure(grpc.StatusCode.RESOURCE_EXHAUSTED, "full", retry_after_s=1.0)
+LOST = RpcFailure(grpc.StatusCode.UNAVAILABLE, "gone")
+FULL = RpcFailure(grpc.StatusCode.RESOURCE_EXHAUSTED, "full", retry_after_s=1.0)
 
 # None breaks before Started; a number after that many tokens of the stream.
 breaks = st.lists(
@@ -24,30 +24,30 @@ breaks = st.lists(
 )
 
 
-def play(script: Sequence[tuple[int | None, Failure]]) -> tuple[Generation, list[Chunk], list[float]]:
+def play(script: Sequence[tuple[int | None, RpcFailure]]) -> tuple[Generation, list[Chunk], list[float]]:
     """Run an answer through the breaks of a script, on a clock of its own."""
     policy = RetryPolicy(start_budget_s=1e6, retry_overloaded=True)
     request = generation_pb2.GenerateRequest(text="hello")
-    exchange = Exchange(request, policy=policy, timeout_s=1e6, now=0.0, random=lambda: 0.5)
+    state = RequestState(request, policy=policy, timeout_s=1e6, now=0.0, random=lambda: 0.5)
     router, now = FakeRouter(), 0.0
     chunks: list[Chunk] = []
     delays: list[float] = []
     acts = [(Act(tokens=count, start=count is not None), failure) for count, failure in script] + [(Act(), LOST)]
     for act, failure in acts:
-        for response in router.play(exchange.request(), act):
+        for response in router.play(state.next_request(), act):
             now += 0.25
-            chunk = exchange.feed(response, now)
+            chunk = state.feed(response, now)
             if chunk is not None:
                 chunks.append(chunk)
-        if exchange.done:
+        if state.done:
             break
-        delays.append(exchange.failed(failure, now))
+        delays.append(state.on_failure(failure, now))
         now += delays[-1]
-    return exchange.generation(now), chunks, delays
+    return state.generation(now), chunks, delays
 
 
 @given(breaks)
-def test_nothing_is_lost_or_repeated_whatever_breaks(script: list[tuple[int | None, Failure]]) -> None:
+def test_nothing_is_lost_or_repeated_whatever_breaks(script: list[tuple[int | None, RpcFailure]]) -> None:
     answer, chunks, _ = play(script)
     whole(answer)
     assert [token for chunk in chunks for token in chunk.tokens] == list(answer.tokens)
@@ -58,21 +58,21 @@ def test_nothing_is_lost_or_repeated_whatever_breaks(script: list[tuple[int | No
 
 
 @given(breaks)
-def test_the_same_breaks_give_the_same_course(script: list[tuple[int | None, Failure]]) -> None:
+def test_recovery_is_deterministic(script: list[tuple[int | None, RpcFailure]]) -> None:
     assert play(script) == play(script)
 
 
-def test_giving_up_leaves_what_came() -> None:
-    exchange = Exchange(
+def test_giving_up_keeps_the_partial_output() -> None:
+    state = RequestState(
         generation_pb2.GenerateRequest(text="hello"),
         policy=RetryPolicy(budget_s=0),
         timeout_s=1.0,
         now=0.0,
         random=lambda: 0.0,
     )
-    for response in FakeRouter().play(exchange.request(), Act(tokens=3)):
-        exchange.feed(response, 0.1)
+    for response in FakeRouter().play(state.next_request(), Act(tokens=3)):
+        state.feed(response, 0.1)
     with pytest.raises(ConnectionLostError) as caught:
-        exchange.failed(LOST, 0.2)
-    assert caught.value.received == exchange.received
-    assert exchange.received.token_ids == tuple(ANSWER[:3])
+        state.on_failure(LOST, 0.2)
+    assert caught.value.received == state.received
+    assert state.received.token_ids == tuple(ANSWER[:3])

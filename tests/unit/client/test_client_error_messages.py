@@ -1,4 +1,4 @@
-"""What a person hears of a call that failed: never gRPC's own words."""
+"""Error messages of failed calls: gRPC's own messages are reworded."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 import pytest
 from paceline_client import Client, InvalidRequestError, PacelineError, RetryPolicy
-from paceline_client._wording import plain
+from paceline_client._grpc_messages import describe_grpc_error
 
 
 @contextmanager
@@ -50,12 +50,12 @@ def another_service() -> Iterator[str]:
 @pytest.mark.parametrize(
     ("place", "words"),
     [
-        (nobody, "nobody listens at {}"),
-        (web, "{} speaks HTTP, not gRPC; gRPC has a port of its own, 9000 unless told otherwise"),
-        (another_service, "whoever answers there is no router of Paceline, or an older one"),
+        (nobody, "connection refused by {}"),
+        (web, "{} speaks HTTP, not gRPC; use the gRPC port (9000 by default)"),
+        (another_service, "the server is not a Paceline router, or is too old for this call"),
     ],
 )
-def test_where_no_router_is(place: type, words: str) -> None:
+def test_errors_for_addresses_without_a_router(place: type, words: str) -> None:
     with place() as address, Client(address, retry=RetryPolicy(start_budget_s=0)) as client:
         with pytest.raises(PacelineError) as models:
             client.models()
@@ -68,26 +68,26 @@ def test_where_no_router_is(place: type, words: str) -> None:
 @pytest.mark.parametrize(
     ("details", "words"),
     [
-        ("Deadline Exceeded", "no answer in time"),
+        ("Deadline Exceeded", "timed out"),
         (
             "errors resolving a.b:9000: [field:hostname lookup error:address lookup failed for a.b:9000: Not found]",
-            "a.b:9000: there is no such host",
+            "a.b:9000: host not found",
         ),
         (
             "failed to connect to all addresses; last error: UNKNOWN: ipv6:%5B::1%5D:9000: Network is unreachable",
-            "[::1]:9000 can't be reached",
+            "[::1]:9000 is unreachable",
         ),
-        ("Received message larger than max (9 vs. 4)", "the message takes 9 bytes, and 4 are the most that are read"),
+        ("Received message larger than max (9 vs. 4)", "the message of 9 bytes exceeds the limit of 4 bytes"),
         ("Received RST_STREAM with error code 2", "the connection was lost"),
         ("temperature: expected a number, got 'hot'", "temperature: expected a number, got 'hot'"),
     ],
 )
-def test_only_its_own_words_are_replaced(details: str, words: str) -> None:
-    assert plain(details) == words
+def test_only_grpc_messages_are_reworded(details: str, words: str) -> None:
+    assert describe_grpc_error(details) == words
 
 
 @pytest.mark.parametrize("field", ["prompt", "model", "regex", "grammar", "json_schema", "stop", "messages.content"])
-def test_half_a_character_is_refused_by_name(field: str) -> None:
+def test_a_lone_surrogate_error_names_the_field(field: str) -> None:
     text = "snow \udc9b"
     options: dict[str, Any] = {"prompt": "x", field: text}
     if field == "stop":
@@ -96,13 +96,11 @@ def test_half_a_character_is_refused_by_name(field: str) -> None:
         options = {"messages": [{"role": "user", "content": text}]}
     with (
         Client("127.0.0.1:1") as client,
-        pytest.raises(
-            InvalidRequestError, match=rf"^{field}: expected text that UTF-8 can hold, got .* at character 5"
-        ),
+        pytest.raises(InvalidRequestError, match=rf"^{field}: expected valid UTF-8 text, got .* at character 5"),
     ):
         client.stream(**options)
 
 
-def test_a_url_is_told_from_an_address() -> None:
-    with pytest.raises(InvalidRequestError, match="a URL is for clients of the HTTP API; gRPC has a port of its own"):
+def test_a_url_as_address_gets_a_hint() -> None:
+    with pytest.raises(InvalidRequestError, match="URLs are for the HTTP API; the SDK needs the gRPC port"):
         Client("http://127.0.0.1:8000")

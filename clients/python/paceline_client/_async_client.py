@@ -1,0 +1,214 @@
+"""The asyncio client. After editing it, run ``python -m tools.unasync_client`` to regenerate the blocking one."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from random import SystemRandom
+from typing import Any, Self, Unpack
+
+import grpc
+from paceline.v1.generation_pb2 import ListModelsRequest, ListModelsResponse
+
+from paceline_client import _async_transport as transport
+from paceline_client._base_stream import BaseStream
+from paceline_client._config import BATCHED_ROUNDS, DEFAULT_TIMEOUT_S, MODELS_TIMEOUT_S, Config, Metadata
+from paceline_client._errors import TRUNCATED, PacelineError, RpcFailure, StreamClosedError
+from paceline_client._failover import Connection, Failover
+from paceline_client._options import GenerateOptions, check_timeout
+from paceline_client._resume import RequestState
+from paceline_client._retry import RetryPolicy, RetryState
+from paceline_client._types import Chunk, Generation, Model
+from paceline_client._wire import parse_models
+
+_SYSTEM_RANDOM = SystemRandom()
+
+
+class AsyncStream(BaseStream, AsyncIterator[Chunk]):
+    """A streaming response. Iterate over it to get one ``Chunk`` per round.
+
+    Only one task may read, but any task may call ``close``. The request is sent on entering the context or on the
+    first read. It is cancelled by leaving the context early, or by cancelling the reading task.
+    If the server fails, the stream resumes without losing or repeating a token; see ``RetryPolicy``.
+    """
+
+    def __init__(
+        self,
+        state: RequestState,
+        servers: Failover[Connection],
+        metadata: Metadata,
+        sleep: transport.Sleep,
+        clock: Callable[[], float],
+    ) -> None:
+        super().__init__(state, servers, metadata, clock)
+        self._sleep = sleep
+        self._closed = transport.Event()
+        self._lock = transport.Lock()  # Keeps close() from missing a call that is being opened.
+
+    async def __aenter__(self) -> Self:
+        self._ensure_call()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        self.close()
+
+    async def __anext__(self) -> Chunk:
+        """Return the next chunk. After a ``PacelineError``, every further read raises the same error."""
+        if self._error is not None:
+            raise self._error
+        try:
+            chunk = await self._next_chunk()
+        except PacelineError as error:
+            self._error = error
+            self.close()
+            raise
+        if chunk is None:
+            raise StopAsyncIteration
+        return chunk
+
+    async def result(self) -> Generation:
+        """Read to the end and return the whole response, including chunks already read. Raises ``PacelineError``."""
+        async for _ in self:
+            pass
+        return self._state.generation(self._clock())
+
+    def close(self) -> None:
+        """Cancel the request unless it is complete. Closing twice is safe."""
+        self._closed.set()
+        with self._lock:
+            if self._call is not None:
+                self._call.cancel()
+
+    def _is_closed(self) -> bool:
+        return self._closed.is_set() or self._servers.closed
+
+    def _ensure_call(self) -> Any:
+        if self._call is None and not self._state.done:
+            with self._lock:
+                if self._is_closed():
+                    raise self._state.closed_error()
+                self._open_call()
+        return self._call
+
+    async def _next_chunk(self) -> Chunk | None:
+        # The loop is bounded: the deadline ends every call, and the retry policy limits new ones.
+        while not self._state.done:
+            failure = TRUNCATED
+            try:
+                response = await transport.read(self._ensure_call(), self._is_closed)
+            except grpc.RpcError as error:
+                response = None
+                failure = RpcFailure.from_error(error)
+            if self._is_closed():
+                raise self._state.closed_error()
+            if response is None:
+                await transport.backoff(self._fail_over(failure), self._sleep, self._closed)
+            elif (chunk := self._state.feed(response, self._clock())) is not None:
+                return chunk
+        call, self._call = self._call, None
+        if call is not None:
+            # Read the final status, so that the server does not see a cancelled call.
+            with contextlib.suppress(grpc.RpcError):
+                await transport.read(call, self._is_closed)
+        return None
+
+
+class AsyncClient:
+    """An asyncio Paceline client. Create, use and close it on one event loop.
+
+    Args:
+        address: One ``host:port``, or several in a list or separated by commas. The client fails over in that order.
+            Defaults to PACELINE_ADDRESS, or 127.0.0.1:9000 if that is unset.
+        api_key: Defaults to PACELINE_API_KEY. No key is sent if that is unset.
+        credentials: TLS credentials, or None for plaintext.
+        timeout: The default time limit of a request in seconds, including retries.
+        retry: How to retry when a server fails.
+        sleep, random, clock: Test hooks that replace sleeping, ``random.random`` and ``time.monotonic``.
+
+    Raises:
+        InvalidRequestError: An argument or environment variable is malformed.
+    """
+
+    def __init__(
+        self,
+        address: str | Sequence[str] | None = None,
+        *,
+        api_key: str | None = None,
+        credentials: grpc.ChannelCredentials | None = None,
+        timeout: float = DEFAULT_TIMEOUT_S,
+        retry: RetryPolicy | None = None,
+        sleep: transport.Sleep = transport.DEFAULT_SLEEP,
+        random: Callable[[], float] = _SYSTEM_RANDOM.random,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._config = Config.load(address, api_key, timeout, retry or RetryPolicy())
+        self._sleep = sleep
+        self._random = random
+        self._clock = clock
+        self._servers = Failover([Connection(transport, address, credentials) for address in self._config.addresses])
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Cancel all running requests and close the connections. Closing twice is safe."""
+        self._servers.closed = True
+        for server in self._servers.items:
+            await server.channel.close()
+
+    async def generate(
+        self, prompt: str | Sequence[int] | None = None, **options: Unpack[GenerateOptions]
+    ) -> Generation:
+        """Generate a completion and return it once it is finished. Raises ``PacelineError``.
+
+        The server sends 16 rounds per message, so an error's ``received`` may lack the last few. Use ``stream`` to
+        get every round immediately.
+
+        Args:
+            prompt: Text, which is tokenised without a chat template, or token ids. Omit it when passing ``messages``.
+            options: See ``GenerateOptions``.
+        """
+        async with self._stream(prompt, options, BATCHED_ROUNDS) as stream:
+            return await stream.result()
+
+    def stream(self, prompt: str | Sequence[int] | None = None, **options: Unpack[GenerateOptions]) -> AsyncStream:
+        """Stream a completion. Takes the arguments of ``generate``; use the result as a context manager.
+
+        An invalid argument raises ``InvalidRequestError`` here. All other errors are raised while reading.
+        """
+        return self._stream(prompt, options, ())
+
+    async def models(self, *, timeout: float = MODELS_TIMEOUT_S) -> tuple[Model, ...]:
+        """List the served models. ``timeout`` is in seconds and includes retries. Raises ``PacelineError``."""
+        return parse_models(await self._list_models(timeout))
+
+    async def http_port(self, *, timeout: float = MODELS_TIMEOUT_S) -> int:
+        """Return the port of the HTTP API on the server's host, or 0 if it is not reported. See ``models``."""
+        response = await self._list_models(timeout)
+        return response.http_port
+
+    def _stream(self, prompt: str | Sequence[int] | None, options: GenerateOptions, extra: Metadata) -> AsyncStream:
+        state, metadata = self._config.prepare_request(prompt, options, self._clock(), self._random)
+        return AsyncStream(state, self._servers, metadata + extra, self._sleep, self._clock)
+
+    async def _list_models(self, timeout_s: float) -> ListModelsResponse:
+        deadline = self._clock() + check_timeout(timeout_s)
+        retry = RetryState(self._config.retry, self._random)
+        while not self._servers.closed:
+            index, server = self._servers.current()
+            left_s = max(0.0, deadline - self._clock())
+            list_models: transport.UnaryRpc[ListModelsRequest, ListModelsResponse] = server.list_models
+            try:
+                return await list_models(ListModelsRequest(), timeout=left_s, metadata=self._config.metadata())
+            except grpc.RpcError as error:
+                failure = RpcFailure.from_error(error)
+            delay_s = retry.on_unary_failure(failure, self._clock(), deadline)
+            if delay_s is None:
+                raise failure.to_error()
+            self._servers.mark_failed(index)
+            await transport.backoff(delay_s, self._sleep)
+        raise StreamClosedError("the client is closed; create a new one")

@@ -1,0 +1,90 @@
+"""The part of a stream that never waits, shared by the blocking and the asyncio client."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from paceline_client._config import Metadata
+from paceline_client._errors import PacelineError, RpcFailure
+from paceline_client._failover import Connection, Failover
+from paceline_client._resume import RequestState
+from paceline_client._types import Finish, Partial, SpeculationMetrics, Started, Usage
+
+
+class BaseStream:
+    def __init__(
+        self, state: RequestState, servers: Failover[Connection], metadata: Metadata, clock: Callable[[], float]
+    ) -> None:
+        self._state = state
+        self._servers = servers
+        self._metadata = metadata
+        self._clock = clock
+        self._call: Any = None
+        self._server_index = 0
+        self._error: PacelineError | None = None
+
+    @property
+    def started(self) -> Started | None:
+        """The request's model, prompt and seed, or None before the first message. Resuming does not change it."""
+        return self._state.output.started
+
+    @property
+    def usage(self) -> Usage | None:
+        """The token counts, or None until the response is complete."""
+        return self._state.output.usage
+
+    @property
+    def finish(self) -> Finish | None:
+        """The finish reason, or None until the response is complete."""
+        return self._state.output.finish
+
+    @property
+    def speculation(self) -> SpeculationMetrics | None:
+        """The speculative decoding metrics, or None until the response is complete."""
+        return self._state.output.metrics
+
+    @property
+    def received(self) -> Partial:
+        """The text and tokens received so far."""
+        return self._state.received
+
+    @property
+    def lease_epoch(self) -> int:
+        """The latest lease epoch, or 0 before the first message."""
+        return self._state.output.lease_epoch
+
+    @property
+    def numerics_class(self) -> str:
+        """The current numerics class, or an empty string before the first message."""
+        return self._state.output.numerics_class
+
+    @property
+    def resumes(self) -> int:
+        """The number of times the request was resumed after its stream broke."""
+        return self._state.resumes
+
+    @property
+    def stall_s(self) -> float:
+        """The total seconds between each stream failure and the next token."""
+        return self._state.stall_s(self._clock())
+
+    @property
+    def class_changed(self) -> bool:
+        """Whether the request moved to a different numerics class during generation."""
+        return self._state.output.class_changed
+
+    def _open_call(self) -> None:
+        self._server_index, server = self._servers.current()
+        timeout_s = self._state.time_left_s(self._clock())
+        try:
+            self._call = server.generate(self._state.next_request(), timeout=timeout_s, metadata=self._metadata)
+        except ValueError as error:  # Another thread has just closed the client.
+            raise self._state.closed_error() from error
+
+    def _fail_over(self, failure: RpcFailure) -> float:
+        """Drop the failed call and return the seconds to wait before the next one. Raises if there is no retry."""
+        delay_s = self._state.on_failure(failure, self._clock())
+        self._servers.mark_failed(self._server_index)
+        self._call = None
+        return delay_s

@@ -1,0 +1,28 @@
+"""The I/O primitives of the blocking client. ``_async_transport`` defines the same names for asyncio."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+import grpc
+from paceline.v1.generation_pb2 import GenerateResponse
+
+Sleep = Callable[[float], object] | None
+DEFAULT_SLEEP: Sleep = None
+Event = threading.Event
+Lock = threading.Lock
+UnaryRpc = grpc.UnaryUnaryMultiCallable
+insecure_channel = grpc.insecure_channel
+secure_channel = grpc.secure_channel
+
+
+def backoff(delay_s: float, sleep: Sleep, closed: Event | None = None) -> None:
+    """Wait before a retry. Setting ``closed`` ends the wait early, unless a custom ``sleep`` is given."""
+    (sleep or (time.sleep if closed is None else closed.wait))(delay_s)
+
+
+def read(call: Iterator[GenerateResponse], is_closed: Callable[[], bool]) -> GenerateResponse | None:
+    """Return the next message of a call, or None if the call has ended. A cancelled call raises RpcError."""
+    return next(call, None)
