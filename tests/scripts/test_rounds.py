@@ -26,7 +26,10 @@ from paceline.nouns.messages import (
 from paceline.nouns.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.nouns.requests import Committed, Completed, Event, Started
 from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
-from paceline.rounds.rounds import Open, Policy, Rounds, SessionSpec
+from paceline.rounds.actions import Open
+from paceline.rounds.policy import RoundPolicy
+from paceline.rounds.rounds import Rounds
+from paceline.rounds.session import SessionSpec
 from paceline.rounds.workers import Workers
 
 from tests.scripts import check
@@ -42,72 +45,71 @@ REFUSALS: dict[str, PacelineError] = {
 
 
 class Router:
-    """Rounds between workers that do as a script says.
+    """Drives ``Rounds`` with scripted workers and clients.
 
-    Times are seconds, tokens small numbers. Commands, with what may be left out in brackets:
+    Times are seconds and tokens are small integers. Commands, with optional arguments in brackets:
 
-        verifier NAME [class=C] [room=N]        is up; likewise ``drafter NAME``
-        leaving NAME                            it says that it is leaving
-        lost NAME                               its connection is
-        submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [most=100] [deadline=T]
-        opened ID [draft]                       the verifier, or the draft worker, opened it
-        refused ID WHY [draft]                  it did not: full, gone, invalid, stale
-        drafts ID TOKENS… | none | resync       the answer to its last question
-        verdict ID TOKENS… [end] | none | resync WHY    the answer to its last round; ``again`` repeats the last one
-        heartbeat NAME IDs…                     the rounds a verifier has
-        behind ID | caught-up ID | cancel ID    what its client does
-        wait SECONDS                            time passes
+        verifier NAME [class=C] [max_sessions=N]    a verifier connects; likewise ``drafter NAME``
+        draining NAME | lost NAME               a worker starts draining, or disconnects
+        submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
+        opened ID [draft]                       the verifier, or the draft worker, opened the session
+        refused ID WHY [draft]                  the open failed: full, gone, invalid, stale
+        drafts ID TOKENS… | none | resync       the response to the last draft request
+        verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it
+        heartbeat NAME IDs…                     the sessions with a round on that verifier
+        behind ID | caught-up ID | cancel ID    client backpressure and cancellation
+        wait SECONDS                            advance the clock
     """
 
     def __init__(self) -> None:
         self.now, self.connections = 0.0, 0
         self.rounds = Rounds(
-            Policy(draft_deadline_s=0.1, default_k=4, silence_s=5.0), Workers(draft_deadline_s=0.1, breaker_max_s=1.0)
+            RoundPolicy(draft_deadline_s=0.1, default_draft_tokens=4, heartbeat_timeout_s=5.0),
+            Workers(draft_deadline_s=0.1, breaker_max_s=1.0),
         )
         self.openings: dict[tuple[str, Side], Open] = {}
-        self.questions: dict[str, tuple[str, DraftTask]] = {}
+        self.draft_requests: dict[str, tuple[str, DraftTask]] = {}
         self.tasks: dict[str, tuple[str, VerifyTask]] = {}
         self.last: tuple[str, VerifyResult] | None = None
 
     def play(self, command: str) -> list[str]:
-        """Do what a line says; what came of it."""
+        """Run one command and return its transcript lines."""
         name, *arguments = shlex.split(command)
         given = dict(each.split("=") for each in arguments if "=" in each)
         words = [each for each in arguments if "=" not in each]
         act: Callable[..., list[str] | None] = getattr(self, "do_" + name.replace("-", "_"))
-        return [*(act(*words, **given) or ()), *self.look()]
+        return [*(act(*words, **given) or ()), *self.drain_actions()]
 
-    def look(self) -> list[str]:
+    def drain_actions(self) -> list[str]:
         lines = []
-        while ready := self.rounds.ready():
-            for call in ready.opens:
+        while actions := self.rounds.take_actions():
+            for call in actions.opens:
                 self.openings[call.opening.session_id, call.side] = call
                 held = len(call.opening.tokens)
                 lines.append(
                     f"open {call.opening.session_id} on {call.address}, epoch {call.opening.lease_epoch}, {held} tokens"
                 )
-            for address, questions in ready.drafts.items():
-                for question in questions:
-                    self.questions[question.fence.session_id] = address, question
-                    new = ",".join(map(str, question.appended)) or "nothing"
-                    lines.append(
-                        f"ask {address} for {question.max_draft_tokens} of {question.fence.session_id}, new: {new}"
-                    )
-            for address, tasks in ready.verifies.items():
+            for address, draft_requests in actions.drafts.items():
+                for draft_request in draft_requests:
+                    self.draft_requests[draft_request.fence.session_id] = address, draft_request
+                    new = ",".join(map(str, draft_request.appended)) or "nothing"
+                    session_id = draft_request.fence.session_id
+                    lines.append(f"ask {address} for {draft_request.max_draft_tokens} of {session_id}, new: {new}")
+            for address, tasks in actions.verifies.items():
                 self.tasks.update((task.fence.session_id, (address, task)) for task in tasks)
                 lines.append(f"verify on {address}: " + ", ".join(map(_task, tasks)))
-            lines += [f"{session_id}: {_event(event)}" for session_id, event in ready.events]
+            lines += [f"{session_id}: {_event(event)}" for session_id, event in actions.events]
             lines += [
-                f"release {each.session_id} on {each.address}, epoch {each.lease_epoch}" for each in ready.releases
+                f"release {each.session_id} on {each.address}, epoch {each.lease_epoch}" for each in actions.releases
             ]
         return lines
 
     # Workers.
 
-    def do_verifier(self, name: str, room: str = "0", **known: str) -> None:
+    def do_verifier(self, name: str, max_sessions: str = "0", **known: str) -> None:
         info = VerifierInfo(
             f"{name}#1", MODEL, "f", known.get("class", "c"), vocab_size=100, context_length=200,
-            tokenizer_fingerprint="", max_sessions=int(room),
+            tokenizer_fingerprint="", max_sessions=int(max_sessions),
         )  # fmt: skip
         self.connections += 1
         self.rounds.verifier_up(name, info, f"r.{self.connections}", self.now)
@@ -117,10 +119,10 @@ class Router:
         info = DraftInfo(f"{name}#1", (DrafterInfo("ngram"),), "ngram")
         self.rounds.draft_worker_up(name, info, f"r.{self.connections}", self.now)
 
-    def do_leaving(self, name: str) -> None:
+    def do_draining(self, name: str) -> None:
         verifier = name in self.rounds.workers.verifiers
-        leaving = self.rounds.verifier_leaving if verifier else self.rounds.draft_worker_leaving
-        leaving(name, self.now)
+        drain = self.rounds.verifier_draining if verifier else self.rounds.draft_worker_draining
+        drain(name, self.now)
 
     def do_lost(self, name: str) -> None:
         down = self.rounds.verifier_down if name in self.rounds.workers.verifiers else self.rounds.draft_worker_down
@@ -135,7 +137,7 @@ class Router:
         spec = SessionSpec(
             session_id,
             _tokens(given.get("prompt", "1,2,3")),
-            SamplingParams(max_tokens=int(given.get("most", 100))),
+            SamplingParams(max_tokens=int(given.get("max_tokens", 100))),
             SpeculationParams(SpeculationMode[given.get("mode", "fixed").upper()], int(given.get("k", 3))),
             committed=_tokens(given.get("committed", "")),
             lease_epoch=int(given.get("epoch", 0)),
@@ -147,36 +149,36 @@ class Router:
         self.rounds.cancel(session_id, self.now)
 
     def do_behind(self, session_id: str) -> None:
-        self.rounds.behind(session_id, self.now, behind=True)
+        self.rounds.set_backpressure(session_id, self.now, backpressured=True)
 
     def do_caught_up(self, session_id: str) -> None:
-        self.rounds.behind(session_id, self.now, behind=False)
+        self.rounds.set_backpressure(session_id, self.now, backpressured=False)
 
-    # Answers.
+    # Worker responses.
 
     def do_opened(self, session_id: str, side: str = "verifier") -> None:
         call = self.openings[session_id, Side(side)]
         self.rounds.opened(call, f"{call.address}#1", self.now)
 
     def do_refused(self, session_id: str, why: str, side: str = "verifier") -> None:
-        self.rounds.not_opened(self.openings[session_id, Side(side)], REFUSALS[why], self.now)
+        self.rounds.open_failed(self.openings[session_id, Side(side)], REFUSALS[why], self.now)
 
-    def do_drafts(self, session_id: str, *answer: str) -> None:
-        address, question = self.questions[session_id]
+    def do_drafts(self, session_id: str, *response: str) -> None:
+        address, draft_request = self.draft_requests[session_id]
         outcome: Proposal | Resync = Resync(ResyncReason.UNKNOWN_SESSION)
-        if answer != ("resync",):
-            outcome = Proposal(tuple(int(each) for each in answer if each != "none"), "ngram", "copies")
-        self.rounds.drafts(address, [DraftResult(question.fence, outcome)], self.now)
+        if response != ("resync",):
+            outcome = Proposal(tuple(int(each) for each in response if each != "none"), "ngram", "copies")
+        self.rounds.on_drafts(address, [DraftResult(draft_request.fence, outcome)], self.now)
 
-    def do_verdict(self, session_id: str, *answer: str) -> None:
+    def do_verdict(self, session_id: str, *response: str) -> None:
         address, task = self.tasks[session_id]
-        if answer == ("again",):
+        if response == ("again",):
             assert self.last is not None
-        elif answer[0] == "resync":
-            self.last = address, VerifyResult(task.fence, Resync(ResyncReason[answer[1].upper()]))
+        elif response[0] == "resync":
+            self.last = address, VerifyResult(task.fence, Resync(ResyncReason[response[1].upper()]))
         else:
-            self.last = address, VerifyResult(task.fence, _verdict(task, answer))
-        self.rounds.verdicts(self.last[0], [self.last[1]], StepReport(), self.now)
+            self.last = address, VerifyResult(task.fence, _verdict(task, response))
+        self.rounds.on_verdicts(self.last[0], [self.last[1]], StepReport(), self.now)
 
     # Time.
 
@@ -185,12 +187,11 @@ class Router:
         while (at := self.rounds.next_deadline()) is not None and at <= end:
             self.now = max(self.now, at)
             self.rounds.tick(self.now)
-            lines += [f"{self.now:.2f} s: {line}" for line in self.look()]
+            lines += [f"{self.now:.2f} s: {line}" for line in self.drain_actions()]
         self.now = end
         return lines
 
     def do_phases(self) -> list[str]:
-        """Where everybody stands."""
         return [f"{name} is {each.phase.value}" for name, each in self.rounds.sessions.items()]
 
 
@@ -199,7 +200,7 @@ def _tokens(text: str) -> tuple[int, ...]:
 
 
 def _verdict(task: VerifyTask, words: tuple[str, ...]) -> Verdict:
-    """What a target says whose own tokens these are; ``end`` ends the answer, ``grammar`` drafted them itself."""
+    """Build the verdict of a target that generates these tokens. ``end`` finishes; ``grammar`` marks them as forced."""
     tokens = tuple(int(each) for each in words if each.isdigit())
     finish = Finish(FinishReason.STOP) if "end" in words else None
     if not tokens:

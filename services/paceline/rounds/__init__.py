@@ -1,1 +1,1 @@
-"""Rounds: the state machine that drafts, verifies and commits for every session of a router. No I/O, no clock."""
+"""The router's sans-I/O core: the state machine that drafts, verifies and commits for every session."""

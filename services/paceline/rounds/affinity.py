@@ -1,8 +1,8 @@
-"""Where a prompt's beginning was computed lately, so that sessions with the same one go there.
+"""Prefix-aware routing: estimates which verifiers have a prompt's prefix in their prefix cache.
 
-A router remembers which verifiers it gave sessions that begin alike, by a hash chained over pieces of their prompts.
-Other routers tell what they did through an index (``router.placements``). What a verifier has forgotten since nobody
-knows: a wrong guess costs what the session would have cost anywhere.
+The router remembers where it placed each prefix, keyed by a hash chained over blocks of the prompt, and shares this
+with other routers through ``router.placements``. Evictions are not tracked: a wrong guess only costs the prefill that
+any other verifier would also have needed.
 """
 
 from __future__ import annotations
@@ -13,48 +13,44 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 
-from paceline.rounds.workers import NOWHERE
+from paceline.rounds.workers import NO_CACHED_TOKENS
 
-PIECE = 64  # tokens
-REMEMBERED = 65_536  # beginnings
-VERIFIERS = 4  # that are remembered for one
+HASH_BLOCK_TOKENS = 64
+MAX_PREFIXES = 65_536
+MAX_VERIFIERS_PER_PREFIX = 4
 
 
-def beginnings(tenant: str, prompt: Sequence[int]) -> tuple[bytes, ...]:
-    """A key for each beginning of a prompt that is whole pieces long, the shortest first."""
-    key, found = tenant.encode(), []
-    for start in range(0, len(prompt) - PIECE + 1, PIECE):
-        piece = struct.pack(f"<{PIECE}I", *prompt[start : start + PIECE])
-        key = hashlib.blake2b(piece, key=hashlib.blake2b(key, digest_size=32).digest(), digest_size=16).digest()
-        found.append(key)
-    return tuple(found)
+def prefix_hashes(tenant: str, prompt: Sequence[int]) -> tuple[bytes, ...]:
+    """Return a hash for each whole-block prefix of the prompt, shortest first, salted with the tenant."""
+    key, hashes = tenant.encode(), []
+    for start in range(0, len(prompt) - HASH_BLOCK_TOKENS + 1, HASH_BLOCK_TOKENS):
+        block = struct.pack(f"<{HASH_BLOCK_TOKENS}I", *prompt[start : start + HASH_BLOCK_TOKENS])
+        key = hashlib.blake2b(block, key=hashlib.blake2b(key, digest_size=32).digest(), digest_size=16).digest()
+        hashes.append(key)
+    return tuple(hashes)
 
 
 class Affinity:
-    """What one router remembers."""
+    """An LRU map from prefix hash to the verifiers that recently received the prefix."""
 
     def __init__(self) -> None:
-        self._placed: OrderedDict[bytes, dict[str, None]] = OrderedDict()  # addresses, the latest last
+        self._verifiers: OrderedDict[bytes, dict[str, None]] = OrderedDict()  # ordered sets of addresses, newest last
 
-    def placed(self, keys: Sequence[bytes], address: str) -> None:
-        """A session with these beginnings went to a verifier."""
+    def record(self, keys: Sequence[bytes], address: str) -> None:
+        """Record that a session with these prefix hashes was placed on a verifier."""
         for key in keys:
-            there = self._placed.setdefault(key, {})
-            self._placed.move_to_end(key)
-            there.pop(address, None)
-            there[address] = None
-            if len(there) > VERIFIERS:
-                del there[next(iter(there))]
-        while len(self._placed) > REMEMBERED:
-            self._placed.popitem(last=False)
+            addresses = self._verifiers.setdefault(key, {})
+            self._verifiers.move_to_end(key)
+            addresses.pop(address, None)
+            addresses[address] = None
+            if len(addresses) > MAX_VERIFIERS_PER_PREFIX:
+                del addresses[next(iter(addresses))]
+        while len(self._verifiers) > MAX_PREFIXES:
+            self._verifiers.popitem(last=False)
 
-    def tokens(self, keys: Sequence[bytes], told: Mapping[str, int] = NOWHERE) -> dict[str, int]:
-        """By verifier, how many tokens of a session with these beginnings it has probably computed.
-
-        Args:
-            told: the same, as other routers know it.
-        """
+    def cached_tokens(self, keys: Sequence[bytes], remote: Mapping[str, int] = NO_CACHED_TOKENS) -> dict[str, int]:
+        """Estimate the cached prefix length on each verifier, merged with other routers' estimates in ``remote``."""
         lengths: dict[str, int] = {}
-        for count, key in enumerate(takewhile(self._placed.__contains__, keys), 1):
-            lengths |= dict.fromkeys(self._placed[key], count * PIECE)
-        return lengths | {address: tokens for address, tokens in told.items() if tokens > lengths.get(address, 0)}
+        for count, key in enumerate(takewhile(self._verifiers.__contains__, keys), 1):
+            lengths |= dict.fromkeys(self._verifiers[key], count * HASH_BLOCK_TOKENS)
+        return lengths | {address: tokens for address, tokens in remote.items() if tokens > lengths.get(address, 0)}

@@ -1,9 +1,9 @@
-"""Whether confidences mean what they say, and what makes them: expected calibration error, and sequential temperatures.
+"""Calibration of drafter confidences: expected calibration error (ECE) and sequential temperature scaling.
 
-A drafter's confidence c_j is its estimate that draft j is accepted if those before it are; the product up to j is the
-estimated survival. DSpark calibrates survivals from left to right: with the temperatures of all earlier positions
-fixed, position j's is the one of a grid with the least calibration error of the survival at j. What lies after the
-tokens verified was not observed and is left out; what lies after a rejection did not survive, which was.
+A confidence c_j estimates the probability that draft token j is accepted given that all earlier ones are; the product
+up to j is the estimated survival. Following DSpark, positions are calibrated left to right: with earlier temperatures
+fixed, position j takes the grid temperature that minimises the ECE of its survival. Positions beyond the verified
+tokens are unobserved and excluded. Verified positions after a rejection count as not surviving.
 """
 
 from __future__ import annotations
@@ -11,68 +11,70 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from paceline.rounds.figures import RoundSeen
+from paceline.rounds.figures import ObservedRound
 
 BINS = 10
 GRID = tuple(2 ** (step / 8) for step in range(-16, 17))  # temperatures, 1/4 to 4
-LEAST_ROUNDS = 30  # with fewer at a position, its temperature stays 1
-TINY = 1e-6
+MIN_ROUNDS = 30  # a position with fewer observations keeps temperature 1
+EPSILON = 1e-6
 
 Pairs = Sequence[tuple[float, bool]]  # estimate, outcome
 
 
 def ece(pairs: Pairs) -> float | None:
-    """Expected calibration error over BINS equal bins: mean distance of estimate and frequency; None without pairs."""
+    """Return the mean gap between estimate and observed frequency over ``BINS`` equal bins, or None without data."""
     if not pairs:
         return None
     bins: dict[int, list[tuple[float, bool]]] = {}
     for estimate, outcome in pairs:
         bins.setdefault(min(BINS - 1, int(estimate * BINS)), []).append((estimate, outcome))
-    off = sum(abs(sum(estimate - outcome for estimate, outcome in each)) for each in bins.values())
-    return off / len(pairs)
+    total_gap = sum(abs(sum(estimate - outcome for estimate, outcome in members)) for members in bins.values())
+    return total_gap / len(pairs)
 
 
 def scaled(confidence: float, temperature: float) -> float:
-    """A probability whose logit is divided by a temperature."""
-    inside = min(1 - TINY, max(TINY, confidence))
-    return 1 / (1 + math.exp(-math.log(inside / (1 - inside)) / temperature))
+    """Divide a probability's logit by a temperature."""
+    clamped = min(1 - EPSILON, max(EPSILON, confidence))
+    return 1 / (1 + math.exp(-math.log(clamped / (1 - clamped)) / temperature))
 
 
-def survivals(rounds: Sequence[RoundSeen], position: int, temperatures: Sequence[float]) -> list[tuple[float, bool]]:
-    """Estimated and real survival at a position (from 0); without a temperature for a position it is 1."""
+def survivals(
+    rounds: Sequence[ObservedRound], position: int, temperatures: Sequence[float]
+) -> list[tuple[float, bool]]:
+    """Return (estimated, observed) survival pairs at a 0-based position. Missing temperatures default to 1."""
     pairs = []
-    for each in rounds:
-        if each.confidence and each.verified > position:
+    for observed in rounds:
+        if observed.confidence and observed.verified > position:
             estimate = 1.0
-            for place, confidence in enumerate(each.confidence[: position + 1]):
-                temperature = temperatures[place] if place < len(temperatures) else 1.0
+            for index, confidence in enumerate(observed.confidence[: position + 1]):
+                temperature = temperatures[index] if index < len(temperatures) else 1.0
                 estimate *= confidence if temperature == 1 else scaled(confidence, temperature)
-            pairs.append((estimate, each.accepted > position))
+            pairs.append((estimate, observed.accepted > position))
     return pairs
 
 
-def error(rounds: Sequence[RoundSeen], temperatures: Sequence[float] = ()) -> float | None:
-    """Calibration error of survivals at all positions together."""
-    most = max((each.verified for each in rounds), default=0)
-    return ece([pair for position in range(most) for pair in survivals(rounds, position, temperatures)])
+def survival_ece(rounds: Sequence[ObservedRound], temperatures: Sequence[float] = ()) -> float | None:
+    """Return the ECE of survival estimates, pooled over all positions."""
+    num_positions = max((observed.verified for observed in rounds), default=0)
+    return ece([pair for position in range(num_positions) for pair in survivals(rounds, position, temperatures)])
 
 
-def temperatures(rounds: Sequence[RoundSeen]) -> tuple[float, ...]:
-    """Sequential temperature scaling: one temperature for each position that was seen often enough."""
-    found: tuple[float, ...] = ()
-    most = max((each.verified for each in rounds), default=0)
-    for position in range(most):
-        enough = len(survivals(rounds, position, found)) >= LEAST_ROUNDS
-        found = (*found, min(GRID, key=_error_at(rounds, position, found)) if enough else 1.0)
-    return found
+def fit_temperatures(rounds: Sequence[ObservedRound]) -> tuple[float, ...]:
+    """Fit one temperature per position, from left to right."""
+    fitted: tuple[float, ...] = ()
+    num_positions = max((observed.verified for observed in rounds), default=0)
+    for position in range(num_positions):
+        enough = len(survivals(rounds, position, fitted)) >= MIN_ROUNDS
+        fitted = (*fitted, min(GRID, key=_objective_at(rounds, position, fitted)) if enough else 1.0)
+    return fitted
 
 
-def _error_at(
-    rounds: Sequence[RoundSeen], position: int, before: tuple[float, ...]
+def _objective_at(
+    rounds: Sequence[ObservedRound], position: int, earlier: tuple[float, ...]
 ) -> Callable[[float], tuple[float, float]]:
-    def at(temperature: float) -> tuple[float, float]:
-        value = ece(survivals(rounds, position, (*before, temperature)))
+    def objective(temperature: float) -> tuple[float, float]:
+        value = ece(survivals(rounds, position, (*earlier, temperature)))
         assert value is not None, "only positions that were seen are fitted"
-        return value, abs(math.log(temperature))  # of equals, the one that changes least
+        return value, abs(math.log(temperature))  # ties go to the temperature closest to 1
 
-    return at
+    return objective

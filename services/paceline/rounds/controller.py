@@ -31,19 +31,20 @@ INITIAL_GAIN = 0.7  # tokens per round
 
 
 class StepCosts:
-    """Verify times of a batch whose requests all draft alike.
+    """Verify times of a batch whose requests all draft the same number of tokens.
 
     Args:
-        seconds: of a step by its rows; 0 while nothing was measured.
+        step_s: maps a step's rows to its duration; returns 0 before any measurement.
         batch_size: requests in the step.
     """
 
-    def __init__(self, seconds: Callable[[float], float], batch_size: float = 1.0) -> None:
-        self._seconds, self.batch_size = seconds, batch_size
+    def __init__(self, step_s: Callable[[float], float], batch_size: float = 1.0) -> None:
+        self._step_s = step_s
+        self.batch_size = batch_size
 
     def per_request_s(self, draft_tokens: float) -> float:
         """One request's share of a step in which each verifies this many draft tokens."""
-        return self._seconds(self.batch_size * (1 + draft_tokens)) / self.batch_size
+        return self._step_s(self.batch_size * (1 + draft_tokens)) / self.batch_size
 
     @cached_property
     def plain(self) -> Prices:
@@ -71,7 +72,9 @@ class DrafterStats:
     """Recent rounds of all requests with one drafter and one target."""
 
     def __init__(self) -> None:
-        self.wait_s, self.verified, self.accepted = Ema(0.1, 0.0), Ema(0.1, 0.0), Ema(0.1, 0.0)
+        self.wait_s = Ema(0.1, 0.0)
+        self.verified = Ema(0.1, 0.0)
+        self.accepted = Ema(0.1, 0.0)
         self.gain = Ema(0.02, INITIAL_GAIN)
         self.reports_confidences = False
         self._prices: tuple[StepCosts | None, Prices] = None, FREE
@@ -95,14 +98,14 @@ class DrafterStats:
 
 
 class SpeculationController:
-    """One request with one drafter."""
+    """Decides whether and how much one request speculates with one drafter."""
 
     def __init__(self, stats: DrafterStats) -> None:
         self.stats = stats
         self._prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.get(0.0)))
         self._gain = 0.0
         self._rounds_since_stall = STALL_INTERVAL
-        self._excused = 0.0  # of the last stall; charged after all if another follows soon
+        self._excused = 0.0  # loss waived for the last stall; charged after all if another follows soon
         self._acceptance = Ema(0.1, INITIAL_ACCEPTANCE)
         self._batch_size = 0.0  # of the last round with drafts
 
@@ -117,7 +120,7 @@ class SpeculationController:
             self._gain, self._batch_size = max(self._gain, 0.0), batch_size
 
     def next_round(self, max_tokens: int, prices: Prices) -> int:
-        """The most draft tokens to ask for, 0 to ``max_tokens``. Call it once per round."""
+        """Return how many draft tokens to request, from 0 to ``max_tokens``. Call it once per round."""
         speculates = self.speculates
         self._gain *= 1 - DECAY
         if not speculates or max_tokens <= 0:

@@ -1,4 +1,4 @@
-"""The time of a step by its rows: measured at start-up, and corrected by the steps that are run."""
+"""Step time as a function of rows (tokens in the step), profiled at start-up and corrected online."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import math
 from bisect import bisect_left
 from collections.abc import Sequence
 
-KNOTS = (1, 2, 3, 4, 6, 8, 12, 16)  # rows at which a curve can bend, beside those it was measured at
-RATE = 0.08  # weight of one pair of steps in the curve's shape
-FAR = 0.3  # logarithm of what a pair of steps can say at most: beyond it, something else held one of them up
-MAX_SLOWDOWN = 2.0  # times the estimate: a longer step was stalled, and counts as no more than this
+KNOTS = (1, 2, 3, 4, 6, 8, 12, 16)  # row counts at which the curve can bend, besides the profiled ones
+SHAPE_LEARNING_RATE = 0.08  # weight of one pair of steps in the shape update
+MAX_LOG_ERROR = 0.3  # larger prediction errors of a pair are clipped, as one of its steps was stalled
+MAX_SLOWDOWN = 2.0  # a step slower than this multiple of the estimate was stalled, and is clipped
 
 
 class Ema:
-    """An exponential moving average; without an initial value, the first one counts in full."""
+    """An exponential moving average. Without an initial value it starts at the first sample."""
 
     __slots__ = ("_alpha", "value")
 
@@ -29,17 +29,17 @@ class Ema:
 
 
 class CostCurve:
-    """Seconds of a step, piecewise linear in its rows, never falling.
+    """A piecewise linear, non-decreasing estimate of step time by rows.
 
-    Its level follows the steps that are run. Its shape is corrected by pairs of consecutive steps of different rows:
-    they meet the same machine, so their ratio says something even where the level drifts by more.
+    The scale tracks observed steps. The shape is corrected from pairs of consecutive steps of different sizes: both
+    see the same machine load, so their ratio is informative even while the scale drifts.
 
     Args:
-        points: (rows, seconds). Without any, the first step seen makes the curve, a flat one.
+        points: profiled (rows, seconds). Without any, the first observed step defines a flat curve.
     """
 
     def __init__(self, points: Sequence[tuple[int, float]] = ()) -> None:
-        measured = _rising(sorted((rows, seconds) for rows, seconds in points if rows > 0 and seconds > 0))
+        measured = _isotonic_fit(sorted((rows, seconds) for rows, seconds in points if rows > 0 and seconds > 0))
         between = [rows for rows in KNOTS if measured and measured[0][0] < rows < measured[-1][0]]
         self._rows = sorted({*map(float, between), *(float(rows) for rows, _ in measured)})
         self._seconds = [_initial_estimate(measured, rows) for rows in self._rows]
@@ -47,59 +47,60 @@ class CostCurve:
         self._last: tuple[int, float] | None = None
 
     def observe(self, rows: int, seconds: float) -> None:
-        """A step of so many rows took so long."""
+        """Record a measured step."""
         if rows <= 0 or seconds <= 0:
             return
         if not self._rows:
             self._rows, self._seconds = [float(rows)], [seconds]
         if self._last is not None and self._last[0] != rows:
-            before, took = self._last
-            surprise = math.log(seconds / took) - math.log(self._shape(rows) / self._shape(before))
-            surprise = min(FAR, max(-FAR, surprise))
-            self._tilt(before, rows, RATE * surprise)
+            last_rows, last_s = self._last
+            log_error = math.log(seconds / last_s) - math.log(self._shape(rows) / self._shape(last_rows))
+            log_error = min(MAX_LOG_ERROR, max(-MAX_LOG_ERROR, log_error))
+            self._tilt(last_rows, rows, SHAPE_LEARNING_RATE * log_error)
         self._last = (rows, seconds)
         self._scale.add(min(seconds / self._shape(rows), MAX_SLOWDOWN * self._scale.get(math.inf)))
 
     def seconds(self, rows: float) -> float:
-        """Expected seconds of a step; 0 when nothing is known yet."""
+        """Return the expected step time, or 0 before any measurement."""
         return self._shape(rows) * self._scale.get(1.0) if self._rows else 0.0
 
     def _shape(self, rows: float) -> float:
-        return _interpolated(self._rows, self._seconds, rows)
+        return _interpolate(self._rows, self._seconds, rows)
 
-    def _tilt(self, lowered: int, raised: int, by: float) -> None:
-        """Scale by exp(-by) at one row count and exp(by) at another, smoothly between them and evenly beyond."""
-        span = math.log(raised / lowered)
-        by *= min(1.0, abs(span))  # steps of nearly equal size differ mostly by noise
+    def _tilt(self, lowered_rows: int, raised_rows: int, log_factor: float) -> None:
+        """Scale by exp(∓log_factor) at the two row counts, smoothly between them and uniformly beyond."""
+        span = math.log(raised_rows / lowered_rows)
+        log_factor *= min(1.0, abs(span))  # steps of nearly equal size differ mostly by noise
         floor = 0.0
         for index, rows in enumerate(self._rows):
-            position = min(1.0, max(0.0, math.log(rows / lowered) / span))
-            floor = self._seconds[index] = max(floor, self._seconds[index] * math.exp(by * (2 * position - 1)))
+            position = min(1.0, max(0.0, math.log(rows / lowered_rows) / span))
+            floor = self._seconds[index] = max(floor, self._seconds[index] * math.exp(log_factor * (2 * position - 1)))
 
 
 def _initial_estimate(measured: Sequence[tuple[int, float]], rows: float) -> float:
-    # A step is bound by memory at few rows and by arithmetic at many. Interpolating the squares follows that bend,
+    # A step is memory-bound at few rows and compute-bound at many. Interpolating the squares follows that bend,
     # where a straight line would overprice the first draft tokens.
     power = 2 if len(measured) > 1 and rows < measured[1][0] else 1
-    at, took = [math.pow(count, power) for count, _ in measured], [math.pow(seconds, power) for _, seconds in measured]
-    return math.pow(_interpolated(at, took, math.pow(rows, power)), 1 / power)
+    xs = [math.pow(count, power) for count, _ in measured]
+    ys = [math.pow(seconds, power) for _, seconds in measured]
+    return math.pow(_interpolate(xs, ys, math.pow(rows, power)), 1 / power)
 
 
-def _rising(points: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:
-    """The closest curve that never falls (pool adjacent violators, in logarithms)."""
+def _isotonic_fit(points: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:
+    """Fit the closest non-decreasing curve (pool adjacent violators, in log space)."""
     pools: list[tuple[list[int], float]] = []  # rows, mean logarithm
     for rows, seconds in points:
         pool, level = [rows], math.log(seconds)
         while pools and pools[-1][1] > level:
-            before, other = pools.pop()
-            level = (other * len(before) + level * len(pool)) / (len(before) + len(pool))
-            pool = [*before, *pool]
+            previous_pool, previous_level = pools.pop()
+            level = (previous_level * len(previous_pool) + level * len(pool)) / (len(previous_pool) + len(pool))
+            pool = [*previous_pool, *pool]
         pools.append((pool, level))
     return [(rows, math.exp(level)) for pool, level in pools for rows in pool]
 
 
-def _interpolated(rows: Sequence[float], seconds: Sequence[float], at: float) -> float:
-    """Linear between points, flat before the first, and on as between the last two."""
+def _interpolate(rows: Sequence[float], seconds: Sequence[float], at: float) -> float:
+    """Interpolate linearly. The result is flat before the first point and extends the last segment after the end."""
     if at <= rows[0] or len(rows) == 1:
         return seconds[0]
     right = min(bisect_left(rows, at), len(rows) - 1)

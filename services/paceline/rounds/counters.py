@@ -1,4 +1,4 @@
-"""What the router counted since it started. Units are in the names; averages are left to whoever reads."""
+"""Router counters and status snapshots. Field names are JSON keys of ``/internal/status`` and must stay stable."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paceline.nouns.workers import CacheTier, Side, UnusedDrafter
 
 @dataclass(slots=True)
 class RoundCounters:
-    """Counted by ``rounds``."""
+    """Totals since the router started. The ``answers_*`` fields count sessions."""
 
     answers_started: int = 0
     answers_completed: int = 0
@@ -21,8 +21,8 @@ class RoundCounters:
     verified_tokens: int = 0
     accepted_tokens: int = 0
     missed_drafts: int = 0
-    late_draft_tokens: int = 0  # that came when no round waited for them
-    ignored_messages: int = 0  # late, repeated, or of sessions that are over
+    late_draft_tokens: int = 0  # arrived when no round was waiting for them
+    ignored_messages: int = 0  # late, duplicate, or for finished sessions
     verifier_opens: int = 0
     draft_opens: int = 0
     verifier_resyncs: int = 0
@@ -38,7 +38,6 @@ class RoundCounters:
     network_us: int = 0
 
     def opened(self, side: Side) -> None:
-        """A session is opened on a worker."""
         if side is Side.VERIFIER:
             self.verifier_opens += 1
         else:
@@ -47,7 +46,7 @@ class RoundCounters:
 
 @dataclass(slots=True)
 class LinkCounters:
-    """Counted by the connection to one worker."""
+    """Totals for the connection to one worker."""
 
     messages_sent: int = 0
     messages_received: int = 0
@@ -61,31 +60,31 @@ class LinkCounters:
 
 @dataclass(frozen=True, slots=True)
 class WorkerState:
-    """A worker as the router sees it."""
+    """The router's view of one worker."""
 
     address: str
     side: str  # verifier or draft
     up: bool
-    leaving: bool  # it takes no more sessions
-    error: str  # what it is down for; empty while it is up
+    leaving: bool  # draining or cordoned
+    error: str  # why it is down; empty while it is up
     sessions: int
-    breaker: str  # of draft workers; empty for verifiers
-    cohorts: int  # of verifiers; 0 for draft workers
+    breaker: str  # circuit breaker state; empty for verifiers
+    cohorts: int  # 0 for draft workers
     link: LinkCounters
-    waiting: int = 0  # of verifiers, as after its last step: sessions that wait for KV space
-    preemptions: int = 0  # and those that had to make room since it started
-    recomputed_tokens: int = 0  # for that
-    kv_usage: float = 0.0  # of verifiers: the share of their KV positions that sessions hold
-    cache: tuple[CacheTier, ...] = ()  # where it keeps computed prefixes beyond its engine
-    unused_drafters: tuple[UnusedDrafter, ...] = ()  # of draft workers
+    waiting: int = 0  # verifiers only: sessions waiting for KV cache space after the last step
+    preemptions: int = 0  # since the verifier started
+    recomputed_tokens: int = 0  # because of preemption
+    kv_usage: float = 0.0  # verifiers only: fraction of the KV cache in use
+    cache: tuple[CacheTier, ...] = ()  # prefix cache tiers outside the engine
+    unused_drafters: tuple[UnusedDrafter, ...] = ()  # draft workers only
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseState:
-    """Sessions with a lease on the same two workers."""
+    """The number of sessions that share one verifier and one draft worker."""
 
     verifier: str  # address
-    draft: str  # empty where nobody drafts for them
+    draft: str  # empty for sessions without a draft worker
     sessions: int
 
 
@@ -95,28 +94,26 @@ class TenantState:
 
     tenant: str
     weight: int
-    under_way: int
-    waiting: int
+    under_way: int  # running requests    waiting: int
     refused: int  # since the router started
 
 
 @dataclass(frozen=True, slots=True)
 class OversightCounters:
-    """Of audit log, traces and guardrails."""
+    """Totals for the audit log, tracing and guardrails."""
 
     records_written: int = 0
     records_dropped: int = 0
     unaudited_answers: int = 0
     spans_lost: int = 0
-    rulings: tuple[tuple[str, str, int], ...] = ()  # rule, event, how often
+    rulings: tuple[tuple[str, str, int], ...] = ()  # guardrail decisions as (rule, event, count)
 
 
 @dataclass(frozen=True, slots=True)
 class RouterStats:
-    """A snapshot."""
+    """A snapshot of one router."""
 
-    under_way: int
-    waiting: int
+    under_way: int  # running requests    waiting: int
     tenants: tuple[TenantState, ...]  # the busiest
     rounds: RoundCounters
     workers: tuple[WorkerState, ...] = field(default=())
@@ -125,8 +122,8 @@ class RouterStats:
 
     @property
     def messages(self) -> int:
-        """Round messages, both ways, all workers."""
-        return sum(w.link.messages_sent + w.link.messages_received for w in self.workers)
+        """Round messages sent to and received from all workers."""
+        return sum(worker.link.messages_sent + worker.link.messages_received for worker in self.workers)
 
     @property
     def messages_per_token(self) -> float | None:
@@ -135,12 +132,12 @@ class RouterStats:
 
     @property
     def sessions_per_message(self) -> float | None:
-        """Sessions that rode in a round message, on average; None before the first."""
-        ridden = sum(w.link.sessions_sent + w.link.sessions_received for w in self.workers)
-        return ridden / self.messages if self.messages else None
+        """Mean sessions per round message; None before the first message."""
+        num_sessions = sum(worker.link.sessions_sent + worker.link.sessions_received for worker in self.workers)
+        return num_sessions / self.messages if self.messages else None
 
     @property
     def router_share(self) -> float | None:
-        """The router's own time over the time of all rounds (waiting for workers included); None before the first."""
-        whole = self.rounds.router_us + self.rounds.draft_wait_us + self.rounds.verify_wait_us
-        return self.rounds.router_us / whole if whole else None
+        """Router time as a fraction of total round time, including waits for workers; None before the first round."""
+        total_us = self.rounds.router_us + self.rounds.draft_wait_us + self.rounds.verify_wait_us
+        return self.rounds.router_us / total_us if total_us else None

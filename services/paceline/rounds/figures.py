@@ -1,4 +1,4 @@
-"""What rounds came to, in the words of DESIGN.md, section 1: accepted length, acceptance by position, rates."""
+"""Speculative decoding metrics: accepted length, acceptance rates and acceptance by position."""
 
 from __future__ import annotations
 
@@ -7,79 +7,79 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class RoundSeen:
-    """One round, as a client sees it."""
+class ObservedRound:
+    """The token counts of one round, as reported to the client."""
 
     drafted: int
     verified: int
     accepted: int
     committed: int
     drafter: str = ""
-    confidence: tuple[float, ...] = ()  # of each draft token, or empty
+    confidence: tuple[float, ...] = ()  # one per draft token, or empty
 
     def __post_init__(self) -> None:
         assert 0 <= self.accepted <= self.verified <= self.drafted, self
         assert not self.confidence or len(self.confidence) >= self.verified, self
 
 
-class Figures:
-    """Totals over rounds. Ratios without a denominator are None."""
+class AcceptanceStats:
+    """Aggregates over rounds. A ratio is None when its denominator is zero."""
 
-    def __init__(self, rounds: Iterable[RoundSeen]) -> None:
+    def __init__(self, rounds: Iterable[ObservedRound]) -> None:
         self.rounds = tuple(rounds)
-        self.verify_rounds = tuple(each for each in self.rounds if each.verified)
+        self.verify_rounds = tuple(observed for observed in self.rounds if observed.verified)
 
     @property
     def tau(self) -> float | None:
-        """Accepted length τ: committed per round, the corrected or bonus token included, where drafts were verified."""
-        return _ratio(sum(each.committed for each in self.verify_rounds), len(self.verify_rounds))
+        """Accepted length τ: tokens committed per round that verified drafts, including the corrected or bonus one."""
+        return _ratio(sum(observed.committed for observed in self.verify_rounds), len(self.verify_rounds))
 
     @property
     def committed_per_step(self) -> float | None:
         """Committed tokens per round, over all rounds."""
-        return _ratio(sum(each.committed for each in self.rounds), len(self.rounds))
+        return _ratio(sum(observed.committed for observed in self.rounds), len(self.rounds))
 
     @property
     def over_drafted(self) -> float | None:
-        """Accepted over drafted tokens."""
-        return _ratio(self._accepted, sum(each.drafted for each in self.rounds))
+        """Accepted tokens as a fraction of drafted tokens."""
+        return _ratio(self._accepted, sum(observed.drafted for observed in self.rounds))
 
     @property
     def over_verified(self) -> float | None:
-        """Accepted over verified tokens."""
-        return _ratio(self._accepted, sum(each.verified for each in self.rounds))
+        """Accepted tokens as a fraction of verified tokens."""
+        return _ratio(self._accepted, sum(observed.verified for observed in self.rounds))
 
     @property
     def _accepted(self) -> int:
-        return sum(each.accepted for each in self.rounds)
+        return sum(observed.accepted for observed in self.rounds)
 
     @property
     def positions(self) -> int:
-        """Most draft tokens verified in one round."""
-        return max((each.verified for each in self.rounds), default=0)
+        """The largest number of draft tokens verified in one round."""
+        return max((observed.verified for observed in self.rounds), default=0)
 
-    def at_stake(self, position: int) -> int:
-        """Rounds in which the draft at a position (from 0) was verified with all before it accepted."""
-        return sum(each.verified > position and each.accepted >= position for each in self.rounds)
+    def num_rounds_reaching(self, position: int) -> int:
+        """Count the rounds that verified this 0-based position and accepted all earlier ones."""
+        return sum(observed.verified > position and observed.accepted >= position for observed in self.rounds)
 
     def acceptance(self) -> tuple[float | None, ...]:
-        """Conditional acceptance by position: accepted, of those at stake."""
-        accepted = [sum(each.accepted > position for each in self.rounds) for position in range(self.positions)]
-        return tuple(_ratio(count, self.at_stake(position)) for position, count in enumerate(accepted))
+        """Return the acceptance rate at each position, given that all earlier positions were accepted."""
+        accepted = [sum(observed.accepted > position for observed in self.rounds) for position in range(self.positions)]
+        return tuple(_ratio(count, self.num_rounds_reaching(position)) for position, count in enumerate(accepted))
 
     def survival(self) -> tuple[float, ...]:
-        """Chance that the drafts up to a position are all accepted: the product of the conditional ones."""
-        out: list[float] = []
-        for chance in self.acceptance():
-            out.append((out[-1] if out else 1.0) * (chance or 0.0))
-        return tuple(out)
+        """Return, for each position, the probability that all draft tokens up to it are accepted."""
+        survivals: list[float] = []
+        for rate in self.acceptance():
+            survivals.append((survivals[-1] if survivals else 1.0) * (rate or 0.0))
+        return tuple(survivals)
 
 
 def mean(values: Sequence[float | None]) -> float | None:
-    """Mean of those there are."""
-    there = [value for value in values if value is not None]
-    return _ratio(sum(there), len(there))
+    """Return the mean of the values that are not None."""
+    present = [value for value in values if value is not None]
+    return _ratio(sum(present), len(present))
 
 
-def _ratio(part: float, whole: float) -> float | None:
-    return part / whole if whole else None
+def _ratio(numerator: float, denominator: float) -> float | None:
+    return numerator / denominator if denominator else None

@@ -1,13 +1,13 @@
-"""Which workers a router keeps links to, as a registry's lists come and links go up and down.
+"""Decides which workers the router keeps connections to, from registry updates and connection state.
 
-A registry says where to look, never who lives: it may be away, emptied, or cut off from a worker that routers reach
-well. So a list can add a worker, but only its link's end removes one.
+The registry provides discovery, not liveness: it may be down, emptied, or cut off from a worker that routers can still
+reach. A registry update can therefore add a worker, but a connected worker is removed only once it disconnects.
 
-    a worker is    its link is    so it is
-    listed         any            called, again and again
-    draining       any            called, and cordoned: it gets sessions that nobody else can take, and no others
-    not listed     up             kept as it is
-    not listed     down           forgotten
+    registry entry   connection   result
+    listed           any          connect, retrying indefinitely
+    draining         any          connect, and cordon: it gets only sessions that no other worker can take
+    absent           up           keep
+    absent           down         forget
 """
 
 from __future__ import annotations
@@ -17,46 +17,48 @@ from dataclasses import dataclass
 
 from paceline.nouns.workers import Member, Side
 
-MAX_MEMBERS = 4096  # of a list; further ones are passed over
+MAX_MEMBERS = 4096  # per registry update; further entries are ignored
 
-Key = tuple[Side, str]  # and an address
+WorkerKey = tuple[Side, str]  # side and address
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """What to do about links."""
+    """The connections that the driver must open and drop."""
 
-    connect: tuple[Key, ...] = ()
-    forget: tuple[Key, ...] = ()
+    connect: tuple[WorkerKey, ...] = ()
+    forget: tuple[WorkerKey, ...] = ()
 
 
 class Membership:
-    """Of one router. Invariant: there is a link for exactly those that are listed or up."""
+    """One router's members. Invariant: a link exists for exactly the workers that are listed or connected."""
 
     def __init__(self) -> None:
         self.cordoned: set[str] = set()  # addresses
-        self._listed: dict[Key, Member] = {}
-        self._up: set[Key] = set()
+        self._listed: dict[WorkerKey, Member] = {}
+        self._up: set[WorkerKey] = set()
 
-    def listed(self, members: Iterable[Member]) -> MembershipChange:
-        """A registry's whole list, as it is now."""
-        # Of two entries for one address the draining one is the past: its successor has taken the address over.
-        ordered = sorted(members, key=lambda each: (each.address, each.side.value, not each.draining))[:MAX_MEMBERS]
-        before, self._listed = self._listed, {(each.side, each.address): each for each in ordered}
+    def update(self, members: Iterable[Member]) -> MembershipChange:
+        """Apply the registry's complete current list."""
+        # If an address is listed twice, the draining entry is stale: a successor has taken over the address.
+        ordered = sorted(members, key=lambda member: (member.address, member.side.value, not member.draining))[
+            :MAX_MEMBERS
+        ]
+        previous, self._listed = self._listed, {(member.side, member.address): member for member in ordered}
         change = MembershipChange(
-            connect=tuple(key for key in self._listed if key not in before and key not in self._up),
-            forget=tuple(key for key in before if key not in self._listed and key not in self._up),
+            connect=tuple(key for key in self._listed if key not in previous and key not in self._up),
+            forget=tuple(key for key in previous if key not in self._listed and key not in self._up),
         )
         self.cordoned.difference_update(address for _, address in (*self._listed, *change.forget))
-        self.cordoned.update(each.address for each in self._listed.values() if each.draining)
+        self.cordoned.update(member.address for member in self._listed.values() if member.draining)
         return change
 
-    def up(self, key: Key) -> None:
-        """A link has reached its worker."""
+    def up(self, key: WorkerKey) -> None:
+        """Record that a link has connected."""
         self._up.add(key)
 
-    def down(self, key: Key) -> MembershipChange:
-        """A link that was up has lost its worker."""
+    def down(self, key: WorkerKey) -> MembershipChange:
+        """Record that a connected link has disconnected."""
         self._up.remove(key)
         if key in self._listed:
             return MembershipChange()

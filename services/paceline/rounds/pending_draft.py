@@ -1,7 +1,7 @@
 """A request's outstanding call to its draft worker.
 
-After a missed deadline, rounds keep asking but do not wait, until a reply is in time again. A worker that is slow for
-all requests is handled by its circuit breaker (``runtime.breaker``).
+After a missed deadline, rounds still request drafts but do not wait until a reply is on time again. A worker that is
+slow for all requests is handled by its circuit breaker (``runtime.breaker``).
 """
 
 from __future__ import annotations
@@ -15,27 +15,31 @@ class PendingDraft:
     __slots__ = ("_fence", "asked_at", "deadline", "on_time")
 
     def __init__(self) -> None:
-        self.asked_at = self.deadline = 0.0
+        self.started_at = self.deadline = 0.0
         self.on_time = True  # whether the last call met its deadline
         self._fence: Fence | None = None
 
-    def may_ask(self, now: float) -> bool:
+    def may_start(self, now: float) -> bool:
         """A late worker gets one call at a time."""
         return self.on_time or self._fence is None or now >= self.deadline
 
-    def ask(self, fence: Fence, now: float, timeout_s: float) -> None:
+    def start(self, fence: Fence, now: float, timeout_s: float) -> None:
         """Start a call, abandoning any earlier one."""
-        self._fence, self.asked_at, self.deadline = fence, now, now + timeout_s
+        self._fence = fence
+        self.started_at = now
+        self.deadline = now + timeout_s
 
     def expects(self, fence: Fence) -> bool:
         """Whether a reply belongs to the outstanding call."""
         return fence == self._fence
 
-    def answered(self, now: float) -> float:
+    def finish(self, now: float) -> float:
         """End the call with its reply. Returns the seconds it took."""
-        self._fence, self.on_time = None, now <= self.deadline
-        return now - self.asked_at
+        self._fence = None
+        self.on_time = now <= self.deadline
+        return now - self.started_at
 
-    def missed(self) -> None:
+    def time_out(self) -> None:
         """End the call without a reply."""
-        self._fence, self.on_time = None, False
+        self._fence = None
+        self.on_time = False

@@ -1,5 +1,7 @@
-"""The rule behind every speculation decision: spend time only where it is expected to commit more tokens than the same
-time commits otherwise. Gains and costs are both counted in tokens."""
+"""The rule behind every speculation decision, with gains and costs both counted in tokens.
+
+Time is spent on drafts only where it is expected to commit more tokens than it would without them.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """What time is worth on a verifier, from its measured steps."""
+    """The cost of time on a verifier, derived from its measured steps."""
 
     token_s: float = 0.0  # seconds per committed token; 0 makes everything free, as when a request fixes K
     rows_s: tuple[float, ...] = (0.0,)  # seconds that each successive draft token adds to a step; the last one repeats

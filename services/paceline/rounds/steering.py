@@ -1,6 +1,6 @@
-"""What guardrails have a router's rounds do: fewer drafts, another drafter's, or none; and who gets a canary.
+"""Guardrail decisions as the rounds apply them: draft length limits, fallback drafters and canary splits.
 
-Drafters are told apart by their model's id. A session that is paired with ``auto`` is paired with the model in it.
+Drafters are identified by model id. The ``auto`` drafter has the id of the draft model that it wraps.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ ANY = "*"
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """Sessions by their drafter's model, target, tenant and domain; ANY is all."""
+    """Selects sessions by draft model, target model, tenant and domain. ``ANY`` matches every value."""
 
     drafter: str = ANY
     model: str = ANY
@@ -31,38 +31,38 @@ class Scope:
 
 @dataclass(frozen=True, slots=True)
 class Restriction:
-    """So many drafts at most, unless the drafter named ``instead`` can be had."""
+    """Limits sessions in scope to ``max_k`` draft tokens, unless the drafter ``fallback`` is available to switch to."""
 
     scope: Scope
     max_k: int
-    instead: str = ""
+    fallback: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Split:
-    """A share of the sessions is the candidate's."""
+class CanarySplit:
+    """Assigns the fraction ``share`` of sessions to a candidate draft model, and the rest to the incumbent."""
 
     candidate: str
     incumbent: str
     share: float
 
-    def passed_over(self, session_id: str) -> str:
-        """The one of the two that a session is not for: the same at every router, and after a resume."""
-        lot = int.from_bytes(hashlib.blake2b(f"{self.candidate} {session_id}".encode(), digest_size=4).digest())
-        return self.incumbent if lot < self.share * 2**32 else self.candidate
+    def deprioritised(self, session_id: str) -> str:
+        """Return the model that the session is not assigned to. This is stable across routers and resumes."""
+        bucket = int.from_bytes(hashlib.blake2b(f"{self.candidate} {session_id}".encode(), digest_size=4).digest())
+        return self.incumbent if bucket < self.share * 2**32 else self.candidate
 
 
 @dataclass(frozen=True, slots=True)
 class Steering:
-    """All that is in force."""
+    """All restrictions and canary splits currently in force."""
 
     restrictions: tuple[Restriction, ...] = ()
-    splits: tuple[Split, ...] = ()
+    splits: tuple[CanarySplit, ...] = ()
 
     def strictest(self, session: Scope) -> Restriction | None:
-        covering = (each for each in self.restrictions if each.scope.covers(session))
-        return min(covering, key=lambda each: (each.max_k, not each.instead), default=None)
+        covering = (limit for limit in self.restrictions if limit.scope.covers(session))
+        return min(covering, key=lambda limit: (limit.max_k, not limit.fallback), default=None)
 
-    def passed_over(self, session_id: str) -> set[str]:
-        """Models that a session gets only if there is no other."""
-        return {each.passed_over(session_id) for each in self.splits}
+    def deprioritised(self, session_id: str) -> set[str]:
+        """Return the draft models that the session uses only if no other is available."""
+        return {split.deprioritised(session_id) for split in self.splits}

@@ -1,10 +1,11 @@
-"""The workers a router knows, and which of them a session is given to: only those that are up and stay."""
+"""The router's table of workers, and load balancing of sessions across those that are up and not draining."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Generic, TypeVar
 
 from paceline.nouns.errors import NotFound, quoted
 from paceline.nouns.messages import StepReport
@@ -14,218 +15,202 @@ from paceline.rounds.cohorts import DEADLINE_SLACK_S
 from paceline.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
 
-SESSION_TOKENS = 512  # of a prompt: as dear to a verifier as one more answer
-MAX_DEPARTED = 64  # models
-NOWHERE: Mapping[str, int] = {}
+PREFILL_TOKENS_PER_SESSION = 512  # a prefill of this length costs a verifier about as much as one more session
+MAX_DEPARTED_MODELS = 64
+NO_CACHED_TOKENS: Mapping[str, int] = {}
+
+InfoT = TypeVar("InfoT", VerifierInfo, DraftInfo)
 
 
 @dataclass(slots=True)
-class KnownVerifier:
-    """A verifier as the router sees it. Moments are in the caller's clock, seconds."""
+class _KnownWorker(Generic[InfoT]):
+    """The router's view of a worker. Times are seconds on the caller's clock."""
 
     address: str
-    info: VerifierInfo
-    router_id: str = ""  # of the connection to it
-    heard_at: float = -math.inf  # when anything last came from it
-    beat_at: float = -math.inf  # when its last heartbeat came
+    info: InfoT
+    router_id: str  # identifies the current connection
     up: bool = True
-    step: StepReport = field(default_factory=StepReport)  # the last one answers came with
-    kv_held: int = 0  # KV positions, as of its last heartbeat
-    leaving: bool = False
-    sessions: set[str] = field(default_factory=set)  # it holds, or is opening
+    draining: bool = False
+    sessions: set[str] = field(default_factory=set)  # open or being opened
+
+    @property
+    def serving(self) -> bool:
+        return self.up and not self.draining
+
+    @property
+    def has_capacity(self) -> bool:
+        return not self.info.max_sessions or len(self.sessions) < self.info.max_sessions
+
+
+@dataclass(slots=True)
+class KnownVerifier(_KnownWorker[VerifierInfo]):
+    last_seen_at: float = -math.inf  # time of its last message of any kind
+    last_heartbeat_at: float = -math.inf
+    step: StepReport = field(default_factory=StepReport)  # from its latest verdicts
+    kv_held: int = 0  # KV cache tokens in use at the last heartbeat
 
     side = Side.VERIFIER
 
     @property
-    def serving(self) -> bool:
-        """Whether it takes sessions, if it has room."""
-        return self.up and not self.leaving
-
-    @property
-    def room(self) -> bool:
-        return not self.info.max_sessions or len(self.sessions) < self.info.max_sessions
-
-    @property
     def kv_usage(self) -> float:
-        """The share of its KV positions that sessions hold."""
+        """The fraction of the KV cache in use."""
         return self.kv_held / self.info.kv_tokens if self.info.kv_tokens else 0.0
 
 
-@dataclass(slots=True)
-class KnownDraftWorker:
-    """A draft worker as the router sees it."""
-
-    address: str
-    info: DraftInfo
+@dataclass(slots=True, kw_only=True)
+class KnownDraftWorker(_KnownWorker[DraftInfo]):
     breaker: Breaker
-    router_id: str = ""
-    up: bool = True
-    leaving: bool = False
-    sessions: set[str] = field(default_factory=set)
 
     side = Side.DRAFT
 
-    @property
-    def serving(self) -> bool:
-        """Whether it takes sessions, if it has room."""
-        return self.up and not self.leaving
-
-    @property
-    def room(self) -> bool:
-        return not self.info.max_sessions or len(self.sessions) < self.info.max_sessions
-
 
 class Workers:
-    """All workers, by address.
+    """All known workers, by address.
 
     Args:
-        draft_deadline_s: the fixed draft deadline, if there is one; a worker's breaker first pauses twice as long.
-        breaker_max_s: the longest pause.
+        draft_deadline_s: the fixed draft deadline, if any. A circuit breaker first opens for twice this long.
+        breaker_max_s: the longest that a circuit breaker stays open.
     """
 
     def __init__(self, *, draft_deadline_s: float | None, breaker_max_s: float) -> None:
         self.verifiers: dict[str, KnownVerifier] = {}
         self.draft_workers: dict[str, KnownDraftWorker] = {}
         self.membership = Membership()
-        self._departed: dict[str, KnownVerifier] = {}  # by model, the last one forgotten
+        self._departed: dict[str, KnownVerifier] = {}  # the last verifier forgotten, by model
         self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
         self._breaker_max_s = breaker_max_s
 
     def verifier_up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
-        """A verifier is reachable; ``router_id`` names this connection to it."""
-        self.verifiers[address] = KnownVerifier(address, info, router_id, heard_at=now)
+        """Register a connected verifier. ``router_id`` identifies the connection."""
+        self.verifiers[address] = KnownVerifier(address, info, router_id, last_seen_at=now)
 
     def draft_worker_up(self, address: str, info: DraftInfo, router_id: str) -> None:
-        """A draft worker is reachable. Its breaker remembers what came before."""
-        known, deadline = self.draft_workers.get(address), self._draft_deadline_s
+        """Register a connected draft worker. Its circuit breaker survives reconnects."""
+        known, deadline_s = self.draft_workers.get(address), self._draft_deadline_s
         breaker = (
             known.breaker
             if known
-            else Breaker(patience_s=deadline, first_pause_s=2 * deadline, max_pause_s=self._breaker_max_s)
+            else Breaker(patience_s=deadline_s, first_pause_s=2 * deadline_s, max_pause_s=self._breaker_max_s)
         )
-        self.draft_workers[address] = KnownDraftWorker(address, info, breaker, router_id)
+        self.draft_workers[address] = KnownDraftWorker(address, info, router_id, breaker=breaker)
 
-    def of(self, side: Side) -> dict[str, KnownVerifier] | dict[str, KnownDraftWorker]:
-        """All workers of a kind."""
+    def by_side(self, side: Side) -> dict[str, KnownVerifier] | dict[str, KnownDraftWorker]:
         return self.verifiers if side is Side.VERIFIER else self.draft_workers
 
     def down(self, side: Side, address: str, now: float) -> frozenset[str]:
-        """A worker is lost; returns the sessions it held, which it holds no more."""
-        worker = self.of(side).get(address)
+        """Mark a worker as down, and remove and return its sessions."""
+        worker = self.by_side(side).get(address)
         if worker is None or not worker.up:
             return frozenset()
         worker.up = False
-        if isinstance(worker, KnownDraftWorker) and not worker.leaving:
+        if isinstance(worker, KnownDraftWorker) and not worker.draining:
             worker.breaker.fail(now)
         lost = frozenset(worker.sessions)
         worker.sessions.clear()
         return lost
 
     def forget(self, side: Side, address: str) -> None:
-        """A worker that is down won't be back. Its model stays known: clients wait for one that is away."""
-        worker = self.of(side).pop(address, None)
+        """Remove a worker for good. Its model stays known, so that clients retry instead of getting ``NotFound``."""
+        worker = self.by_side(side).pop(address, None)
         if isinstance(worker, KnownVerifier):
             self._departed[worker.info.model_id] = worker
-            if len(self._departed) > MAX_DEPARTED:
+            if len(self._departed) > MAX_DEPARTED_MODELS:
                 del self._departed[next(iter(self._departed))]
 
-    def up(self, side: Side) -> int:
-        """How many workers of a kind are up."""
-        return sum(worker.up for worker in self.of(side).values())
+    def num_up(self, side: Side) -> int:
+        return sum(worker.up for worker in self.by_side(side).values())
 
-    # Choosing ---------------------------------------------------------------------------------------------------
+    # Load balancing ---------------------------------------------------------------------------------------------------
 
-    def place(
+    def select_verifier(
         self,
         model_id: str,
         numerics_class: str,
-        length: int,
+        max_seq_len: int,
         *,
-        avoid: Collection[str] = (),
+        exclude: Collection[str] = (),
         suspect_since: float = -math.inf,
-        computed: Mapping[str, int] = NOWHERE,
+        cached_tokens: Mapping[str, int] = NO_CACHED_TOKENS,
     ) -> KnownVerifier | None:
-        """A verifier for a session: of its numerics class, else of another; with room; the least busy, where so many
-        tokens of it that need not be computed there are worth a session more.
+        """Pick the least loaded verifier with capacity, counting a cached prefix as reduced load.
 
         Args:
-            numerics_class: empty leaves it open.
-            computed: tokens of the session that verifiers have, by address.
-            length: positions the session may grow to.
-            avoid: addresses of those that just refused it.
-            suspect_since: those not heard of after it are taken only if no other is there.
+            numerics_class: the class to stay in while any verifier of it is serving; empty accepts any.
+            max_seq_len: the length that the session may grow to.
+            exclude: addresses of verifiers that refused or failed the session.
+            suspect_since: verifiers not heard from after this time are a last resort.
+            cached_tokens: the session's estimated cached prefix length, by address.
         """
-        serving = self._serving(model_id, length)
-        able = [each for each in serving if each.room and each.address not in avoid]
-        same = [each for each in able if numerics_class in {"", each.info.numerics_class}]
-        if not same and any(each.info.numerics_class == numerics_class for each in serving):
-            return None  # full or unwilling just now, but there: moving across classes would change the text
+        serving = self._serving(model_id, max_seq_len)
+        available = [verifier for verifier in serving if verifier.has_capacity and verifier.address not in exclude]
+        same_class = [verifier for verifier in available if numerics_class in {"", verifier.info.numerics_class}]
+        if not same_class and any(verifier.info.numerics_class == numerics_class for verifier in serving):
+            return None  # wait for capacity in this class: switching classes would change the output
 
         def preference(verifier: KnownVerifier) -> tuple[float, ...]:
-            load = len(verifier.sessions) - computed.get(verifier.address, 0) / SESSION_TOKENS
-            suspect, cordoned = verifier.heard_at <= suspect_since, verifier.address in self.membership.cordoned
+            load = len(verifier.sessions) - cached_tokens.get(verifier.address, 0) / PREFILL_TOKENS_PER_SESSION
+            suspect, cordoned = verifier.last_seen_at <= suspect_since, verifier.address in self.membership.cordoned
             return suspect, cordoned, load / (verifier.info.max_sessions or 1_000_000), load
 
-        return min(same or able, key=preference, default=None)
+        return min(same_class or available, key=preference, default=None)
 
-    def others(self, model_id: str, numerics_class: str, length: int, *, than: Collection[str]) -> bool:
-        """Whether such a session could go on elsewhere, were there room: on a verifier that serves now."""
-        serving = self._serving(model_id, length)
-        same = [each for each in serving if each.info.numerics_class == numerics_class]
-        return any(each.address not in than for each in same or serving)
+    def has_other_verifier(
+        self, model_id: str, numerics_class: str, max_seq_len: int, *, exclude: Collection[str]
+    ) -> bool:
+        """Return whether a serving verifier outside ``exclude`` could run the session, ignoring capacity."""
+        serving = self._serving(model_id, max_seq_len)
+        same_class = [verifier for verifier in serving if verifier.info.numerics_class == numerics_class]
+        return any(verifier.address not in exclude for verifier in same_class or serving)
 
-    def place_draft(
-        self, verifier: VerifierInfo, wanted: str, passed_over: Collection[str] = ()
+    def select_drafter(
+        self, verifier: VerifierInfo, drafter_name: str, deprioritised: Collection[str] = ()
     ) -> tuple[KnownDraftWorker, DrafterInfo] | None:
-        """A draft worker for a session of that verifier, and the drafter; None if there is none to ask.
-
-        Args:
-            passed_over: models that it gets only if there is no other.
-        """
-        able = [
+        """Pick a draft worker and drafter that fit the verifier. ``deprioritised`` models are a last resort."""
+        available = [
             (worker, drafter)
             for worker in self.draft_workers.values()
-            if worker.serving and worker.room and (drafter := worker.info.drafter_for(wanted, verifier)) is not None
+            if worker.serving
+            and worker.has_capacity
+            and (drafter := worker.info.drafter_for(drafter_name, verifier)) is not None
         ]
 
         def preference(pair: tuple[KnownDraftWorker, DrafterInfo]) -> tuple[int, ...]:
             worker, cordoned = pair[0], pair[0].address in self.membership.cordoned
-            return not worker.breaker.closed, pair[1].model_id in passed_over, cordoned, len(worker.sessions)
+            return not worker.breaker.closed, pair[1].model_id in deprioritised, cordoned, len(worker.sessions)
 
-        return min(able, key=preference, default=None)
+        return min(available, key=preference, default=None)
 
-    def better_draft_exists(self, than: str, verifier: VerifierInfo, wanted: str) -> bool:
-        """Whether another draft worker, with a closed breaker, could take sessions of this one."""
+    def has_other_draft_worker(self, exclude: str, verifier: VerifierInfo, drafter_name: str) -> bool:
+        """Return whether another draft worker with a closed circuit breaker could take over from ``exclude``."""
         return any(
             worker.serving
-            and worker.room
-            and worker.address != than
+            and worker.has_capacity
+            and worker.address != exclude
             and worker.breaker.state is BreakerState.CLOSED
-            and worker.info.drafter_for(wanted, verifier) is not None
+            and worker.info.drafter_for(drafter_name, verifier) is not None
             for worker in self.draft_workers.values()
         )
 
     def serves(self, model_id: str) -> bool:
-        """Whether a verifier of the model is up, and stays."""
+        """Return whether any verifier of the model is up and not draining."""
         return bool(self._serving(model_id))
 
-    def _serving(self, model_id: str, length: int = 0) -> list[KnownVerifier]:
-        """Those that serve a model just now, to sessions that may grow to so many positions."""
-        named = [each for each in self.verifiers.values() if each.info.model_id == model_id]
-        return [each for each in named if each.serving and length <= each.info.context_length]
+    def _serving(self, model_id: str, max_seq_len: int = 0) -> list[KnownVerifier]:
+        verifiers = [verifier for verifier in self.verifiers.values() if verifier.info.model_id == model_id]
+        return [verifier for verifier in verifiers if verifier.serving and max_seq_len <= verifier.info.context_length]
 
     # Models -----------------------------------------------------------------------------------------------------
 
     def models(self) -> list[Model]:
-        """Every model seen, with how many serve it just now. Told as the one serving with most room has it."""
+        """List the known models, each as described by its serving verifier with the longest context."""
         names = dict.fromkeys(verifier.info.model_id for verifier in self.verifiers.values())
         return [self._model(name) for name in names or self._departed]
 
     def resolve(self, name: str) -> VerifierInfo:
-        """The description of a model; empty names the only one.
+        """Look up a model by name. An empty name selects the only model.
 
         Raises:
-            NotFound: there is none of that name, or not exactly one.
+            NotFound: the name is unknown, or it is empty and there is not exactly one model.
         """
         known = [model.model_id for model in self.models()]
         if not name and len(known) == 1:
@@ -233,27 +218,30 @@ class Workers:
         if name not in known and name not in self._departed:
             listed = ", ".join(known) or "none yet"
             raise NotFound(f"model: expected one of {listed}, got {quoted(name)}")
-        return self._first(name).info
+        return self._best_verifier(name).info
 
     def drafters(self, info: VerifierInfo) -> tuple[str, ...]:
-        """Names of the drafters that draft workers offer for a target just now."""
-        return tuple(sorted({drafter for _, drafter in self._fitting(info)}))
+        """Return the names of the drafters currently available for a target."""
+        return tuple(sorted({drafter for _, drafter in self._compatible_drafters(info)}))
 
     def unused_drafters(self, address: str, default: str) -> tuple[UnusedDrafter, ...]:
-        """A draft worker's drafters that some live verifier does not get by default."""
+        """Return the draft worker's drafters that some live verifier does not use by default."""
         worker = self.draft_workers.get(address)
         if worker is None or not worker.up:
             return ()
-        targets = (each.info for each in self.verifiers.values() if each.up)
+        targets = (verifier.info for verifier in self.verifiers.values() if verifier.up)
         return tuple(dict.fromkeys(unused for info in targets for unused in worker.info.unused(default, info)))
 
-    def _first(self, name: str) -> KnownVerifier:
-        named = [each for each in self.verifiers.values() if each.info.model_id == name]
-        return min(named or [self._departed[name]], key=lambda each: (not each.serving, -each.info.context_length))
+    def _best_verifier(self, name: str) -> KnownVerifier:
+        verifiers = [verifier for verifier in self.verifiers.values() if verifier.info.model_id == name]
+        return min(
+            verifiers or [self._departed[name]],
+            key=lambda verifier: (not verifier.serving, -verifier.info.context_length),
+        )
 
     def _model(self, name: str) -> Model:
-        info = self._first(name).info
-        fitting = list(self._fitting(info))
+        info = self._best_verifier(name).info
+        compatible = list(self._compatible_drafters(info))
         return Model(
             model_id=name,
             fingerprint=info.fingerprint,
@@ -261,11 +249,11 @@ class Workers:
             context_length=info.context_length,
             drafters=self.drafters(info),
             verifiers=len(self._serving(name)),
-            drafts=len({address for address, _ in fitting}),
+            drafts=len({address for address, _ in compatible}),
             cost_curve=info.cost_curve,
         )
 
-    def _fitting(self, info: VerifierInfo) -> Iterable[tuple[str, str]]:
+    def _compatible_drafters(self, info: VerifierInfo) -> Iterable[tuple[str, str]]:
         for worker in self.draft_workers.values():
             for drafter in worker.info.drafters:
                 found = worker.info.drafter_for(drafter.name, info) if worker.serving else None

@@ -1,4 +1,4 @@
-"""When batches leave, and how many cohorts there are."""
+"""Batch dispatch times and the choice of the number of cohorts."""
 
 from __future__ import annotations
 
@@ -11,36 +11,36 @@ FLAT = ((1, 0.025), (64, 0.025))
 LINEAR = ((1, 0.002), (100, 0.2))
 
 
-def cohorts(pinned: int = 1, curve: tuple[tuple[int, float], ...] = FLAT) -> Cohorts:
-    return Cohorts(draft_deadline_s=DEADLINE, pinned=pinned, curve=CostCurve(curve))
+def cohorts(fixed_count: int = 1, curve: tuple[tuple[int, float], ...] = FLAT) -> Cohorts:
+    return Cohorts(draft_deadline_s=DEADLINE, fixed_count=fixed_count, curve=CostCurve(curve))
 
 
 def join(group: Cohorts, names: str, now: float = 0.0, deadline: float | None = None) -> None:
     for name in names:
-        group.begin(name, now, deadline, alone=False)
+        group.begin_round(name, now, deadline, is_prefill=False)
 
 
-def test_a_batch_leaves_when_all_its_members_are_ready() -> None:
+def test_a_batch_is_dispatched_when_all_its_members_are_ready() -> None:
     group = cohorts()
     join(group, "ab", 0.0, deadline=DEADLINE)
-    group.ready("a", 0.01)
-    assert group.due(0.01) == []
-    group.ready("b", 0.02)
-    assert group.due(0.02) == [["a", "b"]]
-    assert group.due(0.03) == []
+    group.mark_ready("a", 0.01)
+    assert group.pop_due_batches(0.01) == []
+    group.mark_ready("b", 0.02)
+    assert group.pop_due_batches(0.02) == [["a", "b"]]
+    assert group.pop_due_batches(0.03) == []
 
 
-def test_a_partial_batch_leaves_at_the_deadline_and_the_late_one_rides_in_the_next() -> None:
+def test_a_partial_batch_is_dispatched_at_the_deadline_and_the_late_one_joins_the_next() -> None:
     group = cohorts()
     join(group, "ab", 0.0, deadline=DEADLINE)
     join(group, "c", 0.09, deadline=0.19)
-    group.ready("a", 0.01)
-    group.ready("b", 0.01)
+    group.mark_ready("a", 0.01)
+    group.mark_ready("b", 0.01)
     assert group.next_deadline() == pytest.approx(DEADLINE)
-    assert group.due(0.099) == []
-    assert group.due(0.1) == [["a", "b"]]
-    group.ready("c", 0.11)
-    assert group.due(0.2) == [["c"]]
+    assert group.pop_due_batches(0.099) == []
+    assert group.pop_due_batches(0.1) == [["a", "b"]]
+    group.mark_ready("c", 0.11)
+    assert group.pop_due_batches(0.2) == [["c"]]
 
 
 def test_drafts_past_their_deadline_are_named() -> None:
@@ -50,62 +50,62 @@ def test_drafts_past_their_deadline_are_named() -> None:
     assert group.expired(0.1) == ["a"]
 
 
-def test_a_session_in_its_first_round_rides_alone_and_holds_up_nobody() -> None:
+def test_a_session_in_its_first_round_is_dispatched_separately() -> None:
     group = cohorts()
-    group.begin("new", 0.0, None, alone=True)
+    group.begin_round("new", 0.0, None, is_prefill=True)
     join(group, "a")
-    assert group.due(0.0) == [["new"], ["a"]]
+    assert group.pop_due_batches(0.0) == [["new"], ["a"]]
     join(group, "a", 0.03)
-    assert group.due(0.03) == [["a"]]  # the prefill of "new" is still under way
+    assert group.pop_due_batches(0.03) == [["a"]]  # the prefill of "new" is still under way
 
 
 def test_a_batch_waits_about_a_step_for_the_rest_of_the_last_one() -> None:
     group = cohorts()
     join(group, "ab")
-    assert group.due(0.0) == [["a", "b"]]
+    assert group.pop_due_batches(0.0) == [["a", "b"]]
     join(group, "a", 0.03)
-    assert group.due(0.03) == []
+    assert group.pop_due_batches(0.03) == []
     assert group.next_deadline() == pytest.approx(0.055)
     join(group, "b", 0.04)
-    assert group.due(0.04) == [["a", "b"]]
+    assert group.pop_due_batches(0.04) == [["a", "b"]]
 
 
-def test_whoever_leaves_is_not_waited_for() -> None:
+def test_a_removed_session_is_not_waited_for() -> None:
     group = cohorts()
     join(group, "ab", 0.0, deadline=DEADLINE)
-    group.ready("a", 0.01)
+    group.mark_ready("a", 0.01)
     group.remove("b")
-    assert group.due(0.02) == [["a"]]
+    assert group.pop_due_batches(0.02) == [["a"]]
     group.remove("a")
     assert len(group) == 0
     assert group.next_deadline() is None
 
 
 def test_new_sessions_join_the_emptier_of_two_cohorts() -> None:
-    group = cohorts(pinned=2)
+    group = cohorts(fixed_count=2)
     join(group, "abcd")
     assert group.sizes == (2, 2)
 
 
 def test_one_cohort_becomes_two_at_the_members_next_rounds() -> None:
-    group = cohorts(pinned=1)
+    group = cohorts(fixed_count=1)
     join(group, "abcd")
-    group.due(0.0)
-    group.count = 2
+    group.pop_due_batches(0.0)
+    group.num_cohorts = 2
     join(group, "abcd", 0.1)
     assert group.sizes == (2, 2)
-    group.count = 1
+    group.num_cohorts = 1
     join(group, "abcd", 0.2)
     assert group.sizes == (4, 0)
 
 
-def test_two_cohorts_do_not_leave_together() -> None:
-    group = cohorts(pinned=2)
+def test_two_cohorts_are_staggered() -> None:
+    group = cohorts(fixed_count=2)
     join(group, "abcd")
-    first = group.due(0.0)
+    first = group.pop_due_batches(0.0)
     assert len(first) == 1
-    assert group.due(0.005) == []
-    later = group.due(0.025 / 2)
+    assert group.pop_due_batches(0.005) == []
+    later = group.pop_due_batches(0.025 / 2)
     assert sorted(name for batch in first + later for name in batch) == list("abcd")
 
 
@@ -117,7 +117,7 @@ def drive(group: Cohorts, draft_s: float, rounds: int = 60) -> None:
         join(group, names, now)  # type: ignore[arg-type]
         for _ in range(2):
             now += 0.03
-            for batch in group.due(now):
+            for batch in group.pop_due_batches(now):
                 group.draft_s.add(draft_s)
                 rows = 5 * len(batch)
                 group.observe_step(len(batch), rows, group.curve.seconds(rows))
@@ -136,23 +136,23 @@ def drive(group: Cohorts, draft_s: float, rounds: int = 60) -> None:
 def test_the_number_of_cohorts_follows_measured_times(
     curve: tuple[tuple[int, float], ...], draft_s: float, expected: int
 ) -> None:
-    group = cohorts(pinned=0, curve=curve)
+    group = cohorts(fixed_count=0, curve=curve)
     drive(group, draft_s)
-    assert group.count == expected, group.cycles()
+    assert group.num_cohorts == expected, group.cycle_times_s()
 
 
 def test_a_gain_below_the_hysteresis_changes_nothing() -> None:
-    group = cohorts(pinned=0, curve=((1, 0.05), (100, 0.06)))
+    group = cohorts(fixed_count=0, curve=((1, 0.05), (100, 0.06)))
     drive(group, 0.06)
-    one, two = group.cycles()
+    one, two = group.cycle_times_s()
     assert one * 0.9 <= two < one * 1.1
-    assert group.count == 1
+    assert group.num_cohorts == 1
 
 
 def test_a_pinned_number_stays() -> None:
-    group = cohorts(pinned=1, curve=LINEAR)
+    group = cohorts(fixed_count=1, curve=LINEAR)
     drive(group, 0.08)
-    assert group.count == 1
+    assert group.num_cohorts == 1
 
 
 def test_the_curve_is_scaled_by_what_is_seen() -> None:

@@ -1,35 +1,35 @@
-"""Figures of rounds, and whether confidences mean what they say."""
+"""Acceptance metrics and confidence calibration."""
 
 from __future__ import annotations
 
 import random
 
 import pytest
-from paceline.rounds.calibration import BINS, ece, error, scaled, survivals, temperatures
-from paceline.rounds.figures import Figures, RoundSeen, mean
+from paceline.rounds.calibration import BINS, ece, fit_temperatures, scaled, survival_ece, survivals
+from paceline.rounds.figures import AcceptanceStats, ObservedRound, mean
 
 
-def seen(accepted: int, verified: int = 4, *, confidence: tuple[float, ...] = ()) -> RoundSeen:
-    return RoundSeen(verified, verified, accepted, accepted + 1, "d", confidence)
+def seen(accepted: int, verified: int = 4, *, confidence: tuple[float, ...] = ()) -> ObservedRound:
+    return ObservedRound(verified, verified, accepted, accepted + 1, "d", confidence)
 
 
 def test_figures_are_those_of_the_definitions() -> None:
-    figures = Figures([seen(4), seen(0), seen(1, 2), RoundSeen(3, 0, 0, 1), RoundSeen(0, 0, 0, 1)])
+    figures = AcceptanceStats([seen(4), seen(0), seen(1, 2), ObservedRound(3, 0, 0, 1), ObservedRound(0, 0, 0, 1)])
     assert figures.tau == pytest.approx((5 + 1 + 2) / 3)
     assert figures.committed_per_step == pytest.approx(10 / 5)
     assert figures.over_verified == pytest.approx(5 / 10)
     assert figures.over_drafted == pytest.approx(5 / 13)
     assert figures.acceptance() == pytest.approx((2 / 3, 1 / 2, 1, 1))
-    assert [figures.at_stake(position) for position in range(4)] == [3, 2, 1, 1]
+    assert [figures.num_rounds_reaching(position) for position in range(4)] == [3, 2, 1, 1]
     assert figures.survival() == pytest.approx((2 / 3, 1 / 3, 1 / 3, 1 / 3))
 
 
 def test_nothing_drafted_has_no_ratios() -> None:
-    figures = Figures([RoundSeen(0, 0, 0, 1)])
+    figures = AcceptanceStats([ObservedRound(0, 0, 0, 1)])
     assert (figures.tau, figures.over_drafted, figures.over_verified) == (None, None, None)
     assert figures.committed_per_step == 1
     assert figures.acceptance() == ()
-    assert Figures([]).committed_per_step is None
+    assert AcceptanceStats([]).committed_per_step is None
     assert mean([None, 1.0, 3.0]) == 2
     assert mean([None]) is None
 
@@ -59,13 +59,15 @@ def test_what_was_not_verified_is_left_out_and_what_follows_a_rejection_did_not_
     assert (round(estimate, 6), survived) == (0.4, False)
 
 
-def rounds_of(rng: random.Random, truth: tuple[float, ...], told: tuple[float, ...], count: int) -> list[RoundSeen]:
-    """Drafts accepted by chances spread about ``truth``, whose logits confidences tell divided by ``told``."""
+def rounds_of(
+    rng: random.Random, truth: tuple[float, ...], distortion: tuple[float, ...], count: int
+) -> list[ObservedRound]:
+    """Simulate acceptance rates around ``truth``, with confidences whose logits are divided by ``distortion``."""
     rounds = []
     for _ in range(count):
         spread = rng.gauss(0, 1.0)
         chances = [scaled(1 / (1 + (1 - p) / p * 2.718**-spread), 1.0) for p in truth]
-        confidence = tuple(scaled(chance, t) for chance, t in zip(chances, told, strict=True))
+        confidence = tuple(scaled(chance, t) for chance, t in zip(chances, distortion, strict=True))
         accepted = 0
         while accepted < len(truth) and rng.random() < chances[accepted]:
             accepted += 1
@@ -73,18 +75,18 @@ def rounds_of(rng: random.Random, truth: tuple[float, ...], told: tuple[float, .
     return rounds
 
 
-def test_sequential_temperatures_undo_what_made_confidences_too_sure() -> None:
+def test_sequential_temperatures_correct_overconfidence() -> None:
     rng = random.Random(11)
     truth, wrong = (0.8, 0.6, 0.7), (0.5, 0.4, 1.0)
-    fitted = temperatures(rounds_of(rng, truth, wrong, 4000))
+    fitted = fit_temperatures(rounds_of(rng, truth, wrong, 4000))
     assert fitted == pytest.approx([1 / t for t in wrong], rel=0.25)
     fresh = rounds_of(rng, truth, wrong, 4000)
-    before, after = error(fresh), error(fresh, fitted)
+    before, after = survival_ece(fresh), survival_ece(fresh, fitted)
     assert before is not None
     assert after is not None
     assert after < 0.03 < before
 
 
 def test_too_few_rounds_change_nothing() -> None:
-    assert temperatures([seen(0, 2, confidence=(0.99, 0.99))] * 5) == (1.0, 1.0)
-    assert temperatures([]) == ()
+    assert fit_temperatures([seen(0, 2, confidence=(0.99, 0.99))] * 5) == (1.0, 1.0)
+    assert fit_temperatures([]) == ()

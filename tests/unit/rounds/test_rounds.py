@@ -1,4 +1,4 @@
-"""What interaction scripts can't say of rounds: answers of any form, bugs of our own, and what is worth drafting."""
+"""Rounds behaviour that scripts cannot express: arbitrary responses, internal errors and draft decisions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from paceline.nouns.facts import RoundFact
 from paceline.nouns.messages import Trace
 from paceline.nouns.params import SpeculationMode
 from paceline.rounds import rounds
+from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.rounds import round_trace
+from paceline.rounds.session import Phase
 from paceline.router.links import from_draft_results, from_verify_results
 from paceline.runtime.complaints import Complaints
 from paceline.v1 import common_pb2 as common
@@ -31,9 +33,9 @@ def played(*commands: str) -> Router:
     return router
 
 
-def test_a_bug_of_ours_ends_the_session_it_is_about(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_fails_only_its_own_session(monkeypatch: pytest.MonkeyPatch) -> None:
     router = played("verifier v", "submit s mode=off", "submit t mode=off", "opened s", "opened t")
-    monkeypatch.setattr(rounds, "_answers", None)
+    monkeypatch.setattr(rounds, "_is_valid_verdict", None)
     (line, _) = router.play("verdict s 4")
     assert line.startswith("s: PacelineError: internal error")
     monkeypatch.undo()
@@ -46,26 +48,26 @@ def test_auto_drafts_from_the_second_round_of_a_verifier_on() -> None:
     assert any(line.startswith("ask d for 3") for line in router.play("verdict s 4"))
 
 
-def test_features_can_wait_after_rounds_that_no_question_follows() -> None:
-    router = played("verifier v", "drafter d", "submit s mode=auto most=190", "opened s draft", "opened s")
-    later, questions = [], []
+def test_features_are_deferred_only_when_no_draft_request_follows() -> None:
+    router = played("verifier v", "drafter d", "submit s mode=auto max_tokens=190", "opened s draft", "opened s")
+    later, draft_requests = [], []
     for _ in range(150):
         router.play("wait 0.02")
         asked = any(line.startswith("ask") for line in router.play("verdict s 7"))
-        questions.append(asked)
+        draft_requests.append(asked)
         if asked:
             router.play("wait 0.03")
             router.play("drafts s 1 1 1")  # never right
         later.append(router.tasks["s"][1].features_later)
-    assert sum(questions) > 1
-    assert not any(waits and asks for waits, asks in zip(later, questions[1:], strict=False))
+    assert sum(draft_requests) > 1
+    assert not any(waits and asks for waits, asks in zip(later, draft_requests[1:], strict=False))
     assert sum(later) > 100
 
 
 def test_no_more_is_drafted_than_can_still_be_committed() -> None:
     committed = ",".join(["4"] * 97)
     router = played("verifier v", "drafter d", f"submit s committed={committed}", "opened s draft", "opened s")
-    assert router.questions["s"][1].max_draft_tokens == 2
+    assert router.draft_requests["s"][1].max_draft_tokens == 2
 
 
 def test_a_rounds_trace_is_a_child_of_its_requests() -> None:
@@ -78,9 +80,9 @@ def test_a_rounds_trace_is_a_child_of_its_requests() -> None:
         assert round_trace(unsampled, 1) == unsampled
 
 
-def test_observers_are_told_of_every_round_that_ends() -> None:
+def test_observers_are_notified_of_every_finished_round() -> None:
     router, facts = Router(), list[RoundFact]()
-    router.rounds = rounds.Rounds(rounds.Policy(), router.rounds.workers, observers=(facts.append,))
+    router.rounds = rounds.Rounds(RoundPolicy(), router.rounds.workers, observers=(facts.append,))
     for command in ("verifier v", "submit s mode=off", "opened s", "verdict s 4", "verdict s 5", "cancel s"):
         router.play(command)
     assert [(fact.round_id, fact.committed and fact.committed.verdict.tokens) for fact in facts] == [
@@ -93,7 +95,7 @@ def test_observers_are_told_of_every_round_that_ends() -> None:
 
 def test_a_round_says_how_long_its_client_had_to_wait_for_it() -> None:
     router, facts = Router(), list[RoundFact]()
-    router.rounds = rounds.Rounds(rounds.Policy(), router.rounds.workers, observers=(facts.append,))
+    router.rounds = rounds.Rounds(RoundPolicy(), router.rounds.workers, observers=(facts.append,))
     script = """verifier v; submit s mode=off; wait 1; opened s; wait 2; verdict s 4; wait 4; verdict s 5
                 behind s; wait 8; verdict s 6; wait 16; caught-up s; wait 32; verdict s 7"""
     for command in script.replace("\n", ";").split(";"):
@@ -101,7 +103,7 @@ def test_a_round_says_how_long_its_client_had_to_wait_for_it() -> None:
     assert [fact.since_s for fact in facts] == [3, 4, 8, 32], "without the client's own pause"
 
 
-def test_drafts_that_nobody_waits_for_are_counted() -> None:
+def test_late_drafts_are_counted() -> None:
     router = played("verifier v", "drafter d", "submit s", "opened s draft", "opened s", "wait 0.2", "drafts s 4 5 6")
     assert (router.rounds.counters.late_draft_tokens, router.rounds.counters.drafted_tokens) == (3, 0)
 
@@ -109,7 +111,7 @@ def test_drafts_that_nobody_waits_for_are_counted() -> None:
 COUNTS = st.sampled_from([0, 1, 2, 5, 2**31, 2**32 - 1])
 TOKENS = st.lists(COUNTS, max_size=6)
 TIMES = st.builds(common.Timing, queue_us=COUNTS, step_us=COUNTS, residence_us=st.sampled_from([0, 9, 2**64 - 1]))
-ANSWERS = st.builds(
+VERIFY_RESULTS = st.builds(
     verifier.VerifyResult,
     verdict=st.builds(
         verifier.Verdict,
@@ -129,27 +131,27 @@ DRAFTS = st.builds(
 )
 
 
-@given(st.lists(st.tuples(ANSWERS, DRAFTS), min_size=12, max_size=12), st.sampled_from(list(SpeculationMode)))
+@given(st.lists(st.tuples(VERIFY_RESULTS, DRAFTS), min_size=12, max_size=12), st.sampled_from(list(SpeculationMode)))
 @settings(max_examples=60, deadline=None)
-def test_workers_may_answer_whatever_has_the_form_of_an_answer(
-    said: list[tuple[verifier.VerifyResult, draft.DraftResult]], mode: SpeculationMode
+def test_no_well_formed_response_causes_an_internal_error(
+    responses: list[tuple[verifier.VerifyResult, draft.DraftResult]], mode: SpeculationMode
 ) -> None:
     router = played("verifier v", "drafter d", f"submit s k=4 mode={mode.name.lower()}", "opened s")
     complain, sessions = Complaints(logging.getLogger("test")), router.rounds.sessions
-    for answer, drafts in said:
-        if "s" in router.questions:
-            address, question = router.questions.pop("s")
-            drafts.fence.CopyFrom(wire.to_fence(question.fence))
+    for verify_result, drafts in responses:
+        if "s" in router.draft_requests:
+            address, draft_request = router.draft_requests.pop("s")
+            drafts.fence.CopyFrom(wire.to_fence(draft_request.fence))
             results = from_draft_results(draft.DraftBatchResult(results=[drafts]), complain)
-            router.rounds.drafts(address, results, router.now)
+            router.rounds.on_drafts(address, results, router.now)
         router.play("wait 0.2")
         if "s" in router.tasks:
             address, task = router.tasks.pop("s")
-            answer.fence.CopyFrom(wire.to_fence(task.fence))
-            found, step = from_verify_results(verifier.VerifyBatchResult(results=[answer]), complain)
-            router.rounds.verdicts(address, found, step, router.now)
-            router.look()
-        if "s" in sessions and sessions["s"].phase is rounds.Phase.OPENING:
+            verify_result.fence.CopyFrom(wire.to_fence(task.fence))
+            found, step = from_verify_results(verifier.VerifyBatchResult(results=[verify_result]), complain)
+            router.rounds.on_verdicts(address, found, step, router.now)
+            router.drain_actions()
+        if "s" in sessions and sessions["s"].phase is Phase.OPENING:
             router.play("opened s")
         if "s" in sessions and sessions["s"].draft is not None and not sessions["s"].draft.incarnation:
             router.play("opened s draft")

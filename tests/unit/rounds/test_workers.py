@@ -1,4 +1,4 @@
-"""Which worker a session is given to, and whom a round may wait for."""
+"""Load balancing across verifiers and draft workers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from paceline.rounds.workers import Workers
 
 
 def target(model: str = "m", numerics: str = "a", **fields: object) -> VerifierInfo:
-    known = {"fingerprint": "f", "vocab_size": 100, "context_length": 64, "tokenizer_fingerprint": "tok"}
-    return VerifierInfo("i", model, numerics_class=numerics, **(known | fields))  # type: ignore[arg-type]
+    workers = {"fingerprint": "f", "vocab_size": 100, "context_length": 64, "tokenizer_fingerprint": "tok"}
+    return VerifierInfo("i", model, numerics_class=numerics, **(workers | fields))  # type: ignore[arg-type]
 
 
 def draft(*names: str, tokenizer: str = "tok", **fields: object) -> DraftInfo:
@@ -22,46 +22,46 @@ def registry() -> Workers:
 
 
 def test_a_session_goes_to_the_least_loaded_verifier_of_its_class() -> None:
-    known = registry()
+    workers = registry()
     for address, numerics in (("t0", "a"), ("t1", "a"), ("t2", "b")):
-        known.verifier_up(address, target(numerics=numerics), "r", 0.0)
-    known.verifiers["t0"].sessions |= {"x", "y"}
-    known.verifiers["t1"].sessions |= {"z"}
-    placed = known.place("m", "a", 1)
+        workers.verifier_up(address, target(numerics=numerics), "r", 0.0)
+    workers.verifiers["t0"].sessions |= {"x", "y"}
+    workers.verifiers["t1"].sessions |= {"z"}
+    placed = workers.select_verifier("m", "a", 1)
     assert placed is not None
     assert placed.address == "t1"
 
 
 def test_another_class_is_used_only_when_none_of_its_own_is_left() -> None:
-    known = registry()
-    known.verifier_up("t0", target(numerics="a", max_sessions=1), "r", 0.0)
-    known.verifier_up("t1", target(numerics="b"), "r", 0.0)
-    known.verifiers["t0"].sessions.add("x")
-    assert known.place("m", "a", 1) is None  # full, but there
-    known.down(Side.VERIFIER, "t0", 0.0)
-    placed = known.place("m", "a", 1)
+    workers = registry()
+    workers.verifier_up("t0", target(numerics="a", max_sessions=1), "r", 0.0)
+    workers.verifier_up("t1", target(numerics="b"), "r", 0.0)
+    workers.verifiers["t0"].sessions.add("x")
+    assert workers.select_verifier("m", "a", 1) is None  # full, but there
+    workers.down(Side.VERIFIER, "t0", 0.0)
+    placed = workers.select_verifier("m", "a", 1)
     assert placed is not None
     assert placed.info.numerics_class == "b"
-    assert known.place("other", "a", 1) is None
+    assert workers.select_verifier("other", "a", 1) is None
 
 
 def test_a_suspect_verifier_is_taken_only_if_no_other_is_there() -> None:
-    known = registry()
-    known.verifier_up("t0", target(), "r", 0.0)
-    known.verifier_up("t1", target(), "r", 4.0)
-    known.verifiers["t1"].sessions |= {"x", "y"}
-    found = known.place("m", "a", 1, suspect_since=3.0)
+    workers = registry()
+    workers.verifier_up("t0", target(), "r", 0.0)
+    workers.verifier_up("t1", target(), "r", 4.0)
+    workers.verifiers["t1"].sessions |= {"x", "y"}
+    found = workers.select_verifier("m", "a", 1, suspect_since=3.0)
     assert found is not None
     assert found.address == "t1"
-    found = known.place("m", "a", 1, avoid={"t1"}, suspect_since=3.0)
+    found = workers.select_verifier("m", "a", 1, exclude={"t1"}, suspect_since=3.0)
     assert found is not None
     assert found.address == "t0"
 
 
 def test_a_verifier_that_just_refused_is_avoided() -> None:
-    known = registry()
-    known.verifier_up("t0", target(), "r", 0.0)
-    assert known.place("m", "a", 1, avoid={"t0"}) is None
+    workers = registry()
+    workers.verifier_up("t0", target(), "r", 0.0)
+    assert workers.select_verifier("m", "a", 1, exclude={"t0"}) is None
 
 
 @pytest.mark.parametrize(
@@ -99,60 +99,60 @@ def test_a_drafter_that_needs_features_needs_a_target_that_keeps_them(
     info = DraftInfo("i", (DrafterInfo("dspark", "tok", True, "p"), DrafterInfo("ngram")), "dspark")
     found = info.drafter_for(wanted, target(projectors=projectors))
     assert (found.name if found else None) == expected
-    known = registry()
-    known.verifier_up("t0", target(projectors=projectors), "r", 0.0)
-    known.draft_worker_up("d0", info, "r")
-    assert known.drafters(target(projectors=projectors)) == (("dspark", "ngram") if "p" in projectors else ("ngram",))
+    workers = registry()
+    workers.verifier_up("t0", target(projectors=projectors), "r", 0.0)
+    workers.draft_worker_up("d0", info, "r")
+    assert workers.drafters(target(projectors=projectors)) == (("dspark", "ngram") if "p" in projectors else ("ngram",))
 
 
-def test_a_draft_worker_in_trouble_is_chosen_last() -> None:
-    known = registry()
-    known.draft_worker_up("d0", draft("ngram"), "r")
-    known.draft_worker_up("d1", draft("ngram"), "r")
-    known.draft_workers["d1"].sessions |= {"x", "y"}
-    known.draft_workers["d0"].breaker.fail(0.0)
-    found = known.place_draft(target(), "")
+def test_a_draft_worker_with_an_open_breaker_is_chosen_last() -> None:
+    workers = registry()
+    workers.draft_worker_up("d0", draft("ngram"), "r")
+    workers.draft_worker_up("d1", draft("ngram"), "r")
+    workers.draft_workers["d1"].sessions |= {"x", "y"}
+    workers.draft_workers["d0"].breaker.fail(0.0)
+    found = workers.select_drafter(target(), "")
     assert found is not None
     assert found[0].address == "d1"
-    assert known.better_draft_exists("d0", target(), "")
-    assert not known.better_draft_exists("d1", target(), "")
-    known.down(Side.DRAFT, "d1", 0.0)
-    assert known.place_draft(target(), "") is not None
+    assert workers.has_other_draft_worker("d0", target(), "")
+    assert not workers.has_other_draft_worker("d1", target(), "")
+    workers.down(Side.DRAFT, "d1", 0.0)
+    assert workers.select_drafter(target(), "") is not None
 
 
 def test_a_breaker_survives_the_workers_reconnect() -> None:
-    known = registry()
-    known.draft_worker_up("d0", draft("ngram"), "r.1")
-    known.down(Side.DRAFT, "d0", 0.0)
-    known.draft_worker_up("d0", draft("ngram"), "r.2")
-    assert not known.draft_workers["d0"].breaker.closed
+    workers = registry()
+    workers.draft_worker_up("d0", draft("ngram"), "r.1")
+    workers.down(Side.DRAFT, "d0", 0.0)
+    workers.draft_worker_up("d0", draft("ngram"), "r.2")
+    assert not workers.draft_workers["d0"].breaker.closed
 
 
 def test_models_are_named_and_unknown_ones_refused_with_a_list() -> None:
-    known = registry()
+    workers = registry()
     with pytest.raises(NotFound, match="none yet"):
-        known.resolve("")
-    known.verifier_up("t0", target("big"), "r", 0.0)
-    assert known.resolve("").model_id == "big"
-    known.verifier_up("t1", target("small"), "r", 0.0)
+        workers.resolve("")
+    workers.verifier_up("t0", target("big"), "r", 0.0)
+    assert workers.resolve("").model_id == "big"
+    workers.verifier_up("t1", target("small"), "r", 0.0)
     with pytest.raises(NotFound, match="big, small"):
-        known.resolve("")
-    known.draft_worker_up("d0", draft("ngram", "model"), "r")
-    known.down(Side.VERIFIER, "t1", 0.0)
-    assert [(model.model_id, model.verifiers, model.drafts) for model in known.models()] == [
+        workers.resolve("")
+    workers.draft_worker_up("d0", draft("ngram", "model"), "r")
+    workers.down(Side.VERIFIER, "t1", 0.0)
+    assert [(model.model_id, model.verifiers, model.drafts) for model in workers.models()] == [
         ("big", 1, 1),
         ("small", 0, 1),
     ]
 
 
-def test_a_session_goes_where_its_answer_can_be_held() -> None:
-    known = registry()
-    known.verifier_up("small", target(context_length=100), "r", 0.0)
-    known.verifier_up("large", target(context_length=1000), "r", 0.0)
-    known.verifiers["large"].sessions |= {"x", "y"}
-    assert [known.place("m", "a", length) for length in (100, 101, 1001)] == [
-        known.verifiers["small"],
-        known.verifiers["large"],
+def test_a_session_goes_to_a_verifier_with_enough_context() -> None:
+    workers = registry()
+    workers.verifier_up("small", target(context_length=100), "r", 0.0)
+    workers.verifier_up("large", target(context_length=1000), "r", 0.0)
+    workers.verifiers["large"].sessions |= {"x", "y"}
+    assert [workers.select_verifier("m", "a", length) for length in (100, 101, 1001)] == [
+        workers.verifiers["small"],
+        workers.verifiers["large"],
         None,
     ]
-    assert known.resolve("m").context_length == 1000
+    assert workers.resolve("m").context_length == 1000
