@@ -94,7 +94,8 @@ class TenantState:
 
     tenant: str
     weight: int
-    under_way: int  # running requests    waiting: int
+    under_way: int  # running requests
+    waiting: int
     refused: int  # since the router started
 
 
@@ -113,7 +114,8 @@ class OversightCounters:
 class RouterStats:
     """A snapshot of one router."""
 
-    under_way: int  # running requests    waiting: int
+    under_way: int  # running requests
+    waiting: int
     tenants: tuple[TenantState, ...]  # the busiest
     rounds: RoundCounters
     workers: tuple[WorkerState, ...] = field(default=())

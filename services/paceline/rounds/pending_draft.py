@@ -12,7 +12,7 @@ from paceline.nouns.messages import Fence
 class PendingDraft:
     """Times are seconds on the caller's clock."""
 
-    __slots__ = ("_fence", "asked_at", "deadline", "on_time")
+    __slots__ = ("_fence", "deadline", "on_time", "started_at")
 
     def __init__(self) -> None:
         self.started_at = self.deadline = 0.0

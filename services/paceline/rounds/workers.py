@@ -154,9 +154,7 @@ class Workers:
 
         return min(same_class or available, key=preference, default=None)
 
-    def has_other_verifier(
-        self, model_id: str, numerics_class: str, max_seq_len: int, *, exclude: Collection[str]
-    ) -> bool:
+    def has_other_verifier(self, model_id: str, numerics_class: str, max_seq_len: int, exclude: set[str]) -> bool:
         """Return whether a serving verifier outside ``exclude`` could run the session, ignoring capacity."""
         serving = self._serving(model_id, max_seq_len)
         same_class = [verifier for verifier in serving if verifier.info.numerics_class == numerics_class]
