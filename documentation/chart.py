@@ -1,6 +1,6 @@
-"""The values of the Helm chart, said once: its ``values.yaml``, ``values.schema.json`` and README are made of these.
+"""The Helm chart's values, from which ``values.yaml``, ``values.schema.json`` and the chart's README are generated.
 
-A service's ``config`` is that service's own model, so Helm refuses a misspelt setting before any pod does.
+Each ``config`` is the service's own schema, so Helm rejects a misspelt setting before a pod starts.
 """
 
 from __future__ import annotations
@@ -11,115 +11,119 @@ from collections.abc import Iterator
 from typing import Annotated, Any, Literal
 
 from paceline.autoscaler.settings import AutoscalerConfig
+from paceline.config.aliases import CONFIG_KEYS
+from paceline.config.base import StrictConfig
+from paceline.config.draft import DraftConfig
+from paceline.config.router import RouterConfig
+from paceline.config.verifier import VerifierConfig
 from paceline.guardrails.rules import RuleBook
-from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierConfig
 from pydantic import ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
-Native = dict[str, Any]  # as Kubernetes has it, which checks it
+Native = dict[str, Any]  # a Kubernetes object, validated by the API server
 PoolName = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,14}[a-z0-9])?$")]
 Pinned = Annotated[str, Field(json_schema_extra={"not": {"pattern": "(^|:)latest"}})]
 
 
-class Group(Closed):
-    """Of values."""
+class Group(StrictConfig):
+    """A group of chart values, with camelCase keys."""
 
     model_config = ConfigDict(alias_generator=to_camel)
 
 
 def resources(cpu: str, memory: str) -> Any:
-    """A default that is never empty: a namespace's LimitRange would fill one in that no model fits."""
+    """Default resources. If they were empty, a namespace's LimitRange could set a limit too small for any model."""
     return Field({"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": memory}})
 
 
 class Image(Group):
     repository: str = "localhost/paceline"
-    """Where you pushed them; /router, /verifier and /draft are added."""
+    """Registry path of the images; /router, /verifier and /draft are appended."""
     tag: Pinned = ""
-    """By default the chart's appVersion. Pools with a device add -cuda."""
+    """Defaults to the chart's appVersion. Pools with a `device` append -cuda."""
     pull_policy: Literal["IfNotPresent", "Always", "Never"] = "IfNotPresent"
-    """Of all pods."""
+    """Image pull policy of all pods."""
     pull_secrets: tuple[str, ...] = ()
-    """Names of Secrets."""
+    """Names of image pull Secrets."""
 
 
 class Scaling(Group):
     owner: Literal["fixed", "hpa", "keda", "autoscaler"] = "fixed"
-    """The one who sets `replicas`. `hpa` needs a custom metrics API, `keda` needs monitoring.prometheusUrl.
-    `autoscaler` is ours, for one pool of verifiers and at most one of drafts."""
+    """What controls the replica count. `hpa` needs a custom metrics API and `keda` needs monitoring.prometheusUrl.
+    `autoscaler` is Paceline's own, for one verifier pool and at most one draft pool."""
     replicas: int = Field(1, ge=0)
-    """With `fixed`."""
+    """Replica count when `owner` is `fixed`."""
     min: int = Field(1, ge=0)
-    """With the others. `hpa` and `keda` need 1 or more: they ask the pods, and none would ever come back."""
+    """Minimum replicas when autoscaled. `hpa` and `keda` read the pods' metrics, so they need at least 1."""
     max: int = Field(8, ge=1)
-    """With the others."""
+    """Maximum replicas when autoscaled."""
     sessions: int = Field(64, ge=1)
-    """That `hpa` and `keda` aim at for each pod."""
+    """Target sessions per pod for `hpa` and `keda`."""
 
 
-class Placed(Group):
+class Scheduling(Group):
     node_selector: dict[str, str] = Field({})
-    """Of its pods."""
+    """Node selector of the pods."""
     tolerations: tuple[Native, ...] = ()
-    """Of its pods."""
+    """Tolerations of the pods."""
     affinity: Native = Field({})
-    """Of its pods."""
+    """Affinity rules of the pods."""
     topology_spread_constraints: tuple[Native, ...] = ()
-    """Of its pods; one without a labelSelector gets theirs."""
+    """Spread constraints. One without a labelSelector selects these pods."""
     priority_class_name: str = ""
-    """Of its pods."""
+    """PriorityClass of the pods."""
 
 
-class Pods(Placed):
+class Pods(Scheduling):
     digest: str = Field("", pattern=r"^(sha256:[0-9a-f]{64})?$")
-    """Of its image; wins over the tag."""
+    """Image digest, which overrides the tag."""
     scaling: Scaling = Scaling()
     strategy: Native = Field({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}})
-    """Of rollouts. With no GPU to spare, or a volume that one node mounts, take maxSurge 0 and maxUnavailable 1."""
+    """Rollout strategy. Without a spare GPU, or with a single-node volume, use maxSurge 0 and maxUnavailable 1."""
     disruptions: int = Field(1, ge=0)
-    """Pods that may be evicted at once."""
+    """Maximum number of pods that may be evicted at once."""
     startup_seconds: int = Field(1800, ge=600)
-    """Until a pod must have loaded its model."""
+    """Time allowed for a pod to load its model."""
     pre_stop_seconds: int = Field(5, ge=1)
-    """From leaving the endpoints to SIGTERM."""
+    """Delay between removal from the endpoints and SIGTERM."""
     drain_seconds: int = Field(40, ge=1)
-    """From SIGTERM until its sessions must be over, or elsewhere. The grace period follows from both."""
+    """Time after SIGTERM for sessions to finish or migrate. The grace period covers this and preStopSeconds."""
     pod_annotations: dict[str, str] = Field({})
-    """Added to its pods."""
+    """Extra pod annotations."""
     env: tuple[Native, ...] = ()
-    """Added to its containers."""
+    """Extra environment variables."""
     volumes: tuple[Native, ...] = ()
-    """Added to its pods."""
+    """Extra volumes."""
     volume_mounts: tuple[Native, ...] = ()
-    """Added to its containers."""
+    """Extra volume mounts."""
 
 
 class Drafter(Group):
     checkpoint: str = ""
-    """Folder of a hidden-state drafter, such as /models/eagle3. Name it for verifiers and drafts alike."""
+    """Folder of a hidden-state drafter, such as /models/eagle3. Set it for both verifiers and drafts."""
     kind: Literal["dspark", "dflash", "eagle3"] = "dspark"
-    """What is in that folder."""
+    """Architecture of that checkpoint."""
 
 
 class Models(Group):
     claim: str = ""
-    """A PersistentVolumeClaim of yours, mounted at /models; without one, each pod has an empty folder there."""
+    """Existing PersistentVolumeClaim to mount at /models. Without one, each pod gets an empty folder."""
     fetch: bool = True
-    """An init container fetches the model unless it is there. `false` asks no network, and only reads the claim."""
+    """Download a missing model in an init container. `false` works offline and mounts the claim read-only."""
     token_secret: str = ""
-    """A Secret whose key `token` is for Hugging Face."""
+    """Secret with a Hugging Face token under the key `token`."""
 
 
 class Pool(Pods):
     model: str = "demo"
-    """The target: a Hugging Face id, or a folder below /models. A draft pool needs it for a `drafter` only."""
+    """Target model: a Hugging Face id or a folder under /models. A draft pool needs it only for a `drafter`."""
     drafter: Drafter = Drafter()
     device: str = ""
-    """The resource of which a pod gets one, as nvidia.com/gpu or nvidia.com/mig-3g.40gb; empty for CPUs."""
+    """Device resource, one per pod, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs."""
     runtime_class_name: str = ""
-    """Of its pods."""
+    """RuntimeClass of the pods."""
     resources: Native = resources("2", "6Gi")
-    """Beside the device. On CPUs, the KV cache is sized to fit the memory limit."""
+    """Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit."""
     models: Models = Models()
 
 
@@ -135,127 +139,130 @@ class Router(Pods):
     mode: Literal["deployment", "rayservice"] = "deployment"
     """`rayservice` needs KubeRay; Serve then scales between scaling.min and scaling.max."""
     resources: Native = resources("1", "2Gi")
-    """Of its container."""
+    """Container resources."""
     wait_for_workers_seconds: int = Field(900, ge=0)
-    """A new router waits so long at most for the workers' rollouts, so that old routers outlive old workers."""
+    """Maximum time a new router waits for worker rollouts, so that old routers outlive old workers."""
     service_type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "ClusterIP"
-    """Of its Service."""
+    """Type of the router's Service."""
     tls_secret: str = ""
-    """A TLS Secret for both of its doors; empty for plain text, behind a gateway that ends TLS."""
+    """TLS Secret for the HTTP and gRPC APIs. Empty serves plaintext, for use behind a TLS-terminating gateway."""
     tls_server_name: str = ""
-    """A name in that certificate, which Prometheus and `helm test` hold it to; by default the Service's."""
+    """Name in that certificate that Prometheus and `helm test` verify. Defaults to the Service's name."""
     audit_claim: str = ""
-    """A PersistentVolumeClaim of yours for the audit log, ReadWriteMany for several nodes; empty for no log."""
+    """Existing PersistentVolumeClaim for the audit log (ReadWriteMany for several nodes). Empty disables the log."""
     guardrails: RuleBook = RuleBook()
-    """As in docs/guides/guardrails.md. A change reaches the routers without a restart. Quote `off` and the version."""
+    """See docs/guides/guardrails.md. Changes apply without a restart. Quote `off` and the version."""
     config: RouterConfig = RouterConfig()
-    """Any setting of docs/configuration.md; wins over the chart's."""
+    """Any router setting of docs/configuration.md. Overrides what the chart sets."""
 
 
-class Autoscaler(Placed):
+class Autoscaler(Scheduling):
     replicas: int = Field(2, ge=1)
-    """Of which one acts. They run if a pool's scaling.owner is `autoscaler`."""
+    """Replicas, of which one is the leader. They run only if a pool's scaling.owner is `autoscaler`."""
     resources: Native = resources("100m", "256Mi")
-    """Of its container."""
+    """Container resources."""
     config: AutoscalerConfig = AutoscalerConfig()
-    """Its `profile` and `goals`, as `paceline simulate --values` writes them."""
+    """The autoscaler's `profile` and `goals`, as written by `paceline simulate --values`."""
 
 
 class Tls(Group):
     mode: Literal["none", "certManager", "secrets"] = "none"
-    """Mutual TLS between the services. With `none` they know each other by the cluster's token alone."""
+    """Mutual TLS between the services. With `none` they authenticate with the cluster token only."""
     issuer_ref: Native = Field({})
-    """With `certManager`; by default an authority of this release's own."""
+    """Issuer for `certManager`. By default the release creates its own CA."""
     secret_prefix: str = ""
-    """Secrets are PREFIX-router, -verifier and -draft, each with tls.crt, tls.key and ca.crt; by default NAME-tls."""
+    """Prefix of the Secrets PREFIX-router, -verifier and -draft, each with tls.crt, tls.key and ca.crt. Defaults to
+    NAME-tls."""
 
 
 class Redis(Group):
     mode: Literal["none", "trial", "external"] = "none"
-    """`trial` is one pod that keeps nothing on disk."""
+    """`trial` runs a single pod without persistence."""
     url_secret: str = ""
-    """With `external`: a Secret whose key `url` is redis:// or rediss://, with user and password."""
+    """For `external`: Secret with a redis:// or rediss:// URL, including credentials, under the key `url`."""
     image: Pinned = "valkey/valkey:8.1.3"
-    """With `trial`."""
+    """Image for `trial`."""
     memory_mib: int = Field(1024, ge=64)
-    """That it keeps."""
+    """Cache capacity for `trial`."""
 
 
 class Blobs(Group):
     gib: int = Field(0, ge=0)
-    """Of a volume for each verifier pool's computed prefixes; 0 for none."""
+    """Volume size of each verifier pool's disk prefix cache. 0 disables it."""
     storage_class: str = ""
-    """By default the cluster's."""
+    """Defaults to the cluster's default StorageClass."""
     shared: bool = False
-    """One ReadWriteMany claim for the pool, which outlives pods; else one that goes with each pod."""
+    """Use one persistent ReadWriteMany claim per pool instead of an ephemeral volume per pod."""
 
 
 class Jaeger(Group):
     enabled: bool = False
-    """One pod that keeps traces in memory, for trials."""
+    """Run a single Jaeger pod with in-memory storage, for trials."""
     image: Pinned = "jaegertracing/jaeger:2.20.0"
-    """Of that pod."""
+    """Image of that pod."""
 
 
 class Ingress(Group):
     host: str = ""
-    """Of an Ingress to the HTTP door; empty for none."""
+    """Host of an Ingress for the HTTP API. Empty creates none."""
     class_name: str = ""
-    """By default the cluster's."""
+    """Defaults to the cluster's default IngressClass."""
     tls_secret: str = ""
-    """For that host."""
+    """TLS Secret for that host."""
     annotations: dict[str, str] = Field({})
-    """Turn buffering off here, and allow long answers."""
+    """Ingress annotations. Use them to disable buffering and allow long responses."""
 
 
 class Gateway(Group):
     parent_refs: tuple[Native, ...] = ()
-    """Gateways of an HTTPRoute; empty for none."""
+    """Gateways to attach an HTTPRoute to. Empty creates none."""
     hostnames: tuple[str, ...] = ()
-    """Of the HTTPRoute."""
+    """Hostnames of the HTTPRoute."""
     grpc_hostnames: tuple[str, ...] = ()
-    """Of a GRPCRoute, other than those; empty for none."""
+    """Hostnames of a GRPCRoute, which must differ from `hostnames`. Empty creates none."""
     endpoint_picker: str = ""
-    """The Service of an endpoint picker, port 9002: the HTTPRoute then leads to an InferencePool of the routers."""
+    """Service of an endpoint picker on port 9002. If set, the HTTPRoute targets an InferencePool of the routers."""
 
 
 class Monitoring(Group):
     enabled: bool = False
-    """A ServiceMonitor, a PodMonitor and a PrometheusRule, and the dashboard as a ConfigMap."""
+    """Create a ServiceMonitor, a PodMonitor, a PrometheusRule and a dashboard ConfigMap."""
     labels: dict[str, str] = Field({})
-    """By which your Prometheus selects them."""
+    """Labels by which your Prometheus selects them."""
     prometheus_url: str = ""
-    """That KEDA asks."""
+    """Prometheus URL that KEDA queries."""
     otlp_endpoint: str = ""
-    """Where traces go, if not to the trial's Jaeger."""
+    """OTLP endpoint for traces. Defaults to the trial Jaeger, if enabled."""
 
 
 class NetworkPolicy(Group):
     enabled: bool = True
-    """Workers are reached by routers, draft workers by verifiers too, Redis and Jaeger by this release."""
+    """Allow only routers to reach workers, verifiers to reach draft workers, and this release to reach Redis and
+    Jaeger."""
     clients: tuple[Native, ...] = ()
-    """Peers that reach the routers; empty for all."""
+    """Peers allowed to reach the routers. Empty allows all."""
     scrapers: tuple[Native, ...] = (
         {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}},
     )
-    """Peers that reach metrics."""
+    """Peers allowed to scrape metrics."""
 
 
 class Values(Group):
     image: Image = Image()
     verifiers: dict[PoolName, VerifierPool | None] = Field({"main": {}}, json_schema_extra={"minProperties": 1})  # type: ignore[dict-item]
-    """Pools by name. Each takes what `pool` does, and `config`: any setting of docs/configuration.md."""
+    """Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/configuration.md."""
     drafts: dict[PoolName, DraftPool | None] = Field({"main": {}})  # type: ignore[dict-item]
-    """Likewise; `main: null` leaves that pool out. They look text up, or draft with `drafter` or config.engine."""
+    """Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or
+    config.engine."""
     pool: Pool = Pool()
-    """What holds for every pool that doesn't say otherwise."""
+    """Defaults for all pools."""
     router: Router = Router()
     autoscaler: Autoscaler = Autoscaler()
     registry: Literal["kubernetes", "redis"] = "kubernetes"
-    """Where routers find workers."""
+    """How routers discover workers."""
     existing_secret: str = ""
-    """With cluster-token, metrics-token, api-keys.yaml, api-key (one of them, for `helm test`) and, for a trial's
-    Redis, redis-password. By default one is made; where Helm can't look it up again, as under Argo CD, give one."""
+    """Secret with cluster-token, metrics-token, api-keys.yaml, api-key (one of the keys, for `helm test`) and, for a
+    trial Redis, redis-password. Generated by default; provide one where Helm cannot use lookup, as under Argo CD."""
     tls: Tls = Tls()
     redis: Redis = Redis()
     blobs: Blobs = Blobs()
@@ -267,17 +274,17 @@ class Values(Group):
 
 
 def fields(group: type[Group] = Values, above: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str, Any]]:
-    """Path, description and default of every value; a group comes before its own."""
+    """Yield the path, description and default of every value, each group before its members."""
     for name, field in group.model_fields.items():
         path, default = (*above, to_camel(name)), field.default
-        of_a_service = isinstance(default, Closed) and not isinstance(default, Group)
-        yield path, " ".join((field.description or "").split()), {} if of_a_service else default
+        is_service_config = isinstance(default, StrictConfig) and not isinstance(default, Group)
+        yield path, " ".join((field.description or "").split()), {} if is_service_config else default
         if isinstance(default, Group):
             yield from fields(type(default), path)
 
 
 def values() -> str:
-    lines = ["# Made by `make pages`, of documentation/chart.py."]
+    lines = ["# Generated by `make pages` from documentation/chart.py."]
     for path, description, default in fields():
         indent = "  " * (len(path) - 1)
         lines += [""] * (not indent)
@@ -287,15 +294,28 @@ def values() -> str:
 
 
 def schema() -> str:
-    made = Values.model_json_schema()
-    made["properties"]["global"] = {"type": "object"}  # Helm adds it where this is a subchart
+    root = Values.model_json_schema()
+    root["properties"]["global"] = {"type": "object"}  # Helm adds it where this is a subchart
     for pools in ("verifiers", "drafts"):
-        made["properties"][pools]["additionalProperties"] = False
-    for group in (made, *made["$defs"].values()):
-        for each in group["properties"].values():
-            each.pop("default", None)
-            each.pop("title", None)
-    return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **made}, indent=1) + "\n"
+        root["properties"][pools]["additionalProperties"] = False
+    for group in (root, *root["$defs"].values()):
+        for field in group["properties"].values():
+            field.pop("default", None)
+            field.pop("title", None)
+    for service in (VerifierConfig, DraftConfig, RouterConfig):
+        _allow_deprecated_keys(root["$defs"], service)
+    return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **root}, indent=1) + "\n"
+
+
+def _allow_deprecated_keys(definitions: dict[str, Any], service: type[StrictConfig]) -> None:
+    """Let old keys pass Helm's validation. The service renames them and warns."""
+    for old, new in CONFIG_KEYS[service.alias_scope].items():
+        *groups, new_key = new.split(".")
+        properties = definitions[service.__name__]["properties"]
+        for group in groups:
+            properties = definitions[properties[group]["$ref"].rpartition("/")[2]]["properties"]
+        deprecation = {"deprecated": True, "description": f"Deprecated name of `{new_key}`."}
+        properties[old.rpartition(".")[2]] = properties[new_key] | deprecation
 
 
 def readme() -> str:
@@ -305,8 +325,8 @@ def readme() -> str:
         if not isinstance(default, Group)
     )
     return (
-        "<!-- Made by `make pages`, of documentation/chart.py. -->\n\n# The chart's values\n\n"
-        "[On Kubernetes](../../../docs/guides/kubernetes.md) tells how to install it. `pool` holds for all of\n"
-        "`verifiers` and `drafts` that don't say otherwise. A value that isn't listed here is refused.\n\n"
-        "| value | what it is | default |\n| --- | --- | --- |\n" + "".join(rows)
+        "<!-- Generated by `make pages` from documentation/chart.py. -->\n\n# The chart's values\n\n"
+        "[On Kubernetes](../../../docs/guides/kubernetes.md) explains installation. `pool` sets defaults for all\n"
+        "`verifiers` and `drafts`. Values not listed here are rejected.\n\n"
+        "| value | description | default |\n| --- | --- | --- |\n" + "".join(rows)
     )

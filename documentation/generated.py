@@ -1,8 +1,8 @@
-"""Pages that are made of something else: ``python -m documentation.generated`` writes them, ``--check`` compares.
+"""Generated files. ``python -m documentation.generated`` writes them; ``--check`` only compares.
 
-- ``docs/configuration.md``, of the models in ``runtime/config``
-- ``docs/reports.md``, of the reports in ``bench/results``
-- the Helm chart's values, their schema and README, of ``documentation/chart``
+- ``docs/configuration.md``, from the schemas in ``paceline.config``
+- ``docs/reports.md``, from the reports in ``bench/results``
+- the Helm chart's values, schema and README, from ``documentation/chart.py``
 """
 
 from __future__ import annotations
@@ -14,12 +14,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from paceline.autoscaler.settings import AutoscalerConfig
-from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierConfig
+from paceline.config.base import StrictConfig
+from paceline.config.draft import DraftConfig
+from paceline.config.router import RouterConfig
+from paceline.config.verifier import VerifierConfig
 
 from documentation import chart
 
 ROOT = Path(__file__).parent.parent
-SERVICES: dict[str, type[Closed]] = {
+SERVICES: dict[str, type[StrictConfig]] = {
     "verifier": VerifierConfig,
     "draft": DraftConfig,
     "router": RouterConfig,
@@ -27,16 +30,16 @@ SERVICES: dict[str, type[Closed]] = {
 }
 _CONFIGURATION = """\
 Each service takes these fields from a YAML file (`--config`) and from `--set key=value`, which wins. `paceline up`
-takes them for those it runs, with the service's name before them: `--set verifier.engine.kv_tokens=131072`. An unknown
+takes them for the services it runs, prefixed with the service name: `--set verifier.engine.kv_tokens=131072`. An unknown
 field is an error."""
 _REPORTS = """\
-What benches printed, with the command, the commit and the processor. Machines were shared, so look at ratios. Brackets
-are 95 % intervals, a **bar** is what a bench holds itself to. `make bench` measures your machine."""
+Benchmark output, with the command, the commit and the processor. Machines were shared, so compare ratios. Brackets
+are 95 % intervals, and a **bar** is a benchmark's pass threshold. `make bench` measures your machine."""
 _MADE = "<!-- Made by `make pages`; edit what it is made of. -->\n"
 
 
 def configuration() -> str:
-    """Every setting of every service, with what it is, what it takes and its default."""
+    """Render every setting of every service, with description, valid values and default."""
     parts = [
         _MADE,
         "# Configuration\n",
@@ -44,20 +47,22 @@ def configuration() -> str:
     ]
     for service, kind in SERVICES.items():
         parts.append(f"## {service}\n\n{' '.join((kind.__doc__ or '').split())}\n")
-        parts.append("| field | what it is | takes | default |\n| --- | --- | --- | --- |")
+        parts.append("| field | description | values | default |\n| --- | --- | --- | --- |")
         parts.append("\n".join(_rows(service, kind(), kind.model_json_schema())) + "\n")
     return "\n".join(parts)
 
 
-def _rows(prefix: str, defaults: Closed, schema: dict[str, object]) -> Iterator[str]:
+def _rows(prefix: str, defaults: StrictConfig, schema: dict[str, object]) -> Iterator[str]:
     fields: dict[str, object] = _at(schema, "properties")
     for name, field in type(defaults).model_fields.items():
-        default, told = getattr(defaults, name), _at(fields, name)
-        if isinstance(default, Closed):
+        default, field_schema = getattr(defaults, name), _at(fields, name)
+        if isinstance(default, StrictConfig):
             yield from _rows(f"{prefix}.{name}", default, default.model_json_schema())
             continue
         value = json.dumps(default, ensure_ascii=False)
-        yield " | ".join([f"| `{prefix}.{name}`", _cell(field.description or ""), _takes(told), f"`{value}` |"])
+        yield " | ".join(
+            [f"| `{prefix}.{name}`", _cell(field.description or ""), _valid_values(field_schema), f"`{value}` |"]
+        )
 
 
 def _at(schema: dict[str, object], name: str) -> dict[str, object]:
@@ -70,24 +75,28 @@ def _cell(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|")
 
 
-def _takes(told: dict[str, object]) -> str:
-    """What a field's JSON schema says of its values."""
-    choices = told.get("anyOf")
+def _valid_values(field_schema: dict[str, object]) -> str:
+    """Describe the valid values of a field from its JSON schema."""
+    choices = field_schema.get("anyOf")
     if isinstance(choices, list):
-        return " or ".join(dict.fromkeys(_takes(each) for each in choices))
-    if "enum" in told or "pattern" in told:
-        names = told.get("enum") or re.findall(r"\w+", str(told["pattern"])) if "://" not in str(told) else ["a URL"]
+        return " or ".join(dict.fromkeys(_valid_values(each) for each in choices))
+    if "enum" in field_schema or "pattern" in field_schema:
+        names = (
+            field_schema.get("enum") or re.findall(r"\w+", str(field_schema["pattern"]))
+            if "://" not in str(field_schema)
+            else ["a URL"]
+        )
         assert isinstance(names, list)
         return ", ".join(f"`{name}`" if name != "a URL" else name for name in names)
     words = {"integer": "whole number", "number": "number", "boolean": "`true`, `false`", "string": "text"}
     words |= {"array": "list", "null": "`null`", "object": "group"}
-    kind = words[str(told.get("type", "object"))]
+    kind = words[str(field_schema.get("type", "object"))]
     bounds = [(" from {}", "minimum"), (" above {}", "exclusiveMinimum"), (" to {}", "maximum")]
-    return kind + "".join(text.format(f"{told[name]:,}") for text, name in bounds if name in told)
+    return kind + "".join(text.format(f"{field_schema[name]:,}") for text, name in bounds if name in field_schema)
 
 
 def reports() -> str:
-    """The reports of all benches as they were printed, by processor."""
+    """Render all benchmark reports verbatim, grouped by processor."""
     parts = [
         _MADE,
         "# Reports of measurements\n",
@@ -103,7 +112,7 @@ def reports() -> str:
 
 
 def _processor(report: str) -> str:
-    """It stands in the third line, before the number of CPUs."""
+    """Extract the processor name, which starts a report's third line."""
     lines = report.splitlines()
     return lines[2].partition(",")[0] if len(lines) > 2 else "Unknown"
 
@@ -118,14 +127,14 @@ PAGES: dict[str, Callable[[], str]] = {
 
 
 def main(arguments: list[str]) -> int:
-    """Write the pages, or with ``--check`` tell which are old; returns the exit code."""
-    old = [name for name, make in PAGES.items() if _old(ROOT / name, make(), write="--check" not in arguments)]
+    """Write the pages, or with ``--check`` list the stale ones. Returns the exit code."""
+    old = [name for name, make in PAGES.items() if _is_stale(ROOT / name, make(), write="--check" not in arguments)]
     for name in old:
         sys.stdout.write(f"{name} {'is old; run `make pages`' if '--check' in arguments else 'written'}\n")
     return 1 if old and "--check" in arguments else 0
 
 
-def _old(path: Path, text: str, *, write: bool) -> bool:
+def _is_stale(path: Path, text: str, *, write: bool) -> bool:
     if path.exists() and path.read_text(encoding="utf-8") == text:
         return False
     if write:

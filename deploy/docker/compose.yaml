@@ -31,7 +31,7 @@ services:
       - --insecure
       - --set=http_host=0.0.0.0
       - --set=grpc_host=0.0.0.0
-      - --set=http_names=[router]  # pages in a browser can't reach it under names of their own
+      - --set=http_allowed_hosts=[router]  # blocks DNS rebinding from browser pages
       - --set=start_timeout_s=3600
       - --set=registry.redis=redis://redis:6379
       - --set=telemetry.otlp_endpoint=http://jaeger:4317

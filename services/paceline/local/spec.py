@@ -1,4 +1,4 @@
-"""What a local cluster is to be, and the configuration of each of its services that follows from it."""
+"""The specification of a local cluster, and the service configurations derived from it."""
 
 from __future__ import annotations
 
@@ -12,87 +12,100 @@ from typing import Any, cast
 
 from pydantic import Field
 
+from paceline.config.aliases import rename_overrides
+from paceline.config.base import StrictConfig
+from paceline.config.common import EngineConfig
+from paceline.config.draft import DraftConfig
+from paceline.config.loading import load
+from paceline.config.router import RouterConfig
+from paceline.config.verifier import VerifierConfig
 from paceline.drafters import selection
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import Closed, DraftConfig, EngineConfig, RouterConfig, VerifierConfig, load
 
-KINDS: dict[str, type[Closed]] = {"verifier": VerifierConfig, "draft": DraftConfig, "router": RouterConfig}
-SECTIONS: dict[str, type[Closed]] = {**KINDS, "cache": CacheSection}
+KINDS: dict[str, type[StrictConfig]] = {"verifier": VerifierConfig, "draft": DraftConfig, "router": RouterConfig}
+SECTIONS: dict[str, type[StrictConfig]] = {**KINDS, "cache": CacheSection}
 NO_MODEL = NO_CACHE = "none"
 LOOKUPS = selection.LOOKUPS
-LEAVE_S = 2.0
-"""Of a local router, for whoever stops it has pressed Ctrl-C and waits."""
+ROUTER_DRAIN_TIMEOUT_S = 2.0
+"""Short, because the user has pressed Ctrl-C and is waiting."""
 
-# Hidden-state drafters that come with Paceline, by the name of the model they were trained for.
+# Hidden-state drafters bundled with Paceline, by target model.
 SHIPPED = {"demo": Path(__file__).parents[1] / "drafters" / "shipped" / "SmolLM2-135M-Instruct-dspark"}
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """What to start. Everything else about a service goes into ``settings`` or the file."""
+    """The processes to start. Other service options go in ``settings`` or the ``config`` file."""
 
     drafts: int = 1
     verifiers: int = 1
     routers: int = 1
-    """Router processes behind the one pair of ports."""
+    """Router processes, which share one HTTP port and one gRPC port."""
     model: str = "demo"
     draft_model: str | None = None
-    """Runs draft workers with one beside their other drafters; None or `none` without."""
+    """Draft model offered in addition to the other drafters. None or `none` runs without one."""
     drafter_checkpoint: str | Path | None = None
-    """Folder of a hidden-state drafter of the model: verifiers keep its features, and draft workers take its drafts or
-    those of n-gram lookup by default. `none` runs without one; by default the one that is shipped for the model."""
+    """Checkpoint folder of a hidden-state drafter. Defaults to the one bundled for the model; `none` disables it."""
     dtype: str | None = None
-    """Of both models; None for the services' default."""
+    """Data type of the target and the draft model. None uses the services' default."""
     weights: str | None = None
-    """Of the target: int8, int4 or w8a8; None keeps them as they are."""
+    """Quantisation of the target: int8, int4, w8a8 or None."""
     draft_weights: str | None = None
-    """Of the draft model."""
+    """Quantisation of the draft model."""
     threads: int | None = None
-    """CPU threads of each worker; by default each pool shares out all cores, since draft and verify steps alternate."""
+    """CPU threads per worker. By default each pool divides all cores, since draft and verify steps alternate."""
     cache: str = NO_CACHE
-    """Where workers keep what others may use again: `own` is a Redis server that goes with the cluster and the user's
-    folder, a URL another server and that folder; with `none` each verifier keeps it to itself."""
+    """Shared cache tiers: `own` starts a Redis server and a URL names an existing one, both with the user's cache
+    folder as disk tier. With `none`, each verifier caches only in its own memory."""
     http_port: int = 0
-    """0 takes a free one."""
+    """0 picks a free port."""
     grpc_port: int = 0
-    """0 takes a free one."""
+    """0 picks a free port."""
     config: str | None = None
     """YAML file with the sections verifier, draft, router and cache; wins over the fields above."""
     settings: tuple[str, ...] = ()
     """SECTION.KEY=VALUE; wins over the file."""
     restart: Restart = field(default_factory=Restart)
-    """Of every process; workers go on while the router is away."""
+    """Restart policy of every process. Workers keep running while the router restarts."""
     start_timeout_s: float = 300.0
-    """For each process to get ready."""
+    """Time allowed for each process to become ready."""
     stop_grace_s: float = 30.0
-    """From SIGTERM to SIGKILL, beside the router's ``leave_s``. It gives its Ray 20 s; a worker with sessions has a
-    ``leave_s`` of 25 s."""
+    """Time from SIGTERM to SIGKILL, in addition to the router's ``drain_timeout_s``. It must cover Ray's shutdown (20
+    s) and a worker's drain (25 s)."""
     log_dir: Path | None = None
     """Logs and effective configurations; by default a temporary folder, removed after a run without failures."""
     commands: Mapping[str, tuple[str, ...]] = field(
         default_factory=lambda: {service: ("-m", f"paceline.{service}") for service in KINDS}
     )
-    """Arguments of Python for each service: the seam for tests."""
+    """Python arguments that start each service. Tests replace them."""
 
     def __post_init__(self) -> None:
-        for name, least in (("drafts", 0), ("verifiers", 1), ("routers", 1)):
+        for name, minimum in (("drafts", 0), ("verifiers", 1), ("routers", 1)):
             count = getattr(self, name)
-            if not least <= count <= 64:
-                raise InvalidRequest(name, expected=f"a whole number, {least} to 64", got=count)
+            if not minimum <= count <= 64:
+                raise InvalidRequest(name, expected=f"a whole number, {minimum} to 64", got=count)
 
 
 class Configurations:
-    """The configuration of each service: the specification's fields, then the file, then the settings."""
+    """Builds each service's configuration from the spec's fields, overridden by the file, then by the settings."""
 
     def __init__(self, spec: ClusterSpec) -> None:
         self._spec = spec
-        self._sections: dict[str, Any] = load(_Sections, spec.config).model_dump() if spec.config else {}
+        self._settings = rename_overrides("cluster", spec.settings)
+        sections = load(_Sections, spec.config).model_dump()
+        # Deprecated keys are renamed before defaults are merged in, or they would conflict with the defaults' keys.
+        self._overrides: dict[str, list[str]] = {}
+        for service in SECTIONS:
+            prefix = f"{service}."
+            given = [*_flatten("", sections[service])]
+            given += [text.removeprefix(prefix) for text in self._settings if text.startswith(prefix)]
+            self._overrides[service] = rename_overrides(service, given, prefix=prefix)
 
     def check(self) -> None:
         """Raise InvalidRequest if any service's configuration is wrong."""
-        for setting in self._spec.settings:
+        for setting in self._settings:
             service, dot, _ = setting.partition(".")
             if not dot or service not in SECTIONS:
                 expected = "verifier.KEY=VALUE, draft.…, router.… or cache.…"
@@ -100,15 +113,12 @@ class Configurations:
         for service in SECTIONS:
             self.of(service, {})
 
-    def of(self, service: str, values: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> Closed:
-        """One section, a service's configuration or `cache`: with values that win over all else, and with defaults that
-        win over nothing."""
-        prefix = f"{service}."
-        given = [*_flatten("", self._sections.get(service) or {})]
-        given += [text.removeprefix(prefix) for text in self._spec.settings if text.startswith(prefix)]
+    def of(self, service: str, values: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> StrictConfig:
+        """Build the configuration of a service or of `cache`. ``values`` take top precedence, ``defaults`` lowest."""
+        given = self._overrides[service]
         base = [f"{key}={json.dumps(value)}" for key, value in {**(defaults or {}), **self._base(service)}.items()]
         if any(text.startswith("engine.") for text in given):
-            base = [text for text in base if text != "engine=null"]  # a group can't be filled where there is none
+            base = [text for text in base if text != "engine=null"]  # fields cannot be set inside a null group
         try:
             config = load(SECTIONS[service], None, [*base, *given, *_flatten("", values)])
         except InvalidRequest as error:
@@ -118,12 +128,12 @@ class Configurations:
 
     @property
     def verifier(self) -> VerifierConfig:
-        """What all verifiers have in common."""
+        """The configuration common to all verifiers."""
         return cast(VerifierConfig, self.of("verifier", {}))
 
     @property
     def draft(self) -> DraftConfig:
-        """What all draft workers have in common."""
+        """The configuration common to all draft workers."""
         return cast(DraftConfig, self.of("draft", {}))
 
     def engines(self) -> dict[str, EngineConfig]:
@@ -136,7 +146,7 @@ class Configurations:
         return tuple(dict.fromkeys(engine.model for engine in self.engines().values()))
 
     def sharing(self) -> str:
-        """Who computes with how many threads on this machine's CPUs, for people.
+        """Describe the allocation of CPU threads for the user.
 
         The pools share the CPUs, since a session's draft and verify steps alternate; a pool's workers split them.
         """
@@ -148,7 +158,7 @@ class Configurations:
         return f"{_cores()} CPUs, shared: {', '.join(parts)}"
 
     def free_cpus(self) -> int:
-        """Those that neither pool computes on."""
+        """Count the CPUs that neither pool uses."""
         pools = ("verifier", self._spec.verifiers), ("draft", self._spec.drafts)
         return max(0, _cores() - max(count * (self._threads(service) or 0) for service, count in pools))
 
@@ -159,7 +169,7 @@ class Configurations:
         return self.verifier.engine.device == draft.device == "cpu" and threads > _cores()
 
     def _threads(self, service: str) -> int | None:
-        """Those that a worker computes with; None if it doesn't."""
+        """Return a worker's compute threads, or None if it runs no model."""
         found = self.of(service, {})
         engine, hidden = getattr(found, "engine", None), getattr(found, "hidden", None)
         return getattr(engine, "threads", None) or getattr(hidden, "threads", None)
@@ -172,7 +182,7 @@ class Configurations:
             ports = {"http_port": spec.http_port, "grpc_port": spec.grpc_port}
             # Overlapping draft and verify steps on the same cores only slows both down.
             lockstep = {"cohorts": 1} if self._pools_share_cores() else {}
-            return {**ports, "replicas": spec.routers, "leave_s": LEAVE_S, **lockstep}
+            return {**ports, "replicas": spec.routers, "drain_timeout_s": ROUTER_DRAIN_TIMEOUT_S, **lockstep}
         model = spec.model if service == "verifier" else spec.draft_model or NO_MODEL
         pool = max(1, spec.verifiers if service == "verifier" else spec.drafts)
         threads = spec.threads or max(1, _cores() // pool)
@@ -187,7 +197,7 @@ class Configurations:
         return {"engine.model": model, "engine.threads": threads, **given, **extra}
 
     def _hidden(self, service: str, threads: int) -> dict[str, Any]:
-        """What a hidden-state drafter adds to a worker's settings."""
+        """Return the settings that a hidden-state drafter adds to a worker."""
         given = self._spec.drafter_checkpoint
         chosen = SHIPPED.get(self._spec.model) if given is None else given
         if chosen is None or str(chosen) == NO_MODEL:
@@ -211,8 +221,10 @@ def _cores() -> int:
     return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
-class _Sections(Closed):
-    """The file ``ClusterSpec.config`` names."""
+class _Sections(StrictConfig):
+    """The schema of the ``ClusterSpec.config`` file."""
+
+    alias_scope = "cluster"
 
     verifier: dict[str, Any] = Field(default_factory=dict)
     draft: dict[str, Any] = Field(default_factory=dict)
@@ -221,7 +233,7 @@ class _Sections(Closed):
 
 
 def _flatten(prefix: str, values: Mapping[str, Any]) -> Iterator[str]:
-    """Nested values as dotted KEY=VALUE, so that a file changes single fields of a group."""
+    """Flatten to dotted KEY=VALUE, so that a file overrides single fields rather than whole groups."""
     for key, value in values.items():
         if isinstance(value, dict):
             yield from _flatten(f"{prefix}{key}.", value)

@@ -1,4 +1,4 @@
-"""What a request may ask for: sampling and speculation options, validated where they are made."""
+"""Per-request sampling and speculation parameters, validated on construction."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ MAX_BAD_WORD_TOKENS = 32
 MAX_LOGPROBS = 20
 MAX_GRAMMAR_CHARS = 65536
 MAX_DRAFT_TOKENS = 64
-COLDEST = 1e-5  # below it only the rounding of logits could keep the likeliest token from coming: it is greedy
+MIN_TEMPERATURE = 1e-5  # lower values mean greedy: only logit rounding could select another token
+# Lower penalties are raised to this. The distribution has long stopped changing, and logit / penalty / temperature
+# must stay finite in float32.
+MIN_REPETITION_PENALTY = 1e-12
 
 
 class VerificationMode(IntEnum):
-    """How the target decides on draft tokens (values as in the proto)."""
+    """How the target verifies draft tokens. The values match the proto."""
 
     AGREEMENT = 1
     REJECTION = 2
 
 
 class SpeculationMode(Enum):
-    """Who decides how many tokens are drafted."""
+    """How the number of draft tokens is chosen."""
 
     AUTO = "auto"
     OFF = "off"
@@ -37,7 +40,7 @@ class SpeculationMode(Enum):
 
 
 class GrammarKind(Enum):
-    """What language a grammar is written in."""
+    """The notation of a grammar."""
 
     JSON_SCHEMA = "json_schema"
     REGEX = "regex"
@@ -46,7 +49,7 @@ class GrammarKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Grammar:
-    """What an answer must look like. Whether ``source`` is well formed is for whoever compiles it to say."""
+    """A structured output constraint. ``source`` is validated only when it is compiled."""
 
     kind: GrammarKind
     source: str
@@ -58,7 +61,7 @@ class Grammar:
 
 
 def _require_real(field: str, value: float, low: float, high: float, *, above: bool = False) -> None:
-    """``above``: the lower bound itself is refused, too."""
+    """Check a range. ``above`` makes the lower bound exclusive."""
     number = isinstance(value, (int, float)) and not isinstance(value, bool)
     if not number or not low <= value <= high or (above and value == low):  # NaN is in no range
         expected = f"a number above {low}, up to {high}" if above else f"a number from {low} to {high}"
@@ -72,35 +75,32 @@ def _require_int(field: str, value: int, *, low: int, high: int, expected: str) 
 
 @dataclass(frozen=True, slots=True)
 class SamplingParams:
-    """Everything that shapes the distribution of a token, and when to stop. Fully resolved: no defaults left open.
+    """Sampling and stopping parameters with all defaults resolved. Raises InvalidRequest naming an invalid field."""
 
-    Raises InvalidRequest naming the field.
-    """
-
-    temperature: float = 1.0  # 0 is greedy; what is below COLDEST becomes 0
+    temperature: float = 1.0  # 0 is greedy; values below MIN_TEMPERATURE become 0
     top_k: int = 0  # 0 keeps every token
-    top_p: float = 1.0  # mass kept, after top_k
-    min_p: float = 0.0  # least probability kept, relative to the likeliest token
+    top_p: float = 1.0  # applied after top_k
+    min_p: float = 0.0  # relative to the most likely token
     seed: int = 0  # unsigned 64 bit
-    max_tokens: int = 16  # tokens to commit, at most
+    max_tokens: int = 16
     stop: tuple[str, ...] = ()
     stop_token_ids: tuple[int, ...] = ()
     ignore_eos: bool = False
     verification_mode: VerificationMode = VerificationMode.AGREEMENT
     repetition_penalty: float = 1.0  # divides positive logits of tokens seen in prompt or output, multiplies others
-    presence_penalty: float = 0.0  # off the logit of tokens seen in the output
-    frequency_penalty: float = 0.0  # off it, for each time they were seen
-    logit_bias: tuple[tuple[int, float], ...] = ()  # (token, what is added to its logit), each token once
-    min_tokens: int = 0  # no token that ends the answer before so many
+    presence_penalty: float = 0.0  # subtracted from the logits of tokens seen in the output
+    frequency_penalty: float = 0.0  # subtracted once per occurrence in the output
+    logit_bias: tuple[tuple[int, float], ...] = ()  # (token, bias) pairs with unique tokens
+    min_tokens: int = 0  # stop and EOS tokens are masked until this many are generated
     bad_words: tuple[tuple[int, ...], ...] = ()  # token sequences that are never completed
-    logprobs: int | None = None  # likeliest tokens to report beside each committed one; None reports nothing
+    logprobs: int | None = None  # number of top alternatives per output token; None disables logprobs
     prompt_logprobs: int | None = None
     grammar: Grammar | None = None
-    relaxed_acceptance: float | None = None  # lossy: accept drafts at least so likely, of the likeliest
+    relaxed_acceptance: float | None = None  # lossy: accept drafts with this share of the top probability
 
     def __post_init__(self) -> None:
         _require_real("temperature", self.temperature, 0, 100)
-        if self.temperature < COLDEST:
+        if self.temperature < MIN_TEMPERATURE:
             object.__setattr__(self, "temperature", 0.0)
         _require_int("top_k", self.top_k, low=0, high=2**31, expected="a whole number from 0 (no limit) to 2^31")
         _require_real("top_p", self.top_p, 0, 1, above=True)
@@ -108,10 +108,12 @@ class SamplingParams:
         _require_int("seed", self.seed, low=0, high=SEED_LIMIT - 1, expected="a whole number from 0 to 2^64 - 1")
         _require_int("max_tokens", self.max_tokens, low=1, high=2**31, expected="a whole number from 1 to 2^31")
         self._check_stops()
+        _require_real("repetition_penalty", self.repetition_penalty, 0, 10, above=True)
+        if self.repetition_penalty < MIN_REPETITION_PENALTY:
+            object.__setattr__(self, "repetition_penalty", MIN_REPETITION_PENALTY)
         self._check_shaping()
 
     def _check_shaping(self) -> None:
-        _require_real("repetition_penalty", self.repetition_penalty, 0.01, 10)
         for field in ("presence_penalty", "frequency_penalty"):
             _require_real(field, getattr(self, field), -2, 2)
         for token, bias in self.logit_bias:
@@ -131,7 +133,7 @@ class SamplingParams:
                 expected = f"a whole number from 0 to {MAX_LOGPROBS}"
                 _require_int(field, getattr(self, field), low=0, high=MAX_LOGPROBS, expected=expected)
         if self.grammar is not None and self.ignore_eos:
-            hint = "an answer ends where its grammar does"
+            hint = "the output must end when its grammar is complete"
             raise InvalidRequest("ignore_eos", expected="False with a grammar", got=True, hint=hint)
         if self.relaxed_acceptance is not None:
             _require_real("relaxed_acceptance", self.relaxed_acceptance, 0, 1, above=True)
@@ -159,28 +161,28 @@ class SamplingParams:
 
     @property
     def shapes(self) -> bool:
-        """Whether some option changes logits before temperature, see ``shaping``. A grammar does so by itself."""
+        """Whether any option other than a grammar modifies logits before temperature; see ``shaping``."""
         penalties = self.repetition_penalty != 1 or self.presence_penalty != 0 or self.frequency_penalty != 0
         return penalties or bool(self.logit_bias) or self.min_tokens > 0 or bool(self.bad_words)
 
     @property
     def rejects(self) -> bool:
-        """Whether drafts are judged by what they were drawn from. Greedy, rejection mode is agreement."""
+        """Whether rejection sampling applies. Under greedy decoding, rejection mode equals agreement mode."""
         return self.verification_mode is VerificationMode.REJECTION and not self.greedy
 
     def ends(self, eos: Iterable[int]) -> frozenset[int]:
-        """Tokens that end the answer. ``eos``: the model's own end-of-sequence tokens."""
+        """Return the tokens that end the output, given the model's EOS tokens."""
         return frozenset(self.stop_token_ids) | (frozenset() if self.ignore_eos else frozenset(eos))
 
 
 @dataclass(frozen=True, slots=True)
 class SpeculationParams:
-    """What a request asks of speculation. ``max_draft_tokens`` is K; None leaves it to the server."""
+    """Speculation parameters of a request. ``max_draft_tokens`` is K; None uses the server's default."""
 
     mode: SpeculationMode = SpeculationMode.AUTO
     max_draft_tokens: int | None = None
     drafter: str = ""
-    continuations: bool = True  # earlier answers of the tenant may be drafted from, and this one kept for later ones
+    continuations: bool = True  # draft from the tenant's earlier completions, and store this one
 
     def __post_init__(self) -> None:
         if self.max_draft_tokens is not None:

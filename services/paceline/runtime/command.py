@@ -1,4 +1,4 @@
-"""What ``python -m`` of every service shares: its arguments, its words on standard error, its exit."""
+"""Argument parsing, logging and exit handling shared by the services' ``python -m`` entry points."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from collections.abc import Callable, Iterator, Sequence
 from importlib.metadata import version
 from typing import Any, NoReturn
 
+from paceline.config.base import StrictConfig
+from paceline.config.loading import field_help
 from paceline.runtime import process
 from paceline.runtime.complaints import ThrottleErrors
-from paceline.runtime.config import Closed, field_help
 
-Progress = Callable[[str], None]  # takes a line
+Progress = Callable[[str], None]  # receives one progress line
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
-EXIT_AGAIN = 75  # EX_TEMPFAIL: what a supervisor may start again
+EXIT_RETRY = 75  # EX_TEMPFAIL: a supervisor may restart the process
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
-def begin(
+def init_service(
     service: str,
     description: str,
-    kind: type[Closed],
+    kind: type[StrictConfig],
     arguments: Sequence[str] | None,
     *,
     level: int = logging.INFO,
     log_format: str = _LOG_FORMAT,
 ) -> argparse.Namespace:
-    """Read the arguments, log to standard error, follow the parent if one is named.
+    """Parse arguments, set up logging, and arrange to exit with the parent if ``--parent-pid`` is given.
 
-    Returns:
-        ``config`` and ``overrides``, as ``runtime.config.load`` takes them.
+    The result has ``config`` and ``overrides`` for ``config.loading.load``.
     """
     options = service_parser(service, description, kind).parse_args(arguments)
     handler = logging.StreamHandler()
@@ -47,16 +47,18 @@ def begin(
     return options
 
 
-def tell(service: str, line: str) -> None:
-    """Say something on standard error."""
+def log_line(service: str, line: str) -> None:
+    """Write one line to standard error."""
     sys.stderr.write(f"paceline {service}: {line}\n")
     sys.stderr.flush()
 
 
 @contextlib.contextmanager
 def loading() -> Iterator[None]:
-    """No garbage collection while modules and models are loaded, nor ever of what they are made of: many objects and
-    little garbage, which to look through again and again takes a fifth of the time to import torch."""
+    """Pause garbage collection while modules and models load, then freeze the surviving objects.
+
+    Loading creates many objects and little garbage. Rescanning them takes a fifth of the time to import torch.
+    """
     gc.disable()
     try:
         yield
@@ -66,19 +68,19 @@ def loading() -> Iterator[None]:
         gc.enable()
 
 
-def leave(code: int) -> NoReturn:
-    """Exit at once: a thread that is stuck, in an engine or in Ray, must not hold up the exit."""
+def exit_now(code: int) -> NoReturn:
+    """Exit immediately, so that a thread stuck in an engine or in Ray cannot block the exit."""
     logging.shutdown()
     sys.stdout.flush()
     os._exit(code)
 
 
 class Parser(argparse.ArgumentParser):
-    """Of commands that run in a process of their own: they look, and complain, like the others of ``paceline``."""
+    """An argparse parser whose help and errors match those of the click-based ``paceline`` commands."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        given: dict[str, Any] = {"formatter_class": Help, **options, "add_help": False}  # its help is worded otherwise
-        super().__init__(*arguments, **given)
+        merged: dict[str, Any] = {"formatter_class": Help, **options, "add_help": False}  # --help is added below
+        super().__init__(*arguments, **merged)
         self._positionals.title, self._optionals.title = "Arguments", "Options"
         self.add_argument(
             "--version", action="version", version=f"paceline, version {version('paceline')}",
@@ -87,39 +89,39 @@ class Parser(argparse.ArgumentParser):
         self.add_argument("-h", "--help", action="help", help="Show this message and exit.")
 
     def error(self, message: str) -> NoReturn:
-        """End the program over bad input."""
+        """Print the usage and the error, then exit."""
         self.print_usage(sys.stderr)
         self.exit(EXIT_USAGE, f"Try '{self.prog} --help' for help.\n\nError: {message}\n")
 
 
 class Help(argparse.HelpFormatter):
-    """Help as click writes it."""
+    """Formats help in click's style."""
 
     def add_usage(self, usage: str | None, actions: Any, groups: Any, prefix: str | None = None) -> None:
-        """Options aren't listed twice."""
-        if usage is None and prefix is None:  # else it is what a subcommand's own begins with
-            names = (str(each.metavar or each.dest).upper() for each in actions if not each.option_strings)
+        """Abbreviate the options in the usage line to ``[OPTIONS]``."""
+        if usage is None and prefix is None:  # otherwise argparse is building a subcommand's prefix
+            names = (str(action.metavar or action.dest).upper() for action in actions if not action.option_strings)
             usage = " ".join(["%(prog)s [OPTIONS]", *names])
         super().add_usage(usage, actions, groups, "Usage: " if prefix is None else prefix)
 
     def _get_help_string(self, action: argparse.Action) -> str:
-        """An option's help is a sentence, with the default after it."""
-        words = action.help or ""
-        words = words[:1].upper() + words[1:] + "." * (not words.endswith((".", "]", ")")))
-        tells = action.option_strings and action.default and action.default != argparse.SUPPRESS
-        return f"{words} [default: %(default)s]" if tells and "default" not in words else words
+        """Format an option's help as a sentence followed by its default."""
+        text = action.help or ""
+        text = text[:1].upper() + text[1:] + "." * (not text.endswith((".", "]", ")")))
+        has_default = action.option_strings and action.default and action.default != argparse.SUPPRESS
+        return f"{text} [default: %(default)s]" if has_default and "default" not in text else text
 
 
 class RawHelp(Help, argparse.RawDescriptionHelpFormatter):
-    """With texts that keep their lines."""
+    """Preserves line breaks in the description and the epilog."""
 
 
-def service_parser(service: str, description: str, kind: type[Closed]) -> Parser:
-    """Of ``python -m paceline.SERVICE``, whose configuration is of this kind."""
+def service_parser(service: str, description: str, kind: type[StrictConfig]) -> Parser:
+    """Build the parser of ``python -m paceline.SERVICE`` for the configuration schema ``kind``."""
     parser = Parser(
         prog=f"python -m paceline.{service}",
         description=description,
-        epilog="Fields of the configuration:\n\n" + field_help(kind),
+        epilog="Configuration fields:\n\n" + field_help(kind),
         formatter_class=RawHelp,
     )
     parser.add_argument("--config", metavar="FILE", help="YAML file with the fields below")
@@ -129,12 +131,16 @@ def service_parser(service: str, description: str, kind: type[Closed]) -> Parser
         action="append",
         default=[],
         dest="overrides",
-        help="one field, dotted; repeatable",
+        help="set one field by its dotted name; repeatable",
     )
     if "insecure" in kind.model_fields:
         parser.add_argument(
-            "--insecure", action="append_const", const="insecure=true", dest="overrides", help="as --set insecure=true"
+            "--insecure",
+            action="append_const",
+            const="insecure=true",
+            dest="overrides",
+            help="same as --set insecure=true",
         )
     parser.add_argument("--parent-pid", type=int, metavar="PID", help="exit when this parent process does")
-    parser.add_argument("--ports-held", action="store_true", help="the parent process holds the ports for this one")
+    parser.add_argument("--ports-held", action="store_true", help="the parent process has reserved the ports")
     return parser

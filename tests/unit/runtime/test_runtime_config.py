@@ -7,28 +7,32 @@ from typing import Any
 
 import pytest
 import yaml
+from paceline.config.base import StrictConfig
+from paceline.config.draft import DraftConfig
+from paceline.config.loading import field_help, load, parse
+from paceline.config.router import RouterConfig
+from paceline.config.verifier import VerifierConfig
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import Closed, DraftConfig, RouterConfig, VerifierConfig, field_help, load, parse
 from pydantic import ValidationError
 
-KINDS: list[type[Closed]] = [DraftConfig, VerifierConfig, RouterConfig]
+KINDS: list[type[StrictConfig]] = [DraftConfig, VerifierConfig, RouterConfig]
 
 
-def refused(kind: type[Closed], values: dict[str, Any]) -> InvalidRequest:
+def refused(kind: type[StrictConfig], values: dict[str, Any]) -> InvalidRequest:
     with pytest.raises(InvalidRequest) as caught:
         parse(kind, values)
     return caught.value
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_defaults_are_valid_and_survive_a_file(kind: type[Closed], tmp_path: Path) -> None:
+def test_defaults_are_valid_and_survive_a_file(kind: type[StrictConfig], tmp_path: Path) -> None:
     file = tmp_path / "config.yaml"
     file.write_text(yaml.safe_dump(kind().model_dump(mode="json")))
     assert load(kind, str(file)) == load(kind, None) == kind()
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_unknown_key_is_refused_with_the_known_ones(kind: type[Closed]) -> None:
+def test_an_unknown_key_is_refused_with_the_known_ones(kind: type[StrictConfig]) -> None:
     error = refused(kind, {"porrt": 1})
     assert error.field == "porrt"
     assert "telemetry" in error.expected
@@ -52,14 +56,14 @@ def test_an_unknown_nested_key_is_refused_with_its_neighbours() -> None:
         (VerifierConfig, {"engine": {"weights": "int3"}}, "engine.weights"),
         (VerifierConfig, {"engine": 3}, "engine"),
         (VerifierConfig, {"session_ttl_s": float("nan")}, "session_ttl_s"),
-        (RouterConfig, {"silence_ms": float("inf")}, "silence_ms"),
+        (RouterConfig, {"heartbeat_timeout_ms": float("inf")}, "heartbeat_timeout_ms"),
         (RouterConfig, {"verifiers": "127.0.0.1:1"}, "verifiers"),
         (RouterConfig, {"telemetry": {"sample_ratio": 1.5}}, "telemetry.sample_ratio"),
         (RouterConfig, {"replicas": None}, "replicas"),
         (DraftConfig, {"drafters": [1]}, "drafters.0"),
     ],
 )
-def test_a_malformed_value_is_refused_by_field(kind: type[Closed], values: dict[str, Any], field: str) -> None:
+def test_a_malformed_value_is_refused_by_field(kind: type[StrictConfig], values: dict[str, Any], field: str) -> None:
     assert refused(kind, values).field == field
 
 
@@ -117,14 +121,14 @@ def test_an_empty_file_means_the_defaults(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_field_is_explained(kind: type[Closed]) -> None:
+def test_every_field_is_explained(kind: type[StrictConfig]) -> None:
     lines = field_help(kind).splitlines()
     assert not [line for line in lines if "None" in line]
     assert len(lines) >= len(kind.model_fields)
     assert any("telemetry.otlp_endpoint" in line and '[""]' in line for line in lines)
 
 
-def test_variables_of_the_environment_stand_in_texts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variables_are_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORD", "a: ${b}")
     assert load(RouterConfig, None, ["registry.redis=redis://:${WORD}@x"]).registry.redis == "redis://:a: ${b}@x"
     with pytest.raises(InvalidRequest, match=r"verifiers\.0: expected a variable that is set, got 'NOT_SET'"):

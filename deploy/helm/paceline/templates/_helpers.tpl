@@ -170,7 +170,10 @@ lifecycle:
 cluster_token_file: /etc/paceline/secrets/cluster-token
 metrics_token_file: /etc/paceline/secrets/metrics-token
 health_port: 9002
-leave_s: {{ .values.drainSeconds }}
+{{- /* leave_s is the deprecated name of this key, and a service rejects a configuration that has both. */}}
+{{- if not (hasKey (.values.config | default dict) "leave_s") }}
+drain_timeout_s: {{ .values.drainSeconds }}
+{{- end }}
 {{- if ne $all.tls.mode "none" }}
 tls: {cert_file: /etc/paceline/tls/tls.crt, key_file: /etc/paceline/tls/tls.key, ca_file: /etc/paceline/tls/ca.crt}
 {{- end }}

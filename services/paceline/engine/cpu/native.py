@@ -1,8 +1,8 @@
-"""The engine's own kernels: a few C++ files, compiled for the processor at hand, called with the addresses of tensors.
+"""ctypes bindings for the engine's C++ CPU kernels, which take tensor addresses.
 
-They exist for float32 and bfloat16; ``variants`` says for which processors. Wherever they are missing the engine runs
-on torch alone, several times slower. Which of them runs is part of the numerics class, unless all of it is portable.
-``PACELINE_KERNELS`` names the only variant that may run, or ``torch`` for none.
+Kernels exist for float32 and bfloat16 on the CPUs listed in ``variants``. Without them the engine falls back to torch,
+which is several times slower. The variant is part of the numerics class unless it is portable. ``PACELINE_KERNELS``
+forces one variant, or ``torch`` for none.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from paceline.config.aliases import getenv
 from paceline.engine.cpu.machine import processor
 from paceline.engine.cpu.team import ThreadTeam
 from paceline.engine.cpu.variants import NATIVE, PORTABLE, Variant, runnable
@@ -26,7 +27,7 @@ from paceline.nouns.errors import InvalidRequest, Unavailable
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
 SWITCH = "PACELINE_KERNELS"
 AUTO = "auto"
-MAX_KEY_DIM = 1024  # room the kernels have for one rotated key
+MAX_KEY_DIM = 1024  # size of the kernels' buffer for one rotated key
 
 
 class LayerArguments(ctypes.Structure):
@@ -123,18 +124,18 @@ class InputArguments(ctypes.Structure):
 
 
 class Kernels:
-    """The kernels of one dtype. Tensors handed to them are contiguous unless said otherwise, and of that dtype."""
+    """The kernels for one dtype. Tensor arguments are contiguous and of that dtype unless stated otherwise."""
 
     def __init__(self, library: ctypes.CDLL, variant: Variant, dtype: torch.dtype) -> None:
         self.variant = variant
-        self.identity = variant.identity  # equal identities compute the same bits
+        self.identity = variant.identity  # equal identities give bitwise identical results
         self.dtype = dtype
         name = _NAMES[dtype]
         pointer, long, double = ctypes.c_void_p, ctypes.c_long, ctypes.c_double
         self._norm = _function(library, f"norm_{name}", pointer, pointer, double, pointer, long, long, long)
         self._gate = _function(library, f"gate_{name}", pointer, pointer, long, long, long)
         self._rotary = _function(library, f"rotary_{name}", pointer, pointer, double, pointer, pointer, long, long)
-        self._draw = {each: _function(library, f"draw_{_NAMES[each]}", *[pointer] * 4, *[long] * 3) for each in _NAMES}
+        self._draw = {kind: _function(library, f"draw_{_NAMES[kind]}", *[pointer] * 4, *[long] * 3) for kind in _NAMES}
         self._product = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
         self.attend = _function(library, f"attend_{name}", pointer, pointer, pointer)
         self.layers = _function(library, f"layers_{name}", pointer, long, *[pointer] * 5, long)
@@ -145,22 +146,21 @@ class Kernels:
 
     @property
     def portable(self) -> bool:
-        """Whether other processors' kernels compute the same bits."""
+        """Whether results are bitwise identical to those on other CPUs."""
         return self.variant.numerics == PORTABLE
 
     @property
     def multiplies_pairs(self) -> bool:
-        """Whether products are the hardware's dot products of pairs, which want integers packed in their way."""
+        """Whether matmuls use the hardware's bfloat16 pair dot product, which needs its own integer weight packing."""
         return self.dtype == torch.bfloat16 and not self.portable
 
     @property
     def multiplies(self) -> bool:
-        """Whether a target's products should be these. Processors with matrix units (AMX) are better served by oneDNN,
-        as far as there are many rows; but its bits are theirs alone."""
+        """Whether the target should use these matmuls. With AMX, oneDNN is faster for many rows, but not portable."""
         return self.portable or "amx_bf16" not in processor().flags
 
     def product(self, rows: Tensor, linear: LinearArguments, residual: Tensor | None, out: Tensor) -> None:
-        """out = residual + (rows · weightsᵀ + bias). rows: [N, k]; linear: of packed weights; out: [N, n]."""
+        """out = residual + (rows · weightsᵀ + bias). rows: [N, k]; linear: packed weights; out: [N, n]."""
         assert rows.is_contiguous(), rows.stride()
         self._product(
             rows.data_ptr(), ctypes.addressof(linear), None if residual is None else residual.data_ptr(),
@@ -176,16 +176,18 @@ class Kernels:
         )  # fmt: skip
         return out
 
-    def gate(self, both: Tensor) -> Tensor:
+    def gate(self, gate_up: Tensor) -> Tensor:
         """silu(gate) · up, of rows [N, 2 * width] that hold gates, then ups → [N, width]."""
-        rows, width = both.shape[0], both.shape[1] // 2
-        out = both.new_empty(rows, width)
-        self._gate(both.data_ptr(), out.data_ptr(), rows, width, torch.get_num_threads())
+        rows, width = gate_up.shape[0], gate_up.shape[1] // 2
+        out = gate_up.new_empty(rows, width)
+        self._gate(gate_up.data_ptr(), out.data_ptr(), rows, width, torch.get_num_threads())
         return out
 
     def rotary(self, positions: Tensor, frequencies: Tensor, scaling: float) -> tuple[Tensor, Tensor]:
-        """Cosines and sines to rotate by, times ``scaling``. positions: int64 [N]; frequencies: float32 [dim / 2],
-        radians a position → [N, dim] twice."""
+        """Rotary cosines and sines, times ``scaling``, each [N, dim].
+
+        ``positions`` is int64 [N]; ``frequencies`` is float32 [dim / 2], in radians per position.
+        """
         cos, sin = (torch.empty(len(positions), 2 * len(frequencies), dtype=self.dtype) for _ in range(2))
         self._rotary(
             positions.data_ptr(), frequencies.data_ptr(), scaling, cos.data_ptr(), sin.data_ptr(), len(positions),
@@ -194,8 +196,10 @@ class Kernels:
         return cos, sin
 
     def draw(self, logits: Tensor, places: Tensor, options: Tensor) -> Tensor:
-        """Tokens of rows: logits [R, V], bfloat16 or float32; places int64 and options float64 [R, 4], see draw.cpp →
-        int64 [R]."""
+        """Sample one token per row, as int64 [R].
+
+        ``logits`` is bfloat16 or float32 [R, V]; ``places`` (int64) and ``options`` (float64) are [R, 4], see draw.cpp.
+        """
         rows, vocab = logits.shape
         assert logits.is_contiguous(), logits.stride()
         tokens = torch.empty(rows, dtype=torch.int64)
@@ -208,58 +212,52 @@ class Kernels:
 
 @dataclass(frozen=True, slots=True)
 class Without:
-    """Why an engine has to do without kernels, and what would help."""
+    """The reason why kernels are unavailable, and a remedy."""
 
     why: str
     hint: str
 
     def __str__(self) -> str:
-        """As one line."""
         return " ".join(f"{self.why}; {self.hint}".split())
 
 
 def kernels(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kernels | None:
-    """See ``find``; None where the engine has to do without."""
+    """Like ``find``, but returns None if kernels are unavailable."""
     found = find(dtype, device, numerics)
     return found if isinstance(found, Kernels) else None
 
 
 def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kernels | Without:
-    """The kernels for a dtype, built first if need be.
+    """Find the kernels for a dtype, building them if necessary.
 
-    Args:
-        numerics: ``portable`` or ``native``; ``auto`` is native where it is, for bfloat16: float32 has no better way.
-
-    Raises InvalidRequest for another ``numerics``.
+    ``numerics`` is ``portable``, ``native`` or ``auto``; anything else raises InvalidRequest. ``auto`` prefers native
+    for bfloat16 only, since float32 has no faster native path.
     """
     if numerics not in {AUTO, PORTABLE, NATIVE}:
         raise InvalidRequest("numerics", expected=f"{AUTO}, {PORTABLE} or {NATIVE}", got=numerics)
     if device.type != "cpu" or dtype not in _NAMES:
         on = str(dtype).removeprefix("torch.") if device.type == "cpu" else device.type
         return Without(f"there are no kernels for {on}", "none is needed on a GPU; on a CPU use bfloat16 or float32")
-    only = os.environ.get(SWITCH, "")
+    only = getenv(SWITCH)
     if only == "torch":
         return Without(f"{SWITCH}=torch switches them off", f"unset {SWITCH}")
     if dtype != torch.bfloat16 and numerics == AUTO:
         numerics = PORTABLE
-    fitting = [each for each in variants() if numerics in {AUTO, each.numerics} and only in {"", each.name}]
-    if not fitting:
-        runs = ", ".join(f"{each.name} ({each.numerics})" for each in variants()) or "none"
+    candidates = [v for v in variants() if numerics in {AUTO, v.numerics} and only in {"", v.name}]
+    if not candidates:
+        runs = ", ".join(f"{variant.name} ({variant.numerics})" for variant in variants()) or "none"
         asked = f"{SWITCH}={only}" if only else "kernels" if numerics == AUTO else f"{numerics} kernels"
         return Without(
             f"{asked}: this processor runs {runs}",
             f"unset {SWITCH}" if only else "use a processor with AVX512-BF16" if numerics == NATIVE else
             "use one with AVX2 and FMA, or 64-bit Arm",
         )  # fmt: skip
-    library = load(fitting[0])
-    return library if isinstance(library, Without) else Kernels(library, fitting[0], dtype)
+    library = load(candidates[0])
+    return library if isinstance(library, Without) else Kernels(library, candidates[0], dtype)
 
 
 def slow(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> str | None:
-    """What people should know where a CPU has to do without kernels; None where nothing is amiss.
-
-    Args: as of ``find``.
-    """
+    """Return a warning for the user if a CPU engine has to run without kernels, else None."""
     found = find(dtype, device, numerics)
     if device.type != "cpu" or isinstance(found, Kernels):
         return None
@@ -267,14 +265,14 @@ def slow(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> str 
 
 
 def variants() -> tuple[Variant, ...]:
-    """The variants this machine can run, the best first."""
+    """The variants this machine can run, best first."""
     return runnable(processor().flags)
 
 
-@cache  # as many as there are variants
+@cache  # bounded by the number of variants
 def load(variant: Variant) -> ctypes.CDLL | Without:
-    """A variant's library: what came with Paceline, or was built before, or is built now."""
-    runtimes = _openmp()
+    """Load a variant's library: the bundled one, a cached build, or a new build."""
+    runtimes = _openmp_runtimes()
     if [path.name.startswith("libgomp") for path in runtimes] != [True]:
         names = ", ".join(path.name for path in runtimes) or "none"
         return Without(
@@ -283,11 +281,11 @@ def load(variant: Variant) -> ctypes.CDLL | Without:
             "load nothing that brings its own",
         )
     try:
-        ctypes.CDLL(str(runtimes[0]), mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # where the library finds it
+        ctypes.CDLL(str(runtimes[0]), mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # exposes its symbols to the kernels
         if variant.carried.is_file():
             return ctypes.CDLL(str(variant.carried))
-        library = _built(variant).resolve()
-        exposed = _exposed(library)
+        library = _build(variant).resolve()
+        exposed = _writable_by_others(library)
         if exposed is not None:
             return Without(
                 f"others than this user could have changed {exposed}, from which code would be loaded",
@@ -298,8 +296,8 @@ def load(variant: Variant) -> ctypes.CDLL | Without:
         return Without(str(error), "install a C++ compiler (g++), or a wheel of Paceline for this platform")
 
 
-def _built(variant: Variant) -> Path:
-    """Raises Unavailable if there is no compiler, or it fails."""
+def _build(variant: Variant) -> Path:
+    """Build the library unless it is cached. Raises Unavailable if the compiler is missing or fails."""
     compiler = shutil.which(os.environ.get("CXX", "c++"))
     if compiler is None:
         raise Unavailable("no C++ compiler was found to build the kernels with")
@@ -310,17 +308,17 @@ def _built(variant: Variant) -> Path:
         variant.build(
             compiler, target / "kernels.so", lambda command: models.run_tool(list(command), "cannot build the kernels")
         )
-        for scrap in target.glob("*.o"):
-            scrap.unlink()
-        (target / "kernels.so").chmod(0o755)  # whatever the umask
+        for object_file in target.glob("*.o"):
+            object_file.unlink()
+        (target / "kernels.so").chmod(0o755)  # regardless of the umask
         return target
 
     folder = models.cache_root() / f"kernels-{variant.name}-{variant.key}"
     return models.built(folder, build, lambda line: None) / "kernels.so"
 
 
-def _exposed(library: Path) -> Path | None:
-    """What of a library, its folder and the cache anybody but this user and root could change; None if nothing."""
+def _writable_by_others(library: Path) -> Path | None:
+    """Return the first of cache root, folder and library that a user other than this one or root could modify."""
     for path in (library.parent.parent, library.parent, library):
         status = path.lstat()
         if status.st_uid not in {0, os.geteuid()} or status.st_mode & 0o022:
@@ -328,8 +326,8 @@ def _exposed(library: Path) -> Path | None:
     return None
 
 
-def _openmp() -> list[Path]:
-    """The OpenMP runtimes in this process."""
+def _openmp_runtimes() -> list[Path]:
+    """List the OpenMP runtimes loaded in this process."""
     maps = Path("/proc/self/maps")
     found = {Path(line.split(maxsplit=5)[-1]) for line in (maps.read_text().splitlines() if maps.is_file() else [])}
     return sorted(path for path in found if path.name.startswith(("libgomp", "libomp", "libiomp")))

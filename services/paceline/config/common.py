@@ -1,0 +1,147 @@
+"""Configuration shared by several services."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field, field_validator
+
+from paceline.config.base import StrictConfig
+
+WEIGHTS = ("int8", "int4", "w8a8")
+"""Supported weight quantisation schemes."""
+
+
+class Telemetry(StrictConfig):
+    """Tracing and metrics."""
+
+    otlp_endpoint: str = Field("", pattern=r"^(https?://[^\s/]+(/\S*)?)?$")
+    """OTLP endpoint, such as http://127.0.0.1:4317 (https:// for TLS). Empty disables trace export."""
+    otlp_protocol: Literal["grpc", "http"] = "grpc"
+    """OTLP transport. `http` is HTTP/protobuf, usually on port 4318; /v1/traces is appended to the endpoint."""
+    otlp_headers: dict[str, str] = Field({})
+    """Headers sent with every export, such as {authorization: "Bearer ${TOKEN}"}."""
+    otlp_ca_file: str = ""
+    """CA bundle for verifying the collector. Defaults to the standard trust roots."""
+    level: Literal["off", "request", "round", "step"] = "step"
+    """Trace detail: `request` is one span per request, `round` adds one per round with its tokens, and `step` adds the
+    workers' spans."""
+    slow_s: float = Field(30.0, gt=0)
+    """Requests slower than this are traced even if not sampled, as are failed, lossy, resumed and drifted ones."""
+    sample_ratio: float = Field(1.0, ge=0, le=1)
+    """Fraction of requests without a trace context that a router traces. Workers follow the router's decision."""
+    metrics: bool = True
+    """Serve Prometheus metrics at GET /metrics, on a router's HTTP port and on a worker's admin port."""
+
+    @field_validator("level", mode="before")
+    @classmethod
+    def _accept_unquoted_off(cls, level: object) -> object:
+        return "off" if level is False else level  # YAML parses an unquoted off as false
+
+
+class EngineConfig(StrictConfig):
+    """A model and its execution settings."""
+
+    model: str = "demo"
+    """A Hugging Face id, a folder, a GGUF file, `demo`, any of these with `@layers=N`, or `fake[:options]`."""
+    model_id: str = ""
+    """Model name that tokens are attributed to. By default derived from `model`."""
+    dtype: str = Field("bfloat16", pattern="^(float32|bfloat16|float16)$")
+    """Data type of activations, the KV cache and unquantised weights."""
+    weights: str = Field("", pattern=f"^({'|'.join(WEIGHTS)})?$")
+    """Quantise linear layers at load time: int8 and int4 are weight-only, w8a8 also quantises activations to int8. The
+    result counts as a different model and gets its own name."""
+    device: str = "cpu"
+    """cpu, cuda or cuda:N."""
+    threads: int | None = Field(None, ge=1, le=512)
+    """CPU threads per step. Defaults to all cores. Part of the numerics class."""
+    kv_tokens: int | None = Field(None, ge=16)
+    """KV cache capacity in tokens, for all sessions together. By default what fits in memory, up to 65,536."""
+    kv_memory_fraction: float | None = Field(None, gt=0, le=1)
+    """Without `kv_tokens`: the KV cache's share of the memory left after weights and other caches. By default 0.5 on a
+    CPU and 0.8 on a GPU."""
+    kv_max_bytes: int | None = Field(None, ge=1)
+    """Without `kv_tokens`: an upper limit on the KV cache. `paceline up` sets it to divide memory among its workers."""
+    deterministic: bool = True
+    """Use batch-invariant computation. If false, matmul shapes follow the batch size, so near-ties between tokens can
+    resolve differently. Part of the numerics class."""
+    numerics: Literal["auto", "native", "portable"] = "auto"
+    """`portable` is bitwise identical on every CPU that has kernels. `native` is faster on CPUs with bfloat16
+    instructions. `auto` is native on those and portable elsewhere. Part of the numerics class."""
+    row_tile: int | None = Field(None, ge=1, le=256)
+    """Rows per matmul tile. The default depends on the device. Part of the numerics class."""
+
+
+class Tls(StrictConfig):
+    """PEM files for TLS, reloaded when they change."""
+
+    cert_file: str = ""
+    """Certificate chain. Empty disables TLS."""
+    key_file: str = ""
+    """Private key of the certificate."""
+    ca_file: str = ""
+    """CA bundle. Peers must present a certificate signed by one of these CAs."""
+
+
+class ClusterTls(Tls):
+    """Mutual TLS between the services."""
+
+    domain: str = "paceline.internal"
+    """A certificate declares its role with the DNS name ROLE.DOMAIN, where ROLE is router, verifier, draft or admin."""
+
+
+class RedisRegistry(StrictConfig):
+    """Worker discovery through Redis."""
+
+    redis: str = ""
+    """Redis or Valkey URL for heartbeats (redis://, rediss:// or unix://, with any credentials). Empty disables it."""
+    name: str = "default"
+    """Cluster name, which separates clusters that share a Redis server."""
+
+
+class ServiceConfig(StrictConfig):
+    """Settings common to routers and workers."""
+
+    cluster_token_file: str = ""
+    """File with the token (16 characters or more) that authenticates calls to workers. Defaults to the variable
+    PACELINE_CLUSTER_TOKEN. Without a token or `tls`, workers must be on loopback."""
+    tls: ClusterTls = ClusterTls()
+    insecure: bool = False
+    """Allow non-loopback traffic without a token, certificates or API keys, for example inside a service mesh."""
+    metrics_token_file: str = ""
+    """File with a bearer token valid only for GET /metrics. Routers also accept admin API keys, and workers the cluster
+    token. If unset, a worker on loopback serves metrics without authentication."""
+    health_port: int | None = Field(None, ge=1, le=65535)
+    """Extra plaintext port that serves only grpc.health.v1, for probes. The service `liveness` is healthy while the
+    process runs, the unnamed service while it accepts sessions. Disabled by default."""
+    telemetry: Telemetry = Telemetry()
+
+
+class WorkerConfig(ServiceConfig):
+    """Settings common to draft workers and verifiers."""
+
+    host: str = "127.0.0.1"
+    """Address to listen on."""
+    port: int = Field(0, ge=0, le=65535)
+    """Port to listen on. 0 picks a free port."""
+    advertise_host: str = ""
+    """Address published to routers in the registry. Defaults to `host`, or the hostname if `host` is a wildcard."""
+    registry: RedisRegistry = RedisRegistry()
+    max_sessions: int = Field(256, ge=1)
+    """Maximum number of open sessions. Further ones are rejected."""
+    max_queue: int = Field(1024, ge=1)
+    """Maximum number of queued rounds, from all routers. Further ones are rejected."""
+    session_ttl_s: float = Field(300.0, gt=0)
+    """Idle time after which a session is released."""
+    drain_timeout_s: float = Field(25.0, ge=0)
+    """Maximum wait at shutdown for sessions to migrate to other workers. Kubernetes kills a pod after 30 s."""
+    admin_host: str = "127.0.0.1"
+    """Address of the admin port."""
+    admin_port: int | None = Field(None, ge=0, le=65535)
+    """HTTP port for GET /healthz, /readyz and /metrics, and POST /admin/drain (needs the cluster token). 0 picks a free
+    port. Disabled by default."""
+
+    @property
+    def exposes_metrics(self) -> bool:
+        """Whether metrics are enabled and have a port to be scraped from."""
+        return self.telemetry.metrics and self.admin_port is not None

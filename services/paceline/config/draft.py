@@ -1,0 +1,87 @@
+"""Configuration of a draft worker."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field
+
+from paceline.config.base import StrictConfig
+from paceline.config.common import EngineConfig, WorkerConfig
+
+
+class HiddenDrafterConfig(StrictConfig):
+    """A hidden-state drafter. The checkpoint determines whether it is `dspark`, `dflash` or `eagle3`."""
+
+    checkpoint: str = ""
+    """Checkpoint folder, with config.json and model.safetensors."""
+    target: str = ""
+    """Target model, whose embedding and LM head the drafter uses. Defaults to the one named in config.json."""
+    dtype: str = Field("bfloat16", pattern="^(float32|bfloat16)$")
+    """Data type of weights and contexts."""
+    device: str = "cpu"
+    """cpu, cuda or cuda:N."""
+    threads: int | None = Field(None, ge=1, le=512)
+    """CPU threads per forward pass. Defaults to all cores. The setting is per process, and `engine.threads` wins."""
+    context_tokens: int = Field(65536, ge=256)
+    """Context capacity in tokens, for all sessions together. The least recently used session is evicted first."""
+    wait_ms: float = Field(10.0, gt=0)
+    """Maximum time a draft request waits for its latest context features (at most a quarter of its deadline) before it
+    proceeds without them."""
+
+
+class ContinuationConfig(StrictConfig):
+    """The store of earlier completions that the `continuation` drafter searches."""
+
+    tokens: int = Field(262_144, ge=1024)
+    """Tokens stored per tenant, at 8 bytes each. The oldest completions are evicted first."""
+    tenants: int = Field(32, ge=1)
+    """Maximum number of tenants in the store. The least recently active is evicted first."""
+    ttl_s: float = Field(86_400.0, gt=0)
+    """Lifetime of a stored completion."""
+    excluded_tenants: tuple[str, ...] = ()
+    """Tenants whose completions are neither stored nor drafted from."""
+    redis: str = ""
+    """Redis or Valkey URL through which draft workers share completions (redis://, rediss:// or unix://, with any
+    credentials). Empty disables sharing."""
+    redis_budget_ms: float = Field(100.0, gt=0)
+    """Timeout of a Redis operation."""
+
+
+class DraftConfig(WorkerConfig):
+    """A draft worker runs the drafters."""
+
+    alias_scope = "draft"
+
+    engine: EngineConfig | None = EngineConfig(model="demo@layers=6")
+    """The draft model of the `model` drafter. Null runs without one."""
+    drafters: tuple[str, ...] | None = None
+    """Drafters offered. By default `ngram`, `continuation`, `model` if there is an `engine`, the drafter in
+    `hidden.checkpoint` if there is one, and `auto`, which chooses between lookups and a model in every round."""
+    default_drafter: str = ""
+    """The drafter for requests that name none. By default the only one offered, or `auto` if there are several."""
+    auto_model: Literal["", "model", "dspark", "dflash", "eagle3"] = ""
+    """The model-based drafter that `auto` uses if there are two. Defaults to the hidden-state drafter."""
+    auto_weights: bool = True
+    """Quantise a bfloat16 draft model (unless `engine.weights` is set), DSpark or DFlash drafter to int8 on a CPU. It
+    keeps its model id, and the output does not change."""
+    hidden: HiddenDrafterConfig = HiddenDrafterConfig()
+    """Settings of the `dspark`, `dflash` and `eagle3` drafters."""
+    max_draft_tokens: int = Field(32, ge=1, le=64)
+    """Maximum number of draft tokens per round (K)."""
+    ngram_min: int = Field(2, ge=1)
+    """Shortest suffix the ngram drafter matches."""
+    ngram_max: int = Field(5, ge=1)
+    """Longest suffix the ngram drafter matches."""
+    continuation: ContinuationConfig = ContinuationConfig()
+    """Settings of the `continuation` drafter."""
+
+    @property
+    def host_cache_bytes(self) -> int:
+        """Host memory that stored completions may grow to."""
+        return 8 * self.continuation.tokens * self.continuation.tenants
+
+    @property
+    def loaded_engine(self) -> EngineConfig | None:
+        """``engine``, unless the `model` drafter is not offered."""
+        return self.engine if self.drafters is None or "model" in self.drafters else None

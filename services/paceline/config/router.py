@@ -1,0 +1,128 @@
+"""Configuration of a router."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field
+
+from paceline.config.base import StrictConfig
+from paceline.config.common import RedisRegistry, ServiceConfig, Tls
+from paceline.nouns.requests import ContentPolicy
+
+VllmNames = Literal["beside", "within", "none"]
+
+
+class RouterRegistry(RedisRegistry):
+    """Discovery of workers in addition to the statically configured ones."""
+
+    selector: str = ""
+    """Label selector for the workers' Kubernetes Services in the router's namespace. An alternative to Redis."""
+
+
+class AuditConfig(StrictConfig):
+    """The audit log, which records every token and failure regardless of trace sampling."""
+
+    folder: str = ""
+    """Folder of the audit log, which routers can share. Empty disables the log."""
+    anchors: str = ""
+    """Folder for the heads of the hash chains. Keep it out of reach of anyone who can modify the log. Defaults to a
+    subfolder of the log."""
+    on_write_error: Literal["degrade", "block"] = "degrade"
+    """While the log cannot be written, requests continue and are marked unaudited (`degrade`), or wait until their
+    deadline (`block`)."""
+    wait_ms: float = Field(1000.0, gt=0)
+    """With `degrade`: maximum time a token waits for its record to be written."""
+    fsync_s: float = Field(1.0, gt=0)
+    """Interval between fsyncs. It bounds what a power failure can lose and what truncating the log can hide."""
+    file_bytes: int = Field(64 << 20, ge=1024)
+    """A file is sealed and compressed when it reaches this size or is a day old."""
+    retention_days: float = Field(190.0, gt=0)
+    """Files older than this are deleted."""
+    retention_bytes: int | None = Field(None, ge=1)
+    """Approximate size limit of the log; the oldest files are deleted first. Null means no limit."""
+
+
+class RouterConfig(ServiceConfig):
+    """A router serves the HTTP and gRPC APIs and schedules rounds on the workers."""
+
+    alias_scope = "router"
+
+    verifiers: tuple[str, ...] = ()
+    """Addresses of verifiers, as host:port."""
+    drafts: tuple[str, ...] = ()
+    """Addresses of draft workers, as host:port."""
+    registry: RouterRegistry = RouterRegistry()
+    ingress_tls: Tls = Tls()
+    """TLS for the HTTP and gRPC APIs. With `ca_file`, clients need certificates."""
+    http_host: str = "127.0.0.1"
+    """Listen address of the OpenAI-compatible HTTP API."""
+    http_port: int = Field(8000, ge=0, le=65535)
+    """Port of the OpenAI-compatible HTTP API."""
+    http_allowed_hosts: tuple[str, ...] = ()
+    """Names accepted in the `Host` header besides IP addresses and localhost. `*` accepts any, and is the default
+    unless `http_host` is loopback."""
+    grpc_host: str = "127.0.0.1"
+    """Listen address of the gRPC API."""
+    grpc_port: int = Field(9000, ge=0, le=65535)
+    """Port of the gRPC API."""
+    replicas: int = Field(1, ge=1, le=64)
+    """Number of router processes."""
+    start_timeout_s: float = Field(120.0, gt=0)
+    """Maximum wait at start-up for the first verifier to respond. The router does not listen until then."""
+    api_keys_file: str = ""
+    """YAML file that maps API keys to tenants. Empty disables authentication, which requires both APIs on loopback."""
+    max_sessions: int = Field(256, ge=1)
+    """Maximum running requests per router. Tenants share them fairly, subject to the verifiers' KV cache capacity."""
+    max_waiting: int = Field(256, ge=0)
+    """Maximum queued requests per router; further ones fail with RESOURCE_EXHAUSTED. Tenants share the queue by weight.
+    It can hold up to twice as many while the backlog of a tenant that had it to itself drains."""
+    tenant_max_sessions: int | None = Field(None, ge=1)
+    """Maximum running requests per tenant, unless the keys file sets one. Null means no limit."""
+    tenant_max_waiting: int | None = Field(None, ge=0)
+    """Maximum queued requests per tenant, unless the keys file sets one. Null means no limit."""
+    http_origins: tuple[str, ...] = ()
+    """Origins allowed by CORS, such as `https://chat.example`. `*` allows any."""
+    unknown_fields: Literal["refuse", "warn"] = "refuse"
+    """Whether an unknown field in an HTTP request is rejected (`refuse`) or ignored with a logged warning (`warn`)."""
+    generation_config: bool = True
+    """Take default sampling parameters from the model's generation_config.json. If false, the default is untruncated
+    sampling."""
+    max_tokens_limit: int | None = Field(None, ge=1)
+    """Upper limit and default for a request's max_tokens. Null means the remaining context length."""
+    default_draft_tokens: int = Field(11, ge=0, le=64)
+    """Maximum draft tokens per round (K) if the request sets none. The actual number adapts to measured speed."""
+    default_drafter: str = ""
+    """The drafter for requests that name none. Empty uses the draft worker's default."""
+    tool_format: Literal["", "deepseek", "hermes", "json", "llama", "mistral"] = ""
+    """Tool call format. Empty detects it from the chat template. `json` is Paceline's grammar-constrained format."""
+    draft_deadline_ms: float | None = Field(None, gt=0)
+    """Maximum time a round waits for its draft. By default three measured verify steps plus 50 ms."""
+    heartbeat_timeout_ms: float = Field(5_000.0, gt=0)
+    """A verifier that sends nothing, not even a heartbeat, for this long is suspect: its sessions move as soon as
+    another verifier has capacity. Opening a session times out after twice this."""
+    cohorts: int = Field(0, ge=0, le=2)
+    """Groups of sessions verified in turn: 1 alternates drafting and verification, 2 overlaps them, and 0 chooses from
+    measured step times."""
+    affinity: bool = True
+    """Route a session to the verifier that recently computed its prompt prefix, unless that verifier's extra load
+    outweighs the saving."""
+    affinity_redis: str = ""
+    """Redis or Valkey URL through which routers share prefix locations (redis://, rediss:// or unix://, with any
+    credentials). If empty, each router uses only its own history."""
+    request_timeout_s: float = Field(600.0, gt=0)
+    """Timeout of requests that set no deadline."""
+    drain_timeout_s: float = Field(20.0, ge=0)
+    """Time that running requests get to finish at shutdown. The rest must be resumed on another router."""
+    reconnect_max_s: float = Field(2.0, gt=0)
+    """Maximum backoff between attempts to reconnect to a worker."""
+    vllm_metrics: VllmNames = "beside"
+    """Where metrics are also served under vLLM's names: at /metrics/vllm (`beside`), in /metrics for tools that scrape
+    only that path (`within`), or nowhere (`none`)."""
+    audit: AuditConfig = AuditConfig()
+    content: ContentPolicy = "ids"
+    """How the audit log and traces record prompts and completions. With `hashes` they cannot be read or replayed."""
+    tenant_content: dict[str, ContentPolicy] = Field({})
+    """Per-tenant overrides of `content`."""
+    guardrails_file: str = ""
+    """YAML file with drafter guardrail rules and canaries, reloaded when it changes."""

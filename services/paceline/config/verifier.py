@@ -1,0 +1,78 @@
+"""Configuration of a verifier."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import Field
+
+from paceline.config.base import StrictConfig
+from paceline.config.common import EngineConfig, WorkerConfig
+
+
+class CaptureConfig(StrictConfig):
+    """Capture of hidden states from live traffic into target caches, for training drafters."""
+
+    folder: str = ""
+    """Folder that receives a series of target caches. Empty disables capture."""
+    tenants: tuple[str, ...] = ()
+    """Tenants whose sessions may be captured. `*` matches all."""
+    share: float = Field(1.0, gt=0, le=1)
+    """Fraction of their sessions to capture."""
+    retention_bytes: int = Field(10 << 30, ge=1 << 20)
+    """Maximum size of the folder. The oldest cache is deleted when it is full."""
+    memory_bytes: int = Field(256 << 20, ge=1 << 20)
+    """Size of each of two buffers, for running sessions and for pending writes. Captures beyond it are dropped."""
+    layers: tuple[int, ...] = ()
+    """Layers captured besides the final hidden states; -1 is the embedding. Defaults to five, spaced as in DeepSpec."""
+
+
+class CacheConfig(StrictConfig):
+    """Prefix cache tiers outside the engine's KV cache: host memory, Redis and disk."""
+
+    memory_bytes: int = Field(1 << 30, ge=0)
+    """Capacity of the host memory tier. 0 disables all tiers."""
+    tenant_bytes: int | None = Field(None, ge=1)
+    """Per-tenant limit in the memory tier, enforced by LRU eviction. Null means no limit."""
+    redis: str = ""
+    """Redis or Valkey URL of a tier that verifiers can share (redis://, rediss:// or unix://, with any credentials).
+    Its capacity is the server's maxmemory. Empty disables it."""
+    redis_budget_ms: float = Field(200.0, gt=0)
+    """Timeout of a Redis lookup, after which the prefix is recomputed."""
+    folder: str = ""
+    """Folder of the disk tier, which verifiers can share. Empty disables it."""
+    more_folders: tuple[str, ...] = ()
+    """Additional folders on other disks. Blocks are spread over all folders."""
+    folder_bytes: int = Field(16 << 30, ge=1 << 26)
+    """Maximum size of each folder."""
+    ttl_s: float | None = Field(None, gt=0, le=1e9)
+    """Lifetime of a block in Redis and on disk, from when it was written. Null keeps it until it is evicted."""
+    write: Literal["selective", "through", "back"] = "selective"
+    """When blocks are written to Redis and disk: on second use (`selective`), immediately (`through`), or on eviction
+    from memory (`back`; blocks still in memory are lost at exit)."""
+
+
+class VerifierConfig(WorkerConfig):
+    """A verifier runs the target model."""
+
+    alias_scope = "verifier"
+
+    engine: EngineConfig = EngineConfig()
+    step_tokens: int = Field(256, ge=2)
+    """Token budget of one step (vLLM's max_num_batched_tokens). Longer prompts are prefilled in chunks."""
+    target_itl_ms: float = Field(0.0, ge=0)
+    """Approximate inter-token latency to hold for running requests during prefill; prefill chunks are sized to meet it.
+    0 means three times the latency without prefill."""
+    projectors: tuple[str, ...] = ()
+    """Checkpoint folders of the hidden-state drafters for which context features are kept for draft workers."""
+    share_prefixes: bool = True
+    """Enable prefix caching between the sessions of a tenant. Disable it to benchmark prefill."""
+    max_draft_tokens: int = Field(32, ge=0, le=64)
+    """Maximum number of draft tokens verified per round."""
+    capture: CaptureConfig = CaptureConfig()
+    cache: CacheConfig = CacheConfig()
+
+    @property
+    def host_cache_bytes(self) -> int:
+        """Host memory that the prefix cache and both capture buffers may grow to."""
+        return self.cache.memory_bytes + (2 * self.capture.memory_bytes if self.capture.folder else 0)
