@@ -30,8 +30,8 @@ SERVICES: dict[str, type[StrictConfig]] = {
 }
 _CONFIGURATION = """\
 Each service takes these fields from a YAML file (`--config`) and from `--set key=value`, which wins. `paceline up`
-takes them for the services it runs, prefixed with the service name: `--set verifier.engine.kv_tokens=131072`. An unknown
-field is an error."""
+takes them for the services it runs, prefixed with the service name: `--set verifier.engine.kv_tokens=131072`. An
+unknown field is an error."""
 _REPORTS = """\
 Benchmark output, with the command, the commit and the processor. Machines were shared, so compare ratios. Brackets
 are 95 % intervals, and a **bar** is a benchmark's pass threshold. `make bench` measures your machine."""
