@@ -15,6 +15,10 @@ TOOLS_helm := kubernetes-helm=4.2
 TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
 TOOLS_jaeger := jaeger-all-in-one=1.31
 PROTOS := $(wildcard proto/paceline/v1/*.proto)
+# Descriptor images of the releases, made by `buf build --exclude-source-info -o`. 6cae906's worker protocol was
+# replaced, so its image has only generation.proto and its imports (--path), compared at wire level.
+RELEASES := tests/compat/surface
+WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
 .PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair wheel wheel-test arm interchange clean
@@ -55,6 +59,9 @@ check: install ## lint, types, boundaries, wire, generated pages
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	cd proto && ../$(BIN)/buf lint
+	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/82cfeeb.binpb
+	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/6cae906.binpb --config $(WIRE_ONLY)
+	$(BIN)/python -m tools.unasync_client --check
 	$(BIN)/python -m bench.stub_drift
 	$(BIN)/python -m documentation.generated --check
 

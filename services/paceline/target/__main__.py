@@ -1,0 +1,9 @@
+"""``python -m paceline.target``: deprecated alias of ``python -m paceline.verifier``."""
+
+import runpy
+
+from paceline.nouns.deprecation import warn_renamed
+
+if __name__ == "__main__":
+    warn_renamed("entry point", "python -m paceline.target", "python -m paceline.verifier")
+    runpy.run_module("paceline.verifier", run_name="__main__")

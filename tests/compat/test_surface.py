@@ -1,0 +1,149 @@
+"""Every public name of every release still works. `python -m tools.compat.record` wrote the files in surface/."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import importlib
+import inspect
+import json
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import paceline_client
+import pytest
+import torch
+from paceline.engine.cpu import native
+from tools.compat.commands import Delegated, run_cli, run_until_parsing, walk_parsers
+from tools.compat.config_keys import load_config_key
+from tools.compat.record import SourceTree, class_members
+
+from tests.congruence.small_cluster import small_cluster
+
+ROOT = Path(__file__).parents[2]
+RELEASES = {path.stem: json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("surface/*.json"))}
+LATEST = RELEASES["82cfeeb"]
+
+# The tests of each alias table check the warnings.
+pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated")
+
+
+@pytest.fixture(params=RELEASES)
+def release(request: pytest.FixtureRequest) -> dict[str, Any]:
+    return RELEASES[request.param]
+
+
+@pytest.fixture(scope="module")
+def today() -> SourceTree:
+    return SourceTree(ROOT)
+
+
+def assert_all_work(check: Callable[[str, str], object], names: dict[str, Iterable[str]]) -> None:
+    """Run ``check(owner, name)`` on every name, and report all failures together."""
+    failures = []
+    for owner, owned in names.items():
+        for name in owned:
+            try:
+                check(owner, name)
+            except (Exception, SystemExit) as error:  # noqa: BLE001
+                failures.append(f"{owner} {name}: {error!r}"[:200])
+    assert not failures, "\n".join(failures)
+
+
+def test_sdk_exports_and_their_members_exist(release):
+    def check(class_name, member):
+        cls = getattr(paceline_client, class_name)
+        if not dataclasses.is_dataclass(cls):
+            assert member in class_members(cls) or hasattr(cls, member)
+        elif not hasattr(cls, member):
+            instance = object.__new__(cls)
+            for field in dataclasses.fields(cls):
+                object.__setattr__(instance, field.name, 1)
+            getattr(instance, member)
+
+    assert [name for name in release["sdk_members"] if not hasattr(paceline_client, name)] == []
+    assert_all_work(check, release["sdk_members"])
+
+
+def sdk_function(dotted_name):
+    class_name, method = dotted_name.split(".")
+    return getattr(getattr(paceline_client, class_name), method)
+
+
+def test_sdk_keywords_bind(release):
+    def check(name, keyword):
+        function = sdk_function(name)
+        if keyword not in inspect.signature(function).parameters:
+            # Python names the first keyword that it cannot bind, and the second one keeps the body from running.
+            with pytest.raises(TypeError, match="'not_a_parameter'") as raised:
+                function(None, **{keyword: 1, "not_a_parameter": 1})
+            assert f"'{keyword}'" not in str(raised.value)
+
+    assert_all_work(check, release["sdk_keywords"])
+
+
+def test_sdk_positional_arguments_keep_the_order_of_the_latest_release():
+    for name, recorded in LATEST["sdk_positional"].items():
+        parameters = list(inspect.signature(sdk_function(name)).parameters.values())[1:]
+        positional = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
+        assert positional[: len(recorded)] == recorded, name
+
+
+def assert_argparse_accepts(module, arguments):
+    parsing = run_until_parsing(module, arguments)
+    for _, actions in walk_parsers(parsing.parser):
+        for action in actions:
+            action.required = False
+            action.type = None  # the recorded values are only placeholders
+    try:
+        _, unknown = parsing.parser.parse_known_args(parsing.arguments, argparse.Namespace())
+    except SystemExit as stopped:  # --help and --version exit with 0
+        unknown = arguments if stopped.code else []
+    assert not unknown
+
+
+def test_commands_and_flags_parse(release):
+    def check(command, flag):
+        words = [*command.split(), *flag.split()]
+        if words[0] == "python":
+            assert_argparse_accepts(words[2], words[3:])
+            return
+        # click refuses unknown commands and flags before it shows the help, and checks values only afterwards.
+        result = run_cli([*words[1:], "--help"])
+        if isinstance(result, Delegated):
+            assert_argparse_accepts(result.module, result.arguments[:-1])
+        else:
+            assert result.exit_code == 0, result.output.splitlines()[-1:]
+
+    assert_all_work(check, {command: flags or [""] for command, flags in release["commands"].items()})
+
+
+def test_config_keys_load(release, tmp_path):
+    keys = release["config_keys"]
+    assert_all_work(lambda service, key: load_config_key(service, key, keys[service][key], tmp_path / "c.yaml"), keys)
+
+
+@pytest.mark.parametrize("section", ["environment_variables", "telemetry_names", "helm_values", "extras"])
+def test_declared_names_remain(release, today, section):
+    assert set(release[section]) - set(getattr(today, section)()) == set()
+
+
+@pytest.mark.parametrize(("variable", "value"), [("PACELINE_NATIVE", "0"), ("PACELINE_KERNELS", "torch")])
+def test_environment_switches_the_native_kernels_off(monkeypatch, variable, value):
+    monkeypatch.delenv("PACELINE_KERNELS", raising=False)
+    monkeypatch.setenv(variable, value)
+    assert native.kernels(torch.float32, torch.device("cpu")) is None
+
+
+def test_imports_resolve(release):
+    assert_all_work(lambda module, name: getattr(importlib.import_module(module), name), release["imports"])
+
+
+async def test_http_routes_are_served():
+    async with small_cluster("fake", "fake") as (http, client):
+        (model,) = await client.models()
+        for route in sorted({route for release in RELEASES.values() for route in release["routes"]}):
+            method, path = route.replace("{model:path}", model.id).split(" ", 1)
+            response = await http.request(method, path, json={} if method == "POST" else None)
+            assert response.status_code not in {404, 405, 500}, route
