@@ -15,11 +15,11 @@ import paceline_client
 import pytest
 import torch
 from paceline.engine.cpu import native
+
+from tests.congruence.small_cluster import small_cluster
 from tools.compat.commands import Delegated, run_cli, run_until_parsing, walk_parsers
 from tools.compat.config_keys import load_config_key
 from tools.compat.record import SourceTree, class_members
-
-from tests.congruence.small_cluster import small_cluster
 
 ROOT = Path(__file__).parents[2]
 RELEASES = {path.stem: json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("surface/*.json"))}
@@ -124,7 +124,7 @@ def test_config_keys_load(release, tmp_path):
     assert_all_work(lambda service, key: load_config_key(service, key, keys[service][key], tmp_path / "c.yaml"), keys)
 
 
-@pytest.mark.parametrize("section", ["environment_variables", "telemetry_names", "helm_values", "extras"])
+@pytest.mark.parametrize("section", ["environment_variables", "routes", "telemetry_names", "helm_values", "extras"])
 def test_declared_names_remain(release, today, section):
     assert set(release[section]) - set(getattr(today, section)()) == set()
 
@@ -145,5 +145,7 @@ async def test_http_routes_are_served():
         (model,) = await client.models()
         for route in sorted({route for release in RELEASES.values() for route in release["routes"]}):
             method, path = route.replace("{model:path}", model.id).split(" ", 1)
+            if path.startswith("/metrics"):
+                continue  # this cluster collects no metrics; tests/e2e/test_metrics.py scrapes one that does
             response = await http.request(method, path, json={} if method == "POST" else None)
             assert response.status_code not in {404, 405, 500}, route

@@ -1,10 +1,7 @@
-"""The connection to one worker process: one long-lived ``Rounds`` stream, made anew whenever it is lost.
+"""The router's connection to one worker: a long-lived ``Rounds`` stream that reconnects with backoff.
 
-    ┌▶ pause ──▶ connect, Describe, (a target's tokenizer) ──▶ up: Rounds stream ──▶ lost ─┐
-    └──────────────────────────────────────────────────────────────────────────────────────┘
-
-Everything put into the outbox in one turn of the event loop leaves as one message. Each connection has a router id
-of its own, so that a worker that cleans up after the old stream does not touch sessions of the new one.
+Tasks queued in one event-loop iteration are sent as one message. Each connection has its own router id, so a worker
+that cleans up after the old stream does not touch the sessions of the new one.
 """
 
 from __future__ import annotations
@@ -15,6 +12,7 @@ import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from importlib import metadata
 from typing import Any, Generic, Protocol, TypeVar
 
 import grpc
@@ -24,6 +22,8 @@ from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.nouns.messages import (
     EMPTY_PROPOSAL,
+    PROTOCOL_VERSION,
+    SAMPLER_VERSION,
     DraftResult,
     DraftTask,
     Fence,
@@ -51,18 +51,18 @@ from paceline.v1 import verifier_pb2_grpc as verifier_grpc
 
 log = logging.getLogger(__name__)
 
-FIRST_PAUSE_S = 0.05
-UNMET_SHARE = 0.05  # of the time a worker that may be loading its model has been waited for: the pause until it is met
-STEADY_S = 5.0  # a connection that lasted this long was a good one: the next pause starts small again
+INITIAL_BACKOFF_S = 0.05
+STARTUP_BACKOFF_FRACTION = 0.05  # a worker may be loading its model: back off by this fraction of the wait so far
+STABLE_CONNECTION_S = 5.0  # a connection that lasts this long resets the backoff
 DESCRIBE_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 10.0
 RELEASE_TIMEOUT_S = 5.0
-MAX_OUTBOX = 8192  # tasks; more means that the worker stopped reading
-MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
+MAX_QUEUED_TASKS = 8192  # a longer queue means that the worker has stopped reading
+MAX_BATCH_BYTES = MAX_MESSAGE_BYTES // 4
 
 
-# InvalidStateError: grpc.aio's answer to a write after the call has ended, before the reader has heard of it.
-_LOST = (asyncio.InvalidStateError, grpc.aio.BaseError, OSError, TimeoutError)
+# grpc.aio raises InvalidStateError for a write after the call has ended, before the reader has noticed.
+_CONNECTION_ERRORS = (asyncio.InvalidStateError, grpc.aio.BaseError, OSError, TimeoutError)
 
 Info = VerifierInfo | DraftInfo
 Task = DraftTask | VerifyTask
@@ -70,38 +70,38 @@ TaskT = TypeVar("TaskT", bound=Task)
 TaskT_contra = TypeVar("TaskT_contra", bound=Task, contravariant=True)
 
 
-class WorkerDialect(Protocol[TaskT_contra]):
-    """How one kind of worker is spoken to."""
+class WorkerAdapter(Protocol[TaskT_contra]):
+    """The RPCs and message encoding of one kind of worker."""
 
     @property
     def side(self) -> Side: ...
 
     def stub(self, channel: grpc.aio.Channel) -> Any: ...
 
-    async def meet(self, stub: Any, timeout_s: float) -> Info:
-        """Describe, and whatever else must be known before the worker is of use. Raises PacelineError."""
+    async def handshake(self, stub: Any, timeout_s: float) -> Info:
+        """Fetch everything that the router needs before it can use the worker. Raises PacelineError."""
         ...
 
     def encode(self, router_id: str, tasks: Sequence[TaskT_contra]) -> Any: ...
 
     def receive(self, address: str, message: Any, start: float) -> int:
-        """Handle a message of results; how many sessions were in it."""
+        """Handle a result message and return the number of sessions in it."""
         ...
 
 
 class Listener(Protocol):
-    """Who is told what becomes of links."""
+    """Receives the state changes of links."""
 
     def up(self, side: Side, address: str, info: Info, router_id: str) -> None: ...
 
     def leaving(self, side: Side, address: str) -> None:
-        """The worker has said that it is leaving. The link stays up as long as it does."""
+        """The worker is draining. The link stays up until the worker exits."""
         ...
 
     def down(self, side: Side, address: str) -> None: ...
 
     def spent(self, tasks: Sequence[Task], start: float) -> None:
-        """Time went into sending these, since ``start`` by ``perf``."""
+        """Record the router time spent encoding these tasks since ``start``, on the ``perf`` clock."""
         ...
 
 
@@ -109,16 +109,16 @@ class Link(Generic[TaskT]):
     """Keeps one worker connected from ``start`` to ``close``.
 
     Args:
-        connect: makes its channels.
-        retry_max_s: longest pause between attempts.
-        rng: spreads the attempts of many routers.
-        perf: clock of the router's own time, seconds.
+        connect: creates the gRPC channel.
+        retry_max_s: maximum backoff between connection attempts.
+        rng: jitters the backoff, so that routers do not reconnect together.
+        perf: clock that measures router overhead, in seconds.
     """
 
     def __init__(
         self,
         address: str,
-        dialect: WorkerDialect[TaskT],
+        adapter: WorkerAdapter[TaskT],
         listener: Listener,
         *,
         connect: Connect,
@@ -129,8 +129,8 @@ class Link(Generic[TaskT]):
     ) -> None:
         self.address = address
         self.counters = LinkCounters()
-        self.last_error = "not reached yet"
-        self._dialect = dialect
+        self.last_error = "not connected yet"
+        self._adapter = adapter
         self._listener = listener
         self._connect = connect
         self._base_id = router_id
@@ -143,13 +143,13 @@ class Link(Generic[TaskT]):
         self._wake = asyncio.Event()
         self._lost = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self._tell = Complaints(log, level=logging.INFO)
+        self._log = Complaints(log, level=logging.INFO)
 
     def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._keep_connected())
 
     def cancel(self) -> None:
-        """From here on it doesn't come up again."""
+        """Stop the link for good, without waiting for it to close."""
         if self._task is not None and not self._task.cancelling():
             self._task.cancel()
 
@@ -159,29 +159,29 @@ class Link(Generic[TaskT]):
             await asyncio.gather(self._task, return_exceptions=True)
 
     def put(self, tasks: Sequence[TaskT]) -> None:
-        """Send tasks with the next message. Dropped while the link is down: their sessions are moved anyway."""
+        """Queue tasks for the next message. They are dropped while the link is down, as their sessions migrate."""
         if self._stub is None:
             return
-        if len(self._outbox) + len(tasks) > MAX_OUTBOX:
+        if len(self._outbox) + len(tasks) > MAX_QUEUED_TASKS:
             self.reset()
             return
         self._outbox.extend(tasks)
         self._wake.set()
 
     def reset(self) -> None:
-        """Give the present connection up and make a new one."""
+        """Drop the current connection and reconnect."""
         self._lost.set()
 
     async def open(self, opening: SessionOpen, timeout_s: float) -> str:
-        """Open a session; returns the worker's incarnation. Raises PacelineError, in words fit for the client."""
+        """Open a session and return the worker's incarnation. Raises a PacelineError that clients may see."""
         try:
             request = wire.to_open(opening)
-        except (TypeError, ValueError) as error:  # text that is none, numbers out of range
+        except (TypeError, ValueError) as error:  # invalid Unicode, or numbers out of range
             expected = "prompt and options that can be sent to a worker"
             raise InvalidRequest("request", expected=expected, got=str(error)) from error
         response = await self._call("Open", request, timeout_s)
         if not response.incarnation:
-            raise Unavailable(f"a {self._dialect.side.value} worker did not say what it is")
+            raise Unavailable(f"a {self._adapter.side.value} worker did not report its incarnation")
         return str(response.incarnation)
 
     async def release(self, call: Release) -> None:
@@ -196,57 +196,61 @@ class Link(Generic[TaskT]):
 
     async def _call(self, method: str, request: Any, timeout_s: float) -> Any:
         if self._stub is None:
-            raise Unavailable(f"a {self._dialect.side.value} worker is away")
+            raise Unavailable(f"a {self._adapter.side.value} worker is disconnected")
         try:
             return await getattr(self._stub, method)(request, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
-            meant = error_of(error)
-            if isinstance(meant, Unavailable):  # gRPC's own words say where workers are
-                log.debug("%s of %s: %s", method, self.address, meant)
-                meant = Unavailable(f"a {self._dialect.side.value} worker did not answer")
-            raise meant from error
+            converted = error_of(error)
+            if isinstance(converted, Unavailable):  # gRPC's message would reveal the worker's address
+                log.debug("%s of %s: %s", method, self.address, converted)
+                converted = Unavailable(f"a {self._adapter.side.value} worker did not respond")
+            raise converted from error
 
     async def _keep_connected(self) -> None:
-        pause = FIRST_PAUSE_S
+        backoff_s = INITIAL_BACKOFF_S
         loop = asyncio.get_running_loop()
         first = loop.time()
         while True:
-            began, kind = loop.time(), "lost"
+            attempt_start, kind = loop.time(), "lost"
             try:
                 async with self._connect(self.address) as channel:
                     await self._serve(channel)
             except grpc.aio.AioRpcError as error:
                 kind, self.last_error = error.code().name, plain(error.details() or "no details")
-            except Exception as error:  # noqa: BLE001  # a link that nobody keeps up would stay down for good
+            except Exception as error:  # noqa: BLE001  # if this loop ended, the link would stay down
                 kind, self.last_error = type(error).__name__, str(error) or repr(error)
-                if not isinstance(error, (PacelineError, *_LOST)):
-                    self._tell("%s worker %s: a bug", self._dialect.side.value, self.address, cause=error)
-            # By kind, for details are worded anew each time.
-            self._tell(f"%s worker %s: {kind}: %s", self._dialect.side.value, self.address, self.last_error)
+                if not isinstance(error, (PacelineError, *_CONNECTION_ERRORS)):
+                    self._log("%s worker %s: internal error", self._adapter.side.value, self.address, cause=error)
+            # The log is rate-limited by format string, which holds the kind because the details vary.
+            self._log(f"%s worker %s: {kind}: %s", self._adapter.side.value, self.address, self.last_error)
             if not self.counters.connects:
-                pause = min(self._retry_max_s, FIRST_PAUSE_S + UNMET_SHARE * (loop.time() - first))
+                backoff_s = min(self._retry_max_s, INITIAL_BACKOFF_S + STARTUP_BACKOFF_FRACTION * (loop.time() - first))
             else:
-                pause = FIRST_PAUSE_S if loop.time() - began >= STEADY_S else min(self._retry_max_s, pause * 2)
-            await asyncio.sleep(pause * (0.5 + self._rng.random() / 2))
+                backoff_s = (
+                    INITIAL_BACKOFF_S
+                    if loop.time() - attempt_start >= STABLE_CONNECTION_S
+                    else min(self._retry_max_s, backoff_s * 2)
+                )
+            await asyncio.sleep(backoff_s * (0.5 + self._rng.random() / 2))
 
     async def _serve(self, channel: grpc.aio.Channel) -> None:
-        """Connect and serve until the connection is lost. Raises whatever lost it."""
-        stub = self._dialect.stub(readable(channel))
-        info = await self._dialect.meet(stub, DESCRIBE_TIMEOUT_S)
+        """Connect and serve until the connection is lost, then raise the cause."""
+        stub = self._adapter.stub(readable(channel))
+        info = await self._adapter.handshake(stub, DESCRIBE_TIMEOUT_S)
         self.counters.connects += 1
         self._router_id = f"{self._base_id}.{self.counters.connects}"
         self._lost.clear()
         call = stub.Rounds()
         self._stub = stub
-        self._tell("%s worker %s is up, incarnation %s", self._dialect.side.value, self.address, info.incarnation)
-        self._listener.up(self._dialect.side, self.address, info, self._router_id)
+        self._log("%s worker %s is up, incarnation %s", self._adapter.side.value, self.address, info.incarnation)
+        self._listener.up(self._adapter.side, self.address, info, self._router_id)
         spawn = asyncio.get_running_loop().create_task
         tasks = [spawn(self._write(call)), spawn(self._read(call)), spawn(self._lost.wait())]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            self.last_error = "given up"
+            self.last_error = "connection reset by the router"
             for task in done:
-                if not task.cancelled():  # grpc cancels a reader when the writer gave the call up
+                if not task.cancelled():  # grpc cancels a reader when the writer aborts the call
                     task.result()
         finally:
             self._stub = None
@@ -256,13 +260,13 @@ class Link(Generic[TaskT]):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             call.cancel()
-            self._listener.down(self._dialect.side, self.address)
+            self._listener.down(self._adapter.side, self.address)
 
     async def _write(self, call: Any) -> None:
-        if self._dialect.side is Side.VERIFIER:
+        if self._adapter.side is Side.VERIFIER:
             # Older verifiers send heartbeats only once a batch has identified the router, so start with an empty one.
             async with asyncio.timeout(WRITE_TIMEOUT_S):
-                await call.write(self._dialect.encode(self._router_id, ()))
+                await call.write(self._adapter.encode(self._router_id, ()))
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -275,12 +279,12 @@ class Link(Generic[TaskT]):
                     await call.write(message)
 
     def _messages(self, tasks: Sequence[TaskT]) -> Iterator[Any]:
-        """One message, or several where it would be too long."""
+        """Encode tasks as one message, or as several if it would exceed the size limit."""
         if not tasks:
             return
-        message = self._dialect.encode(self._router_id, tasks)
+        message = self._adapter.encode(self._router_id, tasks)
         size = message.ByteSize()
-        if size > MESSAGE_BYTES and len(tasks) > 1:
+        if size > MAX_BATCH_BYTES and len(tasks) > 1:
             half = len(tasks) // 2
             yield from self._messages(tasks[:half])
             yield from self._messages(tasks[half:])
@@ -297,24 +301,21 @@ class Link(Generic[TaskT]):
                 raise Unavailable("the worker ended the stream")
             start = self._perf()
             if message.leaving:
-                self._listener.leaving(self._dialect.side, self.address)
-            sessions = self._dialect.receive(self.address, message, start)
-            self.counters.messages_received += sessions > 0  # heartbeats are none
+                self._listener.leaving(self._adapter.side, self.address)
+            sessions = self._adapter.receive(self.address, message, start)
+            self.counters.messages_received += sessions > 0  # heartbeats do not count
             self.counters.bytes_received += message.ByteSize()
             self.counters.sessions_received += sessions
 
 
 def error_of(error: grpc.aio.AioRpcError) -> PacelineError:
-    """What a worker meant by an RPC's status."""
-    meant = error_from(error.code(), error.details() or "")
-    if isinstance(meant, Overloaded):
+    """Convert a worker's RPC status to the error that the worker raised."""
+    converted = error_from(error.code(), error.details() or "")
+    if isinstance(converted, Overloaded):
         for key, value in error.trailing_metadata() or ():
             if key == RETRY_AFTER_KEY and str(value).isdigit():
-                meant.retry_after_s = int(value) / 1000
-    return meant
-
-
-# The two kinds of workers ---------------------------------------------------------------------------------------------
+                converted.retry_after_s = int(value) / 1000
+    return converted
 
 
 T = TypeVar("T")
@@ -329,22 +330,22 @@ OnCache = Callable[[str, tuple[CacheTier, ...]], None]
 
 
 class Codecs:
-    """What the targets seen write text with, by fingerprint; at most MAX_CODECS, the oldest make room."""
+    """The verifiers' tokenizers and chat templates by fingerprint. Beyond MAX_CODECS, the oldest is evicted."""
 
     def __init__(self) -> None:
-        self._held: dict[str, TextCodec] = {}
+        self._by_fingerprint: dict[str, TextCodec] = {}
 
     def get(self, fingerprint: str) -> TextCodec | None:
-        return self._held.get(fingerprint)
+        return self._by_fingerprint.get(fingerprint)
 
     async def fetch(self, stub: Any, info: VerifierInfo, timeout_s: float) -> None:
-        """Get a target's tokenizer unless it is known. A target that offers none (no fingerprint) is fine.
+        """Fetch a verifier's tokenizer, unless it is cached or the verifier offers none (empty fingerprint).
 
         Raises:
-            InvalidRequest: it is not the tokenizer the target described, or too large.
+            InvalidRequest: the tokenizer is too large or does not match its fingerprint.
         """
-        wanted = info.codec_fingerprint
-        if not wanted or wanted in self._held:
+        fingerprint = info.codec_fingerprint
+        if not fingerprint or fingerprint in self._by_fingerprint:
             return
         files: dict[str, bytearray] = {}
         size = 0
@@ -353,27 +354,25 @@ class Codecs:
             if size > MAX_TOKENIZER_BYTES:
                 raise InvalidRequest("tokenizer", expected=f"at most {MAX_TOKENIZER_BYTES} bytes", got=size)
             files.setdefault(chunk.name, bytearray()).extend(chunk.data)
-        whole = {name: bytes(data) for name, data in files.items()}
-        if codec_fingerprint(whole) != wanted:
-            raise InvalidRequest("tokenizer", expected=f"fingerprint {wanted}", got=codec_fingerprint(whole))
-        while len(self._held) >= MAX_CODECS:
-            del self._held[next(iter(self._held))]
-        self._held[wanted] = TextCodec(whole)
+        contents = {name: bytes(data) for name, data in files.items()}
+        if codec_fingerprint(contents) != fingerprint:
+            raise InvalidRequest("tokenizer", expected=f"fingerprint {fingerprint}", got=codec_fingerprint(contents))
+        while len(self._by_fingerprint) >= MAX_CODECS:
+            del self._by_fingerprint[next(iter(self._by_fingerprint))]
+        self._by_fingerprint[fingerprint] = TextCodec(contents)
 
 
-class DraftDialect:
-    """Draft workers."""
-
+class DraftAdapter:
     side = Side.DRAFT
 
     def __init__(self, on_drafts: OnDrafts) -> None:
-        self._on_drafts, self._complain = on_drafts, Complaints(log)
+        self._on_drafts = on_drafts
+        self._warn = Complaints(log)
 
     def stub(self, channel: grpc.aio.Channel) -> Any:
         return draft_grpc.DraftServiceStub(channel)  # type: ignore[no-untyped-call]
 
-    async def meet(self, stub: Any, timeout_s: float) -> Info:
-        """See WorkerDialect."""
+    async def handshake(self, stub: Any, timeout_s: float) -> Info:
         try:
             return wire.from_draft_description(await stub.Describe(common.DescribeRequest(), timeout=timeout_s))
         except grpc.aio.AioRpcError as error:
@@ -383,32 +382,55 @@ class DraftDialect:
         return wire.to_draft_batch(router_id, tasks)
 
     def receive(self, address: str, message: Any, start: float) -> int:
-        """See WorkerDialect."""
-        results = from_draft_results(message, self._complain)
+        results = from_draft_results(message, self._warn)
         self._on_drafts(address, results, start)
         return len(results)
 
 
-class VerifierDialect:
-    """Target verifiers."""
+class _VerifierStub(verifier_grpc.VerifierServiceStub):
+    """Also recognises the verifiers of release 6cae906, which serve TargetService."""
 
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        super().__init__(channel)  # type: ignore[no-untyped-call]
+        self._describe_target = channel.unary_unary(
+            "/paceline.v1.TargetService/Describe",
+            request_serializer=common.DescribeRequest.SerializeToString,
+            response_deserializer=verifier.VerifierDescription.FromString,  # the field numbers are the same
+        )
+
+    async def refuse_if_outdated(self, timeout_s: float) -> None:
+        """Raise Unavailable, naming both versions, if the worker serves TargetService."""
+        with suppress(grpc.aio.AioRpcError):
+            old = await self._describe_target(common.DescribeRequest(), timeout=timeout_s)
+            raise Unavailable(
+                f"incompatible verifier: it serves TargetService (paceline 0.1.0, protocol {old.protocol_version}, "
+                f"sampler version {old.sampler_version}), but this router needs VerifierService "
+                f"(paceline {metadata.version('paceline')}, protocol {PROTOCOL_VERSION}, "
+                f"sampler version {SAMPLER_VERSION}); upgrade the verifier"
+            )
+
+
+class VerifierAdapter:
     side = Side.VERIFIER
 
     def __init__(self, on_verdicts: OnVerdicts, on_heartbeat: OnHeartbeat, on_cache: OnCache, codecs: Codecs) -> None:
-        self._on_verdicts, self._on_heartbeat, self._on_cache = on_verdicts, on_heartbeat, on_cache
+        self._on_verdicts = on_verdicts
+        self._on_heartbeat = on_heartbeat
+        self._on_cache = on_cache
         self._codecs = codecs
-        self._complain = Complaints(log)
+        self._warn = Complaints(log)
 
     def stub(self, channel: grpc.aio.Channel) -> Any:
-        return verifier_grpc.VerifierServiceStub(channel)  # type: ignore[no-untyped-call]
+        return _VerifierStub(channel)
 
-    async def meet(self, stub: Any, timeout_s: float) -> Info:
-        """See WorkerDialect. Raises also InvalidRequest for a tokenizer that is not as described."""
+    async def handshake(self, stub: Any, timeout_s: float) -> Info:
         try:
             description = await stub.Describe(common.DescribeRequest(), timeout=timeout_s)
             info = wire.from_verifier_description(description)
             await self._codecs.fetch(stub, info, timeout_s)
         except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                await stub.refuse_if_outdated(timeout_s)
             raise error_of(error) from error
         return info
 
@@ -416,39 +438,36 @@ class VerifierDialect:
         return wire.to_verify_batch(router_id, tasks)
 
     def receive(self, address: str, message: Any, start: float) -> int:
-        """See WorkerDialect."""
         if message.HasField("heartbeat"):
             self._on_heartbeat(address, message.heartbeat.session_ids, message.heartbeat.kv_held)
             return 0
         if message.cache:
             self._on_cache(address, wire.from_cache(message))
             return 0
-        results, step = from_verify_results(message, self._complain)
+        results, step = from_verify_results(message, self._warn)
         self._on_verdicts(address, results, step, start)
         return len(results)
 
 
-def from_draft_results(message: draft.DraftBatchResult, complain: Complaints) -> list[DraftResult]:
-    """The results of a message. A broken one counts as no drafts, or not at all if nobody can tell whose it is."""
-    instead = partial(DraftResult, outcome=EMPTY_PROPOSAL)
-    return list(_sound(message.results, wire.from_draft_result, instead, complain))
+def from_draft_results(message: draft.DraftBatchResult, warn: Complaints) -> list[DraftResult]:
+    """Decode draft results. A malformed one becomes an empty proposal, or is dropped if its fence is invalid too."""
+    fallback = partial(DraftResult, outcome=EMPTY_PROPOSAL)
+    return list(_decode_results(message.results, wire.from_draft_result, fallback, warn))
 
 
-def from_verify_results(
-    message: verifier.VerifyBatchResult, complain: Complaints
-) -> tuple[list[VerifyResult], StepReport]:
-    """The results of a message. With a broken one its session is opened again, if anybody can tell whose it is."""
-    instead = partial(VerifyResult, outcome=Resync(ResyncReason.UNKNOWN_SESSION))
-    return list(_sound(message.results, wire.from_verify_result, instead, complain)), wire.from_step(message.step)
+def from_verify_results(message: verifier.VerifyBatchResult, warn: Complaints) -> tuple[list[VerifyResult], StepReport]:
+    """Decode verify results. A malformed one reopens its session, or is dropped if its fence is invalid too."""
+    fallback = partial(VerifyResult, outcome=Resync(ResyncReason.UNKNOWN_SESSION))
+    return list(_decode_results(message.results, wire.from_verify_result, fallback, warn)), wire.from_step(message.step)
 
 
-def _sound(
-    results: Iterable[Any], read: Callable[[Any], T], instead: Callable[[Fence], T], complain: Complaints
+def _decode_results(
+    results: Iterable[Any], read: Callable[[Any], T], fallback: Callable[[Fence], T], warn: Complaints
 ) -> Iterator[T]:
     for result in results:
         try:
             yield read(result)
-        except Exception as error:  # noqa: BLE001  # it is one of many, and costs the others nothing
-            complain("a worker sent a broken %s: %r", type(result).__name__, error)
+        except Exception as error:  # noqa: BLE001  # one malformed result must not fail the batch
+            warn("a worker sent a malformed %s: %r", type(result).__name__, error)
             with suppress(InvalidRequest):
-                yield instead(wire.from_fence(result.fence))
+                yield fallback(wire.from_fence(result.fence))

@@ -1,0 +1,94 @@
+"""The old names of the verifier work with one warning, and a verifier of the old protocol is refused."""
+
+from __future__ import annotations
+
+import importlib
+import re
+import runpy
+import sys
+import warnings
+from importlib import metadata
+
+import grpc
+import pytest
+from paceline.nouns.errors import Unavailable
+from paceline.nouns.messages import SAMPLER_VERSION
+from paceline.router.links import Codecs, VerifierAdapter
+from paceline.router.router import Router
+from paceline.v1 import generation_pb2, verifier_pb2, verifier_pb2_grpc
+
+from tests.waiting import PATIENCE_S
+from tools.compat.config_keys import RouterConfig
+
+# A TargetDescription as 6cae906 encodes it: protocol_version (field 1) is "1", sampler_version (field 2) is "2".
+OLD_DESCRIPTION = b"\x0a\x011\x12\x012"
+
+
+@pytest.fixture
+async def worker_address(request):
+    """A fake worker on loopback whose only RPC is Describe, in the service that the parameter names."""
+
+    async def describe(request, context):
+        return OLD_DESCRIPTION
+
+    server = grpc.aio.server()
+    handlers = {"Describe": grpc.unary_unary_rpc_method_handler(describe)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(request.param, handlers)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    yield f"127.0.0.1:{port}"
+    await server.stop(None)
+
+
+@pytest.mark.parametrize("worker_address", ["paceline.v1.TargetService"], indirect=True)
+async def test_router_refuses_an_old_verifier_and_names_both_versions(worker_address):
+    timeout_s = 0.25
+    while True:  # connect always uses up its timeout here, so start short and extend it on a slow machine
+        with pytest.raises(Unavailable) as refused:
+            await Router.connect(RouterConfig(verifiers=(worker_address,)), timeout_s=timeout_s)
+        if "not connected yet" not in str(refused.value) or timeout_s > PATIENCE_S:
+            break
+        timeout_s *= 2
+    assert "TargetService (paceline 0.1.0, protocol 1, sampler version 2)" in str(refused.value)
+    current = f"paceline {metadata.version('paceline')}, protocol 1, sampler version {SAMPLER_VERSION}"
+    assert f"VerifierService ({current})" in str(refused.value)
+
+
+@pytest.mark.parametrize("worker_address", ["paceline.v1.DraftService"], indirect=True)
+async def test_another_service_is_not_taken_for_an_old_verifier(worker_address):
+    adapter = VerifierAdapter(print, print, print, Codecs())
+    async with grpc.aio.insecure_channel(worker_address) as channel:
+        with pytest.raises(Unavailable, match="UNIMPLEMENTED"):
+            await adapter.handshake(adapter.stub(channel), PATIENCE_S)
+
+
+def test_old_entry_point_runs_the_verifier(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["paceline.target", "--help"])
+    monkeypatch.delitem(sys.modules, "paceline.verifier.__main__", raising=False)  # runpy warns if it is imported
+    with pytest.warns(FutureWarning, match="paceline.target is deprecated") as caught, pytest.raises(SystemExit):
+        runpy.run_module("paceline.target", run_name="__main__")
+    assert len(caught) == 1
+    assert "python -m paceline.verifier" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "current"),
+    [
+        ("paceline.v1.target_pb2", "TargetDescription", verifier_pb2.VerifierDescription),
+        ("paceline.v1.target_pb2_grpc", "TargetServiceStub", verifier_pb2_grpc.VerifierServiceStub),
+    ],
+)
+def test_old_stub_modules_warn_once(monkeypatch, module, name, current):
+    monkeypatch.delitem(sys.modules, module, raising=False)
+    with pytest.warns(FutureWarning, match=re.escape(f"{module} is deprecated")) as caught:
+        assert getattr(importlib.import_module(module), name) is current
+    assert len(caught) == 1
+
+
+def test_old_field_name_is_accepted_and_readable():
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("default")
+        model = generation_pb2.ModelInfo(id="m", targets=3)
+        response = generation_pb2.ListModelsResponse(models=[model])
+        assert (model.verifiers, response.models[0].targets) == (3, 3)
+    assert [str(warning.message) for warning in caught] == ["ModelInfo.targets is deprecated; use ModelInfo.verifiers"]
