@@ -7,10 +7,10 @@ import dataclasses
 import json
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import grpc
@@ -43,26 +43,6 @@ _NUMBER_BYTES = 2  # of keys and values, in bfloat16
 
 _folder = click.argument("folder", type=click.Path(path_type=Path))
 _json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-_C = TypeVar("_C", bound=Callable[..., Any])
-
-
-def _moved(name: str) -> BadInput:
-    return BadInput(f"target caches, which drafters are trained on, have moved: `paceline dataset {name}`")
-
-
-def _formerly(name: str, *options: str) -> Callable[[_C], _C]:
-    """Options that the command of this name had for target caches: they say where it went."""
-
-    def tell(context: click.Context, parameter: click.Parameter, value: object) -> None:
-        if value is not None:
-            raise _moved(name)
-
-    def add(command: _C) -> _C:
-        for option in options:
-            command = click.option(option, hidden=True, expose_value=False, is_eager=True, callback=tell)(command)
-        return command
-
-    return add
 
 
 @click.group("cache")
@@ -71,13 +51,6 @@ def command() -> None:
 
     All of this may be done while verifiers use the folder.
     """
-
-
-@command.command("capture", hidden=True, add_help_option=False, context_settings={"ignore_unknown_options": True})
-@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-def capture(arguments: tuple[str, ...]) -> None:
-    """Is somewhere else."""
-    raise _moved("capture")
 
 
 @command.command("stats")
@@ -206,12 +179,11 @@ def ls(folder: Path, *, as_json: bool) -> None:
 @command.command("verify")
 @_folder
 @_json
-@_formerly("verify", "--root")
 @told
 def verify(folder: Path, *, as_json: bool) -> None:
     """Read every record in FOLDER, and name and drop what is damaged. Fails if anything is."""
     if (folder / MANIFEST_FILE).exists():
-        raise _moved("verify")
+        raise BadInput(f"{folder} is a target cache (training data); use `paceline dataset verify`")
     held, damaged = upkeep.Held(), list[tuple[Place, Frame]]()
     with showing() as show:
         for place, frame, whole in upkeep.verify(folder, show):
@@ -264,18 +236,17 @@ target is kept beside it, and comes on top.""",
 @click.option("--tokens", type=click.IntRange(1), help="Tokens of all prefixes together; what they share counts once.")
 @click.option("--nodes", default=1, show_default=True, type=click.IntRange(1), help="Machines with a folder each.")
 @click.option(
-    "--prefill", "tokens_per_s", default=10_000.0, show_default=True, type=POSITIVE,
+    "--prefill-tokens-per-s", "tokens_per_s", default=10_000.0, show_default=True, type=POSITIVE,
     metavar="RATE", help="Prompt tokens that a node computes a second.",
 )  # fmt: skip
 @_json
-@_formerly("plan", "--hidden-size", "--layers", "--samples", "--length", "--shard-bytes", "--out")
 @told
 def plan(
     *, model: str, token_bytes: int | None, tokens: int | None, nodes: int, tokens_per_s: float, as_json: bool
 ) -> None:
     """See above."""
     if tokens is None:
-        hint = "how large a target cache will be is told by `paceline dataset plan`"
+        hint = "to size a target cache (training data), use `paceline dataset plan`"
         raise InvalidRequest("--tokens", expected="how many tokens are to be kept", got=None, hint=hint)
     each = token_bytes or _token_bytes(model)
     planned = CachePlan(each, PAGE * block_pages(PAGE * each), tokens, nodes)
@@ -296,7 +267,7 @@ def plan(
     click.echo(f"index      {in_words(planned.index_bytes)} of Redis, {in_words(planned.index_bytes_per_tb)} per TB")
     click.echo(f"           {INDEX_SOURCE}")
     click.echo(f"bandwidth  {in_words(bandwidth)}/s a node, or blocks are computed sooner than read")
-    click.echo(f"           if it computes {tokens_per_s:,g} tokens/s (--prefill)")
+    click.echo(f"           if it computes {tokens_per_s:,g} tokens/s (--prefill-tokens-per-s)")
     click.echo(f"recovery   {planned.recovery_s:,.0f} s until a node that starts has found all; what it has is served")
     click.echo(f"           {RECOVERY_SOURCE}")
 
@@ -306,10 +277,10 @@ def plan(
 @click.option("--address", metavar="HOST:PORT", help="gRPC ingress. [default: $PACELINE_ADDRESS or 127.0.0.1:9000]")
 @click.option("--api-key", metavar="KEY", help="Whose prefixes they will be. [default: $PACELINE_API_KEY]")
 @click.option("--model", default="", help="A model of `paceline status`; by default the only one.")
-@click.option("--together", type=click.IntRange(1, MOST_TOGETHER), default=4, help="Prompts at once. [default: 4]")
+@click.option("--concurrency", type=click.IntRange(1, MOST_TOGETHER), default=4, help="Prompts at once. [default: 4]")
 @_json
 @told
-def warm(prompts: Path, *, address: str | None, api_key: str | None, model: str, together: int, as_json: bool) -> None:
+def warm(prompts: Path, *, address: str | None, api_key: str | None, model: str, concurrency: int, as_json: bool) -> None:
     """Have a running cluster compute PROMPTS, a folder of .jsonl files with {"turns": ["…"]} lines.
 
     Of each the first turn is sent, twice: what is used a second time is also written to disk.
@@ -317,7 +288,7 @@ def warm(prompts: Path, *, address: str | None, api_key: str | None, model: str,
     found = [turns for each in read_prompts(prompts).values() for turns in each]
     began = time.perf_counter()
     try:
-        asyncio.run(_warm(found, address, api_key, PromptOptions(max_tokens=1, model=model), together))
+        asyncio.run(_warm(found, address, api_key, PromptOptions(max_tokens=1, model=model), concurrency))
     except ExceptionGroup as failed:
         raise failed.exceptions[0] from None  # the first that could not be had; it says why
     seconds = time.perf_counter() - began
@@ -328,14 +299,14 @@ def warm(prompts: Path, *, address: str | None, api_key: str | None, model: str,
 
 
 async def _warm(
-    prompts: Sequence[Sequence[str]], address: str | None, api_key: str | None, ask: PromptOptions, together: int
+    prompts: Sequence[Sequence[str]], address: str | None, api_key: str | None, ask: PromptOptions, concurrency: int
 ) -> None:
     async with AsyncClient(address, api_key=api_key) as client:
         with counting("prompts", 2 * len(prompts)) as step:
             for _ in range(2):
                 waiting = iter(prompts)
                 async with asyncio.TaskGroup() as group:
-                    for _ in range(together):
+                    for _ in range(concurrency):
                         group.create_task(_send(client, waiting, ask, step))
 
 

@@ -36,7 +36,7 @@ MOST_TOGETHER = 64
 @click.option("--speculation", default="7", metavar="K|auto", help="Draft K tokens a round, or what pays. [default: 7]")
 @click.option("--temperature", type=float, default=0.0, help="[default: 0]")
 @click.option("--verification-mode", type=click.Choice(["agreement", "rejection"]), default="agreement")
-@click.option("--together", type=click.IntRange(1, MOST_TOGETHER), default=1, help="Sessions at once. [default: 1]")
+@click.option("--concurrency", type=click.IntRange(1, MOST_TOGETHER), default=1, help="Sessions at once. [default: 1]")
 @click.option("--markdown", is_flag=True, help="Print tables as Markdown.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), metavar="FILE", help="Write all figures there.")
 @click.option("--plots", type=click.Path(path_type=Path), metavar="FOLDER", help="Draw acceptance by position (PNG).")
@@ -54,7 +54,7 @@ def command(
     speculation: str,
     temperature: float,
     verification_mode: str,
-    together: int,
+    concurrency: int,
     markdown: bool,
     json_file: Path | None,
     plots: Path | None,
@@ -71,7 +71,7 @@ def command(
     if speculation == "off":
         raise InvalidRequest("--speculation", expected="auto or a whole number K", got=speculation)
     speculation_of(speculation, "")  # refuses what it is not
-    evaluation = Evaluation(speculation=speculation, together=together, ask=ask)
+    evaluation = Evaluation(speculation=speculation, together=concurrency, ask=ask)
     evaluation.prompts = [
         Prompt(domain, each) for domain, found in read_prompts(prompts, limit).items() for each in found
     ]

@@ -6,11 +6,14 @@ import importlib
 import os
 import sys
 from types import TracebackType
+from typing import Any
 
 try:
     import click
 except ModuleNotFoundError:
     raise SystemExit("Error: the command line isn't installed; pip install 'paceline[cli]' brings it") from None
+
+from paceline.cli import aliases
 
 COMMANDS = {
     "up": "Start a cluster on this machine and keep it running.",
@@ -39,6 +42,16 @@ _FOLDERS |= dict.fromkeys(("audit", "replay", "failures", "trace", "guardrails")
 
 class Commands(click.Group):
     """Command NAME is the attribute ``command`` of ``paceline.cli.NAME``, or of that module in its folder."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        with aliases.plain_deprecation_warnings():
+            return super().invoke(ctx)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        # Shell completion parses unfinished command lines, which must be neither redirected nor warned about.
+        return super().resolve_command(ctx, args if ctx.resilient_parsing else aliases.translate(args))
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)

@@ -108,10 +108,7 @@ def test_what_is_over_a_budget_goes(folder: Path) -> None:
         (["gc", "FOLDER", "--budget-bytes", "5"], "budget_bytes: expected 131072 or more for this folder, got 5"),
         (["stats", "typo"], "folder: expected a folder of cache segments, got 'typo'"),
         (["plan", "--tokens", "5", "--model", "nobody/knows"], "or give --token-bytes"),
-        (["capture", "--prompts", "p.jsonl"], "have moved: `paceline dataset capture`"),
-        (["verify", "FOLDER", "--root", "elsewhere"], "have moved: `paceline dataset verify`"),
-        (["plan", "--layers", "5"], "have moved: `paceline dataset plan`"),
-        (["plan"], "told by `paceline dataset plan`"),
+        (["plan", "--nodes", "2"], "use `paceline dataset plan`"),
     ],
 )
 def test_wrong_input_is_named(folder: Path, arguments: list[str], told: str) -> None:
@@ -140,7 +137,7 @@ def test_a_plan_follows_from_the_model(tmp_path: Path) -> None:
 def test_prompts_are_sent_twice_for_one_token(tmp_path: Path) -> None:
     (tmp_path / "p.jsonl").write_text("\n".join(json.dumps({"turns": [text, "more"]}) for text in "abc"))
     with Scripted() as server:
-        result = run("warm", tmp_path, "--address", server.address, "--together", 2)
+        result = run("warm", tmp_path, "--address", server.address, "--concurrency", 2)
     assert result.exit_code == 0, result.output
     assert result.stdout.startswith("3 prompts in ")
     assert sorted(each.chat.messages[0].content for each in server.requests) == list("aabbcc")

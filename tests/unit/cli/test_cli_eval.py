@@ -82,7 +82,7 @@ def test_every_prompt_is_asked_every_way_and_the_figures_are_told(server: Script
 
 def test_figures_are_written_as_json_and_markdown(server: Scripted, prompts: Path, tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
-    result = invoke(server, prompts, "--drafter", "ngram", "--markdown", "--json", str(file), "--together", "3")
+    result = invoke(server, prompts, "--drafter", "ngram", "--markdown", "--json", str(file), "--concurrency", "3")
     assert result.exit_code == 0, result.output
     assert "| ngram | 2.50 (2.00) | 2.50 (2.00) | 2.50 (2.00) |" in result.stdout
     record = json.loads(file.read_text())
@@ -143,7 +143,7 @@ def test_a_server_that_fails_is_told_in_its_own_words(prompts: Path) -> None:
         context.abort(grpc.StatusCode.INVALID_ARGUMENT, "max_tokens: expected fewer")
 
     with Scripted(failing) as server:
-        result = invoke(server, prompts, "--together", "2")
+        result = invoke(server, prompts, "--concurrency", "2")
     assert result.exit_code in {1, 2}
     assert "max_tokens: expected fewer" in result.output
 
