@@ -10,45 +10,54 @@ import click
 from paceline_client import Client, GenerateOptions
 from paceline_client import PacelineError as ClientError
 
-from paceline.cli.answer import BRIEFLY, answer_options, closing, colored, request_of, show
-from paceline.cli.errors import INTERRUPTED, reading, told
+from paceline.cli.errors import INTERRUPTED, handle_cli_errors, reading
+from paceline.cli.streaming import (
+    INTERACTIVE_RETRY,
+    build_request,
+    format_summary,
+    generation_options,
+    show,
+    stdout_uses_color,
+)
 from paceline.cli.terminal.paint import legend
 
 MAX_MESSAGES = 200
-_HELP = "/reset forgets the conversation, /quit leaves; Ctrl-C cancels an answer, twice leaves"
+_HELP = "/reset clears the history, /quit exits; Ctrl-C cancels a response, twice exits"
 
 
 @click.command("chat")
-@answer_options
-@click.option("--system", help="A system message to begin with.")
-@told
+@generation_options
+@click.option("--system", help="System prompt.")
+@handle_cli_errors
 def command(*, address: str | None, api_key: str | None, no_color: bool, system: str | None, **options: Any) -> None:
-    """Talk to a model; it is sent the whole conversation each time.
+    """Chat with a model interactively. Each request includes the conversation history.
 
-    /reset forgets the conversation, /quit leaves. Ctrl-C cancels an answer, twice leaves.
+    /reset clears the history and /quit exits. Ctrl-C cancels a response; press it twice to exit.
     """
     with contextlib.suppress(ImportError):
         import readline  # noqa: F401, PLC0415  # line editing and history for input(), where Python was built with it
-    color = colored(not no_color)
+    color = stdout_uses_color(not no_color)
     if sys.stdin.isatty():
         click.echo(_HELP, err=True)
         if color:
             click.echo(legend(), err=True, color=True)
-    with Client(address, api_key=api_key, retry=BRIEFLY) as client:
-        Chat(client, request_of(**options), system, color=color).run()
+    with Client(address, api_key=api_key, retry=INTERACTIVE_RETRY) as client:
+        Chat(client, build_request(**options), system, color=color).run()
 
 
 class Chat:
-    """A conversation."""
+    """An interactive chat loop and its message history."""
 
     def __init__(self, client: Client, request: GenerateOptions, system: str | None, *, color: bool) -> None:
-        self._client, self._request, self._color = client, request, color
-        self._opening = [{"role": "system", "content": system}] if system else []
+        self._client = client
+        self._request = request
+        self._color = color
+        self._system_messages = [{"role": "system", "content": system}] if system else []
         self._messages: list[dict[str, str]] = []
-        self._interrupts = 0  # in a row
+        self._interrupts = 0  # consecutive Ctrl-C presses
 
     def run(self) -> None:
-        """Read and answer until the end of input, /quit or Ctrl-C twice in a row."""
+        """Run until end of input, /quit, or two consecutive Ctrl-C presses."""
         while self._interrupts < 2:
             try:
                 with reading("standard input"):
@@ -56,38 +65,38 @@ class Chat:
             except EOFError:
                 return
             except KeyboardInterrupt:
-                self._interrupted("Ctrl-C again leaves")
+                self._interrupted("press Ctrl-C again to exit")
                 continue
             if line == "/quit":
                 return
             if line:
-                self._take(line)
+                self._handle_line(line)
         sys.exit(INTERRUPTED)
 
-    def _take(self, line: str) -> None:
+    def _handle_line(self, line: str) -> None:
         if line == "/reset":
             self._messages.clear()
-            click.echo("forgotten", err=True)
+            click.echo("history cleared", err=True)
         elif line.startswith("/"):
             click.echo(f"{line.split(maxsplit=1)[0]}: expected /reset or /quit; {_HELP}", err=True)
         else:
-            self._answer(line)
+            self._respond(line)
 
-    def _answer(self, line: str) -> None:
-        asked = [*self._messages, {"role": "user", "content": line}][-MAX_MESSAGES:]
-        self._request["messages"] = [*self._opening, *asked]
+    def _respond(self, line: str) -> None:
+        messages = [*self._messages, {"role": "user", "content": line}][-MAX_MESSAGES:]
+        self._request["messages"] = [*self._system_messages, *messages]
         try:
-            shown = show(self._client.stream(**self._request), color=self._color)
+            output = show(self._client.stream(**self._request), color=self._color)
         except ClientError as error:
             click.echo(f"Error: {error}", err=True)
             return
         self._interrupts = 0
-        if shown.interrupted:
-            self._interrupted("cancelled; Ctrl-C again leaves")
-        click.echo(closing(shown), err=True)
-        # What was seen of a cancelled answer is part of the conversation.
-        self._messages = [*asked, {"role": "assistant", "content": shown.text}]
+        if output.interrupted:
+            self._interrupted("cancelled; press Ctrl-C again to exit")
+        click.echo(format_summary(output), err=True)
+        # The partial text of a cancelled response stays in the history.
+        self._messages = [*messages, {"role": "assistant", "content": output.text}]
 
-    def _interrupted(self, words: str) -> None:
+    def _interrupted(self, message: str) -> None:
         self._interrupts += 1
-        click.echo(f"\n{words}", err=True)
+        click.echo(f"\n{message}", err=True)

@@ -1,4 +1,4 @@
-"""``paceline dataset``: what drafters are trained on."""
+"""``paceline dataset``: manage target caches, the training data of drafters."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from rich.console import Console
 from rich.progress import DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
 from paceline.cache.redis.table import RedisHash
-from paceline.cli.become import become
-from paceline.cli.errors import Failure, told
-from paceline.cli.terminal.sizes import KNOWN, in_words, model_size
+from paceline.cli.delegate import exec_module
+from paceline.cli.errors import Failure, handle_cli_errors
+from paceline.cli.options import json_option
+from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.datasets import TargetCache
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DEEPSPEC_SOURCE, DEEPSPEC_TOKENS, DatasetPlan
@@ -29,155 +30,184 @@ from paceline.datasets.writer import SHARD_BYTES
 from paceline.nouns.errors import InvalidRequest
 
 _FOLDER = click.Path(path_type=Path)
-MOST_TOLD = 20  # corrupt samples named; the rest are counted
+MAX_LISTED = 20  # longer lists are truncated
 DAY_S = 86_400.0
 
 _C = TypeVar("_C", bound=Callable[..., Any])
 
 
-def _at_redis(command: _C) -> _C:
-    """Where names are kept."""
+def _redis_option(command: _C) -> _C:
+    """Add the option that locates the dataset registry."""
     return click.option(
-        "--redis", "url", required=True, envvar="PACELINE_REDIS", metavar="URL",
-        help="Server that all machines reach, as `verifier.cache.redis` has it. [default: $PACELINE_REDIS]",
-    )(command)  # fmt: skip
+        "--redis",
+        "url",
+        required=True,
+        envvar="PACELINE_REDIS",
+        metavar="URL",
+        help="URL of a Redis server that all machines can reach, as in `verifier.cache.redis`. [default: "
+        "$PACELINE_REDIS]",
+    )(command)
 
 
 @click.group("dataset")
 def command() -> None:
-    """Target caches: a target's answers with its hidden states, in DeepSpec's format."""
+    """Manage target caches: the target model's completions and hidden states, in DeepSpec's format."""
 
 
 @command.command("capture", add_help_option=False, context_settings={"ignore_unknown_options": True})
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def capture(arguments: tuple[str, ...]) -> None:
-    """Let a target answer prompts and keep its hidden states; `--help` tells the options."""
-    become("paceline.training.capture", arguments)
+    """Generate completions with the target model and record its hidden states."""
+    exec_module("paceline.training.capture", arguments)
 
 
 @command.command("verify")
 @click.argument("folder", type=_FOLDER)
-@click.option("--root", "roots", multiple=True, type=_FOLDER, help="Where to look for shards that moved. Repeatable.")
-@told
+@click.option(
+    "--root", "roots", multiple=True, type=_FOLDER, help="Additional folder to search for shards. Repeatable."
+)
+@handle_cli_errors
 def verify_(folder: Path, roots: tuple[Path, ...]) -> None:
-    """Read all of the cache in FOLDER and name what is corrupt. Fails if anything is."""
+    """Read the whole target cache in FOLDER and list corrupt samples. Exits 1 if there are any."""
     cache = TargetCache.open(folder, *roots)
     console = Console(stderr=True)
     columns = (DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
     with Progress("reading", *columns, console=console, disable=not console.is_terminal) as bar:
         task = bar.add_task("", total=int(cache.lengths.sum()) * cache.manifest.shape.token_bytes)
         report = verify(cache, lambda size: bar.advance(task, size))
-    _tell(report)
+    _print_report(report)
     if not report.sound:
-        raise Failure(f"{folder}: {len(report.corrupt)} of {report.samples} samples are lost; readers leave them out")
+        raise Failure(f"{folder}: {len(report.corrupt)} of {report.samples} samples are corrupt; readers skip them")
 
 
 @command.command(
     "plan",
-    help=f"""Tell how large a cache will be, before a byte is written. Needs no network.
+    help=f"""Estimate the size of a target cache. Works offline.
 
-Sizes are known of {KNOWN}, and read from a local folder's config.json. Without --tokens or --samples,
-DeepSpec's default data is assumed: {DEEPSPEC_TOKENS / 1e9:.3f} billion tokens, which is what the 38 TB that its
-README tells for Qwen/Qwen3-4B come to; 5 layers and the last hidden states, 2 bytes a number, and 6 bytes of token and
-masks make 30,726 bytes a token there.""",
+Model dimensions are read from a local folder's config.json, or built in for {BUILTIN_MODEL_NAMES}.
+
+Without --tokens or --samples, assumes DeepSpec's default data: {DEEPSPEC_TOKENS / 1e9:.3f} billion tokens. This is
+the 38 TB that its README reports for Qwen/Qwen3-4B, at 30,726 bytes per token (5 layers and the final hidden states at
+2 bytes per value, plus 6 bytes for the token ID and masks).""",
 )
-@click.option("--model", default="demo", show_default=True, help="The target.")
-@click.option("--hidden-size", type=click.IntRange(1), help="Of the target, if it is not known.")
-@click.option("--layers", default=DEEPSPEC_LAYERS, show_default=True, type=click.IntRange(1), help="Layers kept.")
-@click.option("--tokens", type=click.IntRange(1), help="Tokens of all samples.")
-@click.option("--samples", type=click.IntRange(1), help="Samples; with --length, instead of --tokens.")
-@click.option("--length", type=click.IntRange(1), help="Tokens of a sample, on average.")
-@click.option("--shard-bytes", default=SHARD_BYTES, show_default=True, type=click.IntRange(1), help="Size of a shard.")
-@click.option("--out", type=_FOLDER, help="Folder to be written to: fails if its disk has too little room.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-@told
+@click.option("--model", default="demo", show_default=True, help="Target model name or folder.")
+@click.option(
+    "--hidden-size", type=click.IntRange(1), help="Hidden size of the target, for a model that is not built in."
+)
+@click.option(
+    "--layers", default=DEEPSPEC_LAYERS, show_default=True, type=click.IntRange(1), help="Number of layers to capture."
+)
+@click.option("--tokens", type=click.IntRange(1), help="Total number of tokens.")
+@click.option("--samples", type=click.IntRange(1), help="Number of samples; use with --length instead of --tokens.")
+@click.option("--length", type=click.IntRange(1), help="Mean sample length in tokens.")
+@click.option(
+    "--shard-bytes", default=SHARD_BYTES, show_default=True, type=click.IntRange(1), help="Shard size in bytes."
+)
+@click.option("--out", type=_FOLDER, help="Planned output folder; exit 1 if its disk has too little free space.")
+@json_option
+@handle_cli_errors
 def plan(
-    *, model: str, hidden_size: int | None, layers: int, tokens: int | None, samples: int | None, length: int | None,
-    shard_bytes: int, out: Path | None, as_json: bool,
-) -> None:  # fmt: skip
-    """See above."""
+    *,
+    model: str,
+    hidden_size: int | None,
+    layers: int,
+    tokens: int | None,
+    samples: int | None,
+    length: int | None,
+    shard_bytes: int,
+    out: Path | None,
+    as_json: bool,
+) -> None:
     width = hidden_size
     if width is None:
-        size = model_size(model, "--hidden-size")
-        width = size.width
-        if layers > size.layers + 1:
-            raise InvalidRequest("layers", expected=f"at most {size.layers + 1}, the embedding included", got=layers)
+        dimensions = model_size(model, "--hidden-size")
+        width = dimensions.width
+        if layers > (max_layers := dimensions.layers + 1):
+            raise InvalidRequest("layers", expected=f"at most {max_layers}, the embedding included", got=layers)
     planned = DatasetPlan(SampleShape(layers, width), _tokens(tokens, samples, length), samples or 0, shard_bytes)
     source = None if tokens or samples else DEEPSPEC_SOURCE
-    free = None if out is None else shutil.disk_usage(_existing(out)).free
+    free = None if out is None else shutil.disk_usage(_nearest_existing(out)).free
     if as_json:
-        click.echo(json.dumps(_facts(planned, free, source), ensure_ascii=False))
+        click.echo(json.dumps(_plan_json(planned, free, source), ensure_ascii=False))
     else:
-        click.echo(f"{model}: {layers} layers and the last hidden states, {width} wide, in bf16")
-        click.echo(f"a token    {planned.shape.token_bytes:,} bytes")
+        click.echo(f"{model}: {layers} layers and the final hidden states, hidden size {width}, bf16")
+        click.echo(f"per token  {planned.shape.token_bytes:,} bytes")
         click.echo(f"tokens     {planned.tokens:,}{f': {source}' if source else ''}")
-        click.echo(
-            f"size       {in_words(planned.total_bytes)} in {planned.shards:,} shards of {shard_bytes / 2**30:g} GiB"
-        )
+        size = format_bytes(planned.total_bytes)
+        click.echo(f"size       {size} in {planned.shards:,} shards of {shard_bytes / 2**30:g} GiB")
         if free is not None:
-            click.echo(f"free       {in_words(free)} at {out}")
+            click.echo(f"free       {format_bytes(free)} at {out}")
     if free is not None and free < planned.total_bytes:
-        raise Failure(f"{out}: {in_words(planned.total_bytes - free)} too little; several --root share a cache out")
+        raise Failure(
+            f"{out}: {format_bytes(planned.total_bytes - free)} more space needed; use several --root folders"
+        )
 
 
 @command.command("register")
 @click.argument("folder", type=_FOLDER)
-@click.option("--name", help="What it is found by. [default: the folder's own]")
-@click.option("--host", help="What others call this machine. [default: its host name]")
+@click.option("--name", help="Name to register. [default: the folder's name]")
+@click.option("--host", help="Host name under which other machines reach this one. [default: this machine's host name]")
 @click.option(
-    "--days", default=30.0, show_default=True, type=click.FloatRange(0, min_open=True),
-    help="How long it is found. Registering it again begins anew.",
-)  # fmt: skip
-@_at_redis
-@told
+    "--days",
+    default=30.0,
+    show_default=True,
+    type=click.FloatRange(0, min_open=True),
+    help="Days until the registration expires. Registering again renews it.",
+)
+@_redis_option
+@handle_cli_errors
 def register(folder: Path, *, name: str | None, host: str | None, days: float, url: str) -> None:
-    """Let a target cache in FOLDER be found by name from every machine.
+    """Register the target cache in FOLDER so that every machine can find it by name.
 
-    Do so on each machine that has shards of it, under the same name: with the main folder, which has the manifest, and
-    with every other root. No file is touched, now or when the time is over.
+    Run this on each machine that holds shards, with the same name: for the main folder, which has the manifest, and for
+    every other root. Neither registration nor its expiry changes any file.
     """
     until = time.time() + days * DAY_S
     entry = entry_of(folder, name or folder.resolve().name, host=host or socket.gethostname(), until=until)
     table = RedisHash(url, TABLE)
-    _, over = datasets(table.entries(), time.time())
-    stays = table.put(entry.field, entry.pack())
-    table.remove(field for field in over if field != entry.field)
-    click.echo(f"{entry.name}: {len(entry.shards)} shards, {in_words(entry.size)} at {entry.host}:{entry.folder}")
-    if not stays:
-        click.echo("Once this server is full it forgets what is used least, names too: register again if so,", err=True)
+    _, expired = datasets(table.entries(), time.time())
+    persistent = table.put(entry.field, entry.pack())
+    table.remove(field for field in expired if field != entry.field)
+    click.echo(f"{entry.name}: {len(entry.shards)} shards, {format_bytes(entry.size)} at {entry.host}:{entry.folder}")
+    if not persistent:
+        click.echo("This Redis server may evict registrations when it is full. If so, register again,", err=True)
         click.echo("or use a server with maxmemory-policy noeviction.", err=True)
 
 
 @command.command("find")
 @click.argument("name")
-@_at_redis
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-@told
+@_redis_option
+@json_option
+@handle_cli_errors
 def find(name: str, *, url: str, as_json: bool) -> None:
-    """Tell which machines and folders have the shards of NAME."""
+    """Show the machines and folders that hold the shards of dataset NAME."""
     known = _registered(url)
     found = next((dataset for dataset in known if dataset.name == name), None)
     if found is None:
-        names = ", ".join(dataset.name for dataset in known[:MOST_TOLD]) or "none; `paceline dataset register` adds one"
-        raise InvalidRequest("name", expected=f"one that is registered ({names})", got=name)
+        names = (
+            ", ".join(dataset.name for dataset in known[:MAX_LISTED]) or "none; `paceline dataset register` adds one"
+        )
+        raise InvalidRequest("name", expected=f"a registered dataset ({names})", got=name)
     if as_json:
         folders = [asdict(entry) for entry in found.entries]
         click.echo(json.dumps({**_summary(found), "folders": folders}, ensure_ascii=False))
         return
-    click.echo(_in_short(found))
+    click.echo(_format_dataset(found))
     for entry in found.entries:
         until = datetime.fromtimestamp(entry.until).astimezone().date()
-        click.echo(f"{entry.host}:{entry.folder}  {len(entry.shards)} shards, {in_words(entry.size)}, until {until}")
+        click.echo(
+            f"{entry.host}:{entry.folder}  {len(entry.shards)} shards, {format_bytes(entry.size)}, until {until}"
+        )
 
 
 @command.command("ls")
-@_at_redis
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object a line.")
-@told
+@_redis_option
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@handle_cli_errors
 def ls(*, url: str, as_json: bool) -> None:
-    """List the names that are registered."""
+    """List registered datasets."""
     for dataset in _registered(url):
-        click.echo(json.dumps(_summary(dataset), ensure_ascii=False) if as_json else _in_short(dataset))
+        click.echo(json.dumps(_summary(dataset), ensure_ascii=False) if as_json else _format_dataset(dataset))
 
 
 def _registered(url: str) -> Sequence[Dataset]:
@@ -187,11 +217,11 @@ def _registered(url: str) -> Sequence[Dataset]:
 
 def _summary(dataset: Dataset) -> dict[str, Any]:
     names = ("name", "caches", "machines", "shards", "wanted", "tokens", "size")
-    return {each: getattr(dataset, each) for each in names}
+    return {name: getattr(dataset, name) for name in names}
 
 
-def _in_short(dataset: Dataset) -> str:
-    where = f"{in_words(dataset.size)} on {dataset.machines} machine{'s' if dataset.machines > 1 else ''}"
+def _format_dataset(dataset: Dataset) -> str:
+    where = f"{format_bytes(dataset.size)} on {dataset.machines} machine{'s' if dataset.machines > 1 else ''}"
     if dataset.wanted is None or dataset.tokens is None:
         return f"{dataset.name}: {dataset.shards:,} shards, {where}; no folder with their manifest is registered"
     return f"{dataset.name}: {dataset.shards:,} of {dataset.wanted:,} shards, {dataset.tokens:,} tokens, {where}"
@@ -205,25 +235,32 @@ def _tokens(tokens: int | None, samples: int | None, length: int | None) -> int:
     return samples * length if samples and length else DEEPSPEC_TOKENS
 
 
-def _facts(planned: DatasetPlan, free: int | None, source: str | None) -> dict[str, int | str | None]:
+def _plan_json(planned: DatasetPlan, free: int | None, source: str | None) -> dict[str, int | str | None]:
     return {
-        "token_bytes": planned.shape.token_bytes, "tokens": planned.tokens, "samples": planned.samples or None,
-        "data_bytes": planned.data_bytes, "total_bytes": planned.total_bytes, "shards": planned.shards, "free": free,
+        "token_bytes": planned.shape.token_bytes,
+        "tokens": planned.tokens,
+        "samples": planned.samples or None,
+        "data_bytes": planned.data_bytes,
+        "total_bytes": planned.total_bytes,
+        "shards": planned.shards,
+        "free": free,
         "tokens_source": source,
-    }  # fmt: skip
+    }
 
 
-def _existing(folder: Path) -> Path:
-    """The folder, or the first above it that is there."""
+def _nearest_existing(folder: Path) -> Path:
+    """Return the folder or its nearest existing ancestor."""
     return next(path for path in (folder.absolute(), *folder.absolute().parents) if path.exists())
 
 
-def _tell(report: IntegrityReport) -> None:
-    for error in report.corrupt[:MOST_TOLD]:
+def _print_report(report: IntegrityReport) -> None:
+    for error in report.corrupt[:MAX_LISTED]:
         click.echo(str(error))
-    if len(report.corrupt) > MOST_TOLD:
-        click.echo(f"… and {len(report.corrupt) - MOST_TOLD} more")
+    if len(report.corrupt) > MAX_LISTED:
+        click.echo(f"… and {len(report.corrupt) - MAX_LISTED} more")
     for shard in report.shards:
         click.echo(f"{shard.name}: {shard.what}")
-    checked = "checked" if report.has_checksums else "in place; the cache has no checksums to check them by"
+    checked = (
+        "checked" if report.has_checksums else "present; contents not verified, because the cache has no checksums"
+    )
     click.echo(f"{report.samples} samples, {report.size:,} bytes {checked}")

@@ -1,14 +1,14 @@
-"""``paceline drafter``: trained drafters to and from the folders of others."""
+"""``paceline drafter``."""
 
 from __future__ import annotations
 
 import click
 
-from paceline.cli.become import become
+from paceline.cli.delegate import exec_module
 
 
 @click.command("drafter", add_help_option=False, context_settings={"ignore_unknown_options": True})
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def command(arguments: tuple[str, ...]) -> None:
-    """Export and import trained drafters; `--help` tells the options."""
-    become("paceline.drafters.hidden", arguments)
+    """Export and import trained drafters."""
+    exec_module("paceline.drafters.hidden", arguments)

@@ -1,4 +1,4 @@
-"""How errors reach the person at the terminal: one line (a log's tail below it if there is one) and an exit code."""
+"""CLI error reporting: a one-line message, a log excerpt where there is one, and an exit code."""
 
 from __future__ import annotations
 
@@ -24,32 +24,32 @@ FAILED = 1
 BAD_INPUT = 2
 INTERRUPTED = 130
 
-_NO_ROOM = "free some room, or name a folder on another disk: PACELINE_HOME for models, TMPDIR for logs"
-_NOT_OURS = "name a folder that you may write to: PACELINE_HOME for models, TMPDIR for logs"
-_CURES = {
-    errno.ENOSPC: _NO_ROOM,
-    errno.EDQUOT: _NO_ROOM,
-    errno.EACCES: _NOT_OURS,
-    errno.EPERM: _NOT_OURS,
-    errno.EROFS: _NOT_OURS,
-    errno.ENOTDIR: _NOT_OURS,
+_DISK_FULL_HINT = "free disk space, or choose a folder on another disk: PACELINE_HOME for models, TMPDIR for logs"
+_NOT_WRITABLE_HINT = "choose a writable folder: PACELINE_HOME for models, TMPDIR for logs"
+_ERRNO_HINTS = {
+    errno.ENOSPC: _DISK_FULL_HINT,
+    errno.EDQUOT: _DISK_FULL_HINT,
+    errno.EACCES: _NOT_WRITABLE_HINT,
+    errno.EPERM: _NOT_WRITABLE_HINT,
+    errno.EROFS: _NOT_WRITABLE_HINT,
+    errno.ENOTDIR: _NOT_WRITABLE_HINT,
 }
 
 
 class Failure(click.ClickException):
-    """Ends the program with a message: something did not work."""
+    """An operation failed (exit code 1)."""
 
     exit_code = FAILED
 
 
 class BadInput(click.ClickException):
-    """Ends the program with a message: what was asked for is wrong."""
+    """The user's input is invalid (exit code 2)."""
 
     exit_code = BAD_INPUT
 
 
-def told(command: Callable[P, T]) -> Callable[P, T]:
-    """Tell the errors a person can act on; whatever else escapes is a bug."""
+def handle_cli_errors(command: Callable[P, T]) -> Callable[P, T]:
+    """Convert errors that the user can act on to a message and an exit code. Any other exception is a bug."""
 
     @functools.wraps(command)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -60,38 +60,38 @@ def told(command: Callable[P, T]) -> Callable[P, T]:
         except StartFailed as error:
             raise (BadInput if error.returncode == BAD_INPUT else Failure)(str(error)) from error
         except UnavailableError as error:
-            raise Failure(f"{error}; is a cluster running there? `paceline up` starts one") from error
+            raise Failure(f"{error}; check the address, or start a cluster with `paceline up`") from error
         except (PacelineError, ClientError) as error:
             raise Failure(str(error)) from error
         except KeyboardInterrupt:
             sys.exit(INTERRUPTED)
         except BrokenPipeError:
-            raise  # click ends quietly when a reader such as head went away
+            raise  # click exits quietly when a reader such as `head` closes the pipe
         except OSError as error:
-            raise Failure(_of_system(error)) from error
+            raise Failure(_format_os_error(error)) from error
 
     return run
 
 
-def _of_system(error: OSError) -> str:
-    """What the system said, and what helps where that is known."""
+def _format_os_error(error: OSError) -> str:
+    """Format an OS error, with a remedy if one is known."""
     where = f"{error.filename}: " if error.filename else ""
-    cure = _CURES.get(error.errno or 0)
-    return f"{where}{error.strerror or error}{f'; {cure}' if cure else ''}"
+    hint = _ERRNO_HINTS.get(error.errno or 0)
+    return f"{where}{error.strerror or error}{f'; {hint}' if hint else ''}"
 
 
 def require(*packages: str, extra: str) -> None:
-    """Raise Failure unless all packages are installed, saying which extra of Paceline brings them. Imports none."""
+    """Raise Failure, naming the extra to install, if a package is missing. Does not import the packages."""
     missing = [name for name in packages if find_spec(name) is None]
     if missing:
-        raise Failure(f"{', '.join(missing)} not installed, which this needs; pip install 'paceline[{extra}]'")
+        raise Failure(f"missing {', '.join(missing)}; in the Paceline checkout, run pip install '.[{extra}]'")
 
 
 @contextlib.contextmanager
-def reading(what: str) -> Iterator[None]:
-    """Text is read in the block. Raises InvalidRequest naming ``what`` if it is no UTF-8."""
+def reading(source: str) -> Iterator[None]:
+    """Convert a UnicodeDecodeError in the block to an InvalidRequest that names ``source``."""
     try:
         yield
     except UnicodeDecodeError as error:
         got = f"byte 0x{error.object[error.start]:02x} at position {error.start}"
-        raise InvalidRequest(what, expected="text in UTF-8", got=got, hint="iconv converts other encodings") from error
+        raise InvalidRequest(source, expected="text in UTF-8", got=got, hint="convert the input with iconv") from error

@@ -14,33 +14,56 @@ from typing import Literal, cast
 import click
 from paceline_client import AsyncClient, Model, Speculation
 
-from paceline.cli.answer import speculation_of
-from paceline.cli.asking import Answered, PromptOptions, answer, read_prompts
-from paceline.cli.errors import INTERRUPTED, BadInput, told
+from paceline.cli.errors import INTERRUPTED, BadInput, handle_cli_errors
 from paceline.cli.evaluation.report import PLAIN, Evaluation, Prompt
-from paceline.cli.terminal.progress import Step, counting
+from paceline.cli.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
+from paceline.cli.prompts import ConversationResult, PromptOptions, read_prompts, run_conversation
+from paceline.cli.streaming import parse_speculation
+from paceline.cli.terminal.progress import Step, count_progress
 from paceline.nouns.errors import InvalidRequest
-
-MOST_TOGETHER = 64
 
 
 @click.command("eval")
 @click.argument("prompts", type=click.Path(path_type=Path))
-@click.option("--address", metavar="HOST:PORT", help="gRPC ingress. [default: $PACELINE_ADDRESS or 127.0.0.1:9000]")
-@click.option("--api-key", metavar="KEY", help="[default: $PACELINE_API_KEY]")
-@click.option("--model", default="", help="A model of `paceline status`; by default the only one.")
-@click.option("--drafter", "drafters", multiple=True, help="May be repeated; by default all the model has.")
-@click.option("--limit", type=click.IntRange(0), default=40, help="Prompts of each file; 0 for all. [default: 40]")
-@click.option("--turns", type=click.IntRange(1), default=1, help="Turns of each conversation. [default: 1]")
-@click.option("--max-tokens", type=click.IntRange(1), default=128, help="Of each answer. [default: 128]")
-@click.option("--speculation", default="7", metavar="K|auto", help="Draft K tokens a round, or what pays. [default: 7]")
-@click.option("--temperature", type=float, default=0.0, help="[default: 0]")
-@click.option("--verification-mode", type=click.Choice(["agreement", "rejection"]), default="agreement")
-@click.option("--concurrency", type=click.IntRange(1, MOST_TOGETHER), default=1, help="Sessions at once. [default: 1]")
+@address_option
+@api_key_option
+@model_option
+@click.option(
+    "--drafter",
+    "drafters",
+    multiple=True,
+    help="Drafter to evaluate. Repeatable. [default: all of the model's drafters]",
+)
+@click.option("--limit", type=click.IntRange(0), default=40, help="Maximum prompts per file; 0 for all. [default: 40]")
+@click.option("--turns", type=click.IntRange(1), default=1, help="Maximum turns per conversation. [default: 1]")
+@click.option("--max-tokens", type=click.IntRange(1), default=128, help="Maximum tokens per completion. [default: 128]")
+@click.option(
+    "--speculation", default="7", metavar="K|auto", help="Draft length: K tokens per round, or adaptive. [default: 7]"
+)
+@click.option("--temperature", type=float, default=0.0, help="Sampling temperature; 0 is greedy. [default: 0]")
+@click.option(
+    "--verification-mode",
+    type=click.Choice(["agreement", "rejection"]),
+    default="agreement",
+    help="Rule for accepting draft tokens. [default: agreement]",
+)
+@click.option(
+    "--concurrency",
+    type=click.IntRange(1, MAX_CONCURRENCY),
+    default=1,
+    help="Number of concurrent requests. [default: 1]",
+)
 @click.option("--markdown", is_flag=True, help="Print tables as Markdown.")
-@click.option("--json", "json_file", type=click.Path(path_type=Path), metavar="FILE", help="Write all figures there.")
-@click.option("--plots", type=click.Path(path_type=Path), metavar="FOLDER", help="Draw acceptance by position (PNG).")
-@told
+@click.option(
+    "--json", "json_file", type=click.Path(path_type=Path), metavar="FILE", help="Write all results to FILE as JSON."
+)
+@click.option(
+    "--plots",
+    type=click.Path(path_type=Path),
+    metavar="FOLDER",
+    help="Write PNG plots of acceptance by draft position to FOLDER.",
+)
+@handle_cli_errors
 def command(
     prompts: Path,
     *,
@@ -59,21 +82,21 @@ def command(
     json_file: Path | None,
     plots: Path | None,
 ) -> None:
-    """Measure drafters of a running cluster on PROMPTS, a folder of .jsonl files with {"turns": ["…"]} lines.
+    """Evaluate a running cluster's drafters on PROMPTS, a folder of .jsonl files with {"turns": ["…"]} lines.
 
-    Every file is a domain. Every prompt is answered without drafts, then with each drafter. Ctrl-C ends it and reports
-    on the prompts that all have answered.
+    Each file is a domain. Each prompt runs without speculation, then with each drafter. Ctrl-C stops early and reports
+    on the prompts that have finished.
     """
     if plots is not None:
         _require_plotting()
     mode = cast(Literal["agreement", "rejection"], verification_mode)
-    ask = PromptOptions(max_tokens, temperature, mode, turns, model)
+    options = PromptOptions(max_tokens, temperature, mode, turns, model)
     if speculation == "off":
         raise InvalidRequest("--speculation", expected="auto or a whole number K", got=speculation)
-    speculation_of(speculation, "")  # refuses what it is not
-    evaluation = Evaluation(speculation=speculation, together=concurrency, ask=ask)
+    parse_speculation(speculation, "")  # validates the value
+    evaluation = Evaluation(speculation=speculation, concurrency=concurrency, options=options)
     evaluation.prompts = [
-        Prompt(domain, each) for domain, found in read_prompts(prompts, limit).items() for each in found
+        Prompt(domain, prompt_turns) for domain, found in read_prompts(prompts, limit).items() for prompt_turns in found
     ]
     interrupted = False
     try:
@@ -81,7 +104,7 @@ def command(
     except KeyboardInterrupt:
         interrupted = True
     except ExceptionGroup as failed:
-        raise failed.exceptions[0] from None  # the first answer that could not be had; it says why
+        raise failed.exceptions[0] from None  # report the first failed request
     if not evaluation.complete:
         raise KeyboardInterrupt
     click.echo(evaluation.text(markdown=markdown))
@@ -98,38 +121,38 @@ def command(
 
 def _require_plotting() -> None:
     if importlib.util.find_spec("matplotlib") is None:
-        raise BadInput("--plots: expected matplotlib; pip install 'paceline[eval]' brings it")
+        raise BadInput("--plots requires matplotlib; in the Paceline checkout, run pip install '.[eval]'")
 
 
 async def _run(evaluation: Evaluation, address: str | None, api_key: str | None, drafters: Sequence[str]) -> None:
     async with AsyncClient(address, api_key=api_key) as client:
-        model = _model(await client.models(), evaluation.ask.model)
+        model = _model(await client.models(), evaluation.options.model)
         unknown = [name for name in drafters if name not in model.drafters]
         if unknown or not model.drafters:
-            offered = ", ".join(model.drafters) or "none just now"
+            offered = ", ".join(model.drafters) or "none available"
             raise InvalidRequest("--drafter", expected=f"drafters of {model.id} ({offered})", got=", ".join(unknown))
         evaluation.begin(model, tuple(dict.fromkeys(drafters)) or model.drafters)
-        places = asyncio.Semaphore(evaluation.together)
-        with counting("answers", len(evaluation.prompts) * len(evaluation.ways)) as step:
+        slots = asyncio.Semaphore(evaluation.concurrency)
+        with count_progress("completions", len(evaluation.prompts) * len(evaluation.variants)) as step:
             async with asyncio.TaskGroup() as group:
-                for number, prompt in enumerate(evaluation.prompts):
-                    await places.acquire()
-                    group.create_task(_one(client, evaluation, prompt, number, step)).add_done_callback(
-                        lambda _: places.release()
+                for index, prompt in enumerate(evaluation.prompts):
+                    await slots.acquire()
+                    group.create_task(_run_prompt(client, evaluation, prompt, index, step)).add_done_callback(
+                        lambda _: slots.release()
                     )
 
 
-async def _one(client: AsyncClient, evaluation: Evaluation, prompt: Prompt, number: int, step: Step) -> None:
-    """All ways of one prompt, one after the other: what disturbs the machine disturbs them alike."""
-    ask = replace(evaluation.ask, seed=number)  # sessions that share steps should not share noise
-    answers: dict[str, Answered] = {}
-    for way in evaluation.ways:
-        speculation = Speculation("off") if way == PLAIN else speculation_of(evaluation.speculation, way)
-        # The answers to one prompt are alike: drafting from another way's would be copying.
-        speculation = replace(speculation, continuations=way == "continuation")
-        answers[way] = await answer(client, prompt.turns, speculation, ask)
+async def _run_prompt(client: AsyncClient, evaluation: Evaluation, prompt: Prompt, index: int, step: Step) -> None:
+    """Run all variants of one prompt back to back, so that machine noise affects them equally."""
+    options = replace(evaluation.options, seed=index)  # requests in one batch should not share sampling noise
+    results: dict[str, ConversationResult] = {}
+    for variant in evaluation.variants:
+        speculation = Speculation("off") if variant == PLAIN else parse_speculation(evaluation.speculation, variant)
+        # All variants produce the same text, so drafting from an earlier one would inflate acceptance.
+        speculation = replace(speculation, continuations=variant == "continuation")
+        results[variant] = await run_conversation(client, prompt.turns, speculation, options)
         step()
-    prompt.answers = answers
+    prompt.results = results
 
 
 def _model(models: Sequence[Model], wanted: str) -> Model:

@@ -10,21 +10,38 @@ from typing import Any, TextIO
 import click
 from paceline_client import Client, InvalidRequestError, Stream
 
-from paceline.cli.answer import BRIEFLY, Shown, answer_options, colored, metrics_json, request_of, show, tell_closing
-from paceline.cli.errors import INTERRUPTED, reading, told
+from paceline.cli.errors import INTERRUPTED, handle_cli_errors, reading
+from paceline.cli.streaming import (
+    INTERACTIVE_RETRY,
+    StreamedOutput,
+    build_request,
+    generation_options,
+    metrics_json,
+    print_summary,
+    show,
+    stdout_uses_color,
+)
 
 MAX_PROMPT_CHARS = 4_000_000
 
 
 @click.command("generate")
 @click.argument("prompt", default="-")
-@answer_options
-@click.option("--chat/--raw", default=True, help="Send the prompt as a user's message, or as it is. [default: chat]")
-@click.option("--logprobs", type=int, help="With --json: log probabilities of tokens and so many likeliest ones.")
-@click.option("--json-schema", type=click.File(encoding="utf-8"), metavar="FILE", help="Answer in JSON of this schema.")
-@click.option("--regex", metavar="PATTERN", help="Answer in what matches this, as a whole.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object when the answer is complete.")
-@told
+@generation_options
+@click.option(
+    "--chat/--raw",
+    default=True,
+    help="Send the prompt as a user message, or as raw text without the chat template. [default: chat]",
+)
+@click.option(
+    "--logprobs", type=int, help="With --json, include token log probabilities and this many top alternatives."
+)
+@click.option(
+    "--json-schema", type=click.File(encoding="utf-8"), metavar="FILE", help="Constrain the output to this JSON schema."
+)
+@click.option("--regex", metavar="PATTERN", help="Constrain the whole output to match this regular expression.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object when generation finishes.")
+@handle_cli_errors
 def command(
     prompt: str,
     *,
@@ -36,27 +53,27 @@ def command(
     json_schema: TextIO | None,
     **options: Any,
 ) -> None:
-    """Generate one answer to PROMPT, or to standard input if that is - or missing, streamed.
+    """Stream a completion for PROMPT, or for stdin if PROMPT is - or omitted.
 
-    On a terminal the text is coloured by how each token came to be; within a round the border between colours is
-    estimated when it can't be known. The closing line goes to standard error. Ctrl-C keeps what has come.
+    On a terminal, colours show each token's source (accepted, corrected, bonus or target only); colour boundaries
+    within a round may be estimated. A summary line goes to stderr. Ctrl-C stops and keeps the partial output.
     """
     text = _prompt(prompt)
-    request = request_of(**options)
+    request = build_request(**options)
     if json_schema is not None:
         with reading(f"--json-schema {json_schema.name}"):
             request["json_schema"] = json_schema.read(MAX_PROMPT_CHARS)
-    color = colored(not no_color) and not as_json
-    with Client(address, api_key=api_key, retry=BRIEFLY) as client:
+    color = stdout_uses_color(not no_color) and not as_json
+    with Client(address, api_key=api_key, retry=INTERACTIVE_RETRY) as client:
         if chat:
             request["messages"] = [{"role": "user", "content": text}]
         stream = client.stream(None if chat else text, **request)
-        shown = show(stream, color=color, write=_discard if as_json else None)
+        output = show(stream, color=color, write=_discard if as_json else None)
     if as_json:
-        click.echo(json.dumps(_object(stream, shown), ensure_ascii=False))
+        click.echo(json.dumps(_to_json(stream, output), ensure_ascii=False))
     else:
-        tell_closing(shown, color=color)
-    if shown.interrupted:
+        print_summary(output, color=color)
+    if output.interrupted:
         sys.exit(INTERRUPTED)
 
 
@@ -78,22 +95,22 @@ def _prompt(prompt: str) -> str:
 
 
 def _discard(text: str) -> None:
-    """JSON comes whole, at the end."""
+    """Drop streamed text, because --json prints everything at the end."""
 
 
-def _object(stream: Stream, shown: Shown) -> dict[str, Any]:
+def _to_json(stream: Stream, output: StreamedOutput) -> dict[str, Any]:
     started, finish, usage = stream.started, stream.finish, stream.usage
     return {
-        "text": shown.text,
+        "text": output.text,
         "request_id": started.request_id if started else None,
         "model": started.model if started else None,
         "seed": started.seed if started else None,
         "finish_reason": finish.reason.value if finish else None,
         "usage": dataclasses.asdict(usage) if usage else None,
         "tokens": [{**dataclasses.asdict(token), "source": token.source.value} for token in stream.received.tokens],
-        "speculation": metrics_json(shown.speculation) if shown.speculation else None,
-        "seconds": shown.seconds,
-        "first_token_s": shown.first_token_s,
-        "tokens_per_second": shown.tokens_per_second,
-        "interrupted": shown.interrupted,
+        "speculation": metrics_json(output.speculation) if output.speculation else None,
+        "seconds": output.seconds,
+        "first_token_s": output.first_token_s,
+        "tokens_per_second": output.tokens_per_second,
+        "interrupted": output.interrupted,
     }

@@ -1,4 +1,4 @@
-"""The ``paceline`` command. A command's module is imported when the command runs, so that ``--help`` is instant."""
+"""The ``paceline`` command. Each subcommand's module is imported on demand, so that ``--help`` is fast."""
 
 from __future__ import annotations
 
@@ -11,37 +11,37 @@ from typing import Any
 try:
     import click
 except ModuleNotFoundError:
-    raise SystemExit("Error: the command line isn't installed; pip install 'paceline[cli]' brings it") from None
+    raise SystemExit("Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'") from None
 
 from paceline.cli import aliases
 
 COMMANDS = {
-    "up": "Start a cluster on this machine and keep it running.",
-    "generate": "Generate one answer, streamed.",
-    "chat": "Talk to a model.",
-    "eval": "Measure how well drafters do on prompts of yours.",
+    "up": "Start a local cluster.",
+    "generate": "Stream a completion for one prompt.",
+    "chat": "Chat with a model interactively.",
+    "eval": "Measure drafter acceptance and speed-up on your own prompts.",
     "status": "Show models, workers and counters of a running cluster.",
-    "drain": "Have a worker hand its sessions over, and wait until it is safe to stop.",
-    "cache": "Look after prefixes kept on disk: what is there, whether it is whole, how much it will take; warm it.",
-    "dataset": "Capture a target's hidden states for training; plan and verify such target caches.",
+    "drain": "Migrate a worker's sessions and wait until it is safe to stop.",
+    "cache": "Inspect, verify, size and warm the prefix cache.",
+    "dataset": "Capture, size and verify target caches (drafter training data).",
     "train": "Train a drafter on a target cache.",
-    "drafter": "Export and import trained drafters: vLLM's speculators, DeepSpec; import EAGLE-3.",
-    "audit": "Tell which model wrote each token of a request; verify the audit log.",
-    "replay": "Ask an audited request again, and compare.",
-    "failures": "List requests that failed, or tell all about one.",
-    "trace": "Tell who wrote each token of a request, from Jaeger.",
-    "guardrails": "Check rules on drafters, and try them on recorded traffic.",
-    "simulate": "Replay requests on a simulated cluster: what would they see, and what would it cost?",
-    "autoscale": "Scale verifiers and draft workers together, on Kubernetes.",
+    "drafter": "Convert drafters to and from vLLM speculators and DeepSpec; import EAGLE-3.",
+    "audit": "Show which model produced each token of a request; verify the audit log.",
+    "replay": "Rerun an audited request and compare the output.",
+    "failures": "List failed requests, or show one in detail.",
+    "trace": "Show a request's per-token provenance from its Jaeger trace.",
+    "guardrails": "Validate drafter guardrails and test them against recorded traffic.",
+    "simulate": "Estimate latency and cost on a simulated cluster.",
+    "autoscale": "Autoscale verifier and draft worker pools on Kubernetes.",
     "models": "Fetch and list models on this machine.",
-    "doctor": "Check whether this machine is ready.",
+    "doctor": "Check that this machine can run Paceline.",
 }
-_FOLDERS = dict.fromkeys(("simulate", "autoscale"), "planning.")
-_FOLDERS |= dict.fromkeys(("audit", "replay", "failures", "trace", "guardrails"), "provenance.")
+_PACKAGES = dict.fromkeys(("simulate", "autoscale"), "planning.")
+_PACKAGES |= dict.fromkeys(("audit", "replay", "failures", "trace", "guardrails"), "provenance.")
 
 
-class Commands(click.Group):
-    """Command NAME is the attribute ``command`` of ``paceline.cli.NAME``, or of that module in its folder."""
+class LazyGroup(click.Group):
+    """Loads command NAME lazily, as the ``command`` attribute of the module NAME in its package."""
 
     def invoke(self, ctx: click.Context) -> Any:
         with aliases.plain_deprecation_warnings():
@@ -60,43 +60,43 @@ class Commands(click.Group):
         if cmd_name not in COMMANDS:
             return None
         try:
-            command = importlib.import_module(f"paceline.cli.{_FOLDERS.get(cmd_name, '')}{cmd_name}").command
+            command = importlib.import_module(f"paceline.cli.{_PACKAGES.get(cmd_name, '')}{cmd_name}").command
         except ModuleNotFoundError as error:
-            missing = f"{cmd_name} needs {error.name}, which isn't installed; pip install 'paceline[all]'"
-            raise click.ClickException(missing) from error
+            message = f"{cmd_name} requires {error.name}; in the Paceline checkout, run pip install '.[all]'"
+            raise click.ClickException(message) from error
         assert isinstance(command, click.Command)
-        return _versioned(command)
+        return _with_version_option(command)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
             formatter.write_dl(list(COMMANDS.items()))
 
 
-def _versioned(command: click.Command) -> click.Command:
-    """With ``--version``, unless the command is a process of its own, which tells it itself."""
+def _with_version_option(command: click.Command) -> click.Command:
+    """Add ``--version``, except to commands that pass their arguments to another program."""
     known = {name for parameter in command.params for name in parameter.opts}
     if "--version" not in known and not command.context_settings.get("ignore_unknown_options"):
         command = click.version_option(package_name="paceline", prog_name="paceline")(command)
-    for inner in command.commands.values() if isinstance(command, click.Group) else ():
-        _versioned(inner)
+    for subcommand in command.commands.values() if isinstance(command, click.Group) else ():
+        _with_version_option(subcommand)
     return command
 
 
-@click.group(cls=Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})
+@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})
 @click.version_option(package_name="paceline")
 def paceline() -> None:
-    """Distributed speculative decoding: draft workers guess, target verifiers decide, output is lossless."""
+    """Distributed speculative decoding: draft workers propose tokens and verifiers check them against the target."""
 
 
 def main() -> None:
-    """The console script."""
+    """Entry point of the console script."""
     if not os.environ.get("PACELINE_TRACEBACK"):
-        sys.excepthook = _tell_bug
+        sys.excepthook = _report_internal_error
     paceline.main(prog_name="paceline")
 
 
-def _tell_bug(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-    click.echo(f"Error: a bug of paceline: {kind.__name__}: {error}; PACELINE_TRACEBACK=1 shows where", err=True)
+def _report_internal_error(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+    click.echo(f"Error: internal error: {kind.__name__}: {error}; set PACELINE_TRACEBACK=1 for a traceback", err=True)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from paceline.cli.errors import told
+from paceline.cli.errors import handle_cli_errors
 from paceline.engine.files import models
 
 
@@ -19,21 +19,24 @@ def command() -> None:
 
 @command.command("fetch")
 @click.argument("name")
-@told
+@handle_cli_errors
 def fetch(name: str) -> None:
-    """Make NAME available: `demo`, a model folder, a GGUF file or a Hugging Face id. Prints its folder."""
-    began = time.monotonic()
+    """Download or prepare model NAME and print its folder.
+
+    NAME is `demo`, a model folder, a GGUF file or a Hugging Face ID.
+    """
+    start_s = time.monotonic()
     # No spinner: it would draw over the hub client's progress bar.
     folder = models.fetch(name, lambda line: click.echo(line, err=True))
     click.echo(folder)
     if sys.stderr.isatty():
-        click.echo(f"{name}: {_mebibytes(folder):.0f} MiB, {time.monotonic() - began:.1f} s", err=True)
+        click.echo(f"{name}: {_mebibytes(folder):.0f} MiB, {time.monotonic() - start_s:.1f} s", err=True)
 
 
 @command.command("list")
-@told
+@handle_cli_errors
 def list_() -> None:
-    """List the models Paceline prepared on this machine; `paceline status` lists those a cluster serves."""
+    """List the models stored on this machine. For the models that a cluster serves, use `paceline status`."""
     root = models.cache_root() / "models"
     folders = sorted(path for path in root.glob("[!.]*") if path.is_dir())
     for folder in folders:

@@ -16,74 +16,87 @@ from paceline_client import PacelineError as ClientError
 from rich.console import Console
 from rich.table import Table
 
-from paceline.cli.errors import Failure, told
-from paceline.cli.speculating import Speculating
+from paceline.cli.errors import Failure, handle_cli_errors
+from paceline.cli.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
+from paceline.cli.speculation_stats import SpeculationStats
 
 TIMEOUT_S = 5.0
-HTTP = "http://127.0.0.1:8000"
-GRPC = "127.0.0.1:9000"
-COUNTERS = "/internal/status"
-METRICS = "/metrics"
-LOOK_S = 1.0  # between two looks, to tell a speed
-WATCH_S = 2.0
-_NO_PROXY = {f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")}  # though the environment names one
-_WORDS: tuple[tuple[type[Exception], str], ...] = (
-    (httpx.ConnectError, "nobody listens there"),
-    (httpx.TimeoutException, "no answer in time"),
-    (httpx.RemoteProtocolError, "whoever answers there speaks no HTTP/1: is it the port of gRPC?"),
-    (httpx.UnsupportedProtocol, f"expected a URL such as {HTTP}"),
-    (httpx.InvalidURL, f"expected a URL such as {HTTP}"),
+DEFAULT_HTTP_URL = "http://127.0.0.1:8000"
+STATUS_PATH = "/internal/status"
+METRICS_PATH = "/metrics"
+SAMPLE_INTERVAL_S = 1.0  # interval between the two metric samples that give the throughput
+WATCH_INTERVAL_S = 2.0
+_NO_PROXY = {f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")}  # bypass any configured proxy
+_HTTP_ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
+    (httpx.ConnectError, "could not connect"),
+    (httpx.TimeoutException, "timed out"),
+    (httpx.RemoteProtocolError, "the server does not speak HTTP/1; is this the gRPC port?"),
+    (httpx.UnsupportedProtocol, f"expected a URL such as {DEFAULT_HTTP_URL}"),
+    (httpx.InvalidURL, f"expected a URL such as {DEFAULT_HTTP_URL}"),
 )
-POSITIVE = click.FloatRange(min=0, min_open=True)
 
 
 @click.command("status")
-@click.option("--address", metavar="HOST:PORT", help=f"gRPC ingress. [default: $PACELINE_ADDRESS or {GRPC}]")
-@click.option("--api-key", metavar="KEY", help="[default: $PACELINE_API_KEY]")
-@click.option("--http", metavar="URL", help="HTTP ingress. [default: the one that the gRPC ingress names]")
-@click.option("--timeout", "timeout_s", type=POSITIVE, default=TIMEOUT_S, show_default=True, help="Seconds a question.")
-@click.option("--watch", is_flag=True, help=f"Look again every {WATCH_S:g} s, until Ctrl-C.")
-@click.option("--details", is_flag=True, help="Print every counter of the router.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object; with --watch, one a line.")
-@told
+@address_option
+@click.option("--api-key", metavar="KEY", help="API key; counters require an admin key. [default: $PACELINE_API_KEY]")
+@click.option("--http", metavar="URL", help="HTTP URL of the router. [default: discovered over gRPC]")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=POSITIVE,
+    default=TIMEOUT_S,
+    show_default=True,
+    help="Timeout per request in seconds.",
+)
+@click.option("--watch", is_flag=True, help=f"Refresh every {WATCH_INTERVAL_S:g} s until Ctrl-C.")
+@click.option("--details", is_flag=True, help="Print all router counters.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object (one per line with --watch).")
+@handle_cli_errors
 def command(
-    *, address: str | None, api_key: str | None, http: str | None, timeout_s: float, watch: bool, details: bool,
+    *,
+    address: str | None,
+    api_key: str | None,
+    http: str | None,
+    timeout_s: float,
+    watch: bool,
+    details: bool,
     as_json: bool,
-) -> None:  # fmt: skip
-    """Show a running cluster: models, workers, what is under way, and what its drafters are worth.
+) -> None:
+    """Show a running cluster's models, workers, requests and draft acceptance.
 
-    What can't be reached is left out, and told.
+    An unreachable endpoint is skipped with a warning.
     """
-    pace = TokenRate()
+    token_rate = TokenRate()
     while True:
-        status = gather(address, api_key, http, timeout_s, pace)
+        status = gather(address, api_key, http, timeout_s, token_rate)
         if as_json:
             click.echo(json.dumps(status, ensure_ascii=False))
         if status["models"] is None and status["health"] is None:
-            raise Failure(f"nothing answers: {'; '.join(status['problems'])}; start a cluster with `paceline up`")
+            raise Failure(f"cluster unreachable: {'; '.join(status['problems'])}; start a cluster with `paceline up`")
         if not as_json:
             if watch:
-                click.clear()  # does nothing where nobody watches
+                click.clear()  # no effect unless stdout is a terminal
             _print(status, details=details)
         if not watch:
             return
-        time.sleep(WATCH_S)
+        time.sleep(WATCH_INTERVAL_S)
 
 
 class TokenRate:
-    """Tokens a second, between two looks at what was committed."""
+    """Computes throughput from successive samples of the committed-token counter."""
 
     def __init__(self) -> None:
         self._last: tuple[float, float] | None = None
 
     @property
-    def begun(self) -> bool:
-        """Whether the next look tells a speed."""
+    def has_sample(self) -> bool:
+        """Whether a first sample has been recorded."""
         return self._last is not None
 
-    def since(self, committed: float) -> float | None:
-        """None at the first look, and after a restart of the router."""
-        now, last = time.monotonic(), self._last
+    def sample(self, committed: float) -> float | None:
+        """Record a sample and return tokens/s, or None for the first sample and after a router restart."""
+        now = time.monotonic()
+        last = self._last
         self._last = now, committed
         return None if last is None or committed < last[1] else (committed - last[1]) / (now - last[0])
 
@@ -93,13 +106,18 @@ def gather(
     api_key: str | None,
     http: str | None,
     timeout_s: float = TIMEOUT_S,
-    pace: TokenRate | None = None,
+    token_rate: TokenRate | None = None,
 ) -> dict[str, Any]:
-    """Everything both ingresses tell; None for what one of them didn't."""
+    """Query the gRPC and HTTP frontends. Sections that could not be fetched are None."""
     problems: list[str] = []
     status: dict[str, Any] = {
-        "models": None, "health": None, "speculation": None, "router": None, "problems": problems, "http": http or HTTP,
-    }  # fmt: skip
+        "models": None,
+        "health": None,
+        "speculation": None,
+        "router": None,
+        "problems": problems,
+        "http": http or DEFAULT_HTTP_URL,
+    }
     with Client(address, api_key=api_key, retry=RetryPolicy(budget_s=1.0)) as client:
         try:
             status["models"] = [dataclasses.asdict(model) for model in client.models(timeout=timeout_s)]
@@ -107,65 +125,67 @@ def gather(
                 status["http"] = f"http://{_host_of(address)}:{port}"
         except ClientError as error:
             problems.append(f"gRPC: {error}")
-    for key, path in (("health", "/healthz"), ("router", COUNTERS)):
+    for key, path in (("health", "/healthz"), ("router", STATUS_PATH)):
         try:
-            status[key] = ask(status["http"], path, api_key, timeout_s)
+            status[key] = get_json(status["http"], path, api_key, timeout_s)
         except Failure as error:
             problems.append(str(error))
     if status["router"] and status["router"].keys() == {"models"}:
-        problems.append("the router's counters are for keys of admins, see --api-key")
+        problems.append("the router's counters require an admin key; see --api-key")
     elif status["router"]:
         try:
-            status["speculation"] = _speculation(status["http"], api_key, timeout_s, pace or TokenRate())
+            status["speculation"] = _speculation(status["http"], api_key, timeout_s, token_rate or TokenRate())
         except Failure as error:
             problems.append(str(error))
     return status
 
 
 def _host_of(address: str | None) -> str:
-    """Of the first gRPC ingress that a client would ask."""
-    first = (address or os.environ.get("PACELINE_ADDRESS") or GRPC).partition(",")[0].strip()
+    """Return the host of the first gRPC address that a client would try."""
+    first = (address or os.environ.get("PACELINE_ADDRESS") or DEFAULT_GRPC_ADDRESS).partition(",")[0].strip()
     return first.rpartition(":")[0].rpartition("/")[2]
 
 
-def _speculation(http: str, api_key: str | None, timeout_s: float, pace: TokenRate) -> dict[str, Any]:
-    """What the router's metrics tell; while answers are under way, of two looks."""
-    seen = Speculating.read(read(http, METRICS, api_key, timeout_s))
-    if seen.running and not pace.begun:
-        pace.since(seen.committed)
-        time.sleep(LOOK_S)
-        seen = Speculating.read(read(http, METRICS, api_key, timeout_s))
-    return seen.as_json(pace.since(seen.committed))
+def _speculation(http: str, api_key: str | None, timeout_s: float, token_rate: TokenRate) -> dict[str, Any]:
+    """Summarise the router's metrics. Samples twice while requests are running, to measure throughput."""
+    stats = SpeculationStats.read(read(http, METRICS_PATH, api_key, timeout_s))
+    if stats.running and not token_rate.has_sample:
+        token_rate.sample(stats.committed)
+        time.sleep(SAMPLE_INTERVAL_S)
+        stats = SpeculationStats.read(read(http, METRICS_PATH, api_key, timeout_s))
+    return stats.as_json(token_rate.sample(stats.committed))
 
 
-def ask(http: str, path: str, api_key: str | None, timeout_s: float = TIMEOUT_S) -> Any:
-    """What a router's HTTP ingress tells there. Raises Failure, which says why it doesn't."""
+def get_json(http: str, path: str, api_key: str | None, timeout_s: float = TIMEOUT_S) -> Any:
+    """GET a JSON document from the router. Raises Failure with the cause."""
     try:
         return json.loads(read(http, path, api_key, timeout_s))
     except ValueError as error:
-        raise Failure(f"{http}{path}: whoever answers there is no router of Paceline") from error
+        raise Failure(f"{http}{path}: the server is not a Paceline router") from error
 
 
 def read(http: str, path: str, api_key: str | None, timeout_s: float = TIMEOUT_S) -> str:
-    """The same as text."""
+    """GET a text document from the router. Raises Failure with the cause."""
     api_key = api_key or os.environ.get("PACELINE_API_KEY")  # as the client does
     headers = {"authorization": f"Bearer {api_key}"} if api_key else {}
     try:
         with httpx.Client(base_url=http, timeout=timeout_s, headers=headers, mounts=_NO_PROXY) as web:
             return web.get(path).raise_for_status().text
     except httpx.HTTPStatusError as error:
-        raise Failure(f"{http}{path}: refused, with status {error.response.status_code}") from error
+        raise Failure(f"{http}{path}: HTTP status {error.response.status_code}") from error
     except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
-        words = next((words for kind, words in _WORDS if isinstance(error, kind)), "the connection was lost")
-        raise Failure(f"{http}{path}: {words}") from error
+        message = next(
+            (message for kind, message in _HTTP_ERROR_MESSAGES if isinstance(error, kind)), "the connection was lost"
+        )
+        raise Failure(f"{http}{path}: {message}") from error
 
 
-def tiers_of(counters: Any) -> list[dict[str, str]] | None:
-    """Where verifiers keep computed prefixes, each place once, of what COUNTERS tells; None if it doesn't."""
+def parse_cache_tiers(counters: Any) -> list[dict[str, str]] | None:
+    """Return the distinct cache tiers in the router's status, or None if it does not list workers."""
     match counters:
         case {"stats": {"workers": [*workers]}}:
             tiers = [tier for worker in workers for tier in worker.get("cache", ())]
-            return [tier for place, tier in enumerate(tiers) if tier not in tiers[:place]]
+            return [tier for index, tier in enumerate(tiers) if tier not in tiers[:index]]
     return None
 
 
@@ -173,15 +193,15 @@ def unused_drafter_lines(counters: Any) -> list[str]:
     """Why drafters are unused, from the router's counters: one line for each cause."""
     match counters:
         case {"stats": {"workers": [*workers]}}:
-            unused = (each for worker in workers for each in worker.get("unused_drafters", ()))
-            return sorted({"drafter {name} is unused for {target}: {reason}".format_map(each) for each in unused})
+            unused = (entry for worker in workers for entry in worker.get("unused_drafters", ()))
+            return sorted({"drafter {name} is unused for {target}: {reason}".format_map(entry) for entry in unused})
     return []
 
 
-def cache_line(tiers: Sequence[Mapping[str, str]]) -> str:
-    """Which of them are used, and why others aren't."""
+def format_cache_tiers(tiers: Sequence[Mapping[str, str]]) -> str:
+    """Format the active cache tiers, and the reason why each other tier is unavailable."""
     used = [f"{tier['name']} {tier['place']}".strip() for tier in tiers if not tier["trouble"]]
-    unused = [f"not {tier['name']} {tier['place']}: {tier['trouble']}" for tier in tiers if tier["trouble"]]
+    unused = [f"{tier['name']} {tier['place']} unavailable: {tier['trouble']}" for tier in tiers if tier["trouble"]]
     return f"cache: {'; '.join([', '.join(used) or 'none', *unused])}"
 
 
@@ -195,32 +215,32 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
         )
     for line in unused_drafter_lines(status["router"]):
         click.echo(line)
-    tiers = tiers_of(status["router"])
+    tiers = parse_cache_tiers(status["router"])
     if tiers is not None:
-        click.echo(cache_line(tiers))
+        click.echo(format_cache_tiers(tiers))
     if status["speculation"] is not None:
-        click.echo("\n".join(_lines(status["speculation"])))
-    for title, key in (("health", "health"), ("router", "router")):
+        click.echo("\n".join(_speculation_lines(status["speculation"])))
+    for key in ("health", "router"):
         if details and status[key] is not None:
-            console.print(_table(title, status[key]))
+            console.print(_table(key, status[key]))
     for problem in status["problems"]:
         click.echo(f"warning: {problem}", err=True)
 
 
-def _lines(seen: Mapping[str, Any]) -> Iterator[str]:
-    """What speculation is worth, for people."""
-    speed = "" if seen["tokens_per_s"] is None else f"; {seen['tokens_per_s']:.1f} tokens/s"
-    yield f"answers: {seen['running']:g} under way, {seen['waiting']:g} waiting{speed}"
-    if not seen["rounds"]:
+def _speculation_lines(stats: Mapping[str, Any]) -> Iterator[str]:
+    """Format the request and acceptance statistics."""
+    speed = "" if stats["tokens_per_s"] is None else f"; {stats['tokens_per_s']:.1f} tokens/s"
+    yield f"requests: {stats['running']:g} running, {stats['waiting']:g} waiting{speed}"
+    if not stats["rounds"]:
         yield "drafts: none verified yet"
         return
-    yield f"drafts: {_worth(seen)}"
-    for name, drafts in seen["drafters"].items():
+    yield f"drafts: {_format_acceptance(stats)}"
+    for name, drafts in stats["drafters"].items():
         if drafts["rounds"]:
-            yield f"  {name:<14} {_worth(drafts)}"
+            yield f"  {name:<14} {_format_acceptance(drafts)}"
 
 
-def _worth(drafts: Mapping[str, Any]) -> str:
+def _format_acceptance(drafts: Mapping[str, Any]) -> str:
     rounds = f"{drafts['rounds']:,.0f} rounds"
     return f"τ {drafts['accepted_length']:.2f}, {100 * drafts['acceptance_rate']:.0f} % accepted, {rounds}"
 
@@ -230,13 +250,13 @@ def _table(title: str, values: Any) -> Table:
     table.add_column("field", no_wrap=True)
     table.add_column("value", overflow="fold")
     for field, value in _flatten("", values):
-        if not field.startswith("models["):  # told above, from ListModels
+        if not field.startswith("models["):  # already printed from ListModels
             table.add_row(field, value)
     return table
 
 
 def _flatten(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
-    """Whatever a router tells, whichever its version: one row per leaf."""
+    """Yield one row per leaf of a JSON value, so that the status of any router version can be shown."""
     if isinstance(value, dict) and value:
         for key, inner in value.items():
             yield from _flatten(f"{prefix}.{key}" if prefix else str(key), inner)

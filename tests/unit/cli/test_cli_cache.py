@@ -1,4 +1,4 @@
-"""``paceline cache``: folders of segments looked after by hand, plans, and prompts that warm a cluster."""
+"""``paceline cache``: folders of segments and their maintenance, plans, and prompts that warm a cluster."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_what_a_verifier_keeps_is_told_by_tier_and_by_tenant() -> None:
         "tiers": {"memory": {"bytes": 3_000_000, "hits": 7}},
         "tenants": {"ann": {"bytes": 2_000_000, "hits": 5}},
     }
-    assert lines == ["memory     3 MB, 7 hits", "tenant ann: 2 MB in memory, 5 blocks not computed"]
+    assert lines == ["memory     3 MB, 7 hits", "tenant ann: 2 MB in memory, 5 block hits"]
     assert "expected a folder or --verifier" in run("stats", "/", "--verifier", address).stderr
 
 
@@ -88,7 +88,7 @@ def test_damaged_records_are_named_and_dropped(folder: Path) -> None:
     result = run("verify", folder)
     assert result.exit_code == 1
     assert result.stdout.startswith(f"{KEYS[3].hex()[:16]} in segment ")
-    assert "1 of 40 records were damaged" in result.stderr
+    assert "1 of 40 records were corrupt" in result.stderr
     assert json.loads(run("verify", folder, "--json").stdout)["damaged"] == []
 
 
@@ -104,7 +104,7 @@ def test_what_is_over_a_budget_goes(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (["gc", "FOLDER"], "--budget-bytes: expected a size, or an age by --ttl"),
+        (["gc", "FOLDER"], "--budget-bytes: expected a size limit, or an age limit with --ttl"),
         (["gc", "FOLDER", "--budget-bytes", "5"], "budget_bytes: expected 131072 or more for this folder, got 5"),
         (["stats", "typo"], "folder: expected a folder of cache segments, got 'typo'"),
         (["plan", "--tokens", "5", "--model", "nobody/knows"], "or give --token-bytes"),

@@ -25,7 +25,7 @@ def run(*arguments: object) -> Result:
 def test_deepspecs_defaults_are_38_terabytes() -> None:
     result = run("plan", "--model", "Qwen/Qwen3-4B")
     assert result.exit_code == 0, result.output
-    assert "a token    30,726 bytes" in result.output
+    assert "per token  30,726 bytes" in result.output
     assert "size       38 TB in 554 shards of 64 GiB" in result.output
     assert "tokens     1,237,000,000: DeepSpec's default data, by the “roughly 38 TB” that its README" in result.output
     assert json.loads(run("plan", "--model", "Qwen/Qwen3-4B", "--json").stdout)["tokens_source"] == DEEPSPEC_SOURCE
@@ -75,7 +75,7 @@ def test_a_cache_that_does_not_fit_is_told_before_it_is_written(tmp_path: Path) 
     assert not (tmp_path / "not").exists()
     result = run("plan", "--tokens", str(10**15), "--out", tmp_path)
     assert result.exit_code == 1
-    assert "too little" in result.stderr
+    assert "more space needed" in result.stderr
 
 
 def test_verify_names_what_is_corrupt(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_verify_names_what_is_corrupt(tmp_path: Path) -> None:
     result = run("verify", tmp_path)
     assert result.exit_code == 1
     assert "sample 1 in shard-00001.bin: target_last_hidden_states: checksum" in result.stdout
-    assert "1 of 3 samples are lost" in result.stderr
+    assert "1 of 3 samples are corrupt" in result.stderr
     (tmp_path / "shard-00002.bin").unlink()
     assert "shard-00002.bin: it is missing" in run("verify", tmp_path).stdout
     assert run("verify", tmp_path / "none").exit_code == 2

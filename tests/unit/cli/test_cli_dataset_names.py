@@ -70,7 +70,7 @@ async def test_what_is_wrong_is_told(cache: Path, tmp_path: Path) -> None:
         missing = run(server.url, "find", "nothing")
         assert missing.exit_code == 2
         assert (
-            "expected one that is registered (none; `paceline dataset register` adds one), got 'nothing'"
+            "expected a registered dataset (none; `paceline dataset register` adds one), got 'nothing'"
             in missing.stderr
         )
         shutil.rmtree(cache)

@@ -53,13 +53,16 @@ def test_it_ends_when_no_session_is_left() -> None:
         result = drain(address)
     assert result.exit_code == 0
     assert result.stderr.splitlines() == ["sessions left: 3", "sessions left: 1", "sessions left: 0"]
-    assert result.stdout == f"{address} holds no session; it is safe to stop\n"
+    assert result.stdout == f"{address} has no sessions; it is safe to stop\n"
 
 
 @pytest.mark.parametrize(
     ("failure", "words"),
     [
-        (grpc.StatusCode.DEADLINE_EXCEEDED, "sessions left after 5 s: 3; it goes on leaving: run this again"),
+        (
+            grpc.StatusCode.DEADLINE_EXCEEDED,
+            "sessions left after 5 s: 3; the worker is still draining; run this command again",
+        ),
         (grpc.StatusCode.UNAUTHENTICATED, "for a reason; give --cluster-token-file"),
         (grpc.StatusCode.UNAVAILABLE, "for a reason; `paceline status` lists the workers' addresses"),
         (grpc.StatusCode.INTERNAL, "for a reason; its log may say more"),

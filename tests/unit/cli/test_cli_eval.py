@@ -12,9 +12,9 @@ from typing import Any
 import grpc
 import pytest
 from click.testing import CliRunner, Result
-from paceline.cli.asking import Answered, PromptOptions
 from paceline.cli.evaluation.report import PLAIN, Evaluation, Prompt
 from paceline.cli.main import paceline
+from paceline.cli.prompts import ConversationResult, PromptOptions
 from paceline.rounds.figures import RoundSeen
 from paceline.v1 import generation_pb2
 from paceline_client import Model
@@ -72,12 +72,12 @@ def test_every_prompt_is_asked_every_way_and_the_figures_are_told(server: Script
     assert ways == [(off, ""), (fixed, "ngram"), (fixed, "model")]
     assert {each.speculation.max_draft_tokens for each in server.requests[1:3]} == {3}
     lines = result.stdout.splitlines()
-    assert lines[0].startswith("m, 4 prompts, greedy, agreement mode, K = 3, 6 tokens at most, one session")
+    assert lines[0].startswith("m, 4 prompts, greedy, agreement mode, K = 3, max tokens 6, concurrency 1")
     lengths, totals, positions = [line.split() for line in lines if line.startswith("ngram")]
     assert lengths == ["ngram", *["2.50", "(2.00)"] * 3]
     assert totals[:7] == ["ngram", "60", "%", "60", "%", "0.10", "–"]
     assert positions == ["ngram", "100", "%", "50", "%", "–"]
-    assert "0 of 8 answers differ" in result.stdout
+    assert "0 of 8 completions differ" in result.stdout
 
 
 def test_figures_are_written_as_json_and_markdown(server: Scripted, prompts: Path, tmp_path: Path) -> None:
@@ -117,7 +117,7 @@ def test_pictures_without_the_library_are_refused_before_anything_is_asked(
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "matplotlib" else real(name))
     result = invoke(server, prompts, "--plots", "somewhere")
     assert result.exit_code == 2
-    assert "pip install 'paceline[eval]'" in result.output
+    assert "pip install '.[eval]'" in result.output
     assert not server.requests
 
 
@@ -159,14 +159,14 @@ def test_a_folder_without_prompts_is_named(server: Scripted, tmp_path: Path) -> 
 MODEL = Model("m", "f", "c", 2048, ("d",), 1, 1, cost_curve=((1, 0.01), (2, 0.011), (5, 0.014), (9, 0.018)))
 
 
-def answered(*rounds: RoundSeen, draft_s: float = 0.0, verify_s: float = 0.01) -> Answered:
+def answered(*rounds: RoundSeen, draft_s: float = 0.0, verify_s: float = 0.01) -> ConversationResult:
     count = sum(each.committed for each in rounds)
     seconds = len(rounds) * (draft_s + verify_s)
-    return Answered(tuple(range(count)), rounds, seconds, draft_s * len(rounds), verify_s * len(rounds))
+    return ConversationResult(tuple(range(count)), rounds, seconds, draft_s * len(rounds), verify_s * len(rounds))
 
 
-def evaluation(ask: PromptOptions | None = None, together: int = 1) -> Evaluation:
-    out = Evaluation(speculation="4", together=together, ask=ask or PromptOptions())
+def evaluation(options: PromptOptions | None = None, concurrency: int = 1) -> Evaluation:
+    out = Evaluation(speculation="4", concurrency=concurrency, options=options or PromptOptions())
     out.begin(MODEL, ("d",))
     one = RoundSeen(0, 0, 0, 1)
     drafted = RoundSeen(4, 4, 1, 2, "d")
@@ -188,8 +188,8 @@ def test_the_prediction_follows_from_the_cost_curve_and_what_drafts_cost() -> No
 
 
 def test_sessions_together_share_a_step_of_all_their_rows() -> None:
-    assert evaluation(together=1).cost("d").step == pytest.approx(1.4)
-    two = evaluation(together=2).cost("d").step
+    assert evaluation(concurrency=1).cost("d").step == pytest.approx(1.4)
+    two = evaluation(concurrency=2).cost("d").step
     assert two == pytest.approx((0.018 + 0.001) / 0.011)
 
 
@@ -204,9 +204,9 @@ def test_only_prompts_that_all_ways_answered_count() -> None:
     out = evaluation()
     assert len(out.complete) == 1
     assert out.differing() == 0
-    out.complete[0].answers["d"] = answered(RoundSeen(0, 0, 0, 1))
+    out.complete[0].results["d"] = answered(RoundSeen(0, 0, 0, 1))
     assert out.differing() == 1
-    assert "1 of 1 answers differ" in out.text(markdown=True)
+    assert "1 of 1 completions differ" in out.text(markdown=True)
 
 
 def test_in_rejection_mode_answers_need_not_be_the_same() -> None:

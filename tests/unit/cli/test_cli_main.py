@@ -79,7 +79,9 @@ def test_a_bug_is_one_line() -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert done.returncode == 1
-    assert done.stderr.startswith("Error: a bug of paceline: ZeroDivisionError: division by zero; PACELINE_TRACEBACK=1")
+    assert done.stderr.startswith(
+        "Error: internal error: ZeroDivisionError: division by zero; set PACELINE_TRACEBACK=1"
+    )
     assert len(done.stderr.splitlines()) == 1
 
 
@@ -111,8 +113,8 @@ def test_checks_pass_here_and_say_what_to_do_otherwise(check: doctor.CheckRun, m
     monkeypatch.setattr(doctor, "GRPC_TIMEOUT_S", PATIENCE_S)
     found = list(check())
     assert found
-    assert all(each.todo for each in found if each.verdict is not Severity.OK)
-    assert not any(each.verdict is Severity.FAIL for each in found), found
+    assert all(each.hint for each in found if each.severity is not Severity.OK)
+    assert not any(each.severity is Severity.FAIL for each in found), found
 
 
 TOLD: dict[str, Any] = {
@@ -137,11 +139,11 @@ def test_which_kernels_run_and_how_near_they_are_to_the_limits() -> None:
     others = "stop other programs: load 3.5 on 2 CPUs"
     assert lines() == [
         "ok    torch: 2.9, CPU (AVX2)",
-        "ok    processor: Some Processor 6 158, 4 threads; it runs avx2 (portable), scalar (portable)",
-        "ok    kernels: avx2 for bfloat16, numerics portable: bits are the same on every processor",
-        "ok    limits: 20.0 GB/s read, 150 billion operations/s in registers",
-        "ok    products, 1 row: 14.0 ms for the demo model, 1.07 × what memory allows",
-        f"warn  products, 64 rows: 300.0 ms for the demo model, 2.50 × what arithmetic allows; {others}",
+        "ok    processor: Some Processor 6 158, 4 threads; supported kernels: avx2 (portable), scalar (portable)",
+        "ok    kernels: avx2 for bfloat16, numerics portable: bitwise reproducible on every processor",
+        "ok    limits: 20.0 GB/s memory read, 150 GFLOP/s peak compute",
+        "ok    matmul, 1 row: 14.0 ms for the demo model, 1.07 × the memory bound",
+        f"warn  matmul, 64 rows: 300.0 ms for the demo model, 2.50 × the arithmetic bound; {others}",
     ]
 
 
@@ -153,13 +155,13 @@ def test_no_kernels_is_a_warning_that_says_why_and_what_to_do_but_for_a_gpu() ->
         "without": {"why": "a\nb", "hint": "do c"},
     }
     *_, kernels = lines(**none)
-    assert kernels == "warn  kernels: none, so CPUs take several times longer: a; b; do c"
+    assert kernels == "warn  kernels: unavailable, so CPU inference is several times slower: a; b; do c"
     assert lines(**none, cuda=1)[-1].startswith("ok ")
 
 
 def test_an_engine_that_cannot_start_is_a_failure() -> None:
     (check,) = doctor.check_engine("paceline.no_such_module")
-    assert check.verdict is Severity.FAIL
+    assert check.severity is Severity.FAIL
     assert "no_such_module" in check.found
 
 

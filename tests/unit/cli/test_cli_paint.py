@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.cli.terminal.paint import Painter, legend, split, use_color
+from paceline.cli.terminal.paint import SourceColorizer, legend, split, use_color
 from paceline_client import Chunk, Token, TokenSource
 
 A, C, B, T, U = (
@@ -48,13 +48,13 @@ def _chunk(index: int, text: str, *sources: TokenSource) -> Chunk:
 
 
 def test_text_held_back_is_shared_out_when_it_comes() -> None:
-    painter = Painter(color=True)
+    painter = SourceColorizer(color=True)
     assert list(painter.pieces(_chunk(0, "", T))) == []
     assert list(painter.pieces(_chunk(1, "one two", B))) == [("one", T), (" two", B)]
 
 
 def test_plain_text_is_untouched() -> None:
-    assert Painter(color=False).paint(_chunk(0, "\x1b[1m as it came", A)) == "\x1b[1m as it came"
+    assert SourceColorizer(color=False).paint(_chunk(0, "\x1b[1m as it came", A)) == "\x1b[1m as it came"
 
 
 @pytest.mark.parametrize(
@@ -68,8 +68,8 @@ def test_plain_text_is_untouched() -> None:
         (True, True, {"TERM": "dumb"}, False),
     ],
 )
-def test_use_color(terminal: bool, wanted: bool, environ: dict[str, str], colored: bool) -> None:
-    assert use_color(terminal=terminal, wanted=wanted, environ=environ) is colored
+def test_use_color(terminal: bool, wanted: bool, environ: dict[str, str], stdout_uses_color: bool) -> None:
+    assert use_color(terminal=terminal, wanted=wanted, environ=environ) is stdout_uses_color
 
 
 def test_the_legend_names_every_source() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from paceline.cli.errors import Failure, require, told
+from paceline.cli.errors import Failure, handle_cli_errors, require
 from paceline.cli.main import paceline
 from paceline.engine.files.models import built
 from paceline.nouns.errors import Unavailable
@@ -30,10 +30,10 @@ main.main()
 @pytest.mark.parametrize(
     ("missing", "command", "words"),
     [
-        ("torch,ray", "up", "Error: torch, ray not installed, which this needs; pip install 'paceline[all]'"),
-        ("torch", "train --out x", "Error: torch not installed, which this needs; pip install 'paceline[train]'"),
-        ("httpx", "status", "Error: status needs httpx, which isn't installed; pip install 'paceline[all]'"),
-        ("click", "up", "Error: the command line isn't installed; pip install 'paceline[cli]' brings it"),
+        ("torch,ray", "up", "Error: missing torch, ray; in the Paceline checkout, run pip install '.[all]'"),
+        ("torch", "train --out x", "Error: missing torch; in the Paceline checkout, run pip install '.[train]'"),
+        ("httpx", "status", "Error: status requires httpx; in the Paceline checkout, run pip install '.[all]'"),
+        ("click", "up", "Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'"),
     ],
 )
 def test_what_is_not_installed(missing: str, command: str, words: str) -> None:
@@ -54,7 +54,7 @@ def test_a_folder_that_cannot_be_written_to(number: int) -> None:
         raise OSError(number, os.strerror(number), "/somewhere")
 
     with pytest.raises(Failure, match=f"^/somewhere: {os.strerror(number)}; .*PACELINE_HOME for models, TMPDIR for"):
-        told(fails)()
+        handle_cli_errors(fails)()
 
 
 def test_a_home_that_cannot_be_written_to(tmp_path: Path) -> None:

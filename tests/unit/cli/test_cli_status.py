@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner, Result
 from paceline.cache.folder import Folder
 from paceline.cli.main import paceline
-from paceline.cli.status import COUNTERS
+from paceline.cli.status import STATUS_PATH
 from paceline.telemetry import metrics
 
 from tests.unit.cli.cli_scripted import Scripted
@@ -103,7 +103,7 @@ def test_people_get_a_line_per_model_and_a_row_per_counter(web: str) -> None:
     with Scripted() as server:
         result = status(server.address, web, "--details")
     assert "m: 1 verifiers, 2 draft workers up; drafters ngram, model; context 2048" in result.stdout
-    assert "\ncache: memory, redis /tmp/s; not folder /full: No space left on device\n" in result.stdout
+    assert "\ncache: memory, redis /tmp/s; folder /full unavailable: No space left on device\n" in result.stdout
     rows = [" ".join(line.strip("│┃ ").replace("│", " ").split()) for line in result.stdout.splitlines()]
     assert {"rounds.total 40", "workers[0].up True", "ms 0.5, 1", "status ok"} <= set(rows)
 
@@ -115,7 +115,7 @@ def test_caches_are_told_of_as_far_as_they_are_reached(
     assert folder.append(b"k" * 32, (b"record",))
     folder.close()
     monkeypatch.setitem(
-        ANSWERS, COUNTERS, {"stats": {"workers": [{"cache": [*CACHE[:2], {**CACHE[2], "place": str(tmp_path)}]}]}}
+        ANSWERS, STATUS_PATH, {"stats": {"workers": [{"cache": [*CACHE[:2], {**CACHE[2], "place": str(tmp_path)}]}]}}
     )
     told = CliRunner().invoke(paceline, ["cache", "stats", "--http", web])
     assert told.exit_code == 0
@@ -135,7 +135,7 @@ def test_what_speculation_is_worth_is_told_of_all_and_of_each_drafter(web: str) 
         told = status(server.address, web).stdout
         seen = json.loads(status(server.address, web, "--json").stdout)["speculation"]
     assert told.splitlines()[2:] == [
-        "answers: 2 under way, 1 waiting; 0.0 tokens/s",
+        "requests: 2 running, 1 waiting; 0.0 tokens/s",
         "drafts: τ 3.00, 80 % accepted, 20 rounds",
         "  dspark         τ 3.50, 83 % accepted, 10 rounds",
         "  ngram          τ 2.50, 75 % accepted, 10 rounds",
@@ -171,7 +171,7 @@ def test_ports_that_were_mixed_up_are_told_as_such(web: str) -> None:
     with Scripted() as server:
         told = status(web.removeprefix("http://"), f"http://{server.address}").stderr
     assert "speaks HTTP, not gRPC" in told
-    assert "speaks no HTTP/1: is it the port of gRPC?" in told
+    assert "does not speak HTTP/1; is this the gRPC port?" in told
 
 
 def test_who_is_no_admin_hears_why_counters_are_missing(web: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,7 +179,7 @@ def test_who_is_no_admin_hears_why_counters_are_missing(web: str, monkeypatch: p
     with Scripted() as server:
         result = status(server.address, web)
     assert result.exit_code == 0
-    assert "warning: the router's counters are for keys of admins" in result.stderr
+    assert "warning: the router's counters require an admin key" in result.stderr
 
 
 def test_one_ingress_is_enough(web: str) -> None:
@@ -195,5 +195,5 @@ def test_one_ingress_is_enough(web: str) -> None:
 def test_no_cluster_is_a_failure_that_says_what_to_do() -> None:
     result = status("127.0.0.1:1", "http://127.0.0.1:1")
     assert result.exit_code == 1
-    assert "Error: nothing answers: " in result.stderr
+    assert "Error: cluster unreachable: " in result.stderr
     assert result.stderr.endswith("start a cluster with `paceline up`\n")

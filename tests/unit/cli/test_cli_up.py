@@ -87,7 +87,7 @@ def test_ctrl_c_twice_leaves_nothing(tmp_path: Path) -> None:
     with up(tmp_path, "draft.default_drafter=stubborn") as (process, _):
         process.send_signal(signal.SIGINT)
         assert process.stderr is not None
-        while "once more kills" not in process.stderr.readline():
+        while "Ctrl-C again to kill" not in process.stderr.readline():
             pass  # bounded by the test's timeout
         process.send_signal(signal.SIGINT)
         process.communicate(timeout=PATIENCE_S)
@@ -139,7 +139,7 @@ async def test_the_demo_answers_two_prompts_and_stops(tmp_path: Path, capsys: py
     assert len(re.findall(r"decode [\d.]+ → [\d.]+ tokens/s, [\d.]+× plain, identical text", out)) == 3
     assert "drafters       auto: ngram, continuation\n" in err
     assert not any(request.speculation.continuations for request in server.requests)
-    assert re.search(r"demo: started, answered and stopped in \d+\.\d s\n$", err)
+    assert re.search(r"demo: finished in \d+\.\d s\n$", err)
     assert psutil.Process().children() == []
 
 
@@ -162,7 +162,7 @@ async def test_the_start_timeout_grows_with_the_model(tmp_path: Path) -> None:
 
 async def test_a_demo_without_an_answer_fails(tmp_path: Path) -> None:
     script = [started(), completed(0)]
-    with Scripted(lambda *_: iter(script)) as server, pytest.raises(Failure, match="expected an answer, got no token"):
+    with Scripted(lambda *_: iter(script)) as server, pytest.raises(Failure, match="generated no tokens"):
         await run(_demo_spec(tmp_path, server), demo=True, color=False)
     assert psutil.Process().children() == []
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 
-from paceline.cli.welcome import TimedAnswers, active_drafters, gain, measured, next_steps
+from paceline.cli.welcome import DecodeTiming, active_drafters, format_speedup, measure_speedup, next_steps
 from paceline.local.spec import ClusterSpec, Configurations
 
 from tests.unit.cli.cli_scripted import Scripted
@@ -28,33 +28,33 @@ def test_other_ports_and_keys_are_in_them() -> None:
 
 
 def test_what_speculation_gains_is_a_ratio_of_speeds() -> None:
-    plain = TimedAnswers(tokens=100, seconds=2.0, rounds=100)
-    drafted = TimedAnswers(
+    plain = DecodeTiming(tokens=100, seconds=2.0, rounds=100)
+    drafted = DecodeTiming(
         tokens=100, seconds=1.0, rounds=40, verify_rounds=40, committed=100, drafters={"ngram", "dspark"}
     )
-    told = gain(plain, drafted)
-    assert told.startswith("2.00 times as fast as without (50 → 100 tokens/s) on sample answers, τ 2.50, drafts of ")
+    told = format_speedup(plain, drafted)
+    assert told.startswith("2.00× plain decoding (50 → 100 tokens/s) on sample prompts, τ 2.50, drafts from ")
     assert "dspark, ngram" in told
 
 
 def test_why_it_is_off() -> None:
-    plain = TimedAnswers(tokens=100, seconds=1.0, rounds=100)
-    assert gain(plain, plain).startswith("tried, and left off where it doesn't pay: 1.00 times as fast")
-    assert gain(plain, TimedAnswers()).startswith("not measured: the answers were too short")
+    plain = DecodeTiming(tokens=100, seconds=1.0, rounds=100)
+    assert format_speedup(plain, plain).startswith("mostly off, because drafting gave no speed-up: 1.00× plain")
+    assert format_speedup(plain, DecodeTiming()).startswith("not measured: the completions were too short")
 
 
 async def test_it_is_measured_on_answers_with_and_without() -> None:
     with Scripted() as server:
-        told = await measured(server.address, ["one", "two"])
+        told = await measure_speedup(server.address, ["one", "two"])
         modes = [request.speculation.mode for request in server.requests]
         assert not any(request.speculation.continuations for request in server.requests)
-    assert "times as fast as without" in told
+    assert "× plain decoding" in told
     assert len(modes) == 4
     assert modes[0] != modes[1]
 
 
 async def test_nobody_to_ask_is_no_error() -> None:
-    assert (await measured("127.0.0.1:1", ["one"])).startswith("not measured: no server took the request")
+    assert (await measure_speedup("127.0.0.1:1", ["one"])).startswith("not measured: no server took the request")
 
 
 def test_active_drafters_are_listed() -> None:

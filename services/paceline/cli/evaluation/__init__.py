@@ -1,1 +1,1 @@
-"""Reports on drafters, for `paceline eval` and `paceline up --demo`."""
+"""Reports and plots for ``paceline eval`` and ``paceline up --demo``."""

@@ -1,1 +1,1 @@
-"""Commands about how many workers there should be."""
+"""Capacity planning and autoscaling commands."""

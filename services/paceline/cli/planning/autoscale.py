@@ -10,24 +10,38 @@ import yaml
 from paceline.autoscaler.__main__ import main
 from paceline.autoscaler.followers import followers
 from paceline.autoscaler.settings import AutoscalerConfig
-from paceline.cli.errors import told
+from paceline.cli.errors import handle_cli_errors
 from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.config import load
 
 
 @click.command("autoscale")
-@click.option("--config", metavar="FILE", help="YAML; `python -m paceline.autoscaler --help` lists its fields.")
-@click.option("--set", "overrides", metavar="KEY=VALUE", multiple=True, help="One field, dotted; repeatable.")
-@click.option("--dry-run", is_flag=True, help="Tell what would be done, and change nothing: mode `export`.")
-@click.option("--print-keda", "prometheus", metavar="PROMETHEUS_URL", help="Print ScaledObjects that follow a dry run.")
-@click.option("--print-hpa", is_flag=True, help="Print HorizontalPodAutoscalers that do.")
-@told
+@click.option(
+    "--config", metavar="FILE", help="YAML configuration file; `python -m paceline.autoscaler --help` lists its keys."
+)
+@click.option(
+    "--set",
+    "overrides",
+    metavar="KEY=VALUE",
+    multiple=True,
+    help="Override a configuration key, given as a dotted path. Repeatable.",
+)
+@click.option("--dry-run", is_flag=True, help="Report scaling decisions without applying them (sets mode=export).")
+@click.option(
+    "--print-keda",
+    "prometheus",
+    metavar="PROMETHEUS_URL",
+    help="Print KEDA ScaledObjects that apply the decisions of a dry run.",
+)
+@click.option("--print-hpa", is_flag=True, help="Print HorizontalPodAutoscalers that apply the decisions of a dry run.")
+@handle_cli_errors
 def command(
     *, config: str | None, overrides: tuple[str, ...], dry_run: bool, prometheus: str | None, print_hpa: bool
 ) -> None:
-    """Scale a pool of verifiers and one of draft workers together, on Kubernetes, and say why.
+    """Autoscale a verifier pool and a draft worker pool together on Kubernetes, logging each decision's reason.
 
-    The chart runs it for pools whose scaling.owner is `autoscaler`. `paceline simulate` tries it on a trace first.
+    The Helm chart runs this for pools whose scaling.owner is `autoscaler`. Use `paceline simulate` to test it on a
+    trace first.
     """
     if prometheus or print_hpa:
         objects = list(followers(load(AutoscalerConfig, config, overrides), prometheus or ""))
@@ -35,5 +49,5 @@ def command(
             raise InvalidRequest("verifiers.deployment", expected="a Deployment's name", got="")
         click.echo(yaml.safe_dump_all(objects), nl=False)
         return
-    settings = [f"--set={each}" for each in (*overrides, *["mode=export"] * dry_run)]
+    settings = [f"--set={override}" for override in (*overrides, *["mode=export"] * dry_run)]
     sys.exit(main([*settings, *([f"--config={config}"] if config else [])]))

@@ -14,9 +14,9 @@ import click
 import yaml
 from paceline_client import AsyncClient
 
-from paceline.cli.asking import read_prompts
-from paceline.cli.errors import Failure, require, told
-from paceline.cli.terminal.progress import showing
+from paceline.cli.errors import Failure, handle_cli_errors, require
+from paceline.cli.prompts import read_prompts
+from paceline.cli.terminal.progress import percent_progress
 from paceline.cli.terminal.table import table
 from paceline.runtime.config import field_help, load
 from paceline.scaling.settings import Profile
@@ -39,30 +39,56 @@ COLUMNS = {
 _PATH = click.Path(path_type=Path)
 
 
-@click.command("simulate", epilog=f"\b\nFields of a question:\n{field_help(WhatIf)}")
+@click.command("simulate", epilog=f"\b\nKeys of the scenario file:\n{field_help(WhatIf)}")
 @click.argument("question", required=False, metavar="[QUESTION.yaml]")
-@click.option("--set", "overrides", metavar="KEY=VALUE", multiple=True, help="One field, dotted; repeatable.")
-@click.option("--explain", is_flag=True, help="Print the autoscaler's decisions, of the chosen variant.")
-@click.option("--plots", type=_PATH, metavar="FOLDER", help="Draw the variants, and the chosen one over time.")
-@click.option("--values", type=_PATH, metavar="FILE", help="Write the chart's values for the chosen variant.")
-@click.option("--json", "as_json", is_flag=True, help="Print all figures as JSON; null is never.")
-@click.option("--measure", "prompts", type=_PATH, metavar="PROMPTS", help="Instead, print a running cluster's profile.")
-@click.option("--address", help="Of that cluster. [default: $PACELINE_ADDRESS, or this machine's]")
-@told
+@click.option(
+    "--set",
+    "overrides",
+    metavar="KEY=VALUE",
+    multiple=True,
+    help="Override a scenario key, given as a dotted path. Repeatable.",
+)
+@click.option("--explain", is_flag=True, help="Print the autoscaler's decisions for the chosen variant.")
+@click.option(
+    "--plots",
+    type=_PATH,
+    metavar="FOLDER",
+    help="Write plots of all variants, and a timeline of the chosen one, to FOLDER.",
+)
+@click.option("--values", type=_PATH, metavar="FILE", help="Write Helm values for the chosen variant to FILE.")
+@click.option("--json", "as_json", is_flag=True, help="Print all results as JSON; null stands for infinity.")
+@click.option(
+    "--measure",
+    "prompts",
+    type=_PATH,
+    metavar="PROMPTS",
+    help="Profile a running cluster with these prompts instead of simulating.",
+)
+@click.option(
+    "--address", help="gRPC address of the cluster to profile. [default: $PACELINE_ADDRESS or 127.0.0.1:9000]"
+)
+@handle_cli_errors
 def command(
-    *, question: str | None, overrides: tuple[str, ...], explain: bool, plots: Path | None, values: Path | None,
-    as_json: bool, prompts: Path | None, address: str | None,
-) -> None:  # fmt: skip
-    """Replay requests on a simulated cluster: what would they see, and what would it cost?
+    *,
+    question: str | None,
+    overrides: tuple[str, ...],
+    explain: bool,
+    plots: Path | None,
+    values: Path | None,
+    as_json: bool,
+    prompts: Path | None,
+    address: str | None,
+) -> None:
+    """Estimate latency and cost by replaying requests on a simulated cluster.
 
-    Of the variants of a sweep, the cheapest that meets the targets is chosen. Latencies are in milliseconds. Ctrl-C
-    prints the variants that are done.
+    QUESTION.yaml describes the scenario. In a sweep, the cheapest variant that meets the latency targets is chosen.
+    Latencies are in milliseconds. Ctrl-C prints the variants that have finished.
     """
-    asked = load(WhatIf, question, overrides, option="QUESTION")
+    what_if = load(WhatIf, question, overrides, option="QUESTION")
     if prompts is not None:
         texts = [turns[0] for domain in read_prompts(prompts).values() for turns in domain]
-        click.echo("measuring: 30 answers, alone and together", err=True)
-        profile = asyncio.run(_measured(address, texts, max(2, asked.profile.k)))
+        click.echo("measuring: 30 completions, sequential and concurrent", err=True)
+        profile = asyncio.run(_measure_profile(address, texts, max(2, what_if.profile.k)))
         click.echo(
             yaml.safe_dump({"profile": profile.model_dump(mode="json", exclude_unset=True)}, default_flow_style=None),
             nl=False,
@@ -70,52 +96,53 @@ def command(
         return
     if plots is not None:
         require("matplotlib", extra="eval")
-    answers = _answers(asked, _print_json if as_json else _print_table)
-    chosen = asked.cheapest(answers)
-    shown = chosen or max(answers, key=lambda name: answers[name].figures()["attainment_%"])
-    for moment, decision in answers[shown].decisions if explain else ():
-        click.echo(f"{moment:6.0f} s  {decision}", err=as_json)
-    for path in importlib.import_module("paceline.simulator.plots").draw(answers, shown, plots) if plots else ():
-        click.echo(f"drawn: {path}", err=True)
-    click.echo(f"the cheapest in which {asked.attainment:g} % meet the targets: {chosen or 'none'}", err=True)
+    results = _run_variants(what_if, _print_json if as_json else _print_table)
+    chosen = what_if.cheapest(results)
+    shown = chosen or max(results, key=lambda name: results[name].figures()["attainment_%"])
+    for time_s, decision in results[shown].decisions if explain else ():
+        click.echo(f"{time_s:6.0f} s  {decision}", err=as_json)
+    for path in importlib.import_module("paceline.simulator.plots").draw(results, shown, plots) if plots else ():
+        click.echo(f"written: {path}", err=True)
+    click.echo(f"cheapest variant with {what_if.attainment:g} % SLO attainment: {chosen or 'none'}", err=True)
     if values is not None:
         if chosen is None:
-            raise Failure(f"{values} is not written; sweep over more workers, or lower `attainment`")
-        values.write_text(yaml.safe_dump(helm_values(answers[chosen].scenario), default_flow_style=None))
+            raise Failure(f"{values} was not written; sweep over more workers, or lower `attainment`")
+        values.write_text(yaml.safe_dump(helm_values(results[chosen].scenario), default_flow_style=None))
 
 
-async def _measured(address: str | None, prompts: list[str], k: int) -> Profile:
+async def _measure_profile(address: str | None, prompts: list[str], k: int) -> Profile:
     async with AsyncClient(address) as client:
         return await measure(client, prompts, k=k)
 
 
-def _answers(asked: WhatIf, tell: Callable[[Mapping[str, Simulated]], None]) -> dict[str, Simulated]:
-    variants, answers = dict(asked.variants()), dict[str, Simulated]()
+def _run_variants(what_if: WhatIf, report: Callable[[Mapping[str, Simulated]], None]) -> dict[str, Simulated]:
+    variants = dict(what_if.variants())
+    results: dict[str, Simulated] = {}
     try:
-        with showing() as show:
+        with percent_progress() as show:
 
             def progress(name: str, share: float) -> None:
-                show(name, int(100 * (len(answers) + share)), 100 * len(variants))
+                show(name, int(100 * (len(results) + share)), 100 * len(variants))
 
             for name, scenario in variants.items():
-                answers[name] = simulate(scenario, progress=partial(progress, name))
+                results[name] = simulate(scenario, progress=partial(progress, name))
     finally:
-        if answers:
-            tell(answers)
-    return answers
+        if results:
+            report(results)
+    return results
 
 
-def _print_table(answers: Mapping[str, Simulated]) -> None:
+def _print_table(results: Mapping[str, Simulated]) -> None:
     rows = [["", *COLUMNS.values()]]
-    for name, answer in answers.items():
-        figures = map(answer.figures().__getitem__, COLUMNS)
+    for name, result in results.items():
+        figures = map(result.figures().__getitem__, COLUMNS)
         rows.append([name, *("never" if math.isinf(x) else f"{x:.0f}" if x >= 100 else f"{x:.3g}" for x in figures)])
     click.echo(table(rows))
 
 
-def _print_json(answers: Mapping[str, Simulated]) -> None:
+def _print_json(results: Mapping[str, Simulated]) -> None:
     finite = {
-        name: {key: x if math.isfinite(x) else None for key, x in each.figures().items()}
-        for name, each in answers.items()
+        name: {key: x if math.isfinite(x) else None for key, x in result.figures().items()}
+        for name, result in results.items()
     }
     click.echo(json.dumps(finite, indent=2))

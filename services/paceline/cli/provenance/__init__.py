@@ -1,1 +1,1 @@
-"""Commands about answers that were given: who wrote them, and under which rules."""
+"""Commands that inspect past requests: token provenance, failures and guardrails."""

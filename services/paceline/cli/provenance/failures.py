@@ -9,28 +9,28 @@ import click
 import yaml
 
 from paceline.audit.reading import answers_to
-from paceline.cli.errors import told
-from paceline.cli.provenance import showing
+from paceline.cli.errors import handle_cli_errors
+from paceline.cli.provenance import render
 from paceline.cli.terminal.table import table
 
 
 @click.command("failures")
 @click.argument("request_id", required=False)
-@showing.folder_option
-@showing.since_option
-@showing.tenant_option
-@showing.json_option
-@told
+@render.folder_option
+@render.since_option
+@render.tenant_option
+@render.json_option
+@handle_cli_errors
 def command(*, request_id: str | None, folder: Path, since: str | None, tenant: str | None, as_json: bool) -> None:
-    """List the requests that ended with an error, or tell all that is known of one. `paceline replay` asks it again."""
+    """List failed requests, or show one in detail. Use `paceline replay` to rerun it."""
     if not request_id:
-        showing.print_list(
-            (each for each in showing.listed(folder, since, tenant) if "error" in each.end), as_json=as_json
+        render.print_list(
+            (each for each in render.list_requests(folder, since, tenant) if "error" in each.end), as_json=as_json
         )
         return
     for answer in answers_to(folder, request_id, tenant):
         if as_json:
-            click.echo(json.dumps(showing.plain_values(answer)))
+            click.echo(json.dumps(render.to_json(answer)))
         else:
-            click.echo(table([*showing.facts(answer), ("tokens", len(answer.tokens()))]))
+            click.echo(table([*render.summary_rows(answer), ("tokens", len(answer.tokens()))]))
             click.echo(f"\n{yaml.safe_dump({'router': answer.router.get('config')}, default_flow_style=None)}")

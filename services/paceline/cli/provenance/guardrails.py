@@ -10,8 +10,8 @@ import click
 
 from paceline.audit.reading import AuditedAnswer, events
 from paceline.audit.records import Record
-from paceline.cli.errors import told
-from paceline.cli.provenance import showing
+from paceline.cli.errors import handle_cli_errors
+from paceline.cli.provenance import render
 from paceline.cli.terminal.table import table
 from paceline.guardrails.detectors import Reading
 from paceline.guardrails.guardrails import Guardrails, Ruling
@@ -23,40 +23,42 @@ _COLUMNS = ("name", "signal", "limit", "drafter", "tenant", "domain", "action")
 
 @click.group("guardrails")
 def command() -> None:
-    """Check a file of guardrails, and try it on recorded traffic before it goes live."""
+    """Validate a guardrails file and test it against recorded traffic before deploying it."""
 
 
 @command.command("check")
 @click.argument("file")
-@told
+@handle_cli_errors
 def check(file: str) -> None:
-    """Tell whether routers would take FILE, and under which version and hash."""
+    """Validate FILE as a router would, and print its version, hash and rules."""
     book = read_rules(file)
     click.echo(f"{book.label}{', a dry run' * book.dry_run}")
     if book.rules:
         click.echo(table([_COLUMNS, *([getattr(rule, name) for name in _COLUMNS] for rule in book.rules)]))
     for each in book.canaries:
-        click.echo(f"canary: {each.share:.0%} of the sessions for {each.candidate}, beside {each.incumbent}")
+        click.echo(f"canary: {each.share:.0%} of sessions use {each.candidate} instead of {each.incumbent}")
 
 
 @command.command("test")
 @click.argument("file")
-@click.option("--against", type=click.Path(path_type=Path), required=True, metavar="AUDIT", help="A log's folder.")
-@showing.since_option
-@told
-def try_out(*, file: str, against: Path, since: str | None) -> None:
-    """Print what FILE would have decided. The traffic stays as it was: no action changes what follows it."""
+@click.option(
+    "--against", type=click.Path(path_type=Path), required=True, metavar="AUDIT", help="Audit log folder to replay."
+)
+@render.since_option
+@handle_cli_errors
+def test_rules(*, file: str, against: Path, since: str | None) -> None:
+    """Print the decisions that FILE would have made. Its actions do not alter the replayed traffic."""
     readings = fired = 0
-    for moment, rulings in replayed(read_rules(file), against, showing.moment_of(since)):
+    for time_s, rulings in replayed(read_rules(file), against, render.parse_since(since)):
         readings += 1
         for ruling in rulings:
             fired += ruling.event == "fired"
-            click.echo(f"{showing.when(moment)}  {ruling}")
-    click.echo(f"rounds and answers: {readings}; rules fired: {fired}")
+            click.echo(f"{render.format_time(time_s)}  {ruling}")
+    click.echo(f"rounds and requests: {readings}; rules fired: {fired}")
 
 
 def replayed(book: RuleBook, folder: Path, since: float = 0.0) -> Iterator[tuple[float, list[Ruling]]]:
-    """For every round and answer its time and its rulings; each router has guardrails of its own."""
+    """Yield the time and rulings of each round and finished request. Each router has its own guardrail state."""
     routers: dict[str, Guardrails] = defaultdict(Guardrails)
     for answer, record in events(folder, lambda request: request["time"] >= since):
         guardrails = routers[answer.router.get("router", "")]
@@ -67,13 +69,22 @@ def replayed(book: RuleBook, folder: Path, since: float = 0.0) -> Iterator[tuple
 
 
 def _reading(answer: AuditedAnswer, record: Record) -> Reading:
-    request, drafter = answer.request, record.get("drafter") or answer.pairing.get("drafter", "")
+    request = answer.request
+    drafter = record.get("drafter") or answer.pairing.get("drafter", "")
     scope = Scope(answer.pairing.get("draft_model", ""), request["model"], request["tenant"], request["domain"])
     if record["kind"] == "end":
         return Reading(record["session"], scope, drafter, failed=record.get("fault", False))
-    (drafted, verified, accepted), permille = record.get("drafts", (0, 0, 0)), record.get("permille")
+    drafted, verified, accepted = record.get("drafts", (0, 0, 0))
+    permille = record.get("permille")
     return Reading(
-        record["session"], scope, drafter, record.get("proposer", ""), drafted, verified, accepted,
-        len(record["sources"]), permille[0] / 1000 if permille else None,
+        record["session"],
+        scope,
+        drafter,
+        record.get("proposer", ""),
+        drafted,
+        verified,
+        accepted,
+        len(record["sources"]),
+        permille[0] / 1000 if permille else None,
         record["us"] / 1e6 if record["index"] > request["resumed_at"] else 0.0,
-    )  # fmt: skip
+    )

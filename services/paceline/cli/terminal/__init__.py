@@ -1,1 +1,1 @@
-"""How commands write to people: colours, progress, sizes in words."""
+"""Terminal output helpers: colours, progress bars, tables and byte sizes."""

@@ -1,8 +1,8 @@
-"""Which part of an answer came from whom, in colour.
+"""Colours generated text by token source.
 
-A round's text arrives in one piece, while its tokens may have different sources. With as many words as tokens each
-token is a word; otherwise where one source ends and the next begins is estimated from the share of tokens, at a
-word's beginning. Counts (the closing line, ``--json``) never depend on it.
+A round's text arrives in one piece, but its tokens may have different sources. If the word and token counts match, each
+word is one token. Otherwise each boundary is estimated from the fraction of tokens and moved to the start of a word.
+Counts in the summary line and in ``--json`` never depend on this estimate.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def use_color(*, terminal: bool, wanted: bool, environ: Mapping[str, str]) -> bo
 
 
 def split(text: str, sources: Sequence[TokenSource]) -> list[Piece]:
-    """Share a text out to the sources of its tokens; the pieces joined are the text."""
+    """Split text by the sources of its tokens. The pieces concatenate to the original text."""
     if not text or not sources:
         return [(text, TokenSource.UNKNOWN)] if text else []
     starts = list(itertools.accumulate((len(word) for word in _WORD.findall(text)), initial=0))[:-1]
@@ -54,7 +54,7 @@ def split(text: str, sources: Sequence[TokenSource]) -> list[Piece]:
 
 
 def _boundary(length: int, starts: Sequence[int], begin: int, done: int, total: int) -> int:
-    """Where the first ``done`` of ``total`` tokens end."""
+    """Return the character offset at which the first ``done`` of ``total`` tokens end."""
     if len(starts) == total:
         return starts[done]
     wanted = round(length * done / total)
@@ -62,21 +62,20 @@ def _boundary(length: int, starts: Sequence[int], begin: int, done: int, total: 
     return min(inside, key=lambda start: abs(start - wanted)) if inside else max(begin, wanted)
 
 
-class Painter:
-    """Turns an answer's chunks into pieces to print."""
+class SourceColorizer:
+    """Converts streamed chunks to coloured text."""
 
     def __init__(self, *, color: bool) -> None:
         self.color = color
-        self._waiting: list[TokenSource] = []  # of tokens whose text is still held back by the server
+        self._waiting: list[TokenSource] = []  # sources of tokens whose text the server has not sent yet
 
     def paint(self, chunk: Chunk) -> str:
-        """A chunk's text, styled."""
         if not self.color:
             return chunk.text
         return "".join(_style(text, source) for text, source in self.pieces(chunk))
 
     def pieces(self, chunk: Chunk) -> Iterator[Piece]:
-        """A chunk's text by source."""
+        """Split a chunk's text by token source."""
         self._waiting += [token.source for token in chunk.tokens]
         if chunk.text:
             yield from split(chunk.text, self._waiting)
@@ -84,7 +83,6 @@ class Painter:
 
 
 def legend() -> str:
-    """What the colours mean, in the colours."""
     return " · ".join(_style(label, source) for source, label in _LABELS.items())
 
 

@@ -1,4 +1,4 @@
-"""Bars on standard error, where somebody watches."""
+"""Progress bars on stderr, shown only on a terminal."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from rich.progress import (
     TaskProgressColumn,
     TextColumn,
     TimeRemainingColumn,
-)  # fmt: skip
+)
 
 Step = Callable[[], object]
 Show = Callable[[str, int, int], object]
-"""Takes what is being done, how much of it is done, and of how much."""
+"""Takes a description, the amount completed and the total."""
 
 
 @contextmanager
-def counting(what: str, total: int) -> Iterator[Step]:
-    """So many things are done in the block, each of which is told."""
+def count_progress(description: str, total: int) -> Iterator[Step]:
+    """Show a bar for ``total`` items, and yield a callback that advances it by one."""
     with _bar(MofNCompleteColumn()) as bar:
-        task = bar.add_task(what, total=total)
+        task = bar.add_task(description, total=total)
         yield lambda: bar.advance(task)
 
 
 @contextmanager
-def showing() -> Iterator[Show]:
-    """What is done in the block tells by itself how far it is, one thing after the other."""
+def percent_progress() -> Iterator[Show]:
+    """Show a percentage bar, and yield a callback that sets its description and progress."""
     with _bar(TaskProgressColumn()) as bar:
         task = bar.add_task("", total=None)
-        yield lambda what, done, total: bar.update(task, description=what, completed=done, total=total)
+        yield lambda description, done, total: bar.update(task, description=description, completed=done, total=total)
 
 
 def _bar(amount: ProgressColumn) -> Progress:

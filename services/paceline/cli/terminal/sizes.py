@@ -1,4 +1,4 @@
-"""Sizes: of models, by name or folder, and of data, in words."""
+"""Model dimensions by name or folder, and byte size formatting."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from paceline.nouns.errors import InvalidRequest
 
 @dataclass(frozen=True, slots=True)
 class ModelSize:
-    """What decides how much is kept of each of a model's tokens."""
+    """The dimensions that determine how many bytes are stored per token."""
 
     layers: int
-    width: int  # of hidden states
-    kv_width: int  # numbers that a layer keeps as keys, and as many again as values; 0 if that is not known
+    width: int  # hidden size
+    kv_width: int  # KV heads times head size; 0 if unknown
 
 
-_KNOWN = {
+_BUILTIN_MODELS = {
     "demo": ModelSize(30, 576, 192),
     "HuggingFaceTB/SmolLM2-135M-Instruct": ModelSize(30, 576, 192),
     "HuggingFaceTB/SmolLM2-360M-Instruct": ModelSize(32, 960, 320),
@@ -37,39 +37,36 @@ _KNOWN = {
     "meta-llama/Llama-3.3-70B-Instruct": ModelSize(80, 8192, 1024),
     "mistralai/Mistral-7B-Instruct-v0.3": ModelSize(32, 4096, 1024),
 }
-KNOWN = ", ".join(_KNOWN)
+BUILTIN_MODEL_NAMES = ", ".join(_BUILTIN_MODELS)
 
 
-def model_size(name: str, instead: str) -> ModelSize:
-    """Of a model that is well known or a folder here; nothing is fetched.
+def model_size(name: str, fallback_option: str) -> ModelSize:
+    """Return the dimensions of a built-in model or a local folder, without downloading anything.
 
-    Raises InvalidRequest for any other, and for a folder whose config.json does not say.
-
-    Args:
-        instead: the option that tells what is asked for without a model.
+    Raises InvalidRequest for other names and for an incomplete config.json. The error suggests ``fallback_option``.
     """
-    if name in _KNOWN:
-        return _KNOWN[name]
+    if name in _BUILTIN_MODELS:
+        return _BUILTIN_MODELS[name]
     path = Path(name).expanduser() / "config.json"
     try:
         fields = json.loads(path.read_bytes())
         text = fields.get("text_config") or fields
         return ModelSize(int(text["num_hidden_layers"]), int(text["hidden_size"]), _kv_width(text))
     except OSError as error:
-        expected = f"a folder with config.json, or one of {KNOWN}"
-        raise InvalidRequest("model", expected=expected, got=name, hint=f"or give {instead}") from error
+        expected = f"a folder with config.json, or one of {BUILTIN_MODEL_NAMES}"
+        raise InvalidRequest("model", expected=expected, got=name, hint=f"or give {fallback_option}") from error
     except (ValueError, KeyError, TypeError, AttributeError, ZeroDivisionError) as error:
         raise InvalidRequest(str(path), expected="num_hidden_layers and hidden_size", got=repr(error)) from error
 
 
 def _kv_width(text: dict[str, Any]) -> int:
     heads = text.get("num_attention_heads")
-    if not heads or text.get("kv_lora_rank"):  # which keeps something else than keys and values
+    if not heads or text.get("kv_lora_rank"):  # latent attention does not cache plain keys and values
         return 0
     return int(text.get("num_key_value_heads") or heads) * int(text.get("head_dim") or text["hidden_size"] // heads)
 
 
-def in_words(count: float) -> str:
-    """Bytes in the decimal unit that leaves one to three digits before the point."""
+def format_bytes(count: float) -> str:
+    """Format a byte count in the decimal unit that leaves one to three digits before the point."""
     unit = min(4, max(0, (len(str(int(count))) - 1) // 3))
     return f"{count / 1000**unit:.3g} {('B', 'KB', 'MB', 'GB', 'TB')[unit]}"

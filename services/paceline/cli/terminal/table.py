@@ -1,4 +1,4 @@
-"""Columns of plain text, which pipes can take apart and no terminal takes for commands."""
+"""Plain-text tables that are easy to parse in a pipe and contain no terminal control sequences."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 
 def printable(text: str, allowed: str = "") -> str:
-    """With control characters spelled out, but for those allowed."""
+    """Escape control characters, except those in ``allowed``."""
     return "".join(each if each.isprintable() or each in allowed else ascii(each)[1:-1] for each in text)
 
 

@@ -1,4 +1,4 @@
-"""Commands that compute with torch, which the command line never loads: its process becomes theirs."""
+"""Runs commands that need torch as separate programs, so that the CLI itself never imports it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NoReturn
 from paceline.cli.errors import require
 
 
-def become(module: str, arguments: Sequence[str]) -> NoReturn:
-    """Replace this process, whatever it was, by ``python -m module arguments``; signals and exit code are its own."""
+def exec_module(module: str, arguments: Sequence[str]) -> NoReturn:
+    """Replace this process with ``python -m module arguments``, which then owns signals and the exit code."""
     require("torch", "transformers", extra="train")
     os.execv(sys.executable, [sys.executable, "-m", module, *arguments])  # noqa: S606

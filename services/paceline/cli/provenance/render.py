@@ -1,4 +1,4 @@
-"""An audited answer for people, in a terminal and as a page. All that callers or models wrote is escaped."""
+"""Renders audited requests for the terminal and as HTML. All text from clients and models is escaped."""
 
 from __future__ import annotations
 
@@ -30,40 +30,47 @@ pre{white-space:pre-wrap;font-size:1.1rem} th,td{text-align:left;vertical-align:
 """
 
 folder_option = click.option(
-    "--folder", type=click.Path(path_type=Path), required=True, envvar="PACELINE_AUDIT", metavar="FOLDER",
-    help="The routers' audit.folder. [default: $PACELINE_AUDIT]",
-)  # fmt: skip
-since_option = click.option("--since", metavar="TIME", help="As 30m, 2h, 7d, or 2026-12-24T18:00 (UTC).")
-tenant_option = click.option("--tenant", help="Only this one's.")
-json_option = click.option("--json", "as_json", is_flag=True, help="A line of JSON for each.")
+    "--folder",
+    type=click.Path(path_type=Path),
+    required=True,
+    envvar="PACELINE_AUDIT",
+    metavar="FOLDER",
+    help="Audit log folder (the routers' audit.folder). [default: $PACELINE_AUDIT]",
+)
+since_option = click.option(
+    "--since", metavar="TIME", help="Only include requests since this time: 30m, 2h, 7d or 2026-12-24T18:00 (UTC)."
+)
+tenant_option = click.option("--tenant", help="Filter by tenant.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 
 
-def when(moment: float) -> str:
-    return f"{datetime.fromtimestamp(moment, UTC):%Y-%m-%d %H:%M:%S}"
+def format_time(time_s: float) -> str:
+    return f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%d %H:%M:%S}"
 
 
-def moment_of(since: str | None) -> float:
-    """Unix time. Raises InvalidRequest."""
+def parse_since(since: str | None) -> float:
+    """Parse a --since value to Unix time. Raises InvalidRequest."""
     if not since:
         return 0.0
     if ago := re.fullmatch(r"(\d{1,9})([smhd])", since):
         return time.time() - int(ago[1]) * _UNITS_S[ago[2]]
     try:
-        moment = datetime.fromisoformat(since)
+        time_s = datetime.fromisoformat(since)
     except ValueError:
-        raise InvalidRequest("--since", expected="30m, 2h, 7d, or a time as 2026-12-24T18:00", got=since) from None
-    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+        raise InvalidRequest("--since", expected="30m, 2h, 7d, or a time such as 2026-12-24T18:00", got=since) from None
+    return time_s.replace(tzinfo=time_s.tzinfo or UTC).timestamp()
 
 
-def listed(folder: Path, since: str | None, tenant: str | None) -> Iterator[AuditedAnswer]:
-    """Requests without their rounds, as they end; then those that never did."""
-    first, under_way = moment_of(since), {}
+def list_requests(folder: Path, since: str | None, tenant: str | None) -> Iterator[AuditedAnswer]:
+    """Yield requests, without their rounds, in order of completion, followed by those that never finished."""
+    first = parse_since(since)
+    running = {}
     found = events(folder, lambda each: each["time"] >= first and tenant in {None, each["tenant"]}, rounds=False)
     for answer, record in found:
-        under_way[id(answer)] = answer
+        running[id(answer)] = answer
         if record["kind"] == "end":
-            yield under_way.pop(id(answer))
-    yield from under_way.values()
+            yield running.pop(id(answer))
+    yield from running.values()
 
 
 def print_list(answers: Iterable[AuditedAnswer], *, as_json: bool) -> None:
@@ -71,34 +78,35 @@ def print_list(answers: Iterable[AuditedAnswer], *, as_json: bool) -> None:
     for each in answers:
         count += 1
         who = (each.request[name] for name in ("request_id", "tenant", "model"))
-        line = "  ".join((when(each.request["time"]), *who, each.outcome, each.end.get("message", "")))
+        line = "  ".join((format_time(each.request["time"]), *who, each.outcome, each.end.get("message", "")))
         click.echo(json.dumps({"request": each.request, "end": each.end}) if as_json else printable(line.rstrip()))
     click.echo(f"requests: {count}", err=True)
 
 
-def plain_values(answer: AuditedAnswer) -> dict[str, Any]:
+def to_json(answer: AuditedAnswer) -> dict[str, Any]:
     parts = {name: getattr(answer, name) for name in ("request", "resumes", "end", "decisions", "router")}
     return parts | {"tokens": list(map(asdict, answer.tokens()))}
 
 
-def facts(answer: AuditedAnswer) -> list[tuple[str, str]]:
-    request, tokens = answer.request, answer.tokens()
+def summary_rows(answer: AuditedAnswer) -> list[tuple[str, str]]:
+    request = answer.request
+    tokens = answer.tokens()
     names = ("request_id", "tenant", "model", "choice", "domain", "prompt_version", "config", "guardrails", "trace_id")
     pairings = dict.fromkeys(" ".join(f"{k}={v[:40]}" for k, v in each.items() if v) for _, each in answer.rounds)
     found = [
         *((name.replace("_", " "), request[name]) for name in names),
-        ("time", f"{when(request['time'])} UTC, paceline {answer.router.get('version')}"),
+        ("time", f"{format_time(request['time'])} UTC, paceline {answer.router.get('version')}"),
         ("options", " ".join(f"{name}={each}" for name, each in request["options"].items())),
         ("prompt", request.get("text") or request.get("messages") or request["prompt_hash"]),
         ("kept", request["content"]),
         *(("paired", each) for each in pairings),
-        *(("resumed", f"{when(each['time'])} at token {each['resumed_at']}") for each in answer.resumes),
+        *(("resumed", f"{format_time(each['time'])} at token {each['resumed_at']}") for each in answer.resumes),
         *(("guardrail", f"{each['rule']} {each['event']}: {each['words']}") for each in answer.decisions),
         *(("call", json.dumps(each)) for each in answer.end.get("calls", ())),
         ("lossy", any(each.get("lossy") for each, _ in answer.rounds)),
         ("tokens not in this log", tokens[-1].index + 1 - len(tokens) if tokens else 0),
         ("outcome", f"{answer.outcome} {answer.end.get('message', '')}"),
-        ("answer hash", tokens and answer.end.get("answer_hash")),
+        ("output hash", tokens and answer.end.get("answer_hash")),
     ]
     return [(name, str(value)) for name, value in found if value]
 
@@ -109,33 +117,34 @@ def _cells(token: AuditedToken) -> list[str]:
     return ["" if each is None else str(each) for each in values]
 
 
-def _spelled(token: AuditedToken) -> str:
+def _display_text(token: AuditedToken) -> str:
     return token.text if token.text is not None else "▪" if token.id is None else f"‹{token.id}›"
 
 
-def print_answer(answer: AuditedAnswer) -> None:
-    click.echo(table(facts(answer)))
+def print_request(answer: AuditedAnswer) -> None:
+    click.echo(table(summary_rows(answer)))
     if tokens := answer.tokens():
-        text = "".join(click.style(printable(_spelled(t), "\n\t"), COLORS[TokenSource(t.source)]) for t in tokens)
+        text = "".join(click.style(printable(_display_text(t), "\n\t"), COLORS[TokenSource(t.source)]) for t in tokens)
         click.echo(f"\n{text}\n\n{legend()}\n\n{table([COLUMNS, *map(_cells, tokens)])}\n")
 
 
-def page(answers: Sequence[AuditedAnswer]) -> str:
-    """That needs no other file, and runs no script."""
+def html_page(answers: Sequence[AuditedAnswer]) -> str:
+    """Render a self-contained HTML page without scripts."""
 
     def rows(cells: Iterable[Sequence[str]], tag: str = "td") -> str:
         return "".join(f"<tr>{''.join(f'<{tag}>{escape(each)}' for each in row)}\n" for row in cells)
 
-    key, parts = " ".join(f'<span class="{each.value}">{each.value}</span>' for each in COLORS), [_PAGE]
+    key = " ".join(f'<span class="{each.value}">{each.value}</span>' for each in COLORS)
+    parts = [_PAGE]
     for answer in answers:
         tokens = answer.tokens()
         text = (
-            f'<span class="{t.source}" title="{t.index}: {escape(t.model)}">{escape(_spelled(t))}</span>'
+            f'<span class="{t.source}" title="{t.index}: {escape(t.model)}">{escape(_display_text(t))}</span>'
             for t in tokens
         )
         parts += [
             f"<h1>{escape(answer.request['request_id'])}</h1><p>{key}</p><pre>{''.join(text)}</pre>",
-            f"<table>{rows(facts(answer))}</table><h2>Tokens</h2>",
+            f"<table>{rows(summary_rows(answer))}</table><h2>Tokens</h2>",
             f"<table>{rows([COLUMNS], 'th')}{rows(map(_cells, tokens))}</table>",
         ]
     return "\n".join(parts)

@@ -1,4 +1,4 @@
-"""What a router's metrics say about speculation, all its replicas together."""
+"""Speculation statistics from a router's metrics, summed over its replicas."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ from paceline.telemetry.exposition import samples
 
 
 @dataclass(frozen=True, slots=True)
-class Drafts:
-    """What became of drafts since the routers started: one drafter's, or everybody's."""
+class DraftCounters:
+    """Draft counters since router startup, for one drafter or for all."""
 
-    rounds: float = 0.0  # that verified some
-    committed: float = 0.0  # tokens of these rounds
+    rounds: float = 0.0  # rounds that verified at least one draft token
+    committed: float = 0.0  # tokens committed in those rounds
     accepted: float = 0.0
     rejected: float = 0.0
 
     @property
     def tau(self) -> float | None:
-        """The accepted length; None before the first."""
+        """Mean accepted length, or None if no round has been verified."""
         return self.committed / self.rounds if self.rounds else None
 
     @property
     def acceptance(self) -> float | None:
-        """Accepted over verified; None before the first."""
+        """Fraction of verified draft tokens that were accepted, or None if there are none."""
         verified = self.accepted + self.rejected
         return self.accepted / verified if verified else None
 
     def as_json(self) -> dict[str, Any]:
-        """Plain values."""
         return {"rounds": self.rounds, "accepted_length": self.tau, "acceptance_rate": self.acceptance}
 
 
 @dataclass(frozen=True, slots=True)
-class Speculating:
-    """One look at a router."""
+class SpeculationStats:
+    """One sample of a router's metrics."""
 
     running: float
     waiting: float
-    committed: float  # tokens, since the routers started
-    drafters: dict[str, Drafts]
+    committed: float  # tokens committed since router startup
+    drafters: dict[str, DraftCounters]
 
     @classmethod
-    def read(cls, text: str) -> Speculating:
-        """Of what ``GET /metrics`` tells."""
-        totals, drafters = defaultdict[str, float](float), dict[str, defaultdict[str, float]]()
+    def read(cls, text: str) -> SpeculationStats:
+        """Parse the response of ``GET /metrics``."""
+        totals = defaultdict[str, float](float)
+        drafters = dict[str, defaultdict[str, float]]()
         for name, labels, value in samples(text):
             totals[name] += value
             if "drafter" in labels:
@@ -58,7 +58,7 @@ class Speculating:
             totals[metrics.WAITING.name],
             totals[metrics.COMMITTED_TOKENS.name],
             {
-                drafter: Drafts(
+                drafter: DraftCounters(
                     counts[metrics.VERIFY_ROUNDS.name],
                     counts[metrics.VERIFY_ROUND_TOKENS.name],
                     counts[f"{drafts}accepted"],
@@ -69,19 +69,21 @@ class Speculating:
         )
 
     @property
-    def drafts(self) -> Drafts:
-        """Everybody's."""
-        each = self.drafters.values()
-        return Drafts(
-            sum(one.rounds for one in each),
-            sum(one.committed for one in each),
-            sum(one.accepted for one in each),
-            sum(one.rejected for one in each),
+    def drafts(self) -> DraftCounters:
+        """Totals over all drafters."""
+        counters = self.drafters.values()
+        return DraftCounters(
+            sum(counter.rounds for counter in counters),
+            sum(counter.committed for counter in counters),
+            sum(counter.accepted for counter in counters),
+            sum(counter.rejected for counter in counters),
         )
 
     def as_json(self, tokens_per_s: float | None) -> dict[str, Any]:
-        """Plain values, with the speed between two looks."""
         return {
-            "running": self.running, "waiting": self.waiting, "tokens_per_s": tokens_per_s, **self.drafts.as_json(),
+            "running": self.running,
+            "waiting": self.waiting,
+            "tokens_per_s": tokens_per_s,
+            **self.drafts.as_json(),
             "drafters": {name: drafts.as_json() for name, drafts in self.drafters.items()},
-        }  # fmt: skip
+        }

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from paceline.cli.asking import read_prompts
+from paceline.cli.prompts import read_prompts
 from paceline.nouns.errors import InvalidRequest
 
 
