@@ -160,7 +160,7 @@ def test_ctrl_c_cancels_prints_what_came_and_exits_130(server: Scripted) -> None
 
 @pytest.mark.parametrize(("variables", "colored"), [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)])
 def test_a_terminal_gets_colours_unless_told_otherwise(
-    server: Scripted, variables: dict[str, str], stdout_uses_color: bool
+    server: Scripted, variables: dict[str, str], colored: bool
 ) -> None:
     leader, follower = pty.openpty()
     environment = {key: value for key, value in os.environ.items() if key != "NO_COLOR"}
@@ -172,9 +172,9 @@ def test_a_terminal_gets_colours_unless_told_otherwise(
     out = os.read(leader, 10_000).decode()
     os.close(leader)
     green_two = "\x1b[32m two\x1b[0m\x1b[33m three\x1b[0m"
-    assert (green_two in out) is stdout_uses_color
-    assert ("\x1b" in out) is stdout_uses_color
-    assert ("accepted draft" in done.stderr.decode()) is stdout_uses_color
+    assert (green_two in out) is colored
+    assert ("\x1b" in out) is colored
+    assert ("accepted draft" in done.stderr.decode()) is colored
 
 
 def test_nobody_there_is_one_line_that_says_what_to_do() -> None:

@@ -68,8 +68,8 @@ def test_plain_text_is_untouched() -> None:
         (True, True, {"TERM": "dumb"}, False),
     ],
 )
-def test_use_color(terminal: bool, wanted: bool, environ: dict[str, str], stdout_uses_color: bool) -> None:
-    assert use_color(terminal=terminal, wanted=wanted, environ=environ) is stdout_uses_color
+def test_use_color(terminal: bool, wanted: bool, environ: dict[str, str], colored: bool) -> None:
+    assert use_color(terminal=terminal, wanted=wanted, environ=environ) is colored
 
 
 def test_the_legend_names_every_source() -> None:
