@@ -65,7 +65,7 @@ def test_it_ends_when_no_session_is_left() -> None:
         ),
         (grpc.StatusCode.UNAUTHENTICATED, "for a reason; give --cluster-token-file"),
         (grpc.StatusCode.UNAVAILABLE, "for a reason; `paceline status` lists the workers' addresses"),
-        (grpc.StatusCode.INTERNAL, "for a reason; its log may say more"),
+        (grpc.StatusCode.INTERNAL, "for a reason; see its log"),
     ],
 )
 def test_a_worker_that_is_not_empty_is_a_failure(failure: grpc.StatusCode, words: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 from click.testing import CliRunner
 from paceline.cli import doctor
@@ -173,3 +175,16 @@ def test_a_check_is_one_line() -> None:
     check = Check(Severity.WARN, "disk", "1.0 GiB free", "free 2 GiB")
     assert doctor.line(check, color=False) == "warn  disk: 1.0 GiB free; free 2 GiB"
     assert "\x1b[33mwarn" in doctor.line(check, color=True)
+
+
+def test_options_match_the_parameters_of_their_commands() -> None:
+    """click passes options by name, so no type checker notices when only one side is renamed."""
+    pending = [paceline.get_command(click.Context(paceline), name) for name in COMMANDS]
+    while pending:
+        command = pending.pop()
+        assert command is not None
+        assert command.callback is not None
+        inspect.signature(command.callback).bind(
+            **{str(param.name): 0 for param in command.params if param.expose_value}
+        )
+        pending += command.commands.values() if isinstance(command, click.Group) else ()

@@ -21,7 +21,10 @@ from paceline.cli.terminal.progress import count_progress
 @render.since_option
 @render.tenant_option
 @click.option(
-    "--verify", "verifies", is_flag=True, help="Check the log for modified or missing records; exit 1 if there are any."
+    "--verify",
+    "verify_log",
+    is_flag=True,
+    help="Check the log for modified or missing records; exit 1 if there are any.",
 )
 @click.option("--anchors", metavar="FOLDER", help="Anchor folder, if the routers set audit.anchors.")
 @click.option(

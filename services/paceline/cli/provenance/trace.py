@@ -27,7 +27,7 @@ _ARRAYS = (
 
 
 @click.command("trace")
-@click.argument("wanted", metavar="REQUEST_ID|TRACE_ID")
+@click.argument("lookup_id", metavar="REQUEST_ID|TRACE_ID")
 @click.option("--jaeger", default="http://127.0.0.1:16686", show_default=True, metavar="URL", help="Jaeger UI URL.")
 @click.option(
     "--since", default="7d", show_default=True, metavar="TIME", help="How far back to search for the request."
