@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 from click.testing import CliRunner
 from paceline.cli import doctor
@@ -79,7 +81,9 @@ def test_a_bug_is_one_line() -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert done.returncode == 1
-    assert done.stderr.startswith("Error: a bug of paceline: ZeroDivisionError: division by zero; PACELINE_TRACEBACK=1")
+    assert done.stderr.startswith(
+        "Error: internal error: ZeroDivisionError: division by zero; set PACELINE_TRACEBACK=1"
+    )
     assert len(done.stderr.splitlines()) == 1
 
 
@@ -111,8 +115,8 @@ def test_checks_pass_here_and_say_what_to_do_otherwise(check: doctor.CheckRun, m
     monkeypatch.setattr(doctor, "GRPC_TIMEOUT_S", PATIENCE_S)
     found = list(check())
     assert found
-    assert all(each.todo for each in found if each.verdict is not Severity.OK)
-    assert not any(each.verdict is Severity.FAIL for each in found), found
+    assert all(each.hint for each in found if each.severity is not Severity.OK)
+    assert not any(each.severity is Severity.FAIL for each in found), found
 
 
 TOLD: dict[str, Any] = {
@@ -137,11 +141,11 @@ def test_which_kernels_run_and_how_near_they_are_to_the_limits() -> None:
     others = "stop other programs: load 3.5 on 2 CPUs"
     assert lines() == [
         "ok    torch: 2.9, CPU (AVX2)",
-        "ok    processor: Some Processor 6 158, 4 threads; it runs avx2 (portable), scalar (portable)",
-        "ok    kernels: avx2 for bfloat16, numerics portable: bits are the same on every processor",
-        "ok    limits: 20.0 GB/s read, 150 billion operations/s in registers",
-        "ok    products, 1 row: 14.0 ms for the demo model, 1.07 × what memory allows",
-        f"warn  products, 64 rows: 300.0 ms for the demo model, 2.50 × what arithmetic allows; {others}",
+        "ok    processor: Some Processor 6 158, 4 threads; supported kernels: avx2 (portable), scalar (portable)",
+        "ok    kernels: avx2 for bfloat16, numerics portable: bitwise reproducible on every processor",
+        "ok    limits: 20.0 GB/s memory read, 150 GFLOP/s peak compute",
+        "ok    matmul, 1 row: 14.0 ms for the demo model, 1.07 × the memory bound",
+        f"warn  matmul, 64 rows: 300.0 ms for the demo model, 2.50 × the arithmetic bound; {others}",
     ]
 
 
@@ -153,13 +157,13 @@ def test_no_kernels_is_a_warning_that_says_why_and_what_to_do_but_for_a_gpu() ->
         "without": {"why": "a\nb", "hint": "do c"},
     }
     *_, kernels = lines(**none)
-    assert kernels == "warn  kernels: none, so CPUs take several times longer: a; b; do c"
+    assert kernels == "warn  kernels: unavailable, so CPU inference is several times slower: a; b; do c"
     assert lines(**none, cuda=1)[-1].startswith("ok ")
 
 
 def test_an_engine_that_cannot_start_is_a_failure() -> None:
     (check,) = doctor.check_engine("paceline.no_such_module")
-    assert check.verdict is Severity.FAIL
+    assert check.severity is Severity.FAIL
     assert "no_such_module" in check.found
 
 
@@ -171,3 +175,16 @@ def test_a_check_is_one_line() -> None:
     check = Check(Severity.WARN, "disk", "1.0 GiB free", "free 2 GiB")
     assert doctor.line(check, color=False) == "warn  disk: 1.0 GiB free; free 2 GiB"
     assert "\x1b[33mwarn" in doctor.line(check, color=True)
+
+
+def test_options_match_the_parameters_of_their_commands() -> None:
+    """click passes options by name, so no type checker notices when only one side is renamed."""
+    pending = [paceline.get_command(click.Context(paceline), name) for name in COMMANDS]
+    while pending:
+        command = pending.pop()
+        assert command is not None
+        assert command.callback is not None
+        inspect.signature(command.callback).bind(
+            **{str(param.name): 0 for param in command.params if param.expose_value}
+        )
+        pending += command.commands.values() if isinstance(command, click.Group) else ()
