@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,8 +23,13 @@ import zstandard
 from pydantic_core import PydanticSerializationError, to_json
 
 from paceline.audit.records import Record
+from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 
 LOG, PACKED, ANCHOR, SEALED = ".log", ".log.zst", ".anchor", b"sealed"
+FORMAT_VERSION = 1
+ANCHOR_HEADER = f"{FORMAT_VERSION_KEY} {FORMAT_VERSION}\n".encode()
+_VERSION = re.compile(rb'(?:^format_version |"format_version":)([1-9][0-9]{0,8})\b')
 
 
 def _encoded(record: Record) -> bytes:
@@ -69,6 +75,12 @@ def files_of(folder: Path) -> dict[str, Path]:
     return dict(sorted(found.items()))
 
 
+def _check_version(name: str, first_line: bytes) -> None:
+    """Match the version as text, so that a newer format is recognised even if it lays out its lines differently."""
+    if match := _VERSION.search(first_line):
+        check_format_version(name, {FORMAT_VERSION_KEY: int(match[1])}, FORMAT_VERSION)
+
+
 def lines_of(path: Path) -> Iterator[bytes]:
     """The whole ones: the last may be being written. Raises OSError, for what can't be unpacked too."""
     if not path.exists():  # it was packed since it was listed
@@ -76,7 +88,11 @@ def lines_of(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         try:
             lines = io.BufferedReader(zstandard.open(file)) if path.name.endswith(PACKED) else file
-            yield from (line for line in lines if line.endswith(b"\n"))
+            complete = (line for line in lines if line.endswith(b"\n"))
+            if header := next(complete, None):
+                _check_version(path.name, header)
+                yield header
+                yield from complete
         except zstandard.ZstdError as error:
             raise OSError(f"{path.name} can't be unpacked: {error}") from error
 
@@ -99,6 +115,7 @@ def verify(folder: Path, anchors: Path) -> Iterator[Verified]:
         found = Verified(name)
         try:
             said = (anchors / f"{name}{ANCHOR}").read_bytes() if name in anchored else b""  # first: both may grow
+            _check_version(f"{name}{ANCHOR}", said.partition(b"\n")[0])
             if name not in anchored:
                 found.findings.append(f"it has no anchor in {anchors}")
             if name in files:
@@ -107,6 +124,8 @@ def verify(folder: Path, anchors: Path) -> Iterator[Verified]:
                 found.findings.append("the file is missing")
         except OSError as error:
             found.findings.append(f"after record {found.records}: {error}")
+        except InvalidRequest as error:
+            found.findings.append(f"not verified: {error}")
         yield found
 
 

@@ -25,9 +25,10 @@ from pathlib import Path
 
 import zstandard
 
-from paceline.audit.chain import ANCHOR, LOG, PACKED, ChainHead, anchors_of, files_of
+from paceline.audit.chain import ANCHOR, ANCHOR_HEADER, FORMAT_VERSION, LOG, PACKED, ChainHead, anchors_of, files_of
 from paceline.audit.records import Record
 from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.format_version import FORMAT_VERSION_KEY
 from paceline.runtime.complaints import Complaints
 from paceline.runtime.config import AuditConfig
 
@@ -80,7 +81,7 @@ class _File:
         if seal or head != self._anchored:
             os.fsync(self._file)
             with open(self._anchor, "ab", buffering=0, opener=_private) as anchor:
-                anchor.write(head.anchor(sealed=seal))
+                anchor.write((b"" if anchor.tell() else ANCHOR_HEADER) + head.anchor(sealed=seal))
                 os.fsync(anchor)
             self._anchored = head
         if seal:
@@ -97,7 +98,9 @@ class AuditWriter:
     def __init__(self, config: AuditConfig, header: Record, write: Write = os.pwrite) -> None:
         prepare(config)
         self.appended = self.done = self.dropped = 0  # records so far
-        self._config, self._header, self._write = config, header, write
+        self._config = config
+        self._header = {FORMAT_VERSION_KEY: FORMAT_VERSION, **header}
+        self._write = write
         self._folder, self._complain = Path(config.folder), Complaints(log)
         self._anchors = anchors_of(self._folder, config.anchors)
         self._pending: list[Record] = []

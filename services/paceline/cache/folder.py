@@ -35,6 +35,8 @@ import xxhash
 from paceline.cache.blocks import Buffer, Record, size_of
 from paceline.cache.pool import PAGE_BYTES, BufferPool
 from paceline.cache.store import Place
+from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.format_version import check_format_version
 
 SCHEMA = 1
 ABOUT_FILE = "segments.json"
@@ -248,11 +250,13 @@ class Folder:
             os.pwrite(about, text, 0)
         try:
             facts = json.loads(text)
-            schema, found, segment_bytes = facts["schema"], int(facts["id"]), int(facts["segment_bytes"])
-        except (ValueError, TypeError, KeyError):
-            schema = found = segment_bytes = 0
-        if schema != SCHEMA:
-            raise OSError(f"{ABOUT_FILE}: expected schema {SCHEMA}, got {text[:80]!r}; name another folder or empty it")
+            check_format_version(ABOUT_FILE, facts, SCHEMA, "schema")
+            found, segment_bytes = int(facts["id"]), int(facts["segment_bytes"])
+        except InvalidRequest as error:
+            raise OSError(f"{error}, or use another folder") from error
+        except (ValueError, TypeError, KeyError, AttributeError) as error:
+            problem = f"expected schema {SCHEMA}, got {text[:80]!r}"
+            raise OSError(f"{ABOUT_FILE}: {problem}; name another folder or empty it") from error
         if MIN_SEGMENTS * segment_bytes > self.budget_bytes:
             least = f"{MIN_SEGMENTS * segment_bytes} bytes or more"
             raise OSError(f"made for a budget of {least}, got {self.budget_bytes}; empty it to begin anew")

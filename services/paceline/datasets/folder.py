@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from paceline.datasets.layout import shard_name
-from paceline.datasets.manifest import CacheSpec
+from paceline.datasets.manifest import VERSION, CacheSpec
 from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.format_version import check_format_version
 
 MARK_FILE = "paceline-cache.json"
 _SHARD = re.compile(r"shard-(\d{5,})\.bin")
@@ -101,7 +102,7 @@ def _own(folder: Path, mark: dict[str, Any]) -> dict[str, Any]:
         got = f"{folder} with {strangers[0]} in it"
         raise InvalidRequest("folder", expected="an empty folder, or one of this cache", got=got)
     staging = folder / f".{MARK_FILE}.{uuid.uuid4().hex}"
-    staging.write_text(json.dumps(mark, indent=2, sort_keys=True) + "\n")
+    staging.write_text(json.dumps({"version": VERSION, **mark}, indent=2, sort_keys=True) + "\n")
     with contextlib.suppress(FileExistsError):  # another writer was first
         os.link(staging, folder / MARK_FILE)
     staging.unlink()
@@ -117,4 +118,7 @@ def _read(folder: Path) -> dict[str, Any] | None:
         return None
     except ValueError as error:
         raise InvalidRequest(str(folder / MARK_FILE), expected="JSON", got=str(error)) from error
-    return mark if isinstance(mark, dict) else {}
+    if not isinstance(mark, dict):
+        return {}
+    check_format_version(folder / MARK_FILE, mark, VERSION, "version")
+    return mark

@@ -12,6 +12,7 @@ from typing import Any
 
 from paceline.datasets.layout import INDEX, MANIFEST_FILE, SampleShape
 from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.nouns.format_version import check_format_version
 
 VERSION = 2
 _FIXED = {
@@ -95,6 +96,8 @@ class Manifest:
         """Raises InvalidRequest naming the field that is wrong."""
         if not isinstance(fields, dict):
             raise InvalidRequest(MANIFEST_FILE, expected="a JSON object", got=type(fields).__name__)
+        check_format_version(MANIFEST_FILE, fields, VERSION, "version")
+        fields = {"version": VERSION, **fields}
         for name in (*_FIXED, *_COUNTED):
             if name not in fields:
                 raise InvalidRequest(f"{MANIFEST_FILE}.{name}", expected="it present", got=None)

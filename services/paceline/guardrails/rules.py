@@ -8,9 +8,11 @@ from typing import Literal, Self
 from pydantic import Field, field_validator, model_validator
 
 from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.rounds.steering import ANY
 from paceline.runtime.config import Closed, load
 
+FORMAT_VERSION = 1
 _NAME = r"^[\w.-]{1,64}$"
 
 
@@ -58,11 +60,20 @@ class Canary(Closed):
 class RuleBook(Closed):
     """One version of them."""
 
+    format_version: int = FORMAT_VERSION
+    """Version of the file format. `version` is your own label for the rules."""
     version: str = Field("none", pattern=_NAME)
     dry_run: bool = False
     webhook: str = Field("", pattern=r"^(https?://\S+)?$")
     rules: tuple[Rule, ...] = Field((), max_length=64)
     canaries: tuple[Canary, ...] = Field((), max_length=8)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _check_format_version(cls, fields: object) -> object:
+        if isinstance(fields, dict):
+            check_format_version("guardrails", fields, FORMAT_VERSION)
+        return fields
 
     @field_validator("version", mode="before")
     @classmethod
@@ -81,13 +92,14 @@ class RuleBook(Closed):
     @property
     def label(self) -> str:
         """Its version, and a hash that tells if somebody forgot to change that. The webhook may be a secret."""
-        return f"{self.version}@{hashlib.sha256(self.model_dump_json(exclude={'webhook'}).encode()).hexdigest()[:12]}"
+        content = self.model_dump_json(exclude={"webhook", FORMAT_VERSION_KEY})
+        return f"{self.version}@{hashlib.sha256(content.encode()).hexdigest()[:12]}"
 
 
 def read_rules(path: str) -> RuleBook:
     """Raises InvalidRequest, for an empty file too: that is what one looks like while it is written."""
     book = load(RuleBook, path, option="guardrails")
-    if not book.model_fields_set:
+    if not book.model_fields_set - {FORMAT_VERSION_KEY}:
         raise InvalidRequest(
             "version", expected="one, in guardrails that have no rules too", got=None, hint=f"in {path}"
         )

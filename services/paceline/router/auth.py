@@ -3,6 +3,7 @@
 The keys file is YAML, one entry per key. A key stands there as it is, or as its SHA-256, so that the file need not
 hold secrets:
 
+    format_version: 1  # optional; this name is reserved and is never a key
     pk-live-1234: acme
     sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08: initech
     pk-ops-5678: {tenant: ops, admin: true}
@@ -30,6 +31,7 @@ from typing import Any
 from pydantic import Field, ValidationError
 
 from paceline.nouns.errors import InvalidRequest, Unauthenticated
+from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.nouns.requests import Quota
 from paceline.router.context import bearer_key
 from paceline.router.rates import RateLimit
@@ -41,6 +43,7 @@ from paceline.runtime.strict_yaml import YamlError, load_yaml
 log = logging.getLogger(__name__)
 
 DEFAULT_TENANT = "default"
+KEYS_FORMAT_VERSION = 1
 MAX_KEYS = 100_000
 MAX_WEIGHT = 1000
 MAX_RATE = 10**12
@@ -194,6 +197,9 @@ def _read(path: str) -> tuple[dict[Any, Any], int]:
         raise InvalidRequest("api_keys_file", expected="a readable file", got=path, hint=str(error)) from error
     except YamlError as error:
         raise InvalidRequest("api_keys_file", expected="valid YAML, each key once", got=path, hint=str(error)) from None
+    if isinstance(pairs, dict):
+        check_format_version(f"api_keys_file {path}", pairs, KEYS_FORMAT_VERSION)
+        pairs.pop(FORMAT_VERSION_KEY, None)
     if not isinstance(pairs, dict) or not pairs:
         raise InvalidRequest("api_keys_file", expected="a mapping of key to tenant, not empty", got=path)
     return pairs, mode

@@ -17,9 +17,10 @@ from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE, Parser
 from paceline.runtime.process import obeyed
 from paceline.training import setup
 from paceline.training.progress import Display
-from paceline.training.quick import Interrupted, Quick, prepare
+from paceline.training.quick import CACHE, Interrupted, Quick, prepare
 from paceline.training.recipe import Recipe
 from paceline.training.replay import Replayed
+from paceline.training.state import STATE
 from paceline.training.trainer import DRAFTER, SAVE_S, Trainer
 from paceline.training.workers import ProcessGroup
 
@@ -81,7 +82,7 @@ def _train(options: argparse.Namespace) -> int:
 
 def _trainer(options: argparse.Namespace, device: torch.device, workers: ProcessGroup, display: Display) -> Trainer:
     if options.resume:
-        return setup.resumed(_at(options, device, workers, display))
+        return setup.resumed(_at(options, device, workers, display), options.model)
     given = {name: getattr(options, name) for name in _OPTIONS if getattr(options, name) is not None}
     if "steps" not in given and "minutes" not in given:
         given["minutes"] = Quick().minutes if options.quick else _MINUTES
@@ -99,8 +100,11 @@ def _at(
     if options.quick:
         if caches or workers.count > 1:
             raise InvalidRequest("quick", expected="no --cache, and one process", got=[str(each) for each in caches])
-        model = options.model or models.DEMO
-        caches = [prepare(options.out, model, options.threads, display.say, how=Quick())]
+        if options.resume and (options.out / STATE).is_file():
+            # Training has begun, so the capture is complete. Repeating it would fail under another numerics class.
+            caches = [options.out / CACHE]
+        else:
+            caches = [prepare(options.out, options.model or models.DEMO, options.threads, display.say, how=Quick())]
     if not caches:
         raise InvalidRequest("cache", expected="at least one", got=None, hint="or --quick, which makes its own")
     return setup.Surroundings(options.out, caches, device, workers, display.say)
@@ -146,7 +150,11 @@ def _parser() -> Parser:
     parser.add_argument("--cache", type=Path, action="append", default=[], help="a target cache; may be repeated")
     parser.add_argument("--out", type=Path, required=True, help="folder of the run; the drafter is in its drafter/")
     parser.add_argument("--quick", action="store_true", help="from nothing: prompts, capture and training in one")
-    parser.add_argument("--resume", action="store_true", help="go on with the run in --out; its recipe stands")
+    parser.add_argument(
+        "--resume",
+        action="store_true",
+        help="continue the run in --out; --model may locate its target",
+    )
     parser.add_argument("--device", default="cpu", help="where it runs: cpu, cuda or cuda:N")
     parser.add_argument("--save-seconds", type=float, default=SAVE_S, help="seconds between saved states of the run")
     parser.add_argument("--threads", type=int, help="CPU threads")

@@ -1,4 +1,4 @@
-"""A drafter from nothing: prompts of our own, the target's answers to them with its hidden states, a short training.
+"""A drafter from nothing: the bundled model-written prompts, a capture of the target's responses, a short training.
 
 Each part is left in the run's folder and goes on where it was when the same command is started again.
 """
@@ -15,6 +15,7 @@ from paceline.nouns.errors import PacelineError, Unavailable
 from paceline.training.prompts import DOMAINS
 from paceline.training.prompts.__main__ import write
 
+CACHE = "cache"
 _INTERRUPTED = 130
 
 
@@ -56,7 +57,7 @@ def prepare(
     folder.mkdir(parents=True, exist_ok=True)
     paths = [write(folder, domain, how.prompts, 0) for domain in DOMAINS]
     say(f"capturing the target's answers to {how.prompts * len(paths)} prompts, and its hidden states")
-    cache = out / "cache"
+    cache = out / CACHE
     command = [sys.executable, "-m", "paceline.training.capture", "--model", model, "--out", str(cache)]
     command += ["--prompts", *map(str, paths), "--max-tokens", str(how.max_tokens), "--temperature", "0"]
     if threads is not None:

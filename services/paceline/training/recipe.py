@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 
 RECIPE = "recipe.json"
+FORMAT_VERSION = 1
 TARGET = "target"
 RANDOM = "random"
 
@@ -82,7 +84,8 @@ class Recipe:
     def save(self, folder: Path) -> None:
         """Write ``recipe.json``."""
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / RECIPE).write_text(json.dumps(dataclasses.asdict(self), indent=2) + "\n")
+        fields = {FORMAT_VERSION_KEY: FORMAT_VERSION, **dataclasses.asdict(self)}
+        (folder / RECIPE).write_text(json.dumps(fields, indent=2) + "\n")
 
     @classmethod
     def load(cls, folder: Path) -> Recipe:
@@ -91,6 +94,8 @@ class Recipe:
             fields: dict[str, Any] = json.loads((folder / RECIPE).read_text())
         except FileNotFoundError as error:
             raise InvalidRequest("resume", expected=f"a folder with {RECIPE}", got=str(folder)) from error
+        check_format_version(folder / RECIPE, fields, FORMAT_VERSION)
+        fields.pop(FORMAT_VERSION_KEY, None)
         unknown = sorted(fields.keys() - {each.name for each in dataclasses.fields(cls)})
         if unknown:
             raise InvalidRequest(f"{RECIPE}.{unknown[0]}", expected="a field of this version", got=fields[unknown[0]])

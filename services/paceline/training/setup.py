@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from paceline.drafters.hidden import checkpoint
+from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
@@ -46,7 +46,7 @@ def begin(recipe: Recipe, at: Surroundings) -> Trainer:
         raise InvalidRequest("out", expected="an empty folder", got=str(at.out), hint="--resume goes on with a run")
     target = models.resolve(recipe.model, at.say)
     samples = SampleSet(at.caches)
-    for stale in at.out.glob("targets*"):  # of a run that was removed by hand
+    for stale in at.out.glob("targets*"):  # Left over from a run whose drafter folder was deleted.
         stale.unlink()
     drafter = _new(recipe, samples, target, at) if recipe.begins_with is None else _trained(recipe.begins_with, target)
     _check(samples, drafter, target)
@@ -92,14 +92,26 @@ def _check(samples: SampleSet, drafter: HiddenDrafter, target: models.LocalModel
     for cache in samples.caches:
         said = cache.manifest.provenance.get("paceline_answers")  # DeepSpec's do not say
         if said and said["fingerprint"] not in known:
-            got = f"{said.get('model')} ({said['fingerprint'][:12]})"
-            raise InvalidRequest("cache", expected=f"states of {target.model_id}", got=got)
+            raise InvalidRequest(
+                "cache",
+                expected=f"hidden states captured from the target's weights ({target.model_id}, fingerprint "
+                f"{fingerprint(target.folder, target.layers)[:12]})",
+                got=f"other weights ({said.get('model')}, fingerprint {said['fingerprint'][:12]})",
+                hint=legacy_demo.hint(said.get("model", ""), said["fingerprint"], target)
+                or "pass --model with the weights that the cache was captured from, or capture a new cache",
+            )
 
 
-def resumed(at: Surroundings) -> Trainer:
-    """A killed or stopped run, where its last state stands."""
+def resumed(at: Surroundings, model: str | None = None) -> Trainer:
+    """Restore an interrupted run from its last saved state.
+
+    Args:
+        model: where the run's target is now, instead of the name in its recipe. The weights must be the same.
+    """
     recipe = Recipe.load(at.out)
-    target = models.resolve(recipe.model, at.say)
+    model = model or recipe.model
+    trained_on = checkpoint.read_config(at.out / DRAFTER).target_fingerprint
+    target = legacy_demo.find(model, trained_on) or models.resolve(model, at.say)
     trainer = _trainer(at, recipe, _trained(at.out / DRAFTER, target), SampleSet(at.caches), target)
     trainer.resume()  # refuses caches that are not those of the run, or more
     at.say(f"going on after step {trainer.step}")

@@ -12,9 +12,11 @@ import torch
 from torch import Tensor
 
 from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 
 STATE = "state.pt"
 LOG = "log.jsonl"
+FORMAT_VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,7 @@ def save(folder: Path, state: TrainingState) -> None:
     staged = folder / f".{STATE}.staged"
     torch.save(
         {
+            FORMAT_VERSION_KEY: FORMAT_VERSION,
             "step": state.step,
             "elapsed_s": state.elapsed_s,
             "weights": state.weights,
@@ -45,13 +48,16 @@ def save(folder: Path, state: TrainingState) -> None:
 
 
 def load(folder: Path) -> TrainingState:
-    """Raises InvalidRequest if there is none."""
+    """Read the saved state. Raises InvalidRequest if there is none or its format is newer."""
     path = folder / STATE
     if not path.is_file():
         raise InvalidRequest(
             "resume", expected=f"a folder with {STATE}", got=str(folder), hint="train without --resume"
         )
-    return TrainingState(**torch.load(path, weights_only=True))
+    fields = torch.load(path, weights_only=True)
+    check_format_version(path, fields, FORMAT_VERSION)
+    fields.pop(FORMAT_VERSION_KEY, None)
+    return TrainingState(**fields)
 
 
 class Log:

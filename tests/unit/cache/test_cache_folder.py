@@ -172,7 +172,7 @@ def test_what_was_dropped_stays_away_and_can_be_kept_again(tmp_path: Path) -> No
 
 def test_a_folder_of_another_kind_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
     (tmp_path / ABOUT_FILE).write_text('{"schema": 99}')
-    with pytest.raises(OSError, match=r'expected schema 1, got .*"schema": 99.*; name another folder or empty it'):
+    with pytest.raises(OSError, match=r"expected format version 1, got 99; .*upgrade Paceline, or use another folder"):
         opened(tmp_path)
     opened(tmp_path / "ours").close()
     with pytest.raises(OSError, match="made for a budget of"):

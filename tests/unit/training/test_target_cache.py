@@ -148,7 +148,7 @@ def test_what_is_no_cache_is_refused(tmp_path: Path) -> None:
     write(tmp_path / "cache", [2, 3])
     manifest = json.loads((tmp_path / "cache/manifest.json").read_text())
     for change, error, field in (
-        ({"version": 3}, Unsupported, "version"),
+        ({"version": 3}, InvalidRequest, "expected format version 2, got 3"),
         ({"hidden_dtype": "float8_e4m3fn"}, Unsupported, "hidden_dtype"),
         ({"num_shards": 2}, InvalidRequest, "num_shards"),
         ({"num_samples": 3}, InvalidRequest, "samples.idx"),

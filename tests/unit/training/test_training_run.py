@@ -123,7 +123,7 @@ def test_another_targets_states_are_refused(tmp_path: Path) -> None:
     for name, said in (("own", own), ("eight", eight), ("foreign", "f" * 64)):
         write_cache(tmp_path / name, fingerprint=said)
     setup.begin(recipe, dataclasses.replace(at, caches=[tmp_path / "own", tmp_path / "eight"]))
-    with pytest.raises(InvalidRequest, match="cache: expected states of target"):
+    with pytest.raises(InvalidRequest, match=r"cache: expected hidden states .*\(target, .*other weights.*f{12}"):
         setup.begin(recipe, dataclasses.replace(at, caches=[tmp_path / "foreign"]))
 
 

@@ -15,7 +15,8 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from paceline.drafters.hidden.config import HiddenConfig
+from paceline.drafters.hidden import legacy_demo
+from paceline.drafters.hidden.config import HiddenConfig, check_format
 from paceline.drafters.hidden.eagle.config import EAGLE3, EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
@@ -36,6 +37,7 @@ _QUANTISED_ELEMENTS = 1 << 16  # smaller tensors are not worth it
 def read_config(folder: Path) -> HiddenConfig | EagleConfig:
     """What a drafter's folder says it is. Raises InvalidRequest or Unsupported."""
     data = read_json(folder)
+    check_format(data)  # First: a newer format may have other drafter types and fields.
     eagle = data.get("speculators_model_type") == EAGLE3
     return EagleConfig.from_json(data) if eagle else HiddenConfig.from_json(data)
 
@@ -107,7 +109,8 @@ def require_target(config: HiddenConfig | EagleConfig, target: LocalModel) -> No
             "drafter",
             expected=f"a drafter of {target.model_id} ({found[:12]})",
             got=f"one of {config.target_model or 'another target'} ({config.target_fingerprint[:12]})",
-            hint="drafters read the hidden states of the very weights they were trained on",
+            hint=legacy_demo.hint(config.target_model, config.target_fingerprint, target)
+            or "a drafter only works with the exact target weights that it was trained on",
         )
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.nouns.format_version import check_format_version
 
 DSPARK = "dspark"
 DFLASH = "dflash"
@@ -198,10 +199,9 @@ def verifier_of(data: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def check_format(data: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The ``paceline`` block. Raises InvalidRequest for a format there is not (yet)."""
+    """Return the ``paceline`` block of a config. Raises InvalidRequest for an unsupported format version."""
     own = setting(data, "paceline", dict, {})
-    if own.get("format", FORMAT) != FORMAT:
-        raise InvalidRequest("paceline.format", expected=str(FORMAT), got=own["format"], hint="update Paceline")
+    check_format_version("paceline.format", own, FORMAT, "format")
     return own
 
 

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from paceline.nouns.errors import InvalidRequest, Unavailable
+from paceline.nouns.format_version import check_format_version
 
 FORMAT = 1
 
@@ -60,8 +61,8 @@ def load(path: Path) -> AnswerFile:
     lines = whole.splitlines()
     try:
         settings = json.loads(lines[0])
-        if settings.pop("paceline_answers") != FORMAT:
-            raise ValueError
+        check_format_version(path, settings, FORMAT, "paceline_answers")
+        del settings["paceline_answers"]
     except (IndexError, KeyError, ValueError, AttributeError, TypeError) as error:
         raise InvalidRequest("answers", expected="a file of captured answers", got=str(path)) from error
     return AnswerFile(

@@ -1,4 +1,4 @@
-"""Prompts of our own making, to which a target's answers train a drafter.
+"""Model-written prompts. A drafter is trained on the target's responses to them.
 
 Every domain is a module with ``conversations(rng)``: a stream of conversations, possibly endless, in an order fixed by
 the generator it is given. Nothing here is taken from a set that anybody measures on.

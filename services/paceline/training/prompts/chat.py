@@ -1,4 +1,4 @@
-"""Chat: questions and tasks written by hand, most with a second turn, and templates that multiply topics."""
+"""Chat: model-written questions and tasks, most with a second turn, and templates that multiply topics."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _KINDS = {
 
 
 def conversations(rng: Random) -> Iterator[GeneratedConversation]:
-    """Conversations about anything: those written by hand once each, those from templates without end."""
+    """Conversations about anything: the fixed ones once each, those from templates without end."""
     yield from mixed(rng, (1.0, _written(rng)), (1.0, endless(lambda: _from_template(rng))))
 
 

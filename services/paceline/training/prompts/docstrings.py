@@ -1,4 +1,4 @@
-"""Functions given by signature, docstring and examples: hand-written ones, and pipelines that are put together."""
+"""Functions given by signature, docstring and examples: model-written ones, and pipelines that are put together."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _written(rng: Random) -> Iterator[GeneratedConversation]:
 
 @cache
 def written_problems() -> tuple[Problem, ...]:
-    """The hand-written problems, whose solutions stand beside them in the resource but not in any prompt."""
+    """The model-written problems, whose solutions stand beside them in the resource but not in any prompt."""
     tree = ast.parse(text("functions.txt"))
     return tuple(_problem(node) for node in tree.body if isinstance(node, ast.FunctionDef))
 

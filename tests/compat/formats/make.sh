@@ -1,0 +1,113 @@
+#!/bin/sh
+# Usage: make.sh RELEASES, in an empty folder. RELEASES (absolute) holds the source trees 6cae906/ and 82cfeeb/.
+# Every path given to the releases is relative, so that none of this machine ends up in a file.
+set -eu
+releases=$1
+export PACELINE_HOME="$PWD/home" PACELINE_NATIVE=0 PACELINE_KERNELS=torch PYTHONDONTWRITEBYTECODE=1
+
+release() {
+    tree=$releases/$1
+    mkdir -p "$1"
+    (cd "$1" && PYTHONPATH=$tree/services:$tree/clients/python:$tree python - "$tree")
+}
+
+[ -d target ] || python - <<'PY'
+import tokenizers, torch, transformers
+words = ["<unk>", "<s>", "</s>", *(f"w{n}" for n in range(29))]
+tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({w: n for n, w in enumerate(words)}, "<unk>"))
+tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+template = "{% for m in messages %}<s> {{ m.content }} </s> {% endfor %}{% if add_generation_prompt %}<s>{% endif %}"
+transformers.PreTrainedTokenizerFast(
+    tokenizer_object=tokenizer, bos_token="<s>", eos_token="</s>", chat_template=template
+).save_pretrained("target")
+torch.manual_seed(0)
+config = transformers.LlamaConfig(
+    vocab_size=32, hidden_size=16, intermediate_size=32, num_hidden_layers=3, num_attention_heads=2,
+    num_key_value_heads=1, max_position_embeddings=256, initializer_range=0.3, bos_token_id=1, eos_token_id=2,
+)
+transformers.LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained("target")
+PY
+# Each release finds the tiny model where it keeps its own `demo`.
+mkdir -p home/models
+for name in demo demo-12fd25f77366; do cp -rT target home/models/$name; done
+
+for commit in 6cae906 82cfeeb; do [ -f $commit/expected.json ] || release $commit <<'PY'
+import hashlib, json, shutil, signal, sys
+from pathlib import Path
+import paceline
+from paceline.training.__main__ import Display, main as train
+from paceline.training.capture.__main__ import main as capture
+from paceline.training.samples import TargetCache
+assert paceline.__file__.startswith(sys.argv[1])
+Path("prompts.jsonl").write_text("".join(json.dumps({"turns": [f"w{n % 7} w{n // 7}"]}) + "\n" for n in range(40)))
+assert not capture(
+    "--prompts prompts.jsonl --out cache --layers 0,1 --max-tokens 8 --max-length 64 --kv-tokens 4096 --sessions 8 "
+    "--threads 1 --dtype float32 --shard-bytes 32768".split()
+)
+show = Display.step
+Display.step = lambda self, report: signal.raise_signal(signal.SIGINT) if report.step == 4 else None
+run = "--cache cache --threads 1 --out"
+assert train(f"{run} run --steps 8 --layers 1 --block-size 3 --draft-vocab 16 --markov-rank 4 --warm-up 2".split()) == 130
+Display.step = show
+shutil.copytree("run", "finished")
+assert not train(f"{run} finished --resume".split())
+losses = [json.loads(line)["loss"] for line in Path("finished/log.jsonl").read_text().splitlines()]
+shutil.rmtree("finished")
+samples = list(TargetCache.open("cache"))
+fields = ("input_ids", "attention_mask", "loss_mask", "hidden", "last_hidden")
+digest = hashlib.sha256(b"".join(getattr(sample, name).tobytes() for sample in samples for name in fields))
+expected = {"num_samples": len(samples), "samples_sha256": digest.hexdigest(), "losses": losses}
+Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
+PY
+done
+
+release 82cfeeb <<'PY'
+import asyncio, hashlib, json, sys, time
+from pathlib import Path
+import paceline
+from paceline.audit.writer import tidy
+from paceline.cache.blocks import key_of, layout_of, seal
+from paceline.cache.folder import Folder
+from paceline.guardrails.rules import read_rules
+from paceline.router.auth import load_keys
+from paceline.runtime.config import AuditConfig, RouterConfig
+from paceline_client import Speculation
+from tests.unit.provenance.kit import watched
+assert paceline.__file__.startswith(sys.argv[1])
+expected = json.loads(Path("expected.json").read_text())
+
+folder = Folder(Path("segments"), budget_bytes=1 << 20)
+expected["segments"] = {}
+for n in range(3):
+    key, payload = key_of(bytes([n]) * 32, layout_of("bfloat16", 16)), bytes(range(n, n + 200))
+    assert folder.append(key, seal(key, [payload]))
+    expected["segments"][key.hex()] = hashlib.sha256(payload).hexdigest()
+folder.close()
+
+Path("guardrails.yaml").write_text("""version: 7
+rules:
+  - {name: low, signal: acceptance, limit: 0.3, action: cap_k, k: 2}
+  - {name: slow, signal: latency, limit: 80, tenant: acme, action: off}
+canaries:
+  - {candidate: new, incumbent: old, share: 0.25}
+""")
+expected["guardrails_label"] = read_rules("guardrails.yaml").label
+Path("keys.yaml").write_text(f"""example-plain: acme
+sha256:{hashlib.sha256(b"example-hashed").hexdigest()}: initech
+example-admin: {{tenant: ops, admin: true}}
+example-quota: {{tenant: umbrella, weight: 3, max_sessions: 64, max_waiting: 32, requests_per_minute: 60}}
+""")
+assert load_keys(RouterConfig(api_keys_file="keys.yaml")).caller("example-hashed").tenant == "initech"
+
+async def generate(request_id):
+    async with watched(Path("audit"), content="text") as it:
+        out = await it.client.generate("abc", max_tokens=12, request_id=request_id, speculation=Speculation("fixed", 3))
+    return " ".join(f"{token.id}:{token.source.value}" for token in out.tokens)
+
+expected["audit"] = {"packed": asyncio.run(generate("packed"))}
+tidy(AuditConfig(folder="audit"), time.time())
+expected["audit"]["plain"] = asyncio.run(generate("plain"))
+Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
+PY
+# 82cfeeb writes the same cache and run as 6cae906 (see README.md), so only one copy is kept.
+rm -r home 82cfeeb/cache 82cfeeb/run 82cfeeb/cache.answers.jsonl 82cfeeb/prompts.jsonl
