@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from paceline.audit.chain import files_of, lines_of, verify
-from paceline.audit.reading import answers_to
-from paceline.audit.records import hash_of
+from paceline.audit.chain import list_log_files, read_log_lines, verify
+from paceline.audit.reading import find_responses
+from paceline.audit.records import hash_tokens
 from paceline.cache.blocks import unseal
 from paceline.cache.folder import Folder
 from paceline.datasets import TargetCache
@@ -75,7 +75,7 @@ def open_segments():
 def test_fixtures_are_small_and_contain_no_machine_paths():
     files = snapshot()
     assert sum(map(len, files.values())) < 400_000
-    contents = [*files.values(), *(line for path in files_of(AUDIT).values() for line in lines_of(path))]
+    contents = [*files.values(), *(line for path in list_log_files(AUDIT).values() for line in read_log_lines(path))]
     assert not [data[:80] for data in contents if re.search(rb"(?<![\w}])/(tmp|work|root|home|Users)/", data)]
 
 
@@ -150,12 +150,12 @@ def test_segments():
 
 
 def test_audit_log():
-    assert [path.suffix for path in files_of(AUDIT).values()] == [".zst", ".log"]
+    assert [path.suffix for path in list_log_files(AUDIT).values()] == [".zst", ".log"]
     assert [(file.findings, file.unanchored) for file in verify(AUDIT, AUDIT / "anchors")] == [([], 0)] * 2
     for request_id, tokens in expected("82cfeeb")["audit"].items():
-        (response,) = answers_to(AUDIT, request_id)
+        (response,) = find_responses(AUDIT, request_id)
         assert " ".join(f"{token.id}:{token.source}" for token in response.tokens()) == tokens
-        assert response.end["answer_hash"] == hash_of(token.id for token in response.tokens())
+        assert response.end["answer_hash"] == hash_tokens(token.id for token in response.tokens())
         assert (response.request["text"], response.outcome) == ("abc", "length")
 
 
@@ -243,4 +243,4 @@ def test_audit_files_carry_their_version_and_newer_ones_are_refused(pattern):
     assert re.search(NEWER, finding)
     if path.suffix == ".log":
         with pytest.raises(InvalidRequest, match=NEWER):
-            answers_to(folder, "any")
+            find_responses(folder, "any")

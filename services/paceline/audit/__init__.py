@@ -1,1 +1,1 @@
-"""The audit log: what its records say, how they are chained and written, and how they are read and verified."""
+"""The audit log: its records, hash chain, writer and reader."""

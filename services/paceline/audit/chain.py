@@ -1,12 +1,12 @@
-"""The files of an audit log, and what shows that they are as they were written.
+"""File layout of the audit log, and verification of its hash chain.
 
-    FOLDER/NAME.log, or NAME.log.zst once it is full    a line for each record: HASH NUMBER JSON
-    ANCHORS/NAME.anchor                                 a line every so often:  HASH NUMBER; the last may say "sealed"
+    FOLDER/NAME.log (NAME.log.zst once sealed)   one line per record: HASH NUMBER JSON
+    ANCHORS/NAME.anchor                          "format_version N", then one line per fsync: HASH NUMBER open|sealed
 
-A hash is BLAKE2b-128 over the hash before it, or the file's name, and the rest of its line. So a changed or missing
-record breaks the chain. A file that was cut short, removed, or written anew as a whole has none that is broken; these
-show against its anchors. Whoever can rewrite both folders can forge a log: keep anchors where they can only be appended
-to.
+A log's first record holds its ``format_version``. Each hash is BLAKE2b-128 over the previous hash (initially the file's
+name) and the rest of the line, so a changed or missing record breaks the chain. Truncating, deleting or rewriting a
+whole file does not; the anchors detect that. An attacker who can rewrite both folders can forge a log, so keep the
+anchors on append-only storage.
 """
 
 from __future__ import annotations
@@ -26,33 +26,36 @@ from paceline.audit.records import Record
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 
-LOG, PACKED, ANCHOR, SEALED = ".log", ".log.zst", ".anchor", b"sealed"
+LOG = ".log"
+COMPRESSED = ".log.zst"
+ANCHOR = ".anchor"
+SEALED = b"sealed"
 FORMAT_VERSION = 1
 ANCHOR_HEADER = f"{FORMAT_VERSION_KEY} {FORMAT_VERSION}\n".encode()
 _VERSION = re.compile(rb'(?:^format_version |"format_version":)([1-9][0-9]{0,8})\b')
 
 
-def _encoded(record: Record) -> bytes:
+def _encode(record: Record) -> bytes:
     try:
-        return to_json(record)  # several times as fast as json's
-    except PydanticSerializationError:  # half a surrogate pair, which a client may send
+        return to_json(record)  # Several times faster than json.dumps.
+    except PydanticSerializationError:  # A client may send an unpaired surrogate.
         return json.dumps(record, separators=(",", ":")).encode()
 
 
 @dataclass(frozen=True, slots=True)
 class ChainHead:
-    """Where a file's chain stands."""
+    """The hash and number of a file's last record."""
 
     digest: bytes
     number: int = 0
 
     def extended(self, records: Iterable[Record]) -> tuple[bytes, ChainHead]:
-        """Their lines, and the head after them."""
+        """Return the records' log lines and the new head."""
         digest, number, lines = self.digest, self.number, list[bytes]()
         for record in records:
             number += 1
-            rest = b"%d %b\n" % (number, _encoded(record))
-            digest = _link(digest, rest)
+            rest = b"%d %b\n" % (number, _encode(record))
+            digest = _chain_hash(digest, rest)
             lines += digest, b" ", rest
         return b"".join(lines), ChainHead(digest, number)
 
@@ -60,19 +63,20 @@ class ChainHead:
         return b"%b %d %b\n" % (self.digest, self.number, SEALED if sealed else b"open")
 
 
-def _link(before: bytes, rest: bytes) -> bytes:
-    return hashlib.blake2b(before + rest, digest_size=16).hexdigest().encode()
+def _chain_hash(previous: bytes, rest: bytes) -> bytes:
+    return hashlib.blake2b(previous + rest, digest_size=16).hexdigest().encode()
 
 
-def anchors_of(folder: Path, given: str | Path | None) -> Path:
-    """The folder that is named, or the default."""
-    return Path(given) if given else folder / "anchors"
+def anchor_folder(folder: Path, configured: str | Path | None) -> Path:
+    return Path(configured) if configured else folder / "anchors"
 
 
-def files_of(folder: Path) -> dict[str, Path]:
-    """By name, the oldest first."""
-    found = {path.name.removesuffix(end): path for end in (LOG, PACKED) for path in folder.glob(f"*{end}")}
-    return dict(sorted(found.items()))
+def list_log_files(folder: Path) -> dict[str, Path]:
+    """Map log names to paths, oldest first."""
+    result = {
+        path.name.removesuffix(suffix): path for suffix in (LOG, COMPRESSED) for path in folder.glob(f"*{suffix}")
+    }
+    return dict(sorted(result.items()))
 
 
 def _check_version(name: str, first_line: bytes) -> None:
@@ -81,80 +85,89 @@ def _check_version(name: str, first_line: bytes) -> None:
         check_format_version(name, {FORMAT_VERSION_KEY: int(match[1])}, FORMAT_VERSION)
 
 
-def lines_of(path: Path) -> Iterator[bytes]:
-    """The whole ones: the last may be being written. Raises OSError, for what can't be unpacked too."""
-    if not path.exists():  # it was packed since it was listed
-        path = path.with_suffix(PACKED)
+def read_log_lines(path: Path) -> Iterator[bytes]:
+    """Yield a log file's lines, except a last one that is still being written.
+
+    Raises OSError if reading or decompression fails, and InvalidRequest for a newer format version.
+    """
+    if not path.exists():  # It was compressed after it was listed.
+        path = path.with_suffix(COMPRESSED)
     with path.open("rb") as file:
         try:
-            lines = io.BufferedReader(zstandard.open(file)) if path.name.endswith(PACKED) else file
+            lines = io.BufferedReader(zstandard.open(file)) if path.name.endswith(COMPRESSED) else file
             complete = (line for line in lines if line.endswith(b"\n"))
             if header := next(complete, None):
                 _check_version(path.name, header)
                 yield header
                 yield from complete
         except zstandard.ZstdError as error:
-            raise OSError(f"{path.name} can't be unpacked: {error}") from error
+            raise OSError(f"{path.name} cannot be decompressed: {error}") from error
 
 
 @dataclass(slots=True)
-class Verified:
-    """What was found of one file."""
+class FileVerification:
+    """The result of verifying one log file. Field names are keys of ``paceline audit --verify --json``."""
 
     name: str
     records: int = 0
-    unanchored: int = 0  # the last ones, whose loss would not show
-    dropped: int = 0  # by its router, which said so
+    unanchored: int = 0  # Records after the last anchor, whose loss could not be detected.
+    dropped: int = 0  # Records that the router reported as dropped.
     findings: list[str] = field(default_factory=list)
 
 
-def verify(folder: Path, anchors: Path) -> Iterator[Verified]:
-    """Every file that is there, or should be."""
-    anchored, files = {path.stem for path in anchors.glob(f"*{ANCHOR}")}, files_of(folder)
+def verify(folder: Path, anchors: Path) -> Iterator[FileVerification]:
+    """Verify every log file that exists or has an anchor."""
+    anchored = {path.stem for path in anchors.glob(f"*{ANCHOR}")}
+    files = list_log_files(folder)
     for name in sorted(anchored | files.keys()):
-        found = Verified(name)
+        result = FileVerification(name)
         try:
-            said = (anchors / f"{name}{ANCHOR}").read_bytes() if name in anchored else b""  # first: both may grow
-            _check_version(f"{name}{ANCHOR}", said.partition(b"\n")[0])
+            # Read the anchors before the log, because both may still be growing.
+            anchor_text = (anchors / f"{name}{ANCHOR}").read_bytes() if name in anchored else b""
+            _check_version(f"{name}{ANCHOR}", anchor_text.partition(b"\n")[0])
             if name not in anchored:
-                found.findings.append(f"it has no anchor in {anchors}")
+                result.findings.append(f"it has no anchor in {anchors}")
             if name in files:
-                _follow(found, lines_of(files[name]), [line.split() for line in said.splitlines()])
+                _verify_chain(result, read_log_lines(files[name]), [line.split() for line in anchor_text.splitlines()])
             else:
-                found.findings.append("the file is missing")
+                result.findings.append("the file is missing")
         except OSError as error:
-            found.findings.append(f"after record {found.records}: {error}")
+            result.findings.append(f"after record {result.records}: {error}")
         except InvalidRequest as error:
-            found.findings.append(f"not verified: {error}")
-        yield found
+            result.findings.append(f"not verified: {error}")
+        yield result
 
 
-def _follow(found: Verified, lines: Iterable[bytes], anchors: list[list[bytes]]) -> None:
-    heads = {int(each[1]): each[0] for each in anchors if len(each) == 3 and each[1].isdigit()}
-    before, number = {found.name.encode()}, 0  # after a changed line, either its hash or the rest of it is the true one
+def _verify_chain(result: FileVerification, lines: Iterable[bytes], anchors: list[list[bytes]]) -> None:
+    heads = {int(parts[1]): parts[0] for parts in anchors if len(parts) == 3 and parts[1].isdigit()}
+    # After a changed line, either its stored hash or its recomputed hash may be the original, so both are candidates.
+    previous = {result.name.encode()}
+    number = 0
     for line in lines:
         digest, _, rest = line.partition(b" ")
-        said, _, body = rest.partition(b" ")
-        expected, number = {_link(each, rest) for each in before}, number + 1
-        found.records += 1
+        number_text, _, body = rest.partition(b" ")
+        expected = {_chain_hash(candidate, rest) for candidate in previous}
+        number += 1
+        result.records += 1
         if digest not in expected:
-            its = int(said) if said.isdigit() and len(said) < 20 else number
-            renumbered = any(_link(each, b"%d %b" % (number, body)) == digest for each in before)
-            missing = its > number and not renumbered
-            found.findings.append(f"{_records(number, its - 1)} missing" if missing else f"record {number} was changed")
-            number = its if missing else number
-        elif heads.get(number, digest) != digest and not found.findings:
-            found.findings.append(f"record {number} is not the one that was anchored: the chain was written anew")
+            stored = int(number_text) if number_text.isdigit() and len(number_text) < 20 else number
+            renumbered = any(_chain_hash(candidate, b"%d %b" % (number, body)) == digest for candidate in previous)
+            missing = stored > number and not renumbered
+            problem = f"{_describe_range(number, stored - 1)} missing" if missing else f"record {number} was changed"
+            result.findings.append(problem)
+            number = stored if missing else number
+        elif heads.get(number, digest) != digest and not result.findings:
+            result.findings.append(f"record {number} does not match its anchor: the chain was rewritten")
         elif body.startswith(b'{"kind":"gap"'):
-            found.dropped += json.loads(body)["records"]
-        before = {digest} if digest in expected else {digest, min(expected)}
+            result.dropped += json.loads(body)["records"]
+        previous = {digest} if digest in expected else {digest, min(expected)}
     last = max(heads, default=0)
-    found.unanchored = max(0, number - last)
+    result.unanchored = max(0, number - last)
     if number < last:
-        found.findings.append(f"its tail is cut off: {_records(number + 1, last)} missing")
-    elif number > last and any(SEALED in each for each in anchors):
-        found.findings.append(f"{_records(last + 1, number)} added after it was sealed")
+        result.findings.append(f"its tail is cut off: {_describe_range(number + 1, last)} missing")
+    elif number > last and any(SEALED in parts for parts in anchors):
+        result.findings.append(f"{_describe_range(last + 1, number)} added after it was sealed")
 
 
-def _records(first: int, last: int) -> str:
+def _describe_range(first: int, last: int) -> str:
     return f"record {first} is" if first == last else f"records {first} to {last} are"

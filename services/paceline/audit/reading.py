@@ -1,4 +1,4 @@
-"""Answers, put together again from an audit log. There is no index: a question reads all files."""
+"""Reconstruct responses from an audit log. There is no index, so every query scans all files."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from paceline.audit.chain import files_of, lines_of
-from paceline.audit.records import LETTERS, Record
+from paceline.audit.chain import list_log_files, read_log_lines
+from paceline.audit.records import SOURCE_LETTERS, Record
 from paceline.nouns.errors import InvalidRequest, NotFound
 
-_SOURCES = {letter: source.name.lower() for source, letter in LETTERS.items()}
+_SOURCES = {letter: source.name.lower() for source, letter in SOURCE_LETTERS.items()}
 _ROUND = b'{"kind":"round","session":"'
 
 
 @dataclass(frozen=True, slots=True)
 class AuditedToken:
-    """Its ``model`` is who wrote it: the proposer of an accepted one, else the verifier."""
+    """One output token. ``model`` is its author: the draft model if it was accepted, otherwise the target."""
 
     index: int
     id: int | None
@@ -27,22 +27,22 @@ class AuditedToken:
     model: str
     fingerprint: str
     drafter: str
-    position: int | None  # of the draft that it is, or stands in for
-    confidence: float | None  # in that draft
+    position: int | None  # Position of the draft token that was accepted or corrected.
+    confidence: float | None  # The drafter's confidence in that draft token.
     round: int
     pairing: Record
 
 
 @dataclass(slots=True)
-class AuditedAnswer:
-    """One session as one router saw it; ``joined`` makes one of those that were resumed."""
+class AuditedResponse:
+    """One session as one router recorded it. ``_merge_resumed`` combines the parts of a resumed session."""
 
     request: Record
-    router: Record  # the first record of its file
-    rounds: list[tuple[Record, Record]] = field(default_factory=list)  # each with its pairing
-    pairing: Record = field(default_factory=dict)  # the last
-    end: Record = field(default_factory=dict)  # empty: its router died, or it is under way
-    decisions: list[Record] = field(default_factory=list)  # of guardrails, while it ran
+    router: Record  # The header record of its log file.
+    rounds: list[tuple[Record, Record]] = field(default_factory=list)  # (round record, its pairing)
+    pairing: Record = field(default_factory=dict)  # The latest pairing.
+    end: Record = field(default_factory=dict)  # Empty if it is still running or its router crashed.
+    decisions: list[Record] = field(default_factory=list)  # Guardrail decisions made while it ran.
     resumes: list[Record] = field(default_factory=list)
 
     @property
@@ -50,97 +50,109 @@ class AuditedAnswer:
         return str(self.end.get("finish") or self.end.get("error") or "unfinished")
 
     def tokens(self) -> list[AuditedToken]:
-        """In order. Where two routers committed one, the client has the later one's."""
-        found = {token.index: token for each in self.rounds for token in _tokens(*each)}
+        """Return the tokens in order. If two routers committed an index, the client received the later token."""
+        found = {token.index: token for record, pairing in self.rounds for token in _tokens(record, pairing)}
         return [found[index] for index in sorted(found)]
 
 
 def _tokens(record: Record, pairing: Record) -> Iterator[AuditedToken]:
-    for place, letter in enumerate(record["sources"]):
-        drafted, judged = letter == "A", letter in "AC"
-        model = record["proposer"] if drafted else pairing.get("model", "")
-        own = "fingerprint" if not drafted else "draft_fingerprint" if model == pairing.get("draft_model") else ""
-        token, text, permille = ((record.get(name, ())[place:] or [None])[0] for name in ("ids", "texts", "permille"))
+    for position, letter in enumerate(record["sources"]):
+        accepted = letter == "A"
+        verified = letter in "AC"
+        model = record["proposer"] if accepted else pairing.get("model", "")
+        key = "fingerprint" if not accepted else "draft_fingerprint" if model == pairing.get("draft_model") else ""
+        columns = (record.get(name, ())[position:] for name in ("ids", "texts", "permille"))
+        token_id, text, permille = (column[0] if column else None for column in columns)
         yield AuditedToken(
-            record["index"] + place, token, text, _SOURCES[letter], model, pairing.get(own, ""),
-            record.get("drafter", ""), place if judged else None,
-            permille / 1000 if judged and permille is not None else None, record["round"], pairing,
-        )  # fmt: skip
+            index=record["index"] + position,
+            id=token_id,
+            text=text,
+            source=_SOURCES[letter],
+            model=model,
+            fingerprint=pairing.get(key, ""),
+            drafter=record.get("drafter", ""),
+            position=position if verified else None,
+            confidence=permille / 1000 if verified and permille is not None else None,
+            round=record["round"],
+            pairing=pairing,
+        )
 
 
 def require_files(folder: Path) -> dict[str, Path]:
-    """Raises InvalidRequest if there are none."""
-    files = files_of(folder)
+    """Return the folder's log files. Raises InvalidRequest if there are none."""
+    files = list_log_files(folder)
     if not files:
-        hint = "a router writes one where audit.folder says"
+        hint = "routers write it to the folder set in audit.folder"
         raise InvalidRequest("folder", expected="an audit log", got=str(folder), hint=hint)
     return files
 
 
-def events(
+def read_events(
     folder: Path, wanted: Callable[[Record], bool], *, rounds: bool = True
-) -> Iterator[tuple[AuditedAnswer, Record]]:
-    """The records of requests that are wanted, file by file, each with its answer as far as it is known, rounds left
-    out. Lines that can't be read are passed over; ``chain.verify`` names them. Raises InvalidRequest and OSError."""
-    under_way: dict[str, dict[str, AuditedAnswer]] = {}  # by router and session
+) -> Iterator[tuple[AuditedResponse, Record]]:
+    """Yield each record of the ``wanted`` requests with its response so far, whose ``rounds`` stay empty.
+
+    Unreadable lines are skipped; ``chain.verify`` reports them. Raises InvalidRequest and OSError.
+    """
+    by_router: dict[str, dict[str, AuditedResponse]] = {}  # By router, then session.
     for path in require_files(folder).values():
         header: Record = {}
-        sessions: dict[str, AuditedAnswer] = {}
-        for line in lines_of(path):
+        sessions: dict[str, AuditedResponse] = {}
+        for line in read_log_lines(path):
             with suppress(ValueError, LookupError, TypeError):
                 body = line.split(b" ", 2)[2]
                 if body.startswith(_ROUND) and not (rounds and body.split(b'"', 8)[7].decode() in sessions):
-                    continue  # most lines, and not worth parsing
+                    continue  # Most lines are rounds of other sessions, so skip parsing them.
                 record = json.loads(body)
                 if record["kind"] == "file":
-                    header, sessions = record, under_way.setdefault(record["router"], {})
+                    header, sessions = record, by_router.setdefault(record["router"], {})
                 elif record["kind"] == "request" and wanted(record):
-                    sessions[record["session"]] = AuditedAnswer(record, header)
-                if (answer := _noted(sessions, record)) is not None:
-                    yield answer, record
+                    sessions[record["session"]] = AuditedResponse(record, header)
+                if (response := _apply_record(sessions, record)) is not None:
+                    yield response, record
 
 
-def _noted(sessions: dict[str, AuditedAnswer], record: Record) -> AuditedAnswer | None:
+def _apply_record(sessions: dict[str, AuditedResponse], record: Record) -> AuditedResponse | None:
     if record["kind"] == "decision":
-        for each in sessions.values():
-            each.decisions.append(record)
-    answer = sessions.get(record.get("session", ""))
-    if answer is not None and record["kind"] == "pairing":
-        answer.pairing = {name: each for name, each in record.items() if name not in {"kind", "session"}}
-    elif answer is not None and record["kind"] == "end":
+        for running in sessions.values():
+            running.decisions.append(record)
+    response = sessions.get(record.get("session", ""))
+    if response is not None and record["kind"] == "pairing":
+        response.pairing = {name: value for name, value in record.items() if name not in {"kind", "session"}}
+    elif response is not None and record["kind"] == "end":
         sessions.pop(record["session"]).end = record
-    return answer
+    return response
 
 
-def answers(folder: Path, wanted: Callable[[Record], bool]) -> list[AuditedAnswer]:
-    """Whole ones, by their time; all in memory."""
+def read_responses(folder: Path, wanted: Callable[[Record], bool]) -> list[AuditedResponse]:
+    """Load the ``wanted`` responses with their rounds into memory, ordered by request time."""
     parts = []
-    for answer, record in events(folder, wanted):
+    for response, record in read_events(folder, wanted):
         if record["kind"] == "request":
-            parts.append(answer)
+            parts.append(response)
         elif record["kind"] == "round":
-            answer.rounds.append((record, answer.pairing))
-    return joined(parts)
+            response.rounds.append((record, response.pairing))
+    return _merge_resumed(parts)
 
 
-def joined(parts: list[AuditedAnswer]) -> list[AuditedAnswer]:
-    """Resumes are added to what they go on with. A caller says what that is, so it must be the same in all that
-    counts."""
-    whole: dict[str, AuditedAnswer] = {}
-    for part in sorted(parts, key=lambda each: each.request["time"]):
+def _merge_resumed(parts: list[AuditedResponse]) -> list[AuditedResponse]:
+    """Merge resumed parts. The caller supplies the session id, so tenant, prompt, options and choice must match too."""
+    merged: dict[str, AuditedResponse] = {}
+    for part in sorted(parts, key=lambda part: part.request["time"]):
         key = json.dumps([part.request[name] for name in ("session", "tenant", "prompt_hash", "options", "choice")])
-        first = whole.setdefault(key, part)
+        first = merged.setdefault(key, part)
         if first is not part:
             first.rounds += part.rounds
             first.decisions += part.decisions
             first.resumes.append(part.request)
-            first.end, first.pairing = part.end, part.pairing or first.pairing
-    return list(whole.values())
+            first.end = part.end
+            first.pairing = part.pairing or first.pairing
+    return list(merged.values())
 
 
-def answers_to(folder: Path, request_id: str, tenant: str | None = None) -> list[AuditedAnswer]:
-    """One for each choice, and for each time that callers used the id. Raises NotFound if there is none."""
-    found = answers(folder, lambda each: each["request_id"] == request_id and tenant in {None, each["tenant"]})
+def find_responses(folder: Path, request_id: str, tenant: str | None = None) -> list[AuditedResponse]:
+    """Return one response per choice and per use of the request id. Raises NotFound if there is none."""
+    found = read_responses(folder, lambda req: req["request_id"] == request_id and tenant in {None, req["tenant"]})
     if not found:
         raise NotFound(f"request {request_id} is not in {folder}; `paceline audit --since 1h` lists the latest")
     return found

@@ -1,1 +1,1 @@
-"""Rules on drafters and trials of new ones. Pure: the same in a router and over a recorded audit log."""
+"""Guardrail rules and canary trials for drafters. There is no I/O, so they also run on a recorded audit log."""

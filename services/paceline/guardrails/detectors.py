@@ -1,11 +1,11 @@
-"""Signals, each judged against its limit.
+"""Detectors that compare a signal with its rule's limit. A signal is healthy when:
 
-acceptance     accepted over verified drafts, in a window of rounds, is at least the limit
-drift          acceptance of a round's first draft has not fallen to the limit times what it was
-calibration    the expected calibration error of the confidence in that draft is at most the limit
-latency        milliseconds a token, likewise
-error_rate     the share of a window of answers that the cluster failed, likewise
-spending       tokens of the last hour, committed or drafted in vain, likewise
+acceptance     accepted / verified draft tokens, over a window of rounds, is at least the limit
+drift          the acceptance rate of a round's first draft token has not fallen to limit × its baseline
+calibration    the expected calibration error of that token's confidence is at most the limit
+latency        the time per token, in milliseconds, is at most the limit
+error_rate     the fraction of a window of responses that failed on the server side is at most the limit
+spending       the tokens committed or wasted as drafts in the last hour are at most the limit
 """
 
 from __future__ import annotations
@@ -20,145 +20,155 @@ from paceline.nouns.often import noun
 from paceline.rounds.calibration import ece
 from paceline.rounds.steering import Scope
 
-ALARM = 36.0  # of the log likelihood ratio
-SESSIONS = 3  # that it takes at least to get there
-MEMORY = 10  # windows, of what acceptance was
+ALARM_THRESHOLD = 36.0  # Threshold on the log likelihood ratio.
+MIN_ALARM_SESSIONS = 3  # Fewer sessions than this cannot raise an alarm.
+BASELINE_WINDOWS = 10  # Length of the baseline's memory.
 MAX_SESSIONS = 4096
 
 
 @noun(frozen=True, slots=True)
 class Reading:
-    """Of a round or, with ``failed``, of an answer."""
+    """Measurements of one round or, if ``failed`` is not None, the end of a response."""
 
     session: str
-    scope: Scope  # with the model that the session is paired with
-    drafter: str = ""  # whose drafts these were …
-    proposer: str = ""  # … and with which model
+    scope: Scope  # Its drafter is the draft model that the session is paired with.
+    drafter: str = ""  # The drafter that proposed this round's tokens.
+    proposer: str = ""  # That drafter's model id.
     drafted: int = 0
     verified: int = 0
     accepted: int = 0
     tokens: int = 0
-    confidence: float | None = None  # in the first draft
-    seconds: float = 0.0  # since the round before; 0 for an answer's first, which waited for its prompt
+    confidence: float | None = None  # In the first draft token.
+    seconds: float = 0.0  # Since the previous round; 0 for the first round, which includes the prefill.
     failed: bool | None = None
 
 
 class Finding(NamedTuple):
-    """Whether a signal is beyond its limit, and what it is."""
+    """Whether a signal violates its limit, with a description of its value."""
 
     bad: bool
-    words: str
+    message: str
 
 
 class Detector(Protocol):
-    def add(self, seen: Reading, now: float) -> Finding | None:
-        """None while it can't tell."""
+    def add(self, reading: Reading, now: float) -> Finding | None:
+        """Return a finding, or None until there is enough evidence."""
         ...
 
-    def again(self) -> None:
-        """What was seen under a restriction says nothing of what comes without."""
+    def reset(self) -> None:
+        """Discard evidence gathered under a restriction, which does not predict unrestricted behaviour."""
         ...
 
 
-class Windows:
-    """A figure of so many pairs at a time."""
+class WindowDetector:
+    """Computes a statistic over consecutive, non-overlapping windows of value pairs."""
 
     def __init__(
-        self, rule: Rule, pair: Callable[[Reading], Any], figure: Callable[[Sequence[Any]], float | None]
+        self, rule: Rule, pair: Callable[[Reading], Any], statistic: Callable[[Sequence[Any]], float | None]
     ) -> None:
-        self._rule, self._pair, self._figure = rule, pair, figure
+        self._rule = rule
+        self._pair = pair
+        self._statistic = statistic
         self._pairs: list[Any] = []
 
-    def add(self, seen: Reading, now: float) -> Finding | None:
+    def add(self, reading: Reading, now: float) -> Finding | None:
         rule = self._rule
-        if pair := self._pair(seen):
+        if pair := self._pair(reading):
             self._pairs.append(pair)
         if len(self._pairs) < rule.window:
             return None
-        value, self._pairs = self._figure(self._pairs) or 0.0, []
+        value = self._statistic(self._pairs) or 0.0
+        self._pairs = []
         bad = value < rule.limit if rule.signal == "acceptance" else value > rule.limit
         return Finding(bad, f"{rule.signal} is {value:.3g}, its limit {rule.limit:g}")
 
-    def again(self) -> None:
+    def reset(self) -> None:
         self._pairs = []
 
 
-class Cusum:
-    """Page's test (Biometrika 41, 1954) for a fall of a Bernoulli rate from what it was, learnt over a first window.
+class CusumDetector:
+    """Page's test (Biometrika 41, 1954) for a drop in a Bernoulli rate whose baseline is learnt in a first window.
 
-    Rounds of a session are not independent: some texts nobody guesses, and a caller may send those on purpose. So no
-    session adds more than its part of an alarm. After ``again`` it is Wald's test, from half-way to either end.
+    A session's rounds are correlated: some text is unpredictable, and a caller may send it on purpose. Each session's
+    contribution is therefore capped. After ``reset`` this is Wald's sequential test, starting half-way to the alarm.
     """
 
     def __init__(self, rule: Rule) -> None:
         self._rule = rule
         self._rate = self._sum = 0.0
-        self._learnt = self._rounds = self._hits = 0  # the latter two since the sum was 0
-        self._parts: dict[str, float] = {}
+        self._baseline_rounds = self._rounds = self._hits = 0  # Rounds and hits count from when the sum was last 0.
+        self._session_sums: dict[str, float] = {}
 
-    def add(self, seen: Reading, now: float) -> Finding | None:
-        if not seen.verified:
+    def add(self, reading: Reading, now: float) -> Finding | None:
+        if not reading.verified:
             return None
-        hit, was = seen.accepted > 0, min(0.99, self._rate)
+        hit = reading.accepted > 0
+        baseline = min(0.99, self._rate)
         self._rounds += 1
         self._hits += hit
-        if self._learnt >= self._rule.window:
-            step = math.log(self._rule.limit if hit else (1 - self._rule.limit * was) / (1 - was))
-            part = self._parts.pop(seen.session, 0.0)
-            self._parts[seen.session] = min(part + step, 1.01 * ALARM / SESSIONS)
-            self._sum += self._parts[seen.session] - part
-            if len(self._parts) > MAX_SESSIONS:
-                del self._parts[next(iter(self._parts))]
-        if 0 < self._sum < ALARM:
+        if self._baseline_rounds >= self._rule.window:
+            step = math.log(self._rule.limit if hit else (1 - self._rule.limit * baseline) / (1 - baseline))
+            part = self._session_sums.pop(reading.session, 0.0)
+            self._session_sums[reading.session] = min(part + step, 1.01 * ALARM_THRESHOLD / MIN_ALARM_SESSIONS)
+            self._sum += self._session_sums[reading.session] - part
+            if len(self._session_sums) > MAX_SESSIONS:
+                del self._session_sums[next(iter(self._session_sums))]
+        if 0 < self._sum < ALARM_THRESHOLD:
             return None
-        words = f"{self._hits} of {self._rounds} first drafts were accepted, where {was:.0%} used to be"
+        message = f"{self._hits} of {self._rounds} first draft tokens were accepted; the baseline is {baseline:.0%}"
         if self._sum > 0:
-            return Finding(True, words)
-        # Only what turned out to be no drift is learnt.
-        self._learnt = max(self._rounds, min(self._learnt + self._rounds, MEMORY * self._rule.window))
-        self._rate += (self._hits - self._rounds * self._rate) / self._learnt
-        self._begin(0.0)
-        return Finding(False, words)
+            return Finding(True, message)
+        # Update the baseline only with rounds that turned out not to be drift.
+        self._baseline_rounds = max(
+            self._rounds, min(self._baseline_rounds + self._rounds, BASELINE_WINDOWS * self._rule.window)
+        )
+        self._rate += (self._hits - self._rounds * self._rate) / self._baseline_rounds
+        self._restart(0.0)
+        return Finding(False, message)
 
-    def again(self) -> None:
-        self._begin(ALARM / 2)
+    def reset(self) -> None:
+        self._restart(ALARM_THRESHOLD / 2)
 
-    def _begin(self, at: float) -> None:
-        self._sum, self._rounds, self._hits, self._parts = at, 0, 0, {}
+    def _restart(self, initial_sum: float) -> None:
+        self._sum = initial_sum
+        self._rounds = self._hits = 0
+        self._session_sums = {}
 
 
-class Spending:
-    """By minutes."""
+class SpendingDetector:
+    """Counts the tokens of the last hour in one-minute buckets."""
 
     def __init__(self, rule: Rule) -> None:
         self._limit, self._total = rule.limit, 0
         self._minutes: Counter[int] = Counter()
 
-    def add(self, seen: Reading, now: float) -> Finding | None:
-        minute, tokens = int(now // 60), seen.tokens + seen.drafted - seen.accepted
+    def add(self, reading: Reading, now: float) -> Finding | None:
+        minute, tokens = int(now // 60), reading.tokens + reading.drafted - reading.accepted
         self._minutes[minute] += tokens
         self._total += tokens
         while (oldest := next(iter(self._minutes))) <= minute - 60:
             self._total -= self._minutes.pop(oldest)
-        return Finding(self._total > self._limit, f"{self._total} tokens within an hour, of {self._limit:.0f}")
+        return Finding(self._total > self._limit, f"{self._total} tokens in the last hour, limit {self._limit:.0f}")
 
-    def again(self) -> None:
-        """What is spent is spent."""
+    def reset(self) -> None:
+        """Keep the counts: spent tokens count regardless of restrictions."""
 
 
-def _quotient(pairs: Sequence[tuple[float, float]]) -> float:
+def _ratio(pairs: Sequence[tuple[float, float]]) -> float:
     return sum(part for part, _ in pairs) / sum(whole for _, whole in pairs)
 
 
-_PAIRS: dict[str, Callable[[Reading], Any]] = {  # nothing, of what doesn't count
-    "acceptance": lambda seen: seen.verified and (seen.accepted, seen.verified),
-    "calibration": lambda seen: seen.verified and seen.confidence is not None and (seen.confidence, seen.accepted > 0),
-    "latency": lambda seen: seen.seconds and seen.tokens and (1e3 * seen.seconds, seen.tokens),
-    "error_rate": lambda seen: seen.failed is not None and (seen.failed, 1),
+_PAIRS: dict[str, Callable[[Reading], Any]] = {  # Each returns a falsy value for a reading to ignore.
+    "acceptance": lambda reading: reading.verified and (reading.accepted, reading.verified),
+    "calibration": lambda reading: (
+        reading.verified and reading.confidence is not None and (reading.confidence, reading.accepted > 0)
+    ),
+    "latency": lambda reading: reading.seconds and reading.tokens and (1e3 * reading.seconds, reading.tokens),
+    "error_rate": lambda reading: reading.failed is not None and (reading.failed, 1),
 }
 
 
-def detector_of(rule: Rule) -> Detector:
+def make_detector(rule: Rule) -> Detector:
     if rule.signal in _PAIRS:
-        return Windows(rule, _PAIRS[rule.signal], ece if rule.signal == "calibration" else _quotient)
-    return Cusum(rule) if rule.signal == "drift" else Spending(rule)
+        return WindowDetector(rule, _PAIRS[rule.signal], ece if rule.signal == "calibration" else _ratio)
+    return CusumDetector(rule) if rule.signal == "drift" else SpendingDetector(rule)

@@ -1,4 +1,4 @@
-"""What a file of guardrails holds."""
+"""Schema of the guardrails file."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ _NAME = r"^[\w.-]{1,64}$"
 
 
 class Rule(Closed):
-    """When a signal passes its limit, somebody is told and an action is taken; later it is looked at again."""
+    """Sends an alert and applies an action when a signal violates its limit, then re-checks after `reprobe_s`."""
 
     name: str = Field(pattern=_NAME)
     signal: Literal["acceptance", "drift", "calibration", "latency", "error_rate", "spending"]
     limit: float = Field(gt=0)
-    drafter: str = ANY  # its name, or its model's id
+    drafter: str = ANY  # A drafter name or a draft model id.
     tenant: str = ANY
     domain: str = ANY
-    window: int = Field(500, ge=10, le=10_000)  # rounds; answers, for the error rate
+    window: int = Field(500, ge=10, le=10_000)  # In rounds; in responses for error_rate.
     action: Literal["alert", "cap_k", "other_drafter", "off", "roll_back"] = "alert"
     k: int | None = Field(None, ge=1, le=64)
     instead: str = ""
@@ -35,30 +35,30 @@ class Rule(Closed):
     @field_validator("action", mode="before")
     @classmethod
     def _off(cls, action: object) -> object:
-        return "off" if action is False else action  # as YAML reads it
+        return "off" if action is False else action  # YAML parses a bare `off` as false.
 
     @model_validator(mode="after")
     def _fits(self) -> Self:
         if (self.action == "cap_k") != (self.k is not None) or (self.action == "other_drafter") != bool(self.instead):
             raise ValueError("`k` with the action cap_k, `instead` with other_drafter, and neither with others")
         if self.signal not in {"latency", "spending"} and self.limit >= 1:
-            raise ValueError(f"a limit below 1, for {self.signal} is a share")
+            raise ValueError(f"a limit below 1, because {self.signal} is a fraction")
         return self
 
 
 class Canary(Closed):
-    """A new drafter beside the one it is to replace, both by their models' ids."""
+    """A trial of a new draft model against the one it should replace. Both are given by model id."""
 
     candidate: str = Field(min_length=1)
     incumbent: str = Field(min_length=1)
     share: float = Field(0.1, ge=0, le=1)
-    alpha: float = Field(0.05, gt=0, lt=1)  # chance that an interval ever misses the truth
-    min_sessions: int = Field(20, ge=10)  # of each
-    max_sessions: int = Field(2000, ge=10)  # of the candidate; it is rolled back if it isn't better by then
+    alpha: float = Field(0.05, gt=0, lt=1)  # Probability that a confidence interval ever misses the true value.
+    min_sessions: int = Field(20, ge=10)  # For each of the two models.
+    max_sessions: int = Field(2000, ge=10)  # The candidate is rolled back if it is not better after this many.
 
 
 class RuleBook(Closed):
-    """One version of them."""
+    """The contents of a guardrails file."""
 
     format_version: int = FORMAT_VERSION
     """Version of the file format. `version` is your own label for the rules."""
@@ -78,29 +78,27 @@ class RuleBook(Closed):
     @field_validator("version", mode="before")
     @classmethod
     def _text(cls, version: object) -> str:
-        return str(version)  # YAML makes numbers and dates of them
+        return str(version)  # YAML may parse the label as a number or a date.
 
     @model_validator(mode="after")
     def _distinct(self) -> Self:
-        models = [name for each in self.canaries for name in (each.candidate, each.incumbent)]
-        if len({each.name for each in self.rules}) < len(self.rules) or len(set(models)) < len(models):
-            raise ValueError("rules of different names, and each model in one canary once")
+        models = [name for canary in self.canaries for name in (canary.candidate, canary.incumbent)]
+        if len({rule.name for rule in self.rules}) < len(self.rules) or len(set(models)) < len(models):
+            raise ValueError("unique rule names, and each model at most once among the canaries")
         if (self.rules or self.canaries) and "version" not in self.model_fields_set:
             raise ValueError("a `version`, which traces and audit records will name")
         return self
 
     @property
     def label(self) -> str:
-        """Its version, and a hash that tells if somebody forgot to change that. The webhook may be a secret."""
+        """The version plus a content hash, which reveals edits that kept the version. The webhook may be secret."""
         content = self.model_dump_json(exclude={"webhook", FORMAT_VERSION_KEY})
         return f"{self.version}@{hashlib.sha256(content.encode()).hexdigest()[:12]}"
 
 
 def read_rules(path: str) -> RuleBook:
-    """Raises InvalidRequest, for an empty file too: that is what one looks like while it is written."""
+    """Load a guardrails file. Raises InvalidRequest, also for an empty file, which may be partly written."""
     book = load(RuleBook, path, option="guardrails")
     if not book.model_fields_set - {FORMAT_VERSION_KEY}:
-        raise InvalidRequest(
-            "version", expected="one, in guardrails that have no rules too", got=None, hint=f"in {path}"
-        )
+        raise InvalidRequest("version", expected="one even if there are no rules", got=None, hint=f"in {path}")
     return book
