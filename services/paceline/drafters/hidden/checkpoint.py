@@ -107,8 +107,9 @@ def require_target(config: HiddenConfig | EagleConfig, target: LocalModel) -> No
     if found != config.target_fingerprint:
         raise InvalidRequest(
             "drafter",
-            expected=f"a drafter of {target.model_id} ({found[:12]})",
-            got=f"one of {config.target_model or 'another target'} ({config.target_fingerprint[:12]})",
+            expected=f"a drafter of {target.model_id} with weights fingerprint {found[:12]}",
+            got=f"one trained on other weights ({config.target_model or 'unnamed target'}, "
+            f"fingerprint {config.target_fingerprint[:12]})",
             hint=legacy_demo.hint(config.target_model, config.target_fingerprint, target)
             or "a drafter only works with the exact target weights that it was trained on",
         )
