@@ -15,7 +15,8 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from paceline.drafters.hidden.config import HiddenConfig
+from paceline.drafters.hidden import legacy_demo
+from paceline.drafters.hidden.config import HiddenConfig, check_format
 from paceline.drafters.hidden.eagle.config import EAGLE3, EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
@@ -36,6 +37,7 @@ _QUANTISED_ELEMENTS = 1 << 16  # smaller tensors are not worth it
 def read_config(folder: Path) -> HiddenConfig | EagleConfig:
     """What a drafter's folder says it is. Raises InvalidRequest or Unsupported."""
     data = read_json(folder)
+    check_format(data)  # First: a newer format may have other drafter types and fields.
     eagle = data.get("speculators_model_type") == EAGLE3
     return EagleConfig.from_json(data) if eagle else HiddenConfig.from_json(data)
 
@@ -105,9 +107,11 @@ def require_target(config: HiddenConfig | EagleConfig, target: LocalModel) -> No
     if found != config.target_fingerprint:
         raise InvalidRequest(
             "drafter",
-            expected=f"a drafter of {target.model_id} ({found[:12]})",
-            got=f"one of {config.target_model or 'another target'} ({config.target_fingerprint[:12]})",
-            hint="drafters read the hidden states of the very weights they were trained on",
+            expected=f"a drafter of {target.model_id} with weights fingerprint {found[:12]}",
+            got=f"one trained on other weights ({config.target_model or 'unnamed target'}, "
+            f"fingerprint {config.target_fingerprint[:12]})",
+            hint=legacy_demo.hint(config.target_model, config.target_fingerprint, target)
+            or "a drafter only works with the exact target weights that it was trained on",
         )
 
 
