@@ -1,12 +1,10 @@
-"""The target verifier: the only one that forms steps, and the owner of every session's committed tokens.
+"""The verifier runs the target model: it batches rounds into steps and owns every session's committed tokens.
 
-service   VerifierService over grpc.aio, and the loop of its steps
-verifier  who may take a round, what the next step is, what it commits; pure, as is schedule: rows of a step, fairly
-feeds     whose context features go where, how far    feeder    their streams to draft workers
-grammars  compiling grammars before sessions open     assembly  from a configuration to all of it
-capture   answers and their features kept, to train drafters on
+Start with ``verifier`` (the sans-I/O core), ``schedule`` (the token budget) and ``sessions`` (fencing and preemption).
+``service`` serves them over gRPC, ``feeds`` and ``feature_sender`` stream context features to draft workers,
+``kv_connector`` uses the prefix cache tiers, and ``capture`` records hidden states for training drafters.
 """
 
 from paceline.runtime.compute import wait_briefly
 
-wait_briefly()  # here, since torch is loaded with the modules of this package
+wait_briefly()  # must run before this package's modules import torch

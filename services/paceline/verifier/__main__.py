@@ -1,4 +1,4 @@
-"""``python -m paceline.verifier``: one target verifier."""
+"""The entry point of ``python -m paceline.verifier``."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from paceline.runtime import command
 from paceline.runtime.config import VerifierConfig
 from paceline.runtime.worker import run
 
-DESCRIPTION = "A target verifier: checks draft tokens of many sessions at once and commits the target's own."
+DESCRIPTION = "Run a verifier, which checks batches of draft tokens against the target model and commits the output."
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a target verifier until SIGTERM or SIGINT; returns the exit code."""
+    """Run a verifier until SIGTERM or SIGINT, and return the exit code."""
     return run("verifier", DESCRIPTION, VerifierConfig, "paceline.verifier.serving", arguments)
 
 

@@ -1,4 +1,4 @@
-"""From a configuration to a verifier over a loaded engine, and its description."""
+"""Builds the engine, the verifier, the cache tiers and the Describe response from a configuration."""
 
 from __future__ import annotations
 
@@ -27,33 +27,34 @@ from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.text import codec as text
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 
 def load(config: VerifierConfig, progress: Progress) -> LoadedEngine:
-    """Load the target. Raises what ``load_engine`` raises, and InvalidRequest for a projector that does not fit it."""
-    projectors = [_projector(folder) for folder in config.projectors]
-    if len({each.fingerprint for each in projectors}) < len(projectors):
+    """Load the target model and its projectors. Raise InvalidRequest for a projector that does not match it."""
+    projectors = [_load_projector(folder) for folder in config.projectors]
+    if len({projector.fingerprint for projector in projectors}) < len(projectors):
         raise InvalidRequest("projectors", expected="each projector once", got=list(config.projectors))
-    for folder, each in zip(config.projectors, projectors, strict=True):
-        progress(f"projector {each.fingerprint}: layers {', '.join(map(str, each.layers))}, of {folder}")
+    for folder, projector in zip(config.projectors, projectors, strict=True):
+        progress(f"projector {projector.fingerprint}: layers {', '.join(map(str, projector.layers))}, from {folder}")
     loaded = load_engine(
         EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes), progress, projectors
     )
-    if not config.engine.weights:  # a quantised target is another model, near enough to draft for
-        for folder, each in zip(config.projectors, projectors, strict=True):
-            _require_fitting(folder, each, loaded.engine.info)
+    if not config.engine.weights:  # a quantised target has another fingerprint, but is close enough for its drafters
+        for folder, projector in zip(config.projectors, projectors, strict=True):
+            _check_projector_target(folder, projector, loaded.engine.info)
     return loaded
 
 
-def _require_fitting(folder: str, projector: Projector, info: EngineInfo) -> None:
-    """Raises InvalidRequest if a drafter was trained for another target."""
+def _check_projector_target(folder: str, projector: Projector, info: EngineInfo) -> None:
     if projector.target not in {"", info.fingerprint}:
-        expected, got = f"drafters of {info.model_id} ({info.fingerprint[:12]})", projector.target[:12]
-        raise InvalidRequest("projectors", expected=expected, got=f"{folder}, of another target ({got})")
+        expected = f"drafters for {info.model_id} ({info.fingerprint[:12]})"
+        got = f"{folder}, trained for another target ({projector.target[:12]})"
+        raise InvalidRequest("projectors", expected=expected, got=got)
 
 
-def _projector(folder: str) -> Projector:
+def _load_projector(folder: str) -> Projector:
     try:
         return read_projector(Path(os.path.expanduser(folder)))
     except (InvalidRequest, Unsupported) as error:
@@ -62,17 +63,17 @@ def _projector(folder: str) -> Projector:
         ) from error
 
 
-def verifier_for(config: VerifierConfig, loaded: LoadedEngine, incarnation: str) -> Verifier:
-    """The verifier of a loaded target. Raises InvalidRequest if its tokenizer is broken."""
+def build_verifier(config: VerifierConfig, loaded: LoadedEngine, incarnation: str) -> Verifier:
+    """Build the verifier for a loaded engine. Raise InvalidRequest if the model's tokenizer is invalid."""
     codec = text.TextCodec(loaded.tokenizer_files)
-    limits = Limits(
+    limits = VerifierLimits(
         max_sessions=config.max_sessions,
         max_queue=config.max_queue,
         step_tokens=config.step_tokens,
         max_draft_tokens=config.max_draft_tokens,
         session_ttl_s=config.session_ttl_s,
         share_prefixes=config.share_prefixes,
-        answer_gap_s=config.answer_gap_ms / 1e3,
+        max_itl_s=config.answer_gap_ms / 1e3,
     )
     engine = loaded.engine
     return Verifier(
@@ -85,15 +86,16 @@ def verifier_for(config: VerifierConfig, loaded: LoadedEngine, incarnation: str)
     )
 
 
-def tiers_for(config: CacheConfig) -> Tiers | None:
-    """Where computed prefixes are kept beyond the engine; None if they aren't."""
+def build_cache_tiers(config: CacheConfig) -> Tiers | None:
+    """Build the prefix cache tiers outside the engine, or return None if they are disabled."""
     if not config.memory_bytes:
         return None
     stores: dict[str, Store] = {}
     index = None
     if config.redis:
         shards = Shards(config.redis, budget_s=config.redis_budget_ms / 1e3)
-        stores["redis"], index = RedisStore(shards, ttl_s=config.ttl_s), RedisIndex(shards, ttl_s=config.ttl_s)
+        stores["redis"] = RedisStore(shards, ttl_s=config.ttl_s)
+        index = RedisIndex(shards, ttl_s=config.ttl_s)
     paths = [Path(os.path.expanduser(name)) for name in (config.folder, *config.more_folders) if name]
     if paths:
         folders = [Folder(path, budget_bytes=config.folder_bytes, ttl_s=config.ttl_s or math.inf) for path in paths]
@@ -102,21 +104,21 @@ def tiers_for(config: CacheConfig) -> Tiers | None:
     return Tiers(memory, stores, write=Write(config.write))
 
 
-def compiler_for(loaded: LoadedEngine) -> Grammars:
-    """What compiles grammars for a loaded target."""
+def build_grammar_compiler(loaded: LoadedEngine) -> Grammars:
     info = loaded.engine.info
     return grammars_of(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
 
 
 def describe(verifier: Verifier, loaded: LoadedEngine) -> pb.VerifierDescription:
-    """The answer to Describe."""
-    info, limits = verifier.info, verifier.limits
+    """Build the response to the Describe RPC."""
+    info = verifier.info
+    limits = verifier.limits
     return pb.VerifierDescription(
         protocol_version=PROTOCOL_VERSION,
         sampler_version=SAMPLER_VERSION,
         incarnation=verifier.incarnation,
         limits=common.WorkerLimits(
-            max_sessions=limits.sessions,
+            max_sessions=limits.max_open_sessions,
             max_queue=limits.max_queue,
             max_draft_tokens=limits.max_draft_tokens,
             kv_tokens=info.kv_tokens,
@@ -128,12 +130,12 @@ def describe(verifier: Verifier, loaded: LoadedEngine) -> pb.VerifierDescription
             numerics_class=info.numerics_class,
             numerics=info.numerics,
             vocab_size=info.vocab_size,
-            context_length=min(info.context_length, info.kv_tokens),  # what a session can have here
+            context_length=min(info.context_length, info.kv_tokens),  # a session must fit in the KV cache
             tokenizer_fingerprint=text.fingerprint(loaded.tokenizer_files),
             vocabulary=wire.to_vocabulary(text.vocabulary_digest(loaded.tokenizer_files)),
             eos_token_ids=info.eos_token_ids,
         ),
-        cost_curve=[common.CostPoint(tokens=rows, seconds=seconds) for rows, seconds in loaded.engine.cost_curve()],
+        cost_curve=[common.CostPoint(tokens=size, seconds=seconds) for size, seconds in loaded.engine.cost_curve()],
         projectors=list(info.features),
         codec_fingerprint=text.codec_fingerprint(loaded.tokenizer_files),
     )

@@ -1,8 +1,8 @@
-"""Live capture: an engine that keeps the hidden states of some sessions it serves, for drafters to be trained on.
+"""Live capture: an engine wrapper that records the hidden states of selected sessions, for training drafters.
 
-It stands between the verifier and the engine and hears all it needs there: which tokens a session begins with, which
-of them are final, and when it is over. Hidden states change no bit of a step, so neither does a capture. What is
-stored is stored by another thread; whatever does not fit into memory until then is dropped, and counted.
+The calls from the verifier to the engine reveal all it needs: a session's tokens, which are committed, and when it
+ends. Capturing leaves every step bitwise unchanged. Another thread writes the samples; sessions that do not fit in
+memory until then are dropped and counted.
 """
 
 from __future__ import annotations
@@ -29,73 +29,69 @@ from paceline.engine.interface import (
 )
 from paceline.engine.kv.blocks import Blocks
 
-ANYONE = "*"
-Bits = NDArray[np.uint16]
+ALL_TENANTS = "*"
+Bf16Array = NDArray[np.uint16]
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
-    """Which sessions are captured."""
+class CapturePolicy:
+    """Selects the sessions to capture."""
 
-    tenants: frozenset[str]  # those who agreed; ANYONE is all of them
-    share: float = 1.0  # of their sessions
+    tenants: frozenset[str]  # tenants that opted in; ALL_TENANTS matches any
+    fraction: float = 1.0  # of their sessions
 
-    def takes(self, session_id: str, tenant: str) -> bool:
-        """The same for a session wherever it is opened."""
-        if tenant not in self.tenants and ANYONE not in self.tenants:
+    def selects(self, session_id: str, tenant: str) -> bool:
+        """Decide by a hash of the session id, so that all verifiers agree."""
+        if tenant not in self.tenants and ALL_TENANTS not in self.tenants:
             return False
         draw = int.from_bytes(hashlib.blake2b(session_id.encode(), digest_size=8).digest(), "little")
-        return draw < self.share * 2**64
+        return draw < self.fraction * 2**64
 
 
 @dataclass(slots=True)
 class _Record:
-    """A session that is captured. Invariant: ``rows`` are of positions 0 … held - 1."""
+    """The hidden states of one session. Invariant: ``chunks`` cover the positions [0, num_rows)."""
 
-    prompt_len: int = 0  # once a step said so
+    prompt_len: int = 0  # set by the first step
     tokens: tuple[int, ...] = ()
-    final: int = 0  # leading positions that are committed
-    held: int = 0
-    rows: list[tuple[Bits, Bits]] = field(default_factory=list)
+    num_committed: int = 0
+    num_rows: int = 0
+    chunks: list[tuple[Bf16Array, Bf16Array]] = field(default_factory=list)
 
-    def cut(self, length: int) -> None:
-        """Forget the positions from ``length`` on."""
-        while self.held > length:
-            layers, last = self.rows.pop()
-            start = self.held - len(layers)
-            self.held = start
+    def truncate(self, length: int) -> None:
+        while self.num_rows > length:
+            layers, last = self.chunks.pop()
+            start = self.num_rows - len(layers)
+            self.num_rows = start
             if length > start:
-                self._add(layers[: length - start].copy(), last[: length - start].copy())
+                self._append(layers[: length - start].copy(), last[: length - start].copy())
 
-    def add(self, start: int, layers: Bits, last: Bits) -> bool:
-        """Rows of a step; False if there is a gap before them."""
-        self.cut(start)
-        if self.held < start:
+    def add(self, start: int, layers: Bf16Array, last: Bf16Array) -> bool:
+        """Append a step's hidden states, or return False if that would leave a gap."""
+        self.truncate(start)
+        if self.num_rows < start:
             return False
-        self._add(layers, last)
+        self._append(layers, last)
         return True
 
     @property
-    def size(self) -> int:
-        """Bytes of all rows, each as long as the first."""
-        if not self.rows:
+    def num_bytes(self) -> int:
+        if not self.chunks:
             return 0
-        layers, last = self.rows[0]
-        return int(self.held * 2 * (layers.shape[1] + last.shape[1]))
+        layers, last = self.chunks[0]
+        return int(self.num_rows * 2 * (layers.shape[1] + last.shape[1]))
 
     @property
-    def worth(self) -> bool:
-        """Whether any of it is final and the target's own."""
-        return 0 < self.prompt_len < min(self.final, self.held)
+    def has_output(self) -> bool:
+        return 0 < self.prompt_len < min(self.num_committed, self.num_rows)
 
-    def sample(self) -> Sample:
-        """What is final of the session.
+    def to_sample(self) -> Sample:
+        """Build a training sample from the committed positions.
 
-        The answer's last token is never in it: no step has fed it, so it has no states, and a sample has as many
-        states as tokens.
+        The last output token is left out: it was never a step's input, so it has no hidden state.
         """
-        length = min(self.final, self.held)
-        self.cut(length)
+        length = min(self.num_committed, self.num_rows)
+        self.truncate(length)
         mask = np.zeros(length, np.uint8)
         mask[self.prompt_len :] = 1
         return Sample(
@@ -103,155 +99,144 @@ class _Record:
             input_ids=np.array(self.tokens[:length], np.int32),
             attention_mask=np.ones(length, np.uint8),
             loss_mask=mask,
-            hidden=np.concatenate([layers for layers, _ in self.rows]),
-            last_hidden=np.concatenate([last for _, last in self.rows]),
+            hidden=np.concatenate([layers for layers, _ in self.chunks]),
+            last_hidden=np.concatenate([last for _, last in self.chunks]),
         )
 
-    def _add(self, layers: Bits, last: Bits) -> None:
-        self.rows.append((layers, last))
-        self.held += len(layers)
+    def _append(self, layers: Bf16Array, last: Bf16Array) -> None:
+        self.chunks.append((layers, last))
+        self.num_rows += len(layers)
 
 
 @dataclass(slots=True)
 class CaptureCounts:
-    """What became of the sessions that were to be captured."""
+    """The outcomes of the sessions selected for capture."""
 
-    taken: int = 0  # handed over to be stored
-    behind: int = 0  # given up: memory was full of what is not stored yet
-    broken: int = 0  # given up: some positions had been computed before
-    empty: int = 0  # over before anything of the target's own was final, or with a step that failed
+    queued: int = 0  # passed to the store
+    out_of_memory: int = 0  # dropped: unwritten hidden states filled the memory budget
+    incomplete: int = 0  # dropped: some positions were computed without capture
+    empty: int = 0  # dropped: no output was committed, or a step failed
 
 
 class CapturingEngine:
-    """The engine it is given, but for what it hears.
+    """Forwards all calls to ``engine`` and records hidden states.
 
     Args:
-        layers: whose outputs are kept, beside the last hidden states.
-        store: takes a sample's size in bytes and what makes it, at once; True if it will be stored.
-        memory_bytes: hidden states of sessions under way, at most.
+        layers: The layers whose outputs are recorded, in addition to the final hidden states.
+        store: Takes a sample's size in bytes and its factory, and returns at once whether it was queued.
+        memory_bytes: The memory budget for the hidden states of running sessions.
     """
 
     def __init__(
         self,
         engine: Engine,
-        choice: Choice,
+        policy: CapturePolicy,
         *,
         layers: tuple[int, ...],
         store: Callable[[int, Callable[[], Sample]], bool],
         memory_bytes: int,
     ) -> None:
-        self._engine, self._choice, self._store = engine, choice, store
-        self._wanted, self._memory_bytes = WantedStates(layers, last=True), memory_bytes
+        self._engine = engine
+        self._policy = policy
+        self._store = store
+        self._wanted = WantedStates(layers, last=True)
+        self._memory_bytes = memory_bytes
         self._records: dict[str, _Record] = {}
-        self._size = 0  # of all records, bytes
-        self._lock = threading.Lock()  # steps run in a thread of their own
+        self.held_bytes = 0  # total size of the records
+        self._lock = threading.Lock()  # step() runs in the engine's thread
         self.counts = CaptureCounts()
 
     @property
-    def held_bytes(self) -> int:
-        """Hidden states of sessions under way."""
-        return self._size
-
-    @property
     def info(self) -> EngineInfo:
-        """See Engine."""
         return self._engine.info
 
     @property
     def blocks(self) -> Blocks:
-        """See Engine."""
         return self._engine.blocks
 
     @property
     def kv_held(self) -> int:
-        """See Engine."""
         return self._engine.kv_held
 
     def reserve(self, session_id: str, max_len: int) -> bool:
-        """See Engine."""
         return self._engine.reserve(session_id, max_len)
 
     def admit(self, request: KvRequest) -> int | None:
-        """See Engine. A session that is captured computes all of its positions: pages that others computed have no
-        hidden states."""
-        if not self._choice.takes(request.session_id, request.tenant):
+        """Bypass the prefix cache for captured sessions, because cached pages have no hidden states."""
+        if not self._policy.selects(request.session_id, request.tenant):
             return self._engine.admit(request)
-        reused = self._engine.admit(replace(request, share=False))
-        if reused is not None:
+        num_cached_tokens = self._engine.admit(replace(request, share=False))
+        if num_cached_tokens is not None:
             with self._lock:
                 self._records[request.session_id] = _Record(tokens=tuple(request.tokens))
-        return reused
+        return num_cached_tokens
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
-        """See Engine."""
         with self._lock:
             if (record := self._records.get(session_id)) is not None:
-                record.tokens, record.final = tuple(tokens), length
+                record.tokens = tuple(tokens)
+                record.num_committed = length
         self._engine.publish(session_id, tokens, length)
 
     def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None:
-        """See Engine. What is final of a session that is over is stored, unless it broke."""
+        """Store the committed positions of a finished session, unless it failed."""
         with self._lock:
             record = self._records.pop(session_id, None)
             if record is not None:
-                self._size -= record.size
+                self.held_bytes -= record.num_bytes
                 if over:
-                    self._end(record, keep)
+                    self._finish(record, keep)
         self._engine.free(session_id, keep=keep, over=over)
 
     def step(self, plan: StepPlan) -> StepResult:
-        """See Engine."""
         with self._lock:
             captured = [piece.session_id in self._records for piece in plan.slices]
         if not any(captured):
             return self._engine.step(plan)
-        assert plan.wanted is None, "somebody else wants hidden states of served sessions"
+        assert plan.wanted is None, "the plan already requests hidden states"
         slices = [
-            replace(each, hidden=True) if wants else each for each, wants in zip(plan.slices, captured, strict=True)
+            replace(piece, hidden=True) if wants else piece for piece, wants in zip(plan.slices, captured, strict=True)
         ]
         result = self._engine.step(replace(plan, slices=tuple(slices), wanted=self._wanted))
         for piece, hidden in zip(plan.slices, result.hidden, strict=True):
             if hidden is not None:
-                self._take(piece.session_id, piece.start, piece.prompt_len, hidden)
+                self._record_states(piece.session_id, piece.start, piece.prompt_len, hidden)
         return replace(result, hidden=())
 
     def check(self) -> None:
-        """See Engine."""
         self._engine.check()
 
     def locate_features(self, session_id: str, projector: str, start: int, end: int) -> FeatureRows:
-        """See Engine."""
         return self._engine.locate_features(session_id, projector, start, end)
 
     def read_features(self, rows: Sequence[FeatureRows]) -> list[bytes]:
-        """See Engine."""
         return self._engine.read_features(rows)
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
-        """See Engine."""
         return self._engine.cost_curve()
 
-    def _end(self, record: _Record, keep: bool) -> None:
-        if not keep or not record.worth:
+    def _finish(self, record: _Record, keep: bool) -> None:
+        if not keep or not record.has_output:
             self.counts.empty += 1
-        elif self._store(record.size, record.sample):
-            self.counts.taken += 1
+        elif self._store(record.num_bytes, record.to_sample):
+            self.counts.queued += 1
         else:
-            self.counts.behind += 1
+            self.counts.out_of_memory += 1
 
-    def _take(self, session_id: str, start: int, prompt_len: int, hidden: Hidden) -> None:
+    def _record_states(self, session_id: str, start: int, prompt_len: int, hidden: Hidden) -> None:
         assert hidden.last is not None
-        layers, last = bf16_bits(hidden.layers).copy(), bf16_bits(hidden.last).copy()
+        layers = bf16_bits(hidden.layers).copy()
+        last = bf16_bits(hidden.last).copy()
         with self._lock:
             record = self._records.get(session_id)
             if record is None:
                 return
-            before = record.size
+            previous_bytes = record.num_bytes
             record.prompt_len = prompt_len
-            whole = record.add(start, layers, last)
-            self._size += record.size - before
-            if not whole or self._size > self._memory_bytes:
-                self._size -= record.size
+            contiguous = record.add(start, layers, last)
+            self.held_bytes += record.num_bytes - previous_bytes
+            if not contiguous or self.held_bytes > self._memory_bytes:
+                self.held_bytes -= record.num_bytes
                 del self._records[session_id]
-                self.counts.broken += not whole
-                self.counts.behind += whole
+                self.counts.incomplete += not contiguous
+                self.counts.out_of_memory += contiguous

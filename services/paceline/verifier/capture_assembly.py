@@ -1,4 +1,4 @@
-"""From a configuration to an engine that captures what it serves."""
+"""Builds live capture from a configuration."""
 
 from __future__ import annotations
 
@@ -11,40 +11,40 @@ from paceline.engine.interface import Engine
 from paceline.engine.taps import require_layers
 from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.config import VerifierConfig
-from paceline.verifier.capture import CapturingEngine, Choice
+from paceline.verifier.capture import CapturePolicy, CapturingEngine
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
 
 
 @dataclass(frozen=True, slots=True)
 class Capture:
-    """A capture that runs."""
-
     engine: CapturingEngine
     store: CaptureStore
 
     def close(self) -> str:
-        """Write all that waits; returns what to say at the end. Takes up to half a minute."""
+        """Write the queued samples, for up to 30 seconds, and return a summary for the log."""
         self.store.close()
-        counts, written = self.engine.counts, self.store.written
+        counts = self.engine.counts
+        written = self.store.written
         return (
-            f"captured {written.samples} sessions of {written.tokens} tokens; gave up {counts.behind} for want of "
-            f"memory, {counts.broken} that had begun elsewhere, {written.lost} for want of disk; "
-            f"{counts.empty} had nothing to keep"
+            f"captured {written.num_samples} sessions ({written.num_tokens} tokens); dropped {counts.out_of_memory} "
+            f"over the memory budget, {counts.incomplete} with incomplete hidden states, {written.num_failed} on "
+            f"write errors and {counts.empty} without output"
         )
 
 
-def capture_of(config: VerifierConfig, engine: Engine) -> Capture | None:
-    """None if nothing is to be captured.
+def build_capture(config: VerifierConfig, engine: Engine) -> Capture | None:
+    """Wrap ``engine`` for capture, or return None if capture is disabled.
 
-    Raises InvalidRequest for layers the target doesn't have, and if it is not said whose sessions may be kept.
+    Raises InvalidRequest if a layer does not exist or no tenant is listed.
     """
-    asked, info = config.capture, engine.info
-    if not asked.folder:
+    settings = config.capture
+    info = engine.info
+    if not settings.folder:
         return None
-    if not asked.tenants:
-        hint = "name those who agreed to it, or `*`"
-        raise InvalidRequest("capture.tenants", expected="at least one tenant", got=asked.tenants, hint=hint)
-    layers = asked.layers or default_layer_ids(info.layers)
+    if not settings.tenants:
+        hint = "list the tenants that opted in, or `*` for all"
+        raise InvalidRequest("capture.tenants", expected="at least one tenant", got=settings.tenants, hint=hint)
+    layers = settings.layers or default_layer_ids(info.layers)
     require_layers(layers, info.layers, "capture.layers")
     spec = CacheSpec(
         target_layer_ids=layers,
@@ -56,14 +56,15 @@ def capture_of(config: VerifierConfig, engine: Engine) -> Capture | None:
             "paceline_capture": {
                 "fingerprint": info.fingerprint,
                 "numerics_class": info.numerics_class,
-                "share": asked.share,
-                "tenants": list(asked.tenants),
+                "share": settings.share,
+                "tenants": list(settings.tenants),
             }
         },
     )
     store = CaptureStore(
-        CacheRotation(Path(asked.folder), spec, retention_bytes=asked.retention_bytes), queue_bytes=asked.memory_bytes
+        CacheRotation(Path(settings.folder), spec, retention_bytes=settings.retention_bytes),
+        queue_bytes=settings.memory_bytes,
     )
-    choice = Choice(frozenset(asked.tenants), asked.share)
-    capturing = CapturingEngine(engine, choice, layers=layers, store=store.put, memory_bytes=asked.memory_bytes)
+    policy = CapturePolicy(frozenset(settings.tenants), settings.share)
+    capturing = CapturingEngine(engine, policy, layers=layers, store=store.put, memory_bytes=settings.memory_bytes)
     return Capture(capturing, store)

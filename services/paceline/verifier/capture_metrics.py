@@ -1,4 +1,4 @@
-"""What a live capture tells its platform: how much is kept, how much is not and why, how full its memory is."""
+"""OpenTelemetry metrics of live capture: samples written, sessions dropped by reason, and memory use."""
 
 from __future__ import annotations
 
@@ -9,24 +9,25 @@ from opentelemetry.metrics import CallbackOptions, Meter, Observation
 from paceline.telemetry import names
 from paceline.verifier.capture_assembly import Capture
 
-Read = Callable[[], Iterable[Observation]]
 
-
-def expose(capture: Capture, meter: Meter) -> None:
-    """Make the instruments of a capture; they are read whenever figures are sent."""
-    counts, written = capture.engine.counts, capture.store.written
-    meter.create_observable_counter(
-        names.CAPTURE_SAMPLES, _each(lambda: [Observation(written.samples)]), "{sample}", "written to a target cache"
-    )
-    meter.create_observable_counter(
-        names.CAPTURE_TOKENS, _each(lambda: [Observation(written.tokens)]), "{token}", "of samples written"
-    )
-    meter.create_observable_counter(
-        names.CAPTURE_BYTES, _each(lambda: [Observation(written.size)]), "By", "of samples written"
-    )
+def register_capture_metrics(capture: Capture, meter: Meter) -> None:
+    """Register observable instruments, which are read on every export."""
+    counts = capture.engine.counts
+    written = capture.store.written
+    samples = _callbacks(lambda: [Observation(written.num_samples)])
+    tokens = _callbacks(lambda: [Observation(written.num_tokens)])
+    num_bytes = _callbacks(lambda: [Observation(written.num_bytes)])
+    meter.create_observable_counter(names.CAPTURE_SAMPLES, samples, "{sample}", "Samples written to a target cache.")
+    meter.create_observable_counter(names.CAPTURE_TOKENS, tokens, "{token}", "Tokens in the written samples.")
+    meter.create_observable_counter(names.CAPTURE_BYTES, num_bytes, "By", "Size of the written samples.")
 
     def dropped() -> list[Observation]:
-        by_reason = {"memory": counts.behind, "disk": written.lost, "elsewhere": counts.broken, "empty": counts.empty}
+        by_reason = {
+            "memory": counts.out_of_memory,
+            "disk": written.num_failed,
+            "elsewhere": counts.incomplete,
+            "empty": counts.empty,
+        }
         return [Observation(count, {names.DROP_REASON: reason}) for reason, count in by_reason.items()]
 
     def memory() -> list[Observation]:
@@ -34,10 +35,10 @@ def expose(capture: Capture, meter: Meter) -> None:
         return [Observation(size, {names.CAPTURE_STAGE: stage}) for stage, size in by_stage.items()]
 
     meter.create_observable_counter(
-        names.CAPTURE_DROPPED, _each(dropped), "{session}", "chosen for capture and not kept"
+        names.CAPTURE_DROPPED, _callbacks(dropped), "{session}", "Sessions selected for capture but not stored."
     )
-    meter.create_observable_gauge(names.CAPTURE_MEMORY, _each(memory), "By", "hidden states not written yet")
+    meter.create_observable_gauge(names.CAPTURE_MEMORY, _callbacks(memory), "By", "Size of unwritten hidden states.")
 
 
-def _each(read: Read) -> list[Callable[[CallbackOptions], Iterable[Observation]]]:
+def _callbacks(read: Callable[[], Iterable[Observation]]) -> list[Callable[[CallbackOptions], Iterable[Observation]]]:
     return [lambda options: read()]

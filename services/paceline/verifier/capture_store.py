@@ -1,4 +1,4 @@
-"""Where captured sessions are kept: a row of target caches in one folder, the oldest of which go when it is full."""
+"""Writes captured sessions to numbered target caches in one folder, deleting the oldest when it is full."""
 
 from __future__ import annotations
 
@@ -19,49 +19,47 @@ from paceline.nouns.errors import PacelineError
 
 log = logging.getLogger(__name__)
 
-SEGMENTS = 8  # caches a folder holds when it is full
+MAX_CACHES = 8  # target caches in a full folder
 CLOSE_WAIT_S = 30.0
-CLAIM_S = 60.0  # from making a folder to writing in it, at most
+CLAIM_TIMEOUT_S = 60.0  # the longest time between creating a cache's folder and locking it
 
 
 class CacheRotation:
-    """The caches of a folder, by number. Used by one thread.
+    """Rotates the target caches of a folder to keep their total size within ``retention_bytes``. Not thread-safe.
 
-    Several targets may share the folder: each writes to caches of its own.
-
-    Args:
-        retention_bytes: of all caches together, at most.
+    Several verifiers may share the folder, because each writes to its own caches.
     """
 
     def __init__(self, folder: Path, spec: CacheSpec, *, retention_bytes: int) -> None:
-        self._folder, self._spec = folder, spec
+        self._folder = folder
+        self._spec = spec
         self._retention_bytes = retention_bytes
-        self._segment_bytes = max(1, retention_bytes // SEGMENTS)
+        self._max_cache_bytes = max(1, retention_bytes // MAX_CACHES)
         self._writer: TargetCacheWriter | None = None
         self._path = folder
-        self._size = self._written = 0
+        self._cache_bytes = self._num_samples = 0
         folder.mkdir(parents=True, exist_ok=True)
-        for path in self._caches():  # a killed process left it unsealed
+        for path in self._caches():  # seal those that a killed process left open
             if not (path / MANIFEST_FILE).exists() and not _in_use(path):
                 _seal(path)
 
     def write(self, sample: Sample) -> int:
-        """Keep a sample; returns its bytes."""
-        size = sum(part.nbytes for part in sample.parts)
-        if self._writer is not None and self._size + size > self._segment_bytes:
+        """Write a sample and return its size in bytes."""
+        num_bytes = sum(part.nbytes for part in sample.parts)
+        if self._writer is not None and self._cache_bytes + num_bytes > self._max_cache_bytes:
             self.close()
         if self._writer is None:
             self._prune()
             self._path = self._claim()
             self._writer = TargetCacheWriter(self._path, self._spec)
-            self._size = self._written = 0
-        self._writer.write(replace(sample, key=self._written))
-        self._written += 1
-        self._size += size
-        return size
+            self._cache_bytes = self._num_samples = 0
+        self._writer.write(replace(sample, key=self._num_samples))
+        self._num_samples += 1
+        self._cache_bytes += num_bytes
+        return num_bytes
 
     def close(self) -> None:
-        """Make what is written readable."""
+        """Seal the current cache, which makes it readable."""
         if self._writer is not None:
             writer, self._writer = self._writer, None
             writer.close()
@@ -77,13 +75,13 @@ class CacheRotation:
             number += 1
 
     def _prune(self) -> None:
-        """Make room for another cache."""
+        """Delete the oldest unused caches until another one fits."""
         sizes = {path: sum(file.stat().st_size for file in path.iterdir()) for path in self._caches()}
         for path in sorted(sizes):
-            if sum(sizes.values()) + self._segment_bytes <= self._retention_bytes:
+            if sum(sizes.values()) + self._max_cache_bytes <= self._retention_bytes:
                 return
             if not _in_use(path):
-                log.info("captures: %s is the oldest and goes", path)
+                log.info("capture: deleting the oldest cache, %s", path)
                 shutil.rmtree(path)
                 del sizes[path]
 
@@ -92,79 +90,71 @@ class CacheRotation:
 
 
 @dataclass(slots=True)
-class Written:
-    """What a store has done since it was made. Changed by its thread alone."""
+class WriteCounts:
+    """Totals of a ``CaptureStore``. Only its writer thread updates them."""
 
-    samples: int = 0
-    tokens: int = 0
-    size: int = 0  # bytes
-    lost: int = 0  # samples that could not be written
+    num_samples: int = 0
+    num_tokens: int = 0
+    num_bytes: int = 0
+    num_failed: int = 0  # samples lost to write errors
 
 
 class CaptureStore:
-    """A thread that writes.
+    """Writes samples in a background thread, with at most ``queue_bytes`` of them queued."""
 
-    Args:
-        queue_bytes: of samples that wait for it, at most.
-    """
-
-    def __init__(self, segments: CacheRotation, *, queue_bytes: int) -> None:
-        self._segments, self._queue_bytes = segments, queue_bytes
-        self._waiting = 0  # bytes
+    def __init__(self, rotation: CacheRotation, *, queue_bytes: int) -> None:
+        self._rotation = rotation
+        self._queue_bytes = queue_bytes
+        self.waiting_bytes = 0
         self._lock = threading.Lock()
         self._queue: queue.SimpleQueue[tuple[int, Callable[[], Sample]] | None] = queue.SimpleQueue()
-        self.written = Written()
+        self.written = WriteCounts()
         self._thread = threading.Thread(target=self._run, name="capture", daemon=True)
         self._thread.start()
 
-    def put(self, size: int, make: Callable[[], Sample]) -> bool:
-        """Have a sample made and written some time; False if too many bytes wait."""
+    def put(self, num_bytes: int, make_sample: Callable[[], Sample]) -> bool:
+        """Queue a sample to be built and written. Return False if the queue is full."""
         with self._lock:
-            if self._waiting + size > self._queue_bytes:
+            if self.waiting_bytes + num_bytes > self._queue_bytes:
                 return False
-            self._waiting += size
-        self._queue.put((size, make))
+            self.waiting_bytes += num_bytes
+        self._queue.put((num_bytes, make_sample))
         return True
 
-    @property
-    def waiting_bytes(self) -> int:
-        """Of samples that are not written yet."""
-        return self._waiting
-
     def close(self) -> None:
-        """Write what waits and make all of it readable, within CLOSE_WAIT_S."""
+        """Write the queued samples and seal the cache, waiting at most CLOSE_WAIT_S."""
         self._queue.put(None)
         self._thread.join(CLOSE_WAIT_S)
 
     def _run(self) -> None:
         while (entry := self._queue.get()) is not None:
-            size, make = entry
+            num_bytes, make_sample = entry
             try:
-                self._write(make())
-            except Exception:  # whatever it was, answers must not suffer for it
-                self.written.lost += 1
-                log.exception("captures: a sample could not be written; %d are lost so far", self.written.lost)
+                self._write(make_sample())
+            except Exception:  # capture errors must not affect serving
+                self.written.num_failed += 1
+                log.exception("capture: failed to write a sample (%d lost so far)", self.written.num_failed)
             with self._lock:
-                self._waiting -= size
+                self.waiting_bytes -= num_bytes
         try:
-            self._segments.close()
+            self._rotation.close()
         except Exception:
-            log.exception("captures: the last cache could not be sealed; the next start will try again")
+            log.exception("capture: failed to seal the last cache; the next start will retry")
 
     def _write(self, sample: Sample) -> None:
-        size = self._segments.write(sample)
-        self.written.samples += 1
-        self.written.tokens += len(sample.input_ids)
-        self.written.size += size
+        num_bytes = self._rotation.write(sample)
+        self.written.num_samples += 1
+        self.written.num_tokens += len(sample.input_ids)
+        self.written.num_bytes += num_bytes
 
 
 def _in_use(path: Path) -> bool:
-    """Whether somebody is writing to a cache."""
+    """Return whether any process is writing to a cache."""
     try:
         with (path / "writer-00000.lock").open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except FileNotFoundError:
-        return time.time() - path.stat().st_mtime < CLAIM_S  # somebody may just be about to
+        return time.time() - path.stat().st_mtime < CLAIM_TIMEOUT_S  # its writer may be about to lock it
     except OSError:
         return True
     return False
@@ -174,6 +164,6 @@ def _seal(path: Path) -> None:
     try:
         sealed = seal(path)
     except PacelineError as error:
-        log.info("captures: %s holds nothing: %s", path, error)
+        log.info("capture: %s has no usable samples: %s", path, error)
     else:
-        log.info("captures: %s has %d samples of %d tokens", path, sealed.samples, sealed.tokens)
+        log.info("capture: sealed %s with %d samples (%d tokens)", path, sealed.samples, sealed.tokens)

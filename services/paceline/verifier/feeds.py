@@ -1,11 +1,11 @@
-"""Which context features go to which draft worker, and how far they have got. No I/O, no clock, no tensors.
+"""Tracks which context features go to which draft worker, and how many have been sent. No I/O, clock or tensors.
 
-    round (feed) ─▶ offer ─▶ want(position) ─▶ rows of each step as it ends ┐
-                               ▲  │                                        ├─▶ chunks, as far as there is credit
-                    lost, gaps ┘  └─▶ rows of the past, gathered ───────────┘
+    round (feed) ─▶ offer ─▶ want(position) ─▶ new positions, after each step ┐
+                               ▲  │                                          ├─▶ chunks, limited by credit
+              disconnect, gap ─┘  └─▶ earlier positions, backfilled ─────────┘
 
-Nothing is queued but a chunk on its way: features stay on the engine's pages, and what could not be sent now is
-gathered from there later. A session's features are sent in order; who has lost count says so.
+Only chunks ready to send are queued. Features stay in the engine's pages, from which unsent ones are backfilled.
+A session's features are sent in order, and a draft worker that sees a gap asks for the position it needs.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from paceline.engine.interface import StepPlan
 from paceline.nouns.features import FeatureChunk, FeatureWant, Feed
 
 CHUNK_BYTES = 256 * 1024
-MAX_WAITING_OFFERS = 1024  # of one draft worker
+MAX_QUEUED_OFFERS = 1024  # per draft worker
 
 
-class Rows(NamedTuple):
-    """Positions of a session whose features are to be read."""
+class FeatureRange(NamedTuple):
+    """The positions [start, end) of a session whose features are to be read."""
 
     session_id: str
     feed: Feed
@@ -31,193 +31,181 @@ class Rows(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Way:
-    """One session's features on their way. Invariant: nothing is sent while ``at`` is None."""
-
+class _FeedState:
     feed: Feed
-    at: int | None = None  # the next position to send; None until the draft worker has said
-    busy: bool = False  # rows are being gathered for it
-    refused: bool = False  # until the next round says that they are wanted
-    later: bool = False  # nobody drafts from them after the round under way
-    missing: bool = False  # some are nowhere: who drafts from them can't, and others do
+    next_position: int | None = None  # None until the draft worker asks for one; nothing is sent until then
+    backfilling: bool = False
+    refused: bool = False  # by the draft worker; the next round repeats the offer
+    deferred: bool = False  # no draft request follows the current round
+    missing: bool = False  # some features do not exist, so only drafters that need none can serve the session
 
 
 @dataclass(slots=True)
-class _Line:
-    """The stream to one draft worker."""
-
-    credit: int = 0  # bytes it is ready to take
+class _Stream:
+    credit_bytes: int = 0  # how much the draft worker is ready to receive
     outbox: list[FeatureChunk] = field(default_factory=list)
 
 
-class Feeds:
-    """All features on their way from one target.
+class FeatureFeeds:
+    """The feature transfers of one verifier.
 
     Args:
-        row_bytes: of one position's features, by the fingerprint of the projectors the engine has.
-        dtype: of their numbers.
+        row_bytes: The size of one position's features, by projector fingerprint.
     """
 
     def __init__(self, row_bytes: Mapping[str, int], dtype: str = "bfloat16") -> None:
-        self._row_bytes, self._dtype = dict(row_bytes), dtype
-        self._ways: dict[str, _Way] = {}  # by session
-        self._ready: dict[str, int] = {}  # positions whose features are final, of sessions that are held
-        self._lines: dict[str, _Line] = {}  # by address, those that are up
+        self._row_bytes = dict(row_bytes)
+        self._dtype = dtype
+        self._states: dict[str, _FeedState] = {}  # by session id
+        self._num_computed: dict[str, int] = {}  # by session id
+        self._streams: dict[str, _Stream] = {}  # connected streams by address
 
-    # Sessions ---------------------------------------------------------------------------------------------------
-
-    def ready(self, session_id: str, length: int) -> None:
-        """The features of a session's first ``length`` positions are final. Called for every session held."""
+    def set_computed(self, session_id: str, num_tokens: int) -> None:
+        """Record that the features of the first ``num_tokens`` positions are final. Called for every open session."""
         if self._row_bytes:
-            self._ready[session_id] = length
+            self._num_computed[session_id] = num_tokens
 
-    def point(self, session_id: str, feed: Feed | None, *, later: bool = False) -> None:
-        """A round said where the features of a session go; ``later``: not before a round says otherwise.
+    def set_feed(self, session_id: str, feed: Feed | None, *, deferred: bool = False) -> None:
+        """Set the destination that a round names. If ``deferred``, send nothing until a later round clears that.
 
-        A message for every token of a session that isn't drafted for would cost it more than the rare draft brings.
+        For a session that rarely speculates, a message per token would cost more than its drafts gain.
         """
-        if feed is None or feed.projector not in self._row_bytes or session_id not in self._ready:
-            self._ways.pop(session_id, None)
+        if feed is None or feed.projector not in self._row_bytes or session_id not in self._num_computed:
+            self._states.pop(session_id, None)
             return
-        way = self._ways.get(session_id)
-        if way is None or way.feed != feed:
-            way = self._ways[session_id] = _Way(feed)
-            self._offer(session_id, way)
-        elif way.refused:
-            way.refused = False
-            self._offer(session_id, way)
-        way.later = later
+        state = self._states.get(session_id)
+        if state is None or state.feed != feed:
+            state = self._states[session_id] = _FeedState(feed)
+            self._offer(session_id, state)
+        elif state.refused:
+            state.refused = False
+            self._offer(session_id, state)
+        state.deferred = deferred
 
     def drop(self, session_id: str) -> None:
-        """A session is no longer held, or begins anew."""
-        self._ways.pop(session_id, None)
-        self._ready.pop(session_id, None)
-
-    # Streams ----------------------------------------------------------------------------------------------------
+        self._states.pop(session_id, None)
+        self._num_computed.pop(session_id, None)
 
     @property
     def addresses(self) -> frozenset[str]:
-        """The draft workers that sessions' features go to."""
-        return frozenset(way.feed.address for way in self._ways.values())
+        """The draft workers that some session's features go to."""
+        return frozenset(state.feed.address for state in self._states.values())
 
-    def connected(self, address: str) -> None:
-        """A stream to a draft worker was opened. What the last one carried is unknown, so everything is offered."""
-        self._lines[address] = _Line()
-        for session_id, way in self._to(address):
-            way.at, way.refused = None, False
-            self._offer(session_id, way)
+    def on_connect(self, address: str) -> None:
+        """Offer all of a draft worker's sessions again, because what the previous stream delivered is unknown."""
+        self._streams[address] = _Stream()
+        for session_id, state in self._states_for(address):
+            state.next_position = None
+            state.refused = False
+            self._offer(session_id, state)
 
-    def lost(self, address: str) -> None:
-        """The stream to a draft worker broke."""
-        self._lines.pop(address, None)
-        for _, way in self._to(address):
-            way.at = None
+    def on_disconnect(self, address: str) -> None:
+        self._streams.pop(address, None)
+        for _, state in self._states_for(address):
+            state.next_position = None
 
-    def credited(self, address: str, credit: int, wants: Sequence[FeatureWant]) -> None:
-        """A draft worker said how much it is ready to take, and where to go on."""
-        line = self._lines.get(address)
-        if line is None:
+    def on_credit(self, address: str, credit_bytes: int, wants: Sequence[FeatureWant]) -> None:
+        """Apply a draft worker's flow-control credit and the positions that it asks for."""
+        stream = self._streams.get(address)
+        if stream is None:
             return
-        line.credit += credit
+        stream.credit_bytes += credit_bytes
         for want in wants:
-            way = self._ways.get(want.session_id)
-            if way is not None and (way.feed.address, way.feed.lease_epoch) == (address, want.lease_epoch):
-                way.refused = want.refused
-                way.at = None if want.refused else want.position
+            state = self._states.get(want.session_id)
+            if state is not None and (state.feed.address, state.feed.lease_epoch) == (address, want.lease_epoch):
+                state.refused = want.refused
+                state.next_position = None if want.refused else want.position
 
-    def outgoing(self, address: str) -> list[FeatureChunk]:
-        """What is to be written to a draft worker's stream now."""
-        line = self._lines.get(address)
-        if line is None:
+    def pop_outgoing(self, address: str) -> list[FeatureChunk]:
+        stream = self._streams.get(address)
+        if stream is None:
             return []
-        out, line.outbox = line.outbox, []
-        return out
+        chunks, stream.outbox = stream.outbox, []
+        return chunks
 
-    # Features ---------------------------------------------------------------------------------------------------
-
-    def of_step(self, plan: StepPlan) -> list[Rows]:
-        """The rows of a step that are read as soon as it has run, to be handed to ``computed``."""
-        rows = []
+    def step_ranges(self, plan: StepPlan) -> list[FeatureRange]:
+        """Return the ranges to read right after a step and pass to ``send_step_features``."""
+        ranges = []
         for piece in plan.slices:
-            way = self._ways.get(piece.session_id)
-            if way is None or way.later or way.at != piece.start:
+            state = self._states.get(piece.session_id)
+            if state is None or state.deferred or state.next_position != piece.start:
                 continue
-            if self._room(way) >= len(piece.tokens):
-                rows.append(Rows(piece.session_id, way.feed, piece.start, piece.end))
-        return rows
+            if self._max_chunk_tokens(state) >= len(piece.tokens):
+                ranges.append(FeatureRange(piece.session_id, state.feed, piece.start, piece.end))
+        return ranges
 
-    def computed(self, rows: Rows, data: bytes) -> None:
-        """Rows of a step that is over; those after what is final by now were rejected."""
-        way = self._ways.get(rows.session_id)
-        if way is None or way.feed is not rows.feed or way.busy or way.at != rows.start:
+    def send_step_features(self, span: FeatureRange, data: bytes) -> None:
+        """Queue a completed step's features, except those of rejected drafts."""
+        state = self._states.get(span.session_id)
+        if state is None or state.feed is not span.feed or state.backfilling or state.next_position != span.start:
             return
-        self._send(rows, way, data, min(rows.end, self._ready.get(rows.session_id, 0)))
+        self._send(span, state, data, min(span.end, self._num_computed.get(span.session_id, 0)))
 
-    def due(self, address: str) -> Rows | None:
-        """Rows of the past that are to be gathered for a draft worker, to be handed to ``gathered``; None if none are.
+    def next_backfill(self, address: str) -> FeatureRange | None:
+        """Return earlier positions to read and pass to ``finish_backfill``, if any are due.
 
-        Those who lack the fewest go first: they are being drafted for.
+        The session with the smallest backlog goes first, because it is likely to be speculating now.
         """
-        lacking = []
-        for session_id, way in self._to(address):
-            if way.at is not None and not (way.busy or way.later or way.missing):
-                count = min(self._ready.get(session_id, 0) - way.at, self._room(way))
-                if count > 0:
-                    lacking.append((self._ready[session_id] - way.at, session_id, way, count))
-        if not lacking:
+        candidates = []
+        for session_id, state in self._states_for(address):
+            if state.next_position is not None and not (state.backfilling or state.deferred or state.missing):
+                backlog = self._num_computed.get(session_id, 0) - state.next_position
+                num_tokens = min(backlog, self._max_chunk_tokens(state))
+                if num_tokens > 0:
+                    candidates.append((backlog, session_id, state, num_tokens))
+        if not candidates:
             return None
-        _, session_id, way, count = min(lacking, key=lambda each: each[:2])
-        assert way.at is not None
-        way.busy = True
-        return Rows(session_id, way.feed, way.at, way.at + count)
+        _, session_id, state, num_tokens = min(candidates, key=lambda candidate: candidate[:2])
+        assert state.next_position is not None
+        state.backfilling = True
+        return FeatureRange(session_id, state.feed, state.next_position, state.next_position + num_tokens)
 
-    def gathered(self, rows: Rows, data: bytes | None) -> None:
-        """Rows asked for by ``due``; None if they could not be read."""
-        way = self._ways.get(rows.session_id)
-        if way is None or way.feed is not rows.feed:
+    def finish_backfill(self, span: FeatureRange, data: bytes | None) -> None:
+        """Queue backfilled features. ``data`` is None if reading them failed."""
+        state = self._states.get(span.session_id)
+        if state is None or state.feed is not span.feed:
             return
-        way.busy = False
-        if data is not None and way.at == rows.start:
-            self._send(rows, way, data, rows.end)
+        state.backfilling = False
+        if data is not None and state.next_position == span.start:
+            self._send(span, state, data, span.end)
 
-    def missing(self, rows: Rows) -> None:
-        """Rows asked for by ``due`` are nowhere: the session started on KV state that came without them."""
-        way = self._ways.get(rows.session_id)
-        if way is not None and way.feed is rows.feed:
-            way.busy, way.missing = False, True
+    def mark_missing(self, span: FeatureRange) -> None:
+        """Stop backfilling a session whose KV blocks were loaded without their features."""
+        state = self._states.get(span.session_id)
+        if state is not None and state.feed is span.feed:
+            state.backfilling = False
+            state.missing = True
 
     def check_integrity(self) -> None:
-        """Assert the invariants."""
-        for session_id, way in self._ways.items():
-            assert session_id in self._ready, session_id
-            assert way.at is None or not way.refused, session_id
-        for address, line in self._lines.items():
-            assert line.credit >= 0, (address, line.credit)
+        for session_id, state in self._states.items():
+            assert session_id in self._num_computed, session_id
+            assert state.next_position is None or not state.refused, session_id
+        for address, stream in self._streams.items():
+            assert stream.credit_bytes >= 0, (address, stream.credit_bytes)
 
-    def _send(self, rows: Rows, way: _Way, data: bytes, end: int) -> None:
-        line = self._lines.get(way.feed.address)
-        size = (end - rows.start) * self._row_bytes[way.feed.projector]
-        if line is None or not 0 < size <= line.credit:
+    def _send(self, span: FeatureRange, state: _FeedState, data: bytes, end: int) -> None:
+        stream = self._streams.get(state.feed.address)
+        num_bytes = (end - span.start) * self._row_bytes[state.feed.projector]
+        if stream is None or not 0 < num_bytes <= stream.credit_bytes:
             return
-        line.credit -= size
-        way.at = end
-        line.outbox.append(self._chunk(rows.session_id, way.feed, rows.start, end - rows.start, data[:size]))
+        stream.credit_bytes -= num_bytes
+        state.next_position = end
+        stream.outbox.append(self._chunk(span.session_id, state.feed, span.start, end - span.start, data[:num_bytes]))
 
-    def _offer(self, session_id: str, way: _Way) -> None:
-        line = self._lines.get(way.feed.address)
-        if line is not None and len(line.outbox) < MAX_WAITING_OFFERS:
-            line.outbox.append(self._chunk(session_id, way.feed))
+    def _offer(self, session_id: str, state: _FeedState) -> None:
+        stream = self._streams.get(state.feed.address)
+        if stream is not None and len(stream.outbox) < MAX_QUEUED_OFFERS:
+            stream.outbox.append(self._chunk(session_id, state.feed))
 
     def _chunk(self, session_id: str, feed: Feed, position: int = 0, count: int = 0, data: bytes = b"") -> FeatureChunk:
         return FeatureChunk(
             session_id, feed.lease_epoch, feed.incarnation, feed.projector, position, count, data, self._dtype
         )
 
-    def _room(self, way: _Way) -> int:
-        """Rows that a chunk may have now."""
-        line = self._lines.get(way.feed.address)
-        credit = line.credit if line is not None else 0
-        return min(credit, CHUNK_BYTES) // self._row_bytes[way.feed.projector]
+    def _max_chunk_tokens(self, state: _FeedState) -> int:
+        stream = self._streams.get(state.feed.address)
+        credit_bytes = stream.credit_bytes if stream is not None else 0
+        return min(credit_bytes, CHUNK_BYTES) // self._row_bytes[state.feed.projector]
 
-    def _to(self, address: str) -> list[tuple[str, _Way]]:
-        return [(session_id, way) for session_id, way in self._ways.items() if way.feed.address == address]
+    def _states_for(self, address: str) -> list[tuple[str, _FeedState]]:
+        return [(session_id, state) for session_id, state in self._states.items() if state.feed.address == address]

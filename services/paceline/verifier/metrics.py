@@ -1,4 +1,4 @@
-"""What a verifier counts: it hears of every step, and looks at the rest when somebody asks."""
+"""The verifier's Prometheus metrics. Step counters are updated after every step, and the rest on each scrape."""
 
 from __future__ import annotations
 
@@ -13,42 +13,43 @@ from paceline.verifier.verifier import Verifier
 
 
 class VerifierMetrics:
-    """Of one process. ``tiers``: where computed prefixes are kept beyond the engine."""
-
     def __init__(self, verifier: Verifier, tiers: Tiers | None) -> None:
-        self._verifier, self._tiers = verifier, tiers
+        self._verifier = verifier
+        self._tiers = tiers
         book = self._book = Book()
         self._steps = book.histogram(metrics.STEPS)
-        self._rows, self._seats = book.number(metrics.STEP_ROWS), book.number(metrics.STEP_SESSIONS)
-        self._failed = book.number(metrics.FAILED_STEPS)
+        self._step_tokens = book.number(metrics.STEP_ROWS)
+        self._step_sessions = book.number(metrics.STEP_SESSIONS)
+        self._failed_steps = book.number(metrics.FAILED_STEPS)
         self._preemptions = book.follower(metrics.PREEMPTIONS)
         self._recomputed = book.follower(metrics.RECOMPUTED_TOKENS)
-        self._sessions, self._waiting = book.number(metrics.SESSIONS), book.number(metrics.ROUNDS_WAITING)
-        self._kv_held, self._kv_free = book.number(metrics.KV_TOKENS, "held"), book.number(metrics.KV_TOKENS, "free")
+        self._sessions = book.number(metrics.SESSIONS)
+        self._waiting = book.number(metrics.ROUNDS_WAITING)
+        self._kv_held = book.number(metrics.KV_TOKENS, "held")
+        self._kv_free = book.number(metrics.KV_TOKENS, "free")
         self._cache_bytes = book.number(metrics.CACHE_BYTES)
-        self._records: dict[tuple[str, str], Follower] = {}
+        self._cache_events: dict[tuple[str, str], Follower] = {}
         book.number(metrics.BUILD_INFO, "verifier", metadata.version("paceline")).set(1)
 
-    def step_ended(self, run: StepRun) -> None:
-        """A step is over."""
+    def record_step(self, run: StepRun) -> None:
         step = run.step
         if run.error:
-            self._failed.add()
+            self._failed_steps.add()
         self._steps.observe(step.duration_us / 1e6)
-        self._rows.add(step.tokens)
-        self._seats.add(step.sessions)
+        self._step_tokens.add(step.tokens)
+        self._step_sessions.add(step.sessions)
         self._preemptions.follow(step.preemptions)
         self._recomputed.follow(step.recomputed_tokens)
 
     def text(self) -> str:
-        """All of it, as it is now."""
-        verifier, tiers = self._verifier, self._tiers
-        held = verifier.kv_held
+        """Render the current values in the Prometheus text format."""
+        verifier = self._verifier
+        kv_held = verifier.kv_held
         self._sessions.set(verifier.sessions)
-        self._waiting.set(verifier.waiting)
-        self._kv_held.set(held)
-        self._kv_free.set(verifier.info.kv_tokens - held)
-        for tier, counts in (tiers.counters() if tiers is not None else {}).items():
+        self._waiting.set(verifier.num_waiting_rounds)
+        self._kv_held.set(kv_held)
+        self._kv_free.set(verifier.info.kv_tokens - kv_held)
+        for tier, counts in (self._tiers.counters() if self._tiers is not None else {}).items():
             for event, count in counts.items():
                 if event == "bytes":
                     self._cache_bytes.set(count)
@@ -57,7 +58,7 @@ class VerifierMetrics:
         return exposition(metrics.of("verifier"), self._book.totals())
 
     def _follower(self, tier: str, event: str) -> Follower:
-        found = self._records.get((tier, event))
-        if found is None:
-            found = self._records[tier, event] = self._book.follower(metrics.CACHE_RECORDS, tier, event)
-        return found
+        follower = self._cache_events.get((tier, event))
+        if follower is None:
+            follower = self._cache_events[tier, event] = self._book.follower(metrics.CACHE_RECORDS, tier, event)
+        return follower

@@ -1,19 +1,16 @@
-"""Who gets rows of the next step: fair between routers, answers under way before prompts, prompts never starved.
+"""The scheduling policy: divides a step's token budget between decodes and chunked prefills.
 
-There is no prefill and no decoding, only tokens that are not in the KV state yet. A round that misses one token is
-under way; one that misses more is catching up, in chunks if need be, and its last chunk is an ordinary round. So is one
-whose session waits for KV space, which it is given when it is its turn for rows.
+As in vLLM, there are no separate phases, only tokens that are not in the KV cache yet. A running round with one such
+token is a decode. Any other round is a prefill, including one that waits for KV pages; its last chunk is sampled.
 
-The rule, for a step of S rows:
-1. Rounds under way get one row each, in fair order; then drafts, position by position across all rounds, because
-   earlier positions are likelier to be accepted. While rounds are catching up, a quarter of the rows is kept for them.
-2. Rounds that are catching up get what is left, but no more than keeps answers in time (``PromptPace``): half of it
-   whoever came first, the rest whoever misses the fewest tokens. So prompts are computed one after the other, not all
-   slowly at once, and a long one holds up neither a short one nor one whose beginning was computed before.
-3. If there is no KV space for whose turn it is, nobody after it starts: small ones would take what becomes free.
-4. Rounds that have caught up get rows for their drafts, if any are left.
+1. Decodes get one token each, in ``FairQueue`` order. Draft tokens follow position by position across all rounds,
+   because earlier positions are likelier to be accepted. A quarter of the budget is reserved if prefills are waiting.
+2. Prefills get the rest, up to the limit of ``PrefillPacer``: half for the oldest, then shortest first. Prompts thus
+   finish one after another instead of all slowly, and a long one delays neither a short one nor a prefix cache hit.
+3. If a prefill finds no KV pages, no later one is admitted: small sessions would take all the pages that become free.
+4. Prefills that complete in this step get any remaining budget for their draft tokens.
 
-Rounds under way that got nothing are ahead of those that got something next time (see FairQueue).
+Decodes that were not scheduled move ahead of those that were.
 """
 
 from __future__ import annotations
@@ -23,164 +20,168 @@ from dataclasses import dataclass
 
 from paceline.rounds.cost import CostCurve, Ema
 
-MIN_CHUNK = 16  # smaller chunks re-read a prompt's KV more often than they help anybody
-CATCH_UP_SHARE = 4  # one row in so many is for rounds that are catching up
-MIN_STEP_TOKENS = 2  # one for those under way, one for those catching up
-SLOWDOWN = 3.0  # how much longer answers may wait for their next tokens while prompts are computed
-RETURN_SHARE = 0.25  # of a step of answers alone: how long a step of prompts waits for answers to join it
+MIN_PREFILL_CHUNK = 16  # smaller chunks re-read the prompt's KV cache too often to pay off
+PREFILL_RESERVE_DIVISOR = 4
+MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
+MAX_ITL_SLOWDOWN = 3.0  # default ITL limit during prefills, relative to a decode-only step
+DECODE_WAIT_FRACTION = 0.25  # how long a prefill-only step waits for decodes, relative to a decode-only step
 
 
 @dataclass(slots=True)
-class Share:
-    """A round's rows in a step. Invariants: 0 <= rows <= missing; drafts > 0 only if rows == missing."""
+class TokenAllocation:
+    """The tokens that one round needs and is given in a step. Drafts are scheduled only if the round is sampled."""
 
-    missing: int  # tokens not in the KV state; at least one, for the last token is always fed
-    wanted: int  # draft tokens that may be verified
-    came: int = 0  # sessions opened before its own
-    start: Callable[[Share], bool] | None = None  # without KV space: gets some, and says what is missing then
-    rows: int = 0  # of the missing tokens, how many are fed
-    drafts: int = 0  # draft tokens fed
-
-    @property
-    def under_way(self) -> bool:
-        return self.missing == 1 and self.start is None
+    num_uncomputed_tokens: int  # at least 1: the last committed token is never in the KV cache
+    num_draft_tokens: int
+    arrival_index: int = 0
+    # Set while the session has no KV pages. Tries to allocate them, and updates the two counts above.
+    admit: Callable[[TokenAllocation], bool] | None = None
+    num_scheduled_tokens: int = 0  # excludes drafts; at most num_uncomputed_tokens
+    num_scheduled_drafts: int = 0
 
     @property
-    def caught_up(self) -> bool:
-        """Whether the step samples for this round."""
-        return self.rows == self.missing
+    def is_decode(self) -> bool:
+        return self.num_uncomputed_tokens == 1 and self.admit is None
 
     @property
-    def total(self) -> int:
-        return self.rows + self.drafts
+    def is_sampled(self) -> bool:
+        return self.num_scheduled_tokens == self.num_uncomputed_tokens
+
+    @property
+    def total_tokens(self) -> int:
+        return self.num_scheduled_tokens + self.num_scheduled_drafts
 
 
-def allot(shares: Sequence[Share], step_tokens: int, prompt_rows: int | None = None) -> None:
-    """Divide a step's rows among rounds given in fair order; sets ``rows`` and ``drafts``.
-
-    Args:
-        prompt_rows: for those catching up, at most.
-    """
-    assert step_tokens >= MIN_STEP_TOKENS, step_tokens
-    most = step_tokens if prompt_rows is None else min(prompt_rows, step_tokens)
-    under_way = [share for share in shares if share.under_way]
-    catching_up = [share for share in shares if not share.under_way]
-    kept = min(most, max(1, step_tokens // CATCH_UP_SHARE)) if catching_up else 0
-    served = under_way[: step_tokens - kept]
-    for share in served:
-        share.rows = 1
-    _give_drafts(served, step_tokens - kept - len(served))
-    left = min(most, step_tokens - sum(share.total for share in served))
-    if catching_up:
-        left = _give_chunks(catching_up, left)
-        _give_drafts([share for share in catching_up if share.caught_up], left)
+def schedule_step(
+    allocations: Sequence[TokenAllocation], token_budget: int, max_prefill_tokens: int | None = None
+) -> None:
+    """Fill in the scheduled counts of ``allocations``, which are given in fair order."""
+    assert token_budget >= MIN_TOKEN_BUDGET, token_budget
+    prefill_budget = token_budget if max_prefill_tokens is None else min(max_prefill_tokens, token_budget)
+    decodes = [allocation for allocation in allocations if allocation.is_decode]
+    prefills = [allocation for allocation in allocations if not allocation.is_decode]
+    num_reserved = min(prefill_budget, max(1, token_budget // PREFILL_RESERVE_DIVISOR)) if prefills else 0
+    decodes = decodes[: token_budget - num_reserved]
+    for decode in decodes:
+        decode.num_scheduled_tokens = 1
+    _schedule_drafts(decodes, token_budget - num_reserved - len(decodes))
+    prefill_budget = min(prefill_budget, token_budget - sum(decode.total_tokens for decode in decodes))
+    if prefills:
+        unused_budget = _schedule_prefills(prefills, prefill_budget)
+        _schedule_drafts([prefill for prefill in prefills if prefill.is_sampled], unused_budget)
 
 
-def _give_drafts(shares: Sequence[Share], left: int) -> None:
-    takers = list(shares)
-    while left and takers:
-        takers = [share for share in takers if share.drafts < share.wanted]
-        for share in takers[:left]:
-            share.drafts += 1
-        left -= min(left, len(takers))
+def _schedule_drafts(pending: Sequence[TokenAllocation], token_budget: int) -> None:
+    while token_budget and pending:
+        pending = [item for item in pending if item.num_scheduled_drafts < item.num_draft_tokens]
+        for item in pending[:token_budget]:
+            item.num_scheduled_drafts += 1
+        token_budget -= min(token_budget, len(pending))
 
 
-def _give_chunks(shares: Sequence[Share], left: int) -> int:
-    """Returns the rows nobody needed."""
-    first, half, full = min(shares, key=lambda share: share.came), (left + 1) // 2, False
-    fewest = sorted(shares, key=lambda share: (share.missing - half * (share is first), share.came))
-    for share, most in ((first, half), *((share, left) for share in fewest)):
-        if share.start is not None and left:
-            full = full or not share.start(share)
-            if full:
+def _schedule_prefills(prefills: Sequence[TokenAllocation], token_budget: int) -> int:
+    """Schedule prefill chunks and return the unused budget."""
+    oldest = min(prefills, key=lambda item: item.arrival_index)
+    half = (token_budget + 1) // 2
+    by_length = sorted(
+        prefills, key=lambda item: (item.num_uncomputed_tokens - half * (item is oldest), item.arrival_index)
+    )
+    kv_cache_full = False
+    for prefill, max_chunk in ((oldest, half), *((item, token_budget) for item in by_length)):
+        if prefill.admit is not None and token_budget:
+            kv_cache_full = kv_cache_full or not prefill.admit(prefill)
+            if kv_cache_full:
                 continue
-            share.start = None
-        given = min(most, share.missing - share.rows, left)
-        share.rows += given
-        left -= given
-    return left
+            prefill.admit = None
+        num_new_tokens = min(max_chunk, prefill.num_uncomputed_tokens - prefill.num_scheduled_tokens, token_budget)
+        prefill.num_scheduled_tokens += num_new_tokens
+        token_budget -= num_new_tokens
+    return token_budget
 
 
-class PromptPace:
-    """How many rows prompts may have in a step, so that answers under way don't wait too long for their next tokens.
+class PrefillPacer:
+    """Limits the prefill tokens of a step to bound the inter-token latency (ITL) of running requests.
 
-    A step takes what the answers alone would, and something for each row of the prompts: the more, the longer they are.
-    Both are measured. An answer that isn't in a step waits for that one, too: then the prompts' time is shared out over
-    two steps.
+    A step costs its decode-only time plus a time per prefill token, which grows with prompt length. Both are measured.
 
     Args:
-        curve: of steps, by their rows.
-        gap_s: how long an answer may wait for its next tokens; 0 is SLOWDOWN times what the answers alone take.
+        curve: Step time by number of tokens.
+        max_itl_s: The ITL limit; 0 means MAX_ITL_SLOWDOWN times the decode-only step time.
     """
 
-    def __init__(self, curve: CostCurve, gap_s: float = 0.0) -> None:
-        self._curve, self._gap_s = curve, gap_s
-        self._row_s = Ema()
+    def __init__(self, curve: CostCurve, max_itl_s: float = 0.0) -> None:
+        self._curve = curve
+        self._max_itl_s = max_itl_s
+        self._prefill_token_s = Ema()
 
-    def return_s(self, answers: int) -> float:
-        """How long a step of prompts alone should wait for so many rows of answers, whose next rounds are on the way.
+    def decode_wait_s(self, num_decode_tokens: int) -> float:
+        """Return how long a prefill-only step should wait for decodes whose next rounds are in flight.
 
-        Without them it would cost them a whole step, and itself the rows that come at next to no cost beside others.
+        Missing the step would delay them by all of it, while joining it costs almost nothing.
         """
-        return RETURN_SHARE * self._curve.seconds(answers)
+        return DECODE_WAIT_FRACTION * self._curve.seconds(num_decode_tokens)
 
-    def rows(self, answers: int, *, absent: bool = False) -> int | None:
-        """For prompts, beside so many rows of answers, of which some may be absent; None for as many as fit."""
-        alone_s, each_s = self._curve.seconds(answers), self.row_s(answers)
-        if not answers or each_s <= 0:
+    def max_prefill_tokens(self, num_decode_tokens: int, *, in_flight: bool = False) -> int | None:
+        """Return the prefill limit, or None if only the token budget applies.
+
+        Decodes still ``in_flight`` wait for this step and then their own, so the time is split over two steps.
+        """
+        decode_s = self._curve.seconds(num_decode_tokens)
+        token_s = self.prefill_token_s(num_decode_tokens)
+        if not num_decode_tokens or token_s <= 0:
             return None
-        return max(MIN_CHUNK, int(((self._gap_s or SLOWDOWN * alone_s) - alone_s) / (1 + absent) / each_s))
+        slack_s = (self._max_itl_s or MAX_ITL_SLOWDOWN * decode_s) - decode_s
+        return max(MIN_PREFILL_CHUNK, int(slack_s / (1 + in_flight) / token_s))
 
-    def row_s(self, answers: int = 0) -> float:
-        """What a row of a prompt adds to a step, in seconds."""
-        added = self._curve.seconds(answers + MIN_CHUNK) - self._curve.seconds(answers)
-        return self._row_s.get(added / MIN_CHUNK)
+    def prefill_token_s(self, num_decode_tokens: int = 0) -> float:
+        """Return the time that one prefill token adds to a step."""
+        chunk_s = self._curve.seconds(num_decode_tokens + MIN_PREFILL_CHUNK) - self._curve.seconds(num_decode_tokens)
+        return self._prefill_token_s.get(chunk_s / MIN_PREFILL_CHUNK)
 
-    def observe(self, answers: int, prompts: int, seconds: float) -> None:
-        """A step with so many rows of answers and of prompts took so long."""
-        if prompts:
-            self._row_s.add(max(0.0, seconds - self._curve.seconds(answers)) / prompts)
+    def observe(self, num_decode_tokens: int, num_prefill_tokens: int, duration_s: float) -> None:
+        if num_prefill_tokens:
+            prefill_s = max(0.0, duration_s - self._curve.seconds(num_decode_tokens))
+            self._prefill_token_s.add(prefill_s / num_prefill_tokens)
         else:
-            self._curve.observe(answers, seconds)
+            self._curve.observe(num_decode_tokens, duration_s)
 
 
 class FairQueue:
-    """Waiting sessions: first in, first out for one router, and routers in turn.
+    """The waiting sessions: FIFO for each router, and round-robin between routers.
 
-    Invariant: no router has an empty line; a session waits at most once.
+    Invariants: no router's queue is empty, and a session is queued at most once.
     """
 
     def __init__(self) -> None:
-        self._lines: dict[str, dict[str, None]] = {}  # router id -> session ids; dicts keep their order
+        self._queues: dict[str, dict[str, None]] = {}  # router id -> ordered set of session ids
 
     def __len__(self) -> int:
-        return sum(map(len, self._lines.values()))
+        return sum(map(len, self._queues.values()))
 
     def __contains__(self, entry: tuple[str, str]) -> bool:
         router_id, session_id = entry
-        return session_id in self._lines.get(router_id, ())
+        return session_id in self._queues.get(router_id, ())
 
     def push(self, router_id: str, session_id: str) -> None:
-        """To the end of the router's line."""
         assert (router_id, session_id) not in self, session_id
-        self._lines.setdefault(router_id, {})[session_id] = None
+        self._queues.setdefault(router_id, {})[session_id] = None
 
     def remove(self, router_id: str, session_id: str) -> None:
-        """Out of the line, if it is in it."""
-        line = self._lines.get(router_id)
-        if line is not None:
-            line.pop(session_id, None)
-            if not line:
-                del self._lines[router_id]
+        """Remove a session if it is queued."""
+        queue = self._queues.get(router_id)
+        if queue is not None:
+            queue.pop(session_id, None)
+            if not queue:
+                del self._queues[router_id]
 
     def order(self) -> list[str]:
-        """Session ids in fair order: the first of each router, the second of each router, …"""
-        lines = [list(line) for line in self._lines.values()]
-        longest = max(map(len, lines), default=0)
-        return [line[place] for place in range(longest) for line in lines if place < len(line)]
+        """Return the first session id of each router, then the second of each, and so on."""
+        queues = [list(queue) for queue in self._queues.values()]
+        max_len = max(map(len, queues), default=0)
+        return [queue[index] for index in range(max_len) for queue in queues if index < len(queue)]
 
-    def turn(self) -> None:
-        """The router that was first goes last from now on."""
-        if self._lines:
-            first = next(iter(self._lines))
-            self._lines[first] = self._lines.pop(first)
+    def rotate(self) -> None:
+        """Move the first router to the back."""
+        if self._queues:
+            first = next(iter(self._queues))
+            self._queues[first] = self._queues.pop(first)

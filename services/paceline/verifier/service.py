@@ -1,4 +1,4 @@
-"""VerifierService over grpc.aio: translate, call the verifier, translate."""
+"""The verifier's gRPC service, its result streams to routers, and the loop that runs engine steps."""
 
 from __future__ import annotations
 
@@ -30,38 +30,40 @@ from paceline.runtime.worker import HOUSEKEEPING_S, RouterStream, Streams, Worke
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
-from paceline.verifier.feeder import Feeder
-from paceline.verifier.feeds import Rows
-from paceline.verifier.grammars import Compiler, GrammarDesk
-from paceline.verifier.prefixes import Prefixes
-from paceline.verifier.verifier import IDLE_S, Served, Verifier, wants_prompt_logprobs
+from paceline.verifier.feature_sender import FeatureSender
+from paceline.verifier.feeds import FeatureRange
+from paceline.verifier.grammars import AsyncGrammarCompiler, Compiler
+from paceline.verifier.kv_connector import KvConnector
+from paceline.verifier.sessions import PREEMPT_IDLE_S, wants_prompt_logprobs
+from paceline.verifier.verifier import RoundOutput, Verifier
 
 log = logging.getLogger(__name__)
 
-
-# Answers --------------------------------------------------------------------------------------------------------------
-
-
+SERVICE_NAME = pb.DESCRIPTOR.services_by_name["VerifierService"].full_name
+FILE_CHUNK_BYTES = 256 * 1024
 RETRY_STUCK_S = 1.0
 HEARTBEAT_S = 1.0
-MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
-MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # what else is in a message is small
+SPLIT_MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
+MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # leaves space for the message's other fields
+MAX_CONSECUTIVE_FAILURES = 3  # of the engine; errors of single sessions do not count
+STEP_TIMEOUT_S = 120.0
 
 
-def require_sendable(opening: SessionOpen) -> None:
-    """Raises InvalidRequest if the log probabilities of its prompt would not fit into one message."""
-    likeliest = opening.sampling.prompt_logprobs
-    most = MAX_RESULT_BYTES // (16 + 9 * (likeliest or 0))  # bytes of a position, at most
-    if wants_prompt_logprobs(opening) and opening.prompt_len > most:
-        expected = f"a prompt of at most {most} tokens to report {likeliest} for each"
+def check_prompt_logprobs_size(opening: SessionOpen) -> None:
+    """Raise InvalidRequest if the requested prompt logprobs might not fit in one message."""
+    num_logprobs = opening.sampling.prompt_logprobs
+    max_position_bytes = 16 + 9 * (num_logprobs or 0)
+    max_prompt_len = MAX_RESULT_BYTES // max_position_bytes
+    if wants_prompt_logprobs(opening) and opening.prompt_len > max_prompt_len:
+        expected = f"a prompt of at most {max_prompt_len} tokens with {num_logprobs} logprobs per token"
         raise InvalidRequest("prompt_logprobs", expected=expected, got=f"{opening.prompt_len} tokens")
 
 
 class VerdictStream(RouterStream):
-    """The answers' way back to one router. One that doesn't read them loses its stream, and its sessions with it."""
+    """The result stream to one router. A router that stops reading loses the stream and its sessions."""
 
     def _overflow(self, message: Any) -> None:
-        text = f"router {self.router_id} leaves {self._max_unsent} messages unread"
+        text = f"router {self.router_id} has {self._max_unsent} unread messages"
         self.failure = Overloaded(text, retry_after_s=RETRY_STUCK_S)
         while not self._unsent.empty():
             self._unsent.get_nowait()
@@ -69,142 +71,122 @@ class VerdictStream(RouterStream):
 
 
 class VerdictStreams(Streams):
-    """All open streams."""
+    """The result streams to all connected routers."""
 
     def __init__(self) -> None:
         super().__init__(VerdictStream, pb.VerifyBatchResult(leaving=True))
-        self._complain = Complaints(log)
-        self._cache: tuple[CacheTier, ...] = ()
+        self._log_failure = Complaints(log)
+        self._cache_tiers: tuple[CacheTier, ...] = ()
 
     def add(self) -> RouterStream:
-        """See Streams."""
         stream = super().add()
-        if self._cache:
-            stream.send(wire.to_cache(self._cache))
+        if self._cache_tiers:
+            stream.send(wire.to_cache(self._cache_tiers))
         return stream
 
-    def tell_cache(self, tiers: tuple[CacheTier, ...]) -> None:
-        """Tell every router, and those to come, where computed prefixes are kept, if that has changed."""
-        if tiers != self._cache:
-            self._cache = tiers
+    def report_cache_tiers(self, tiers: tuple[CacheTier, ...]) -> None:
+        """Send the state of the cache tiers if it has changed. Routers that connect later receive it too."""
+        if tiers != self._cache_tiers:
+            self._cache_tiers = tiers
             for stream in self._open:
                 stream.send(wire.to_cache(tiers))
 
-    def message(self, result: VerifyResult) -> pb.VerifyResult:
-        """An answer as it is sent. One that can't be said, or not in one message, is a failure of its session."""
+    def encode(self, result: VerifyResult) -> pb.VerifyResult:
+        """Encode a result. If that fails, or it exceeds one message, encode a failure of its session instead."""
         try:
             message = wire.to_verify_result(result)
             if message.ByteSize() > MAX_RESULT_BYTES:
-                raise ValueError(f"an answer of {message.ByteSize()} bytes, more than {MAX_RESULT_BYTES}")
-        except Exception as error:  # noqa: BLE001  # the others' answers are to go out
+                raise ValueError(f"a result of {message.ByteSize()} bytes exceeds the limit of {MAX_RESULT_BYTES}")
+        except Exception as error:  # noqa: BLE001  # the other sessions' results must still be sent
             result = VerifyResult(result.fence, Resync(ResyncReason.FAILED, cause=error))
             message = wire.to_verify_result(result)
         cause = result.outcome.cause if isinstance(result.outcome, Resync) else None
         if cause is not None:
-            self._complain("session %s failed by itself: %r", result.fence.session_id, cause, cause=cause)
+            self._log_failure("session %s failed: %r", result.fence.session_id, cause, cause=cause)
         return message
 
-    def deliver(self, results: Mapping[str, Sequence[VerifyResult]], step: StepReport) -> None:
-        """Send a step's answers, those of one router as one message; those of routers that are gone are dropped.
+    def deliver(self, results_by_router: Mapping[str, Sequence[VerifyResult]], step: StepReport) -> None:
+        """Send a step's results as one message per router that is still connected.
 
-        Log probabilities can make them larger than a message may be: then there are more, of which the first tells of
-        the step.
+        Logprobs can make it necessary to split a message; the first part then carries the step report.
         """
-        for router_id, answers in results.items():
+        for router_id, results in results_by_router.items():
             stream = self.latest(router_id)
             if stream is None:
                 continue
             message = pb.VerifyBatchResult(step=wire.to_step(step))
-            size = 0
-            for each in answers:
-                result = self.message(each)
-                size += result.ByteSize()
-                if size > MESSAGE_BYTES and message.results:
+            num_bytes = 0
+            for result in results:
+                encoded = self.encode(result)
+                num_bytes += encoded.ByteSize()
+                if num_bytes > SPLIT_MESSAGE_BYTES and message.results:
                     stream.send(message)
-                    message, size = pb.VerifyBatchResult(), result.ByteSize()
-                message.results.append(result)
+                    message = pb.VerifyBatchResult()
+                    num_bytes = encoded.ByteSize()
+                message.results.append(encoded)
             stream.send(message)
 
 
 class Heartbeats:
-    """Tells every router, now and then, which rounds are here: see ``rounds``."""
+    """Periodically sends each router its pending rounds and the KV cache usage."""
 
-    def __init__(self, streams: Streams, verifier: Verifier, *, every_s: float = HEARTBEAT_S) -> None:
-        self._streams, self._verifier, self._every_s = streams, verifier, every_s
+    def __init__(self, streams: Streams, verifier: Verifier) -> None:
+        self._streams = streams
+        self._verifier = verifier
 
     async def run(self) -> None:
-        """Beat until cancelled."""
         while True:
-            await asyncio.sleep(self._every_s)
+            await asyncio.sleep(HEARTBEAT_S)
             self.beat()
 
     def beat(self) -> None:
-        """Send a heartbeat on every stream, used or not: routers place no sessions on a silent verifier."""
+        """Send a heartbeat on every stream, even an unused one: routers assign no sessions to a silent verifier."""
         kv_held = self._verifier.kv_held
         for stream in self._streams:
-            held = self._verifier.rounds_of(stream.router_id)
-            stream.send(pb.VerifyBatchResult(heartbeat=pb.Heartbeat(session_ids=held, kv_held=kv_held)))
+            session_ids = self._verifier.pending_session_ids(stream.router_id)
+            stream.send(pb.VerifyBatchResult(heartbeat=pb.Heartbeat(session_ids=session_ids, kv_held=kv_held)))
 
     def close(self) -> None:
-        """Nothing is held."""
+        pass
 
 
-class CacheStates:
-    """Tells routers where computed prefixes are kept, and what is wrong with these places."""
+class CacheTierReporter:
+    """Periodically reports the cache tiers and their errors to routers."""
 
-    def __init__(self, streams: VerdictStreams, tiers: Tiers, *, every_s: float = HEARTBEAT_S) -> None:
-        self._streams, self._tiers, self._every_s = streams, tiers, every_s
+    def __init__(self, streams: VerdictStreams, tiers: Tiers) -> None:
+        self._streams = streams
+        self._tiers = tiers
 
     async def run(self) -> None:
-        """Look now and then, until cancelled."""
         while True:
-            self._streams.tell_cache(self._tiers.states())
-            await asyncio.sleep(self._every_s)
+            self._streams.report_cache_tiers(self._tiers.states())
+            await asyncio.sleep(HEARTBEAT_S)
 
     def close(self) -> None:
-        """Nothing is held."""
-
-
-# Steps ----------------------------------------------------------------------------------------------------------------
-# While the engine runs a step in its own thread, rounds for the next one gather.
-
-
-MAX_FAILURES = 3  # steps in a row in which the engine failed, and not a session
-STEP_LIMIT_S = 120.0
-
-Deliver = Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None]
+        pass
 
 
 class EngineFailed(Exception):
-    """The engine cannot be relied on any more; the process should be replaced."""
+    """The engine is no longer usable, and the process should be replaced."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Launched:
-    """A step under way, and the context features that are awaited of it."""
-
+class _RunningStep:
     plan: StepPlan
-    rows: Sequence[Rows]
-    start_ns: int
-    started: float
-    outcome: asyncio.Future[tuple[StepResult, list[bytes] | None]]
-
-
-def _nothing() -> None:
-    """There is nothing to deliver."""
+    feature_ranges: Sequence[FeatureRange]
+    start_ns: int  # wall clock, for tracing
+    started_s: float  # monotonic clock
+    future: asyncio.Future[tuple[StepResult, list[bytes] | None]]  # the result, and the features of those ranges
 
 
 class StepLoop:
-    """Plan, run, complete, deliver; then wait for the next wake-up.
+    """Plans, runs and completes steps. Rounds for the next step queue up while the engine's thread runs one.
 
     Args:
-        thread: the engine's own; ``close`` closes it.
-        deliver: takes a step's answers by router.
-        feeder: carries context features.
-        prefixes: keeps what steps compute beyond the engine.
-        observe: told of every step.
-        clock: monotonic seconds.
-        step_limit_s: a step that takes longer is stuck.
+        thread: The engine's thread, which ``close`` closes.
+        deliver: Sends a step's results, grouped by router id.
+        observe: Called after every step.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -213,149 +195,146 @@ class StepLoop:
         engine: Engine,
         thread: ComputeThread,
         *,
-        deliver: Deliver,
-        feeder: Feeder,
-        prefixes: Prefixes | None,
+        deliver: Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None],
+        feature_sender: FeatureSender,
+        kv_connector: KvConnector | None,
         observe: Callable[[StepRun], None] | None,
         clock: Callable[[], float],
-        step_limit_s: float = STEP_LIMIT_S,
+        step_timeout_s: float = STEP_TIMEOUT_S,
     ) -> None:
-        self._verifier, self._engine, self._thread = verifier, engine, thread
-        self._deliver, self._feeder, self._observe, self._clock = deliver, feeder, observe, clock
-        self._prefixes, self._step_limit_s = prefixes, step_limit_s
-        self._work = asyncio.Event()
-        self._failures = 0
+        self._verifier = verifier
+        self._engine = engine
+        self._thread = thread
+        self._deliver = deliver
+        self._feature_sender = feature_sender
+        self._kv_connector = kv_connector
+        self._observe = observe
+        self._clock = clock
+        self._step_timeout_s = step_timeout_s
+        self._has_work = asyncio.Event()
+        self._num_failures = 0
 
     def wake(self) -> None:
-        """A round was taken."""
-        self._work.set()
+        self._has_work.set()
 
     def close(self) -> None:
-        """Give the thread back; a step under way ends by itself."""
+        """Close the engine's thread without interrupting a running step."""
         self._thread.close()
 
     async def run(self) -> None:
-        """Work until cancelled. Raises EngineFailed after MAX_FAILURES failed steps in a row, or one that is stuck.
+        """Run steps until cancelled. Raise EngineFailed if one times out or too many fail in a row.
 
-        A step is launched as soon as the one before it is finished; the answers of that one are delivered meanwhile.
-        But one of prompts alone waits a moment for those who were just answered.
-        A session that breaks a step fails alone (see ``isolation.step``), which says nothing of the engine.
+        The next step is launched before the previous step's results are sent, so that the two overlap. Only a
+        prefill-only step first waits briefly, for the decodes that those results trigger.
         """
-        deliver: Callable[[], None] = _nothing
+        send_results: Callable[[], None] | None = None
         while True:
-            if deliver is not _nothing and (wait_s := self._verifier.return_s(self._clock())):
-                deliver()
-                deliver = _nothing
-                await self._returned(wait_s)
+            if send_results is not None and (wait_s := self._verifier.decode_wait_s(self._clock())):
+                send_results()
+                send_results = None
+                await self._wait_for_decodes(wait_s)
             plan = self._verifier.plan(self._clock())
-            launched = None if plan is None else self._launch(plan)
-            deliver()
-            if launched is not None:
-                deliver = await self._finish(launched)
-            elif deliver is not _nothing:
-                deliver = _nothing  # whoever was answered may have asked again: the loop looks once more
+            step = None if plan is None else self._launch(plan)
+            if send_results is not None:
+                send_results()
+            if step is not None:
+                send_results = await self._finish(step)
+            elif send_results is not None:
+                send_results = None  # sending may have triggered new rounds, so plan again before sleeping
             else:
-                self._work.clear()
-                with suppress(TimeoutError):  # who waits for KV space is let in once somebody has been idle for long
-                    async with asyncio.timeout(IDLE_S if self._verifier.waiting else None):
-                        await self._work.wait()
+                self._has_work.clear()
+                with suppress(TimeoutError):  # a waiting session may be admitted once an idle one can be preempted
+                    async with asyncio.timeout(PREEMPT_IDLE_S if self._verifier.num_waiting_rounds else None):
+                        await self._has_work.wait()
 
-    async def _returned(self, wait_s: float) -> None:
-        """Wait until the next step has answers in it, but not for long."""
+    async def _wait_for_decodes(self, timeout_s: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                while self._verifier.return_s(self._clock()):
-                    self._work.clear()
-                    await self._work.wait()
+            async with asyncio.timeout(timeout_s):
+                while self._verifier.decode_wait_s(self._clock()):
+                    self._has_work.clear()
+                    await self._has_work.wait()
 
-    def _launch(self, plan: StepPlan) -> _Launched:
-        rows = self._verifier.feeds.of_step(plan)
-        start_ns, started = time.time_ns(), self._clock()
-        work = partial(self._run, plan, self._feeder.locate(rows) if rows else None)
-        return _Launched(plan, rows, start_ns, started, self._thread.start(work, limit_s=self._step_limit_s))
+    def _launch(self, plan: StepPlan) -> _RunningStep:
+        ranges = self._verifier.feeds.step_ranges(plan)
+        start_ns = time.time_ns()
+        started_s = self._clock()
+        work = partial(self._execute, plan, self._feature_sender.prepare_read(ranges) if ranges else None)
+        return _RunningStep(plan, ranges, start_ns, started_s, self._thread.start(work, limit_s=self._step_timeout_s))
 
-    async def _finish(self, step: _Launched) -> Callable[[], None]:
-        """Wait for a step and take its result; returns what delivers it."""
+    async def _finish(self, step: _RunningStep) -> Callable[[], None]:
+        """Wait for a step, commit it, and return a function that sends its results."""
         plan = step.plan
         try:
-            result, features = await step.outcome
+            result, features = await step.future
         except Exception as error:
-            log.exception("step %d failed; its %d sessions have to be re-opened", plan.step_id, len(plan.slices))
-            self._failures += 1
-            # A stuck engine may still write to its KV state, but then nobody plans another step.
-            served, duration_s = self._verifier.fail(plan, self._clock()), self._clock() - step.started
+            log.exception("step %d failed; its %d sessions must be reopened", plan.step_id, len(plan.slices))
+            self._num_failures += 1
+            # A stuck engine may still write to the freed KV pages, but no further step is planned after a timeout.
+            outputs = self._verifier.fail(plan, self._clock())
+            send_results = partial(self._report, step, outputs, self._clock() - step.started_s, repr(error))
             if isinstance(error, TimeoutError):
-                self._tell(plan, served, step.start_ns, duration_s, repr(error))
+                send_results()
                 raise EngineFailed(f"step {plan.step_id}: {error}") from error
-            if self._failures >= MAX_FAILURES:
-                self._tell(plan, served, step.start_ns, duration_s, repr(error))
-                raise EngineFailed(f"{self._failures} steps in a row failed, the last one with {error!r}") from error
-            return partial(self._tell, plan, served, step.start_ns, duration_s, repr(error))
-        self._failures = 0
-        served = self._verifier.complete(plan, result, self._clock())
-        if self._prefixes is not None:
-            self._prefixes.computed(plan)
+            if self._num_failures >= MAX_CONSECUTIVE_FAILURES:
+                send_results()
+                raise EngineFailed(f"{self._num_failures} steps in a row failed, the last with {error!r}") from error
+            return send_results
+        self._num_failures = 0
+        outputs = self._verifier.complete(plan, result, self._clock())
+        if self._kv_connector is not None:
+            self._kv_connector.save_new_blocks(plan)
         if features is not None:
-            for each, data in zip(step.rows, features, strict=True):
-                self._verifier.feeds.computed(each, data)
+            for feature_range, data in zip(step.feature_ranges, features, strict=True):
+                self._verifier.feeds.send_step_features(feature_range, data)
         if self._verifier.feeds.addresses:
-            self._feeder.wake()
-        return partial(self._tell, plan, served, step.start_ns, result.duration_s)
+            self._feature_sender.wake()
+        return partial(self._report, step, outputs, result.duration_s)
 
-    def _run(self, plan: StepPlan, read: Callable[[], list[bytes]] | None) -> tuple[StepResult, list[bytes] | None]:
-        result = isolation.step(self._engine, plan)
-        if read is None:
+    def _execute(
+        self, plan: StepPlan, read_features: Callable[[], list[bytes]] | None
+    ) -> tuple[StepResult, list[bytes] | None]:
+        result = isolation.step(self._engine, plan)  # a session that breaks the step fails alone
+        if read_features is None:
             return result, None
         try:
-            return result, read()
-        except Exception:  # drafts can do without, or they are gathered later; tokens are there
-            log.exception("step %d: its context features could not be read", plan.step_id)
+            return result, read_features()
+        except Exception:  # the tokens are still valid; features are optional and can be backfilled
+            log.exception("step %d: failed to read context features", plan.step_id)
             return result, None
 
-    def _tell(
-        self, plan: StepPlan, served: Sequence[Served], start_ns: int, duration_s: float, error: str = ""
-    ) -> None:
-        report = self._verifier.report(plan, duration_s)
-        by_router: dict[str, list[VerifyResult]] = {}
-        for each in served:
-            if each.result is not None:
-                by_router.setdefault(each.router_id, []).append(each.result)
-        self._deliver(by_router, report)
+    def _report(self, step: _RunningStep, outputs: Sequence[RoundOutput], duration_s: float, error: str = "") -> None:
+        report = self._verifier.report(step.plan, duration_s)
+        results_by_router: dict[str, list[VerifyResult]] = {}
+        for output in outputs:
+            if output.result is not None:
+                results_by_router.setdefault(output.router_id, []).append(output.result)
+        self._deliver(results_by_router, report)
         if self._observe is None:
             return
         self._observe(
             StepRun(
                 step=report,
                 model_id=self._verifier.info.model_id,
-                start_ns=start_ns,
+                start_ns=step.start_ns,
                 end_ns=time.time_ns(),
-                parts=tuple(each.part for each in served),
+                parts=tuple(output.part for output in outputs),
                 error=error,
             )
         )
 
 
-# The service ----------------------------------------------------------------------------------------------------------
-
-
-SERVICE_NAME = pb.DESCRIPTOR.services_by_name["VerifierService"].full_name
-FILE_CHUNK_BYTES = 256 * 1024
-
-
 class VerifierService(WorkerService, VerifierServiceServicer):
-    """Serves one Verifier. It has failed when the engine or our own code cannot be relied on any more.
+    """Serves a ``Verifier`` over grpc.aio. Only the event loop's thread may access the verifier.
 
     Args:
-        verifier: touched by the event loop's thread only.
-        engine: its ``step`` runs in ``thread``.
-        description: the answer to Describe.
-        files: the tokenizer's, name -> content.
-        thread: the one that loaded the engine; a new one for engines that do not mind.
-        compiler: of grammars; without one they are refused.
-        connect: how draft workers that need context features are reached.
-        tiers: where computed prefixes are kept beyond the engine.
-        observe: told of every step.
-        clock: monotonic seconds.
+        description: The response to Describe.
+        files: The tokenizer's files by name.
+        thread: The thread that loaded the engine. Omit it if the engine can run in any thread.
+        compiler: Compiles grammars. Without one, requests with a grammar are refused.
+        connect: Opens channels to draft workers that need context features.
+        tiers: The prefix cache tiers outside the engine.
+        observe: Called after every step.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -371,71 +350,72 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         tiers: Tiers | None = None,
         observe: Callable[[StepRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
-        step_limit_s: float = STEP_LIMIT_S,
+        step_timeout_s: float = STEP_TIMEOUT_S,
         housekeeping_s: float = HOUSEKEEPING_S,
     ) -> None:
-        streams, thread = VerdictStreams(), thread or ComputeThread("engine")
-        feeder = Feeder(verifier.feeds, engine, thread, connect=connect)
-        prefixes = None if tiers is None else Prefixes(verifier, engine.blocks, thread, tiers, wake=self._wake)
-        steps = StepLoop(
+        thread = thread or ComputeThread("engine")
+        streams = VerdictStreams()
+        connector = None if tiers is None else KvConnector(verifier, engine.blocks, thread, tiers, wake=self._wake)
+        self._verifier = verifier
+        self._tokenizer_files = files
+        self._tiers = tiers
+        self._results = streams
+        self._kv_connector = connector
+        self._feature_sender = FeatureSender(verifier.feeds, engine, thread, connect=connect)
+        self._grammars = AsyncGrammarCompiler(compiler)
+        self._step_loop = StepLoop(
             verifier,
             engine,
             thread,
             deliver=streams.deliver,
-            feeder=feeder,
-            prefixes=prefixes,
+            feature_sender=self._feature_sender,
+            kv_connector=connector,
             observe=observe,
             clock=clock,
-            step_limit_s=step_limit_s,
+            step_timeout_s=step_timeout_s,
         )
+        cache_runners = (connector, CacheTierReporter(streams, tiers)) if connector and tiers else ()
         super().__init__(
-            "the target",
+            "the verifier",
             verifier,
             description,
             streams,
-            [
-                *(steps, feeder, Heartbeats(streams, verifier)),
-                *((prefixes, CacheStates(streams, tiers)) if prefixes and tiers else ()),
-            ],
+            [self._step_loop, self._feature_sender, Heartbeats(streams, verifier), *cache_runners],
             log=log,
             clock=clock,
             housekeeping_s=housekeeping_s,
         )
-        self._verifier, self._files, self._results = verifier, files, streams
-        self._steps, self._feeder, self._prefixes, self._tiers = steps, feeder, prefixes, tiers
-        self._grammars = GrammarDesk(compiler)
 
     async def stop(self) -> None:
-        """See WorkerService."""
         await super().stop()
         self._grammars.close()
         if self._tiers is not None:
             await self._tiers.close()
 
     def _leave(self) -> None:
-        """Once the sessions' blocks are where other verifiers find them."""
-        if self._prefixes is None:
+        """Announce draining only after the sessions' KV blocks are stored where other verifiers can load them."""
+        if self._kv_connector is None:
             super()._leave()
             return
-        handing = asyncio.create_task(self._prefixes.hand_over())
-        handing.add_done_callback(lambda _: self._results.leave())
-        self._tasks.append(handing)
+        flush = asyncio.create_task(self._kv_connector.flush())
+        flush.add_done_callback(lambda _: self._results.leave())
+        self._tasks.append(flush)
 
-    # Names and signatures of the RPCs are the stubs'.
+    # The generated stubs dictate the RPCs' names and signatures.
     async def Open(self, request: common.SessionOpen, context: Context) -> common.OpenResponse:  # noqa: N802
         async with told(context):
             opening = wire.from_open(request)
-            require_sendable(opening)
+            check_prompt_logprobs_size(opening)
             grammar = await self._grammars.state(opening)
             self._require_staying()
-            if self._verifier.open(opening, self._clock(), grammar) and self._prefixes is not None:
-                self._prefixes.opened(opening)
+            if self._verifier.open(opening, self._clock(), grammar) and self._kv_connector is not None:
+                self._kv_connector.start_load(opening)
         return common.OpenResponse(incarnation=self._verifier.incarnation, model_id=self._verifier.info.model_id)
 
     async def FetchTokenizer(  # noqa: N802
         self, request: pb.FetchTokenizerRequest, context: Context
     ) -> AsyncIterator[common.FileChunk]:
-        for name, data in self._files.items():
+        for name, data in self._tokenizer_files.items():
             for start in range(0, max(1, len(data)), FILE_CHUNK_BYTES):
                 end = start + FILE_CHUNK_BYTES
                 yield common.FileChunk(name=name, data=data[start:end], last=end >= len(data))
@@ -445,43 +425,43 @@ class VerifierService(WorkerService, VerifierServiceServicer):
     ) -> pb.CacheDescription:
         if self._tiers is None:
             return pb.CacheDescription()
-        tiers, tenants = self._tiers.counters().items(), self._tiers.tenants().items()
+        tiers = self._tiers.counters().items()
+        tenants = self._tiers.tenants().items()
         return pb.CacheDescription(
             tiers=[pb.CacheTierCounters(name=name, counters=counters) for name, counters in tiers],
             tenants=[pb.TenantUsage(tenant=name, bytes=usage.bytes, hits=usage.hits) for name, usage in tenants],
         )
 
     def _take(self, message: pb.VerifyBatch, stream: RouterStream) -> None:
-        answers = pb.VerifyBatchResult()
-        for task in message.tasks:  # all of them before the loop runs again: they share a step
-            answer = self._submit(stream.router_id, task)
-            if answer is not None:
-                answers.results.append(answer)
-        if answers.results:
-            stream.send(answers)
+        response = pb.VerifyBatchResult()
+        for task in message.tasks:  # submitted without yielding, so that they share a step
+            result = self._submit(stream.router_id, task)
+            if result is not None:
+                response.results.append(result)
+        if response.results:
+            stream.send(response)
 
     def _submit(self, router_id: str, message: pb.VerifyTask) -> pb.VerifyResult | None:
         try:
             task = wire.from_verify_task(message)
-        except Exception as error:  # noqa: BLE001  # told to whoever sent it, at no cost to the rounds beside it
-            self._complain("router %s sent a broken round: %r", router_id, error)
-            broken = Resync(ResyncReason.UNKNOWN_SESSION)
-            return pb.VerifyResult(fence=message.fence, resync=wire.to_resync(broken))
+        except Exception as error:  # noqa: BLE001  # a malformed round must not affect the rest of its batch
+            self._complain("router %s sent a malformed round: %r", router_id, error)
+            return pb.VerifyResult(fence=message.fence, resync=wire.to_resync(Resync(ResyncReason.UNKNOWN_SESSION)))
         result = self._verifier.submit(router_id, task, self._clock())
-        return self._results.message(result) if result is not None else None
+        return self._results.encode(result) if result is not None else None
 
     def _wake(self) -> None:
-        self._steps.wake()
+        self._step_loop.wake()
         if self._verifier.feeds.addresses:
-            self._feeder.wake()
+            self._feature_sender.wake()
 
     def _changed(self) -> None:
-        pass  # the engine is told of sessions by the verifier, between steps
+        pass  # the verifier itself updates the engine's sessions, between steps
 
     def _gone(self, router_id: str, dropped: int) -> None:
-        log.info("router %s is gone; %d sessions released", router_id, dropped)
+        log.info("router %s disconnected; released %d sessions", router_id, dropped)
 
 
 def add_to(service: VerifierService) -> Callable[[grpc.aio.Server], None]:
-    """What WorkerServer's ``add`` wants."""
+    """Return the function that registers ``service`` with a gRPC server."""
     return lambda server: add_VerifierServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]

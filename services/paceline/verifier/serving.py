@@ -1,4 +1,4 @@
-"""A target verifier from loading to the end: what ``python -m paceline.verifier`` runs once it holds its port."""
+"""Loads the model and serves a verifier on a port that is already reserved."""
 
 from __future__ import annotations
 
@@ -16,33 +16,31 @@ from paceline.runtime.worker import serve_until_stopped, server_at, trust_of
 from paceline.telemetry import metering
 from paceline.telemetry.provider import both, setup
 from paceline.telemetry.worker_spans import VerifierSpans
-from paceline.verifier.assembly import compiler_for, describe, load, tiers_for, verifier_for
-from paceline.verifier.capture_assembly import capture_of
-from paceline.verifier.capture_metrics import expose
+from paceline.verifier.assembly import build_cache_tiers, build_grammar_compiler, build_verifier, describe, load
+from paceline.verifier.capture_assembly import build_capture
+from paceline.verifier.capture_metrics import register_capture_metrics
 from paceline.verifier.metrics import VerifierMetrics
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 
 
-async def serve(config: VerifierConfig, place: Reservation, progress: Progress) -> int:
-    """Load and serve until stopped (0) or until the engine cannot be relied on any more (1).
-
-    Raises what ``load`` raises.
-    """
+async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -> int:
+    """Serve until stopped (exit code 0) or until the engine fails (exit code 1). Errors from loading propagate."""
     thread = ComputeThread("engine")
     with loading():
         loaded = await thread.run(partial(load, config, progress))
     incarnation = uuid.uuid4().hex
-    capture = capture_of(config, loaded.engine)
+    capture = build_capture(config, loaded.engine)
     if capture is not None:
         loaded = replace(loaded, engine=capture.engine)
-    verifier = verifier_for(config, loaded, incarnation)
+    verifier = build_verifier(config, loaded, incarnation)
     tracing = setup(config.telemetry, "verifier", incarnation)
-    figures = metering.setup(config.telemetry, "verifier", incarnation)  # sends nothing while there are none
+    meters = metering.setup(config.telemetry, "verifier", incarnation)  # exports nothing without instruments
     if capture is not None:
-        expose(capture, figures.meter)
+        register_capture_metrics(capture, meters.meter)
     description = describe(verifier, loaded)
-    progress(f"{verifier.info.model_id}: {verifier.info.kv_tokens} KV tokens, {config.step_tokens} tokens a step")
-    trust, tiers = trust_of(config), tiers_for(config.cache)
+    progress(f"{verifier.info.model_id}: {verifier.info.kv_tokens} KV tokens, {config.step_tokens} tokens per step")
+    trust = trust_of(config)
+    tiers = build_cache_tiers(config.cache)
     metrics = VerifierMetrics(verifier, tiers) if config.tells_metrics else None
     spans = VerifierSpans(tracing).verify_step
     service = VerifierService(
@@ -51,17 +49,17 @@ async def serve(config: VerifierConfig, place: Reservation, progress: Progress) 
         description,
         loaded.tokenizer_files,
         thread=thread,
-        compiler=compiler_for(loaded),
+        compiler=build_grammar_compiler(loaded),
         connect=partial(trust.channel, side=Side.DRAFT),
         tiers=tiers,
-        observe=spans if metrics is None else both(spans, metrics.step_ended),
+        observe=spans if metrics is None else both(spans, metrics.record_step),
     )
-    server = server_at(place, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))
+    server = server_at(port, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))
 
     def shut_down() -> None:
         if capture is not None:
             progress(capture.close())
-        figures.shutdown()
+        meters.shutdown()
         tracing.shutdown()
 
     return await serve_until_stopped(

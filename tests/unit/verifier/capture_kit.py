@@ -8,8 +8,9 @@ from typing import Any
 from paceline.datasets import Sample
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.nouns.messages import SessionOpen, Verdict
-from paceline.verifier.capture import CapturingEngine, Choice
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.capture import CapturePolicy, CapturingEngine
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import VOCAB, Words, task
 
@@ -26,29 +27,37 @@ def engine() -> FakeEngine:
 class Kept(list[Sample]):
     """A store that takes all it has room for."""
 
-    def __init__(self, room: int = 1 << 30) -> None:
-        self.room = room
+    def __init__(self, capacity_bytes: int = 1 << 30) -> None:
+        self.capacity_bytes = capacity_bytes
 
     def put(self, size: int, make: Callable[[], Sample]) -> bool:
-        self.room -= size
-        if self.room >= 0:
+        self.capacity_bytes -= size
+        if self.capacity_bytes >= 0:
             made = make()
             assert size >= made.hidden.nbytes + made.last_hidden.nbytes
             self.append(made)
-        return self.room >= 0
+        return self.capacity_bytes >= 0
 
 
 class Target:
     """A verifier over a fake that captures."""
 
     def __init__(
-        self, choice: Choice, *, room: int = 1 << 30, memory: int = MEMORY, store: Store | None = None, **limits: Any
+        self,
+        policy: CapturePolicy,
+        *,
+        capacity_bytes: int = 1 << 30,
+        memory: int = MEMORY,
+        store: Store | None = None,
+        **limits: Any,
     ) -> None:
-        self.kept = Kept(room)
+        self.kept = Kept(capacity_bytes)
         put = store or self.kept.put
-        self.engine = CapturingEngine(engine(), choice, layers=LAYERS, store=put, memory_bytes=memory)
+        self.engine = CapturingEngine(engine(), policy, layers=LAYERS, store=put, memory_bytes=memory)
         info = self.engine.info
-        self.verifier = Verifier(self.engine, info, limits=Limits(**limits), incarnation="inc-1", detokenizer=Words)
+        self.verifier = Verifier(
+            self.engine, info, limits=VerifierLimits(**limits), incarnation="inc-1", detokenizer=Words
+        )
         self.committed: dict[str, list[int]] = {}
 
     def open(self, source: SessionOpen) -> None:
@@ -56,8 +65,8 @@ class Target:
         self.committed[source.session_id] = []
 
     def submit(self, source: SessionOpen, round_id: int, drafts: Sequence[int] = ()) -> None:
-        said = task(source, self.committed[source.session_id], drafts, round_id=round_id)
-        self.verifier.submit(source.router_id, said, 0.0)
+        output = task(source, self.committed[source.session_id], drafts, round_id=round_id)
+        self.verifier.submit(source.router_id, output, 0.0)
 
     def step(self) -> None:
         plan = self.verifier.plan(0.0)
@@ -66,15 +75,15 @@ class Target:
             if served.result is not None and isinstance(served.result.outcome, Verdict):
                 self.committed[served.result.fence.session_id] += served.result.outcome.tokens
 
-    def answer(self, source: SessionOpen, rounds: Sequence[Sequence[int]]) -> tuple[int, ...]:
+    def generate(self, source: SessionOpen, rounds: Sequence[Sequence[int]]) -> tuple[int, ...]:
         """A session from its opening to its release, with these drafts; returns what the target said."""
         self.open(source)
         for round_id, drafts in enumerate(rounds, 1):
             self.submit(source, round_id, drafts)
-            while self.verifier.waiting:
+            while self.verifier.num_waiting_rounds:
                 self.step()
         self.verifier.release(source.session_id, source.lease_epoch)
         return tuple(self.committed[source.session_id])
 
 
-ALL = Choice(frozenset({"*"}))
+ALL = CapturePolicy(frozenset({"*"}))

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from paceline.nouns.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, TokenSource, Verdict
 from paceline.nouns.params import SamplingParams
-from paceline.verifier.verifier import FRESH, Repeat, SessionLedger, unknown
+from paceline.verifier.sessions import FRESH, Repeat, SessionLedger, unknown_session_resync
 
 OPENING = SessionOpen("s", 7, "r", (1, 2, 3, 4), 3, SamplingParams())
 VERDICT = Verdict((5, 6), (TokenSource.ACCEPTED, TokenSource.BONUS), 1, 1)
@@ -30,13 +30,13 @@ def after_round(ledger: SessionLedger) -> SessionLedger:
 
 def test_a_round_that_continues_the_prefix_is_fresh(ledger: SessionLedger) -> None:
     assert ledger.admit(fence(), "me") is FRESH
-    assert (ledger.committed, ledger.last_round_id) == (1, None)
+    assert (ledger.num_output_tokens, ledger.last_round_id) == (1, None)
 
 
 def test_a_commit_extends_tokens_and_digest(after_round: SessionLedger) -> None:
     assert after_round.tokens == [1, 2, 3, 4, 5, 6]
     assert after_round.digest == PrefixDigest([1, 2, 3, 4, 5, 6]).value
-    assert (after_round.committed, after_round.last_round_id) == (3, 4)
+    assert (after_round.num_output_tokens, after_round.last_round_id) == (3, 4)
     assert after_round.admit(fence((1, 2, 3, 4, 5, 6), round_id=5), "me") is FRESH
 
 
@@ -66,8 +66,8 @@ def test_a_lease_never_opened_here_is_unknown(ledger: SessionLedger) -> None:
 
 
 def test_a_session_never_opened_here_is_unknown() -> None:
-    assert unknown(fence(), "me") == Resync(ResyncReason.UNKNOWN_SESSION, 0)
-    assert unknown(fence(), "another") == Resync(ResyncReason.OTHER_INCARNATION, 0)
+    assert unknown_session_resync(fence(), "me") == Resync(ResyncReason.UNKNOWN_SESSION, 0)
+    assert unknown_session_resync(fence(), "another") == Resync(ResyncReason.OTHER_INCARNATION, 0)
 
 
 def test_committing_out_of_order_is_a_bug(after_round: SessionLedger) -> None:

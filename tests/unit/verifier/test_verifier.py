@@ -14,10 +14,11 @@ from paceline.nouns.messages import (
     Trace,
     Verdict,
 )
-from paceline.verifier.schedule import MIN_CHUNK
-from paceline.verifier.verifier import IDLE_S, Limits, Verifier
+from paceline.verifier.schedule import MIN_PREFILL_CHUNK
+from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
+from paceline.verifier.verifier import Verifier
 
-from tests.unit.verifier.verifier_answers import ANSWER, S1, WRONG
+from tests.unit.verifier.expected_outputs import EXPECTED, S1, WRONG
 from tests.unit.verifier.verifier_kit import (
     EOS,
     STEP_S,
@@ -38,16 +39,16 @@ def test_a_round_without_draft_commits_the_targets_token() -> None:
     verifier.open(S1, 0.0)
     assert verifier.submit("r1", task(S1), 1.0) is None
     verdict = verdict_of(run_step(verifier, engine, 3.0))
-    assert (verdict.tokens, verdict.sources) == (ANSWER[:1], (TokenSource.TARGET_ONLY,))
+    assert (verdict.tokens, verdict.sources) == (EXPECTED[:1], (TokenSource.TARGET_ONLY,))
     assert (verdict.verify_len, verdict.accepted, verdict.verifier_model_id) == (0, 0, "scripted")
 
 
 @pytest.mark.parametrize(
     ("drafts", "committed", "accepted", "last"),
     [
-        (ANSWER[:3], 4, 3, TokenSource.BONUS),
-        ((*ANSWER[:2], WRONG[2]), 3, 2, TokenSource.CORRECTED),
-        ((WRONG[0], *ANSWER[1:3]), 1, 0, TokenSource.CORRECTED),
+        (EXPECTED[:3], 4, 3, TokenSource.BONUS),
+        ((*EXPECTED[:2], WRONG[2]), 3, 2, TokenSource.CORRECTED),
+        ((WRONG[0], *EXPECTED[1:3]), 1, 0, TokenSource.CORRECTED),
     ],
 )
 def test_what_agrees_is_accepted(drafts: tuple[int, ...], committed: int, accepted: int, last: TokenSource) -> None:
@@ -55,21 +56,21 @@ def test_what_agrees_is_accepted(drafts: tuple[int, ...], committed: int, accept
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1, drafts=drafts), 0.0)
     verdict = verdict_of(run_step(verifier, engine))
-    assert verdict.tokens == ANSWER[:committed]
+    assert verdict.tokens == EXPECTED[:committed]
     assert verdict.sources == (TokenSource.ACCEPTED,) * accepted + (last,)
     assert (verdict.verify_len, verdict.accepted) == (3, accepted)
-    assert verifier.tokens("s1") == (*S1.tokens, *ANSWER[:committed])
+    assert verifier.tokens("s1") == (*S1.tokens, *EXPECTED[:committed])
 
 
 def test_the_next_round_feeds_only_what_is_new() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
-    verifier.submit("r1", task(S1, drafts=(*ANSWER[:2], WRONG[2])), 0.0)
+    verifier.submit("r1", task(S1, drafts=(*EXPECTED[:2], WRONG[2])), 0.0)
     run_step(verifier, engine)
-    verifier.submit("r1", task(S1, ANSWER[:3], ANSWER[3:4], round_id=2), 0.0)
-    assert verdict_of(run_step(verifier, engine)).tokens == ANSWER[3:5]
+    verifier.submit("r1", task(S1, EXPECTED[:3], EXPECTED[3:4], round_id=2), 0.0)
+    assert verdict_of(run_step(verifier, engine)).tokens == EXPECTED[3:5]
     piece = engine.plans[-1].slices[0]
-    assert (piece.start, piece.tokens, piece.samples) == (5, ANSWER[2:4], 2)
+    assert (piece.start, piece.tokens, piece.samples) == (5, EXPECTED[2:4], 2)
 
 
 def test_times_are_told_apart() -> None:
@@ -87,7 +88,7 @@ def test_times_are_told_apart() -> None:
 def test_a_step_is_told_to_tracing() -> None:
     verifier, engine = make_verifier(step_tokens=2)
     verifier.open(replace(S1, request_id="q", tenant="t"), 0.0)
-    verifier.submit("r1", task(S1, drafts=ANSWER[:1]), 0.0)
+    verifier.submit("r1", task(S1, drafts=EXPECTED[:1]), 0.0)
     spans = []
     for _ in range(2):
         plan = verifier.plan(0.0)
@@ -96,7 +97,7 @@ def test_a_step_is_told_to_tracing() -> None:
     assert [(s.trace, s.session_id, s.request_id, s.tenant, s.round_id) for s in spans] == [
         (Trace("00-1"), "s1", "q", "t", 1)
     ] * 2
-    assert [(s.rows, s.verify_len, s.accepted, s.tokens) for s in spans] == [(2, 0, 0, ()), (2, 1, 1, ANSWER[:2])]
+    assert [(s.rows, s.verify_len, s.accepted, s.tokens) for s in spans] == [(2, 0, 0, ()), (2, 1, 1, EXPECTED[:2])]
 
 
 def test_a_prompt_longer_than_a_step_is_fed_in_chunks() -> None:
@@ -113,32 +114,32 @@ def test_drafts_are_clipped_to_what_can_be_committed() -> None:
     verifier, engine = make_verifier(max_draft_tokens=2)
     short = opening(max_tokens=5)
     verifier.open(short, 0.0)
-    verifier.submit("r1", task(short, drafts=ANSWER[:5]), 0.0)
+    verifier.submit("r1", task(short, drafts=EXPECTED[:5]), 0.0)
     assert verdict_of(run_step(verifier, engine)).verify_len == 2  # max_draft_tokens
-    verifier.submit("r1", task(short, ANSWER[:3], ANSWER[3:8], round_id=2), 0.0)
+    verifier.submit("r1", task(short, EXPECTED[:3], EXPECTED[3:8], round_id=2), 0.0)
     verdict = verdict_of(run_step(verifier, engine))
-    assert (verdict.verify_len, verdict.tokens) == (1, ANSWER[3:5])  # two tokens remain, one of them the bonus
+    assert (verdict.verify_len, verdict.tokens) == (1, EXPECTED[3:5])  # two tokens remain, one of them the bonus
     assert verdict.finish == Finish(FinishReason.LENGTH)
 
 
 def test_a_draft_token_the_target_does_not_know_ends_the_draft() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
-    verifier.submit("r1", task(S1, drafts=(ANSWER[0], VOCAB, ANSWER[2])), 0.0)
+    verifier.submit("r1", task(S1, drafts=(EXPECTED[0], VOCAB, EXPECTED[2])), 0.0)
     verdict = verdict_of(run_step(verifier, engine))
-    assert (verdict.verify_len, verdict.tokens) == (1, ANSWER[:2])
+    assert (verdict.verify_len, verdict.tokens) == (1, EXPECTED[:2])
 
 
 def test_tokens_past_a_stop_are_never_committed_though_they_agreed() -> None:
     verifier, engine = make_verifier()
-    source = opening(stop_token_ids=(ANSWER[1],))
-    assert ANSWER[0] != ANSWER[1]
+    source = opening(stop_token_ids=(EXPECTED[1],))
+    assert EXPECTED[0] != EXPECTED[1]
     verifier.open(source, 0.0)
-    verifier.submit("r1", task(source, drafts=ANSWER[:4]), 0.0)
+    verifier.submit("r1", task(source, drafts=EXPECTED[:4]), 0.0)
     verdict = verdict_of(run_step(verifier, engine))
-    assert (verdict.tokens, verdict.sources) == (ANSWER[:2], (TokenSource.ACCEPTED,) * 2)
+    assert (verdict.tokens, verdict.sources) == (EXPECTED[:2], (TokenSource.ACCEPTED,) * 2)
     assert (verdict.verify_len, verdict.accepted) == (4, 4)
-    assert verdict.finish == Finish(FinishReason.STOP, stop_token_id=ANSWER[1])
+    assert verdict.finish == Finish(FinishReason.STOP, stop_token_id=EXPECTED[1])
 
 
 def test_after_the_end_a_round_gets_the_end_again() -> None:
@@ -188,16 +189,18 @@ def test_steps_end_in_order() -> None:
     verifier.submit("r1", task(S1), 0.0)
     plan = verifier.plan(0.0)
     assert plan is not None
-    with pytest.raises(AssertionError, match="under way"):
+    with pytest.raises(AssertionError, match="is (still|not) running"):
         verifier.plan(0.0)
-    with pytest.raises(AssertionError, match="under way"):
+    with pytest.raises(AssertionError, match="is (still|not) running"):
         verifier.complete(replace(plan, step_id=9), engine.step(plan), 0.0)
 
 
 def test_prompts_are_cut_up_for_answers_however_long_these_have_waited() -> None:
     engine = ScriptedEngine(context_length=1000)
     curve = ((1, 0.010), (64, 0.073))
-    verifier = Verifier(engine, engine.info, limits=Limits(), incarnation="inc-1", detokenizer=Words, cost_curve=curve)
+    verifier = Verifier(
+        engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words, cost_curve=curve
+    )
     answer, prompt = opening("answer", max_tokens=9), opening("prompt", [1] * 300, max_tokens=1)
     verifier.open(answer, 0.0)
     verifier.submit("r1", task(answer), 0.0)
@@ -205,9 +208,12 @@ def test_prompts_are_cut_up_for_answers_however_long_these_have_waited() -> None
     verifier.open(prompt, 0.0)
     verifier.submit("r1", task(answer, verdict_of([result]).tokens, round_id=2), 0.0)
     verifier.submit("r1", task(prompt), 0.0)
-    plan = verifier.plan(10 * IDLE_S)
+    plan = verifier.plan(10 * PREEMPT_IDLE_S)
     assert plan is not None
-    assert [(piece.session_id, len(piece.tokens)) for piece in plan.slices] == [("answer", 1), ("prompt", MIN_CHUNK)]
+    assert [(piece.session_id, len(piece.tokens)) for piece in plan.slices] == [
+        ("answer", 1),
+        ("prompt", MIN_PREFILL_CHUNK),
+    ]
 
 
 def test_a_step_of_prompts_waits_for_answers_that_are_about_to_return() -> None:
@@ -215,7 +221,7 @@ def test_a_step_of_prompts_waits_for_answers_that_are_about_to_return() -> None:
     verifier = Verifier(
         engine,
         engine.info,
-        limits=Limits(),
+        limits=VerifierLimits(),
         incarnation="inc-1",
         detokenizer=Words,
         cost_curve=((1, 0.010), (64, 0.073)),
@@ -224,10 +230,10 @@ def test_a_step_of_prompts_waits_for_answers_that_are_about_to_return() -> None:
     verifier.open(answer, 0.0)
     verifier.submit("r1", task(answer), 0.0)
     (result,) = run_step(verifier, engine)
-    assert not verifier.return_s(0.0), "nothing else is to be done"
+    assert not verifier.decode_wait_s(0.0), "nothing else is to be done"
     verifier.open(prompt, 0.0)
     verifier.submit("r1", task(prompt), 0.0)
-    assert 0 < verifier.return_s(0.0) < 0.010
-    assert not verifier.return_s(2 * IDLE_S), "it doesn't seem to come"
+    assert 0 < verifier.decode_wait_s(0.0) < 0.010
+    assert not verifier.decode_wait_s(2 * PREEMPT_IDLE_S), "it doesn't seem to come"
     verifier.submit("r1", task(answer, verdict_of([result]).tokens, round_id=2), 0.0)
-    assert not verifier.return_s(0.0), "it is here"
+    assert not verifier.decode_wait_s(0.0), "it is here"

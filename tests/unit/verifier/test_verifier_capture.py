@@ -17,8 +17,8 @@ from paceline.engine.interface import Slice, StepPlan, WantedStates
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.params import SamplingParams
 from paceline.runtime.config import CaptureConfig, EngineConfig, VerifierConfig
-from paceline.verifier.capture import Choice
-from paceline.verifier.capture_assembly import capture_of
+from paceline.verifier.capture import CapturePolicy
+from paceline.verifier.capture_assembly import build_capture
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
 
 from tests.unit.training.target_cache_kit import SPEC, same, sample
@@ -50,7 +50,7 @@ def test_what_is_served_is_what_is_kept(
     prompts: list[list[int]], rounds: list[list[list[int]]], step_tokens: int
 ) -> None:
     target = Target(ALL, step_tokens=step_tokens)
-    plain = Target(Choice(frozenset()), step_tokens=step_tokens)
+    plain = Target(CapturePolicy(frozenset()), step_tokens=step_tokens)
     sources = [opening(f"s{i}", prompt, max_tokens=40) for i, prompt in enumerate(prompts)]
     for each in (target, plain):
         for source in sources:
@@ -59,7 +59,7 @@ def test_what_is_served_is_what_is_kept(
             for source, theirs in zip(sources, rounds, strict=False):
                 if number < len(theirs):
                     each.submit(source, number + 1, theirs[number])
-            while each.verifier.waiting:
+            while each.verifier.num_waiting_rounds:
                 each.step()
         for source in sources:
             each.verifier.release(source.session_id, 1)
@@ -67,8 +67,8 @@ def test_what_is_served_is_what_is_kept(
     assert not plain.kept
     wanted = {}
     for source in sources:
-        whole = (*source.tokens, *target.committed[source.session_id])
-        wanted[whole[:-1]] = (*(0,) * source.prompt_len, *(1,) * (len(whole) - 1 - source.prompt_len))
+        all_tokens = (*source.tokens, *target.committed[source.session_id])
+        wanted[all_tokens[:-1]] = (*(0,) * source.prompt_len, *(1,) * (len(all_tokens) - 1 - source.prompt_len))
     wanted = {tokens: mask for tokens, mask in wanted.items() if any(mask)}
     found = {tuple(each.input_ids.tolist()): tuple(each.loss_mask.tolist()) for each in target.kept}
     assert found == wanted, "all but the last token of every answer, which no step has fed"
@@ -76,31 +76,31 @@ def test_what_is_served_is_what_is_kept(
 
 
 def test_only_those_who_agreed_and_only_their_share() -> None:
-    choice = Choice(frozenset({"yes"}), share=0.25)
+    choice = CapturePolicy(frozenset({"yes"}), fraction=0.25)
     assert not any(choice.takes(f"s{i}", "no") for i in range(100))
     taken = [choice.takes(f"s{i}", "yes") for i in range(4000)]
     assert 0.2 < np.mean(taken) < 0.3
     assert taken == [choice.takes(f"s{i}", "yes") for i in range(4000)]
-    target = Target(Choice(frozenset({"yes"})))
+    target = Target(CapturePolicy(frozenset({"yes"})))
     for tenant in ("yes", "no"):
-        target.answer(opening(tenant, tenant=tenant, max_tokens=8), [()] * 4)
+        target.generate(opening(tenant, tenant=tenant, max_tokens=8), [()] * 4)
     assert len(target.kept) == 1
 
 
 def test_a_prefix_others_computed_is_computed_again_for_a_capture() -> None:
-    target = Target(Choice(frozenset({"yes"})))
+    target = Target(CapturePolicy(frozenset({"yes"})))
     prompt = [place % VOCAB for place in range(40)]
     for tenant in ("yes", "yes", "no", "no"):
-        target.answer(opening(f"{tenant}{len(target.committed)}", prompt, tenant=tenant, max_tokens=8), [()] * 3)
+        target.generate(opening(f"{tenant}{len(target.committed)}", prompt, tenant=tenant, max_tokens=8), [()] * 3)
     assert [len(each.input_ids) for each in target.kept] == [42, 42]
 
 
 def test_a_session_that_moves_here_half_done_is_kept_whole() -> None:
     target = Target(ALL)
     first = opening("a", max_tokens=20)
-    said = target.answer(first, [()] * 4)
+    output = target.generate(first, [()] * 4)
     target.kept.clear()
-    target.answer(opening("b", first.tokens, committed=said, max_tokens=20), [(), ()])
+    target.generate(opening("b", first.tokens, committed=output, max_tokens=20), [(), ()])
     [found] = target.kept
     assert int(found.loss_mask.sum()) == 5
     assert same(found, in_one_step(found))
@@ -113,14 +113,14 @@ def test_a_new_lease_keeps_what_was_computed() -> None:
     for round_id in (1, 2, 3):
         target.submit(first, round_id)
         target.step()
-    said = tuple(target.committed["a"])
-    again = opening("a", first.tokens, committed=said, max_tokens=20, lease_epoch=2, router_id="r2")
+    output = tuple(target.committed["a"])
+    again = opening("a", first.tokens, committed=output, max_tokens=20, lease_epoch=2, router_id="r2")
     target.open(again)
     target.submit(again, 1)
     target.step()
     assert target.verifier.release("a", 2)
     [found] = target.kept
-    assert tuple(found.input_ids.tolist()) == (*first.tokens, *said)
+    assert tuple(found.input_ids.tolist()) == (*first.tokens, *output)
     assert same(found, in_one_step(found))
 
 
@@ -142,13 +142,13 @@ def test_a_failed_step_keeps_nothing_of_its_sessions() -> None:
 def test_what_memory_does_not_hold_is_dropped_and_counted() -> None:
     row = 2 * (len(LAYERS) + 1) * engine().info.hidden_size
     target = Target(ALL, memory=10 * row)
-    assert len(target.answer(opening("a", max_tokens=20), [()] * 12)) == 12
-    assert (target.engine.counts.behind, target.kept) == (1, [])
-    target.answer(opening("b", max_tokens=20), [()] * 5)
-    assert (target.engine.counts.taken, len(target.kept)) == (1, 1), "its room is free again"
+    assert len(target.generate(opening("a", max_tokens=20), [()] * 12)) == 12
+    assert (target.engine.counts.out_of_memory, target.kept) == (1, [])
+    target.generate(opening("b", max_tokens=20), [()] * 5)
+    assert (target.engine.counts.queued, len(target.kept)) == (1, 1), "its room is free again"
     full = Target(ALL, room=0)
-    full.answer(opening("a", max_tokens=20), [()] * 5)
-    assert (full.engine.counts.behind, full.engine.counts.taken) == (1, 0)
+    full.generate(opening("a", max_tokens=20), [()] * 5)
+    assert (full.engine.counts.out_of_memory, full.engine.counts.queued) == (1, 0)
 
 
 def test_the_oldest_cache_goes_when_the_folder_is_full(tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ def test_a_sample_that_cannot_be_written_is_lost_and_no_other(tmp_path: Path, ca
     for each in (sample(0), wrong, sample(1)):
         assert store.put(1, lambda each=each: each)  # type: ignore[misc]
     store.close()
-    assert (store.written.samples, store.written.lost) == (2, 1)
+    assert (store.written.num_samples, store.written.num_failed) == (2, 1)
     assert "target_hidden_states: expected" in caplog.text
     assert len(TargetCache.open(tmp_path / "000000")) == 2
 
@@ -204,11 +204,11 @@ def test_a_configuration_is_refused_by_name(tmp_path: Path) -> None:
     def configured(**capture: Any) -> VerifierConfig:
         return VerifierConfig(engine=EngineConfig(model="fake"), capture=CaptureConfig(**capture))
 
-    assert capture_of(configured(), engine()) is None
+    assert build_capture(configured(), engine()) is None
     with pytest.raises(InvalidRequest, match=r"capture.tenants: expected at least one tenant"):
-        capture_of(configured(folder=str(tmp_path)), engine())
+        build_capture(configured(folder=str(tmp_path)), engine())
     with pytest.raises(InvalidRequest, match=r"capture.layers"):
-        capture_of(configured(folder=str(tmp_path), tenants=("*",), layers=(9,)), engine())
-    capture = capture_of(configured(folder=str(tmp_path / "c"), tenants=("*",)), engine())
+        build_capture(configured(folder=str(tmp_path), tenants=("*",), layers=(9,)), engine())
+    capture = build_capture(configured(folder=str(tmp_path / "c"), tenants=("*",)), engine())
     assert capture is not None
     assert capture.close().startswith("captured 0 sessions")

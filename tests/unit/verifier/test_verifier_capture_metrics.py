@@ -11,7 +11,7 @@ from paceline.datasets import TargetCache
 from paceline.runtime.config import Telemetry
 from paceline.telemetry import metering, names
 from paceline.verifier.capture_assembly import Capture
-from paceline.verifier.capture_metrics import expose
+from paceline.verifier.capture_metrics import register_capture_metrics
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
 
 from tests.unit.telemetry.telemetry_collector import collecting
@@ -28,10 +28,10 @@ async def test_a_collector_hears_what_was_kept_and_what_was_not_and_why(tmp_path
     target = Target(ALL, memory=10 * 2 * 3 * info.hidden_size, store=store.put)
     async with collecting() as collector:
         figures = metering.setup(collector.config(), "verifier", "inc-1", interval_s=3600)
-        expose(Capture(target.engine, store), figures.meter)
-        target.answer(opening("kept", max_tokens=20), [()] * 5)
-        target.answer(opening("too long", max_tokens=20), [()] * 12)
-        target.answer(opening("nothing said", max_tokens=20), [()])
+        register_capture_metrics(Capture(target.engine, store), figures.meter)
+        target.generate(opening("kept", max_tokens=20), [()] * 5)
+        target.generate(opening("too long", max_tokens=20), [()] * 12)
+        target.generate(opening("nothing said", max_tokens=20), [()])
         target.open(opening("under way", max_tokens=20))
         target.submit(opening("under way", max_tokens=20), 1)
         target.step()

@@ -20,9 +20,10 @@ from paceline.text.codec import TextCodec
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier import grammars
-from paceline.verifier.grammars import GrammarDesk
+from paceline.verifier.grammars import AsyncGrammarCompiler
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 from torch import Tensor
 
 from tests.unit.verifier.verifier_kit import make_verifier, opening, task
@@ -66,52 +67,54 @@ def asking(session_id: str = "s", committed: Sequence[int] = (), grammar: Gramma
 
 
 async def test_a_session_without_a_grammar_needs_no_compiler() -> None:
-    desk = GrammarDesk(None)
-    assert await desk.state(asking(grammar=None)) is None
+    async_compiler = AsyncGrammarCompiler(None)
+    assert await async_compiler.state(asking(grammar=None)) is None
     with pytest.raises(Unsupported, match=r"grammar\.regex.*no compiler"):
-        await desk.state(asking())
-    desk.close()
+        await async_compiler.state(asking())
+    async_compiler.close()
 
 
 async def test_the_compiler_is_told_of_committed_tokens_and_the_loop_goes_on_meanwhile() -> None:
     compiler = Gated()
-    desk = GrammarDesk(compiler)
-    state = asyncio.create_task(desk.state(asking(committed=b"yes")))
+    async_compiler = AsyncGrammarCompiler(compiler)
+    state = asyncio.create_task(async_compiler.state(asking(committed=b"yes")))
     await until(lambda: compiler.asked, "the compiler to be asked")
     assert not state.done()
     compiler.gate.set()
     assert isinstance(await state, Anything)
     assert compiler.asked == [tuple(b"yes")]
-    desk.close()
+    async_compiler.close()
 
 
 async def test_a_slow_compilation_is_refused_and_who_waits_behind_it_may_come_back() -> None:
-    for limit_s in longer_and_longer():
+    for timeout_s in longer_and_longer():
         compiler = Gated()
-        desk = GrammarDesk(compiler, limit_s=limit_s)
-        slow, behind = await asyncio.gather(desk.state(asking("a")), desk.state(asking("b")), return_exceptions=True)
+        async_compiler = AsyncGrammarCompiler(compiler, timeout_s=timeout_s)
+        slow, behind = await asyncio.gather(
+            async_compiler.state(asking("a")), async_compiler.state(asking("b")), return_exceptions=True
+        )
         compiler.gate.set()
-        desk.close()
+        async_compiler.close()
         if isinstance(slow, InvalidRequest):  # otherwise its thread had not begun
             break
     assert isinstance(slow, InvalidRequest)
     assert slow.field == "grammar.regex"
-    assert f"within {limit_s:g} s" in str(slow)
+    assert f"within {timeout_s:g} s" in str(slow)
     assert isinstance(behind, Overloaded)
 
 
 async def test_so_many_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grammars, "MAX_WAITING", 2)
     compiler = Gated()
-    desk = GrammarDesk(compiler)
-    taken = [asyncio.create_task(desk.state(asking(name))) for name in "ab"]
+    async_compiler = AsyncGrammarCompiler(compiler)
+    taken = [asyncio.create_task(async_compiler.state(asking(name))) for name in "ab"]
     await asyncio.sleep(0)
-    with pytest.raises(Overloaded, match="2 grammars wait"):
-        await desk.state(asking("c"))
+    with pytest.raises(Overloaded, match="2 grammars are waiting"):
+        await async_compiler.state(asking("c"))
     compiler.gate.set()
     assert all(isinstance(state, Anything) for state in await asyncio.gather(*taken))
-    assert isinstance(await desk.state(asking("c")), Anything)
-    desk.close()
+    assert isinstance(await async_compiler.state(asking("c")), Anything)
+    async_compiler.close()
 
 
 def test_a_verifier_refuses_a_grammar_that_nobody_compiled() -> None:
@@ -135,7 +138,7 @@ async def test_over_grpc_a_bad_grammar_is_an_error_by_name_and_a_good_one_holds(
     engine, files = FakeEngine(FakeOptions(seed=2), sleep=None), fake_tokenizer_files()
     eos = engine.info.eos_token_ids
     detokenizer = TextCodec(files).detokenizer
-    verifier = Verifier(engine, engine.info, limits=Limits(), incarnation="inc-1", detokenizer=detokenizer)
+    verifier = Verifier(engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=detokenizer)
     compiler = grammars_of(files, eos=eos, vocab_size=engine.info.vocab_size)
     service = VerifierService(verifier, engine, pb.VerifierDescription(), files, compiler=compiler)
     server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))

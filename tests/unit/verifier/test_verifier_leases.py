@@ -10,9 +10,9 @@ from paceline.nouns.messages import (
     NO_TRACE,
     Trace,
 )
-from paceline.verifier.verifier import Limits
+from paceline.verifier.sessions import VerifierLimits
 
-from tests.unit.verifier.verifier_answers import ANSWER, S1, WRONG
+from tests.unit.verifier.expected_outputs import EXPECTED, S1, WRONG
 from tests.unit.verifier.verifier_kit import (
     VOCAB,
     ScriptedEngine,
@@ -28,34 +28,34 @@ from tests.unit.verifier.verifier_kit import (
 def test_a_newer_lease_takes_over() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
-    verifier.submit("r1", task(S1, drafts=ANSWER[:3]), 0.0)
+    verifier.submit("r1", task(S1, drafts=EXPECTED[:3]), 0.0)
     run_step(verifier, engine)
-    verifier.submit("r1", task(S1, ANSWER[:4], round_id=2), 0.0)
-    moved = replace(S1, lease_epoch=2, router_id="r2", tokens=(*S1.tokens, *ANSWER[:4]))
+    verifier.submit("r1", task(S1, EXPECTED[:4], round_id=2), 0.0)
+    moved = replace(S1, lease_epoch=2, router_id="r2", tokens=(*S1.tokens, *EXPECTED[:4]))
     verifier.open(moved, 0.0)
     verifier.check_integrity()
-    assert verifier.waiting == 0
-    verifier.submit("r2", task(moved, drafts=ANSWER[4:5]), 0.0)
-    assert verdict_of(run_step(verifier, engine)).tokens == ANSWER[4:6]
+    assert verifier.num_waiting_rounds == 0
+    verifier.submit("r2", task(moved, drafts=EXPECTED[4:5]), 0.0)
+    assert verdict_of(run_step(verifier, engine)).tokens == EXPECTED[4:6]
 
 
 def test_a_newer_lease_with_fewer_tokens_goes_on_from_them() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
-    verifier.submit("r1", task(S1, drafts=ANSWER[:3]), 0.0)
+    verifier.submit("r1", task(S1, drafts=EXPECTED[:3]), 0.0)
     run_step(verifier, engine)
-    back = replace(S1, lease_epoch=2, tokens=(*S1.tokens, ANSWER[0]))
+    back = replace(S1, lease_epoch=2, tokens=(*S1.tokens, EXPECTED[0]))
     verifier.open(back, 0.0)
     verifier.submit("r1", task(back), 0.0)
-    assert verdict_of(run_step(verifier, engine)).tokens == ANSWER[1:2]
+    assert verdict_of(run_step(verifier, engine)).tokens == EXPECTED[1:2]
 
 
 def test_a_newer_lease_with_other_tokens_feeds_them() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
-    verifier.submit("r1", task(S1, drafts=ANSWER[:3]), 0.0)
+    verifier.submit("r1", task(S1, drafts=EXPECTED[:3]), 0.0)
     run_step(verifier, engine)
-    other = replace(S1, lease_epoch=2, tokens=(S1.tokens[0], WRONG[0], *S1.tokens[2:], *ANSWER[:2]))
+    other = replace(S1, lease_epoch=2, tokens=(S1.tokens[0], WRONG[0], *S1.tokens[2:], *EXPECTED[:2]))
     assert WRONG[0] != S1.tokens[1]
     verifier.open(other, 0.0)
     verifier.submit("r1", task(other), 0.0)
@@ -70,7 +70,7 @@ def test_opening_again() -> None:
     assert S1.trace == NO_TRACE
     with pytest.raises(StaleLease, match="lease epoch 2"):
         verifier.open(replace(S1, lease_epoch=1), 0.0)
-    with pytest.raises(StaleLease, match="another content"):
+    with pytest.raises(StaleLease, match="different content"):
         verifier.open(replace(S1, lease_epoch=2, router_id="r2"), 0.0)
     assert verifier.sessions == 1
 
@@ -81,8 +81,8 @@ def test_opening_again() -> None:
         (opening(tokens=(1,) * 64), InvalidRequest, "prompt_len: expected at most 63"),
         (opening(tokens=(1, VOCAB)), InvalidRequest, f"tokens: expected token ids below {VOCAB}"),
         (opening(committed=(1,) * 3, max_tokens=2), InvalidRequest, "nothing after the answer's end"),
-        (opening(max_tokens=60), InvalidRequest, "max_tokens: expected prompt and answer within the 32 tokens"),
-        (opening(numerics_class="class-b"), Unavailable, "class-b, this target is of class-a"),
+        (opening(max_tokens=60), InvalidRequest, "max_tokens: expected prompt and output within the 32 tokens"),
+        (opening(numerics_class="class-b"), Unavailable, "class-b, this verifier has class-a"),
     ],
 )
 def test_what_can_not_run_here_is_refused(source: object, error: type[Exception], match: str) -> None:
@@ -97,14 +97,14 @@ def test_sessions_are_bounded_and_so_is_the_queue() -> None:
     verifier, _ = make_verifier(max_sessions=5, max_queue=2)
     verifier.open(opening("s1"), 0.0)
     verifier.open(opening("s2"), 0.0)
-    with pytest.raises(Overloaded, match="holds 2 sessions"):
+    with pytest.raises(Overloaded, match="limit of 2 sessions"):
         verifier.open(opening("s3"), 0.0)
     verifier.open(opening("s2", lease_epoch=2), 0.0)
 
 
 def test_a_step_needs_a_row_for_each_kind_of_round() -> None:
     with pytest.raises(InvalidRequest, match="step_tokens: expected 2 or more"):
-        Limits(step_tokens=1)
+        VerifierLimits(step_tokens=1)
 
 
 def test_release_needs_the_lease() -> None:

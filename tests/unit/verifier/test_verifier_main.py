@@ -15,7 +15,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier.__main__ import main
-from paceline.verifier.assembly import describe, load, verifier_for
+from paceline.verifier.assembly import build_verifier, describe, load
 
 from tests.unit.runtime.main_kit import ended_by, start, taken_port
 from tests.waiting import PATIENCE_S
@@ -28,7 +28,7 @@ def config(**values: Any) -> VerifierConfig:
 def test_a_target_describes_itself() -> None:
     settings = config(max_sessions=9, max_queue=4, max_draft_tokens=7)
     loaded = load(settings, lambda line: None)
-    described = describe(verifier_for(settings, loaded, "i"), loaded)
+    described = describe(build_verifier(settings, loaded, "i"), loaded)
     assert (described.protocol_version, described.sampler_version) == (PROTOCOL_VERSION, SAMPLER_VERSION)
     assert (described.incarnation, described.model.model_id) == ("i", "big")
     assert described.model.numerics_class == loaded.engine.info.numerics_class
@@ -85,4 +85,4 @@ def test_a_target_serves_until_it_is_told_to_stop(number: signal.Signals) -> Non
     assert described.incarnation == ready.incarnation
     data = b"".join(chunk.data for chunk in chunks if chunk.name == text.TOKENIZER_FILE)
     assert text.fingerprint({text.TOKENIZER_FILE: data}) == described.model.tokenizer_fingerprint
-    assert "fake: 65536 KV tokens, 256 tokens a step" in ended_by(child, number)
+    assert "fake: 65536 KV tokens, 256 tokens per step" in ended_by(child, number)

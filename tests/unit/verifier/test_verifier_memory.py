@@ -8,7 +8,8 @@ import psutil
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.torch_engine import TorchEngine
 from paceline.text.codec import TextCodec
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 from tests.congruence.engine_tiny import VOCAB, configs, tiny_engine, tokens_of
 from tests.unit.verifier.verifier_kit import opening, task
@@ -38,7 +39,7 @@ def answer(verifier: Verifier, engine: TorchEngine, number: int) -> None:
 def test_the_resident_set_after_many_sessions_is_that_after_a_few() -> None:
     engine = tiny_engine(configs()["llama"], kv_tokens=1024)
     detokenizer = TextCodec(fake_tokenizer_files()).detokenizer
-    verifier = Verifier(engine, engine.info, limits=Limits(), incarnation="inc-1", detokenizer=detokenizer)
+    verifier = Verifier(engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=detokenizer)
     process, sizes = psutil.Process(), {}
     for number in range(1, LATE + 1):
         answer(verifier, engine, number)

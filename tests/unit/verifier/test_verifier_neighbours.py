@@ -25,7 +25,8 @@ from paceline.nouns.messages import (
 )
 from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.text.codec import TextCodec
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 from torch import Tensor
 
 from tests.unit.draft.draft_kit import opening
@@ -107,7 +108,7 @@ class Asker:
 def answers(askers: Mapping[str, Asker], step_tokens: int = 4096) -> dict[str, list[Verdict | Resync]]:
     """What all sessions get in some rounds that they share; one that fails gets no more."""
     engine = Poisoned({name: LOGITS[asker.logits] for name, asker in askers.items() if asker.logits})
-    limits = Limits(step_tokens=step_tokens)
+    limits = VerifierLimits(step_tokens=step_tokens)
     verifier = Verifier(engine, engine.info, limits=limits, incarnation="v", detokenizer=CODEC.detokenizer)
     texts = {name: [(ord(name) + 7 * place) % VOCAB for place in range(PROMPT_LEN)] for name in askers}
     for name, asker in askers.items():

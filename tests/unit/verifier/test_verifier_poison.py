@@ -11,7 +11,8 @@ from paceline.nouns.messages import Resync, ResyncReason, VerifyResult
 from paceline.nouns.params import SamplingParams
 from paceline.sampling.shaping import Shaping
 from paceline.text.answer import Detokenizer
-from paceline.verifier.verifier import Verifier, VerifierSession
+from paceline.verifier.sessions import VerifierSession
+from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, make_verifier, opening, plain, run_step, task
 from tests.unit.verifier.verifier_service_kit import batch, code_of, read, served, tokens_of
@@ -48,7 +49,7 @@ def break_grammar(verifier: Verifier, how: type[BaseException]) -> None:
 
 
 def break_text(verifier: Verifier, how: type[BaseException]) -> None:
-    session_of(verifier).answer._detokenizer = cast(Detokenizer, Broken(how))
+    session_of(verifier).output._detokenizer = cast(Detokenizer, Broken(how))
 
 
 BREAKS: dict[str, Callable[[Verifier, type[BaseException]], None]] = {
@@ -121,7 +122,7 @@ async def test_an_answer_that_cannot_be_sent_is_its_sessions_failure(monkeypatch
     async with served() as target:
         good, bad = opening("good"), opening("bad")
         await target.open(good, bad)
-        session_of(target.verifier).answer._detokenizer = Halves(())
+        session_of(target.verifier).output._detokenizer = Halves(())
         stream = target.rounds()
         await stream.write(batch(task(good), task(bad)))
         found = outcomes((await read(stream))[0])

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.nouns.messages import SessionOpen, Verdict
-from paceline.verifier.verifier import IDLE_S, Verifier
+from paceline.verifier.sessions import PREEMPT_IDLE_S
+from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import (
     STEP_S,
@@ -92,11 +93,11 @@ def test_a_client_that_reads_slowly_holds_up_nobody() -> None:
         verifier.open(source, 0.0)
         verifier.submit("r1", task(source), 0.0)
     (first,) = run_step(verifier, engine)
-    assert verifier.plan(IDLE_S / 2) is None
-    (second,) = run_step(verifier, engine, IDLE_S + STEP_S)
+    assert verifier.plan(PREEMPT_IDLE_S / 2) is None
+    (second,) = run_step(verifier, engine, PREEMPT_IDLE_S + STEP_S)
     assert (first.fence.session_id, second.fence.session_id) == ("s0", "s1")
     assert isinstance(first.outcome, Verdict)
-    later = 3 * IDLE_S
+    later = 3 * PREEMPT_IDLE_S
     verifier.submit("r1", task(sources[0], first.outcome.tokens, round_id=2), later)
     (again,) = run_step(verifier, engine, later)
     assert isinstance(again.outcome, Verdict)

@@ -21,8 +21,9 @@ from paceline.engine.projection import Projector
 from paceline.nouns.messages import SessionOpen, Verdict
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec
-from paceline.verifier.prefixes import Prefixes
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.kv_connector import KvConnector
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 from tests.unit.cache.test_cache_tiers import Shelf
 from tests.unit.verifier.verifier_kit import opening, task
@@ -35,12 +36,12 @@ SLOW = ((1, 1.0), (16, 16.0))  # a step's cost: reading is always sooner
 
 
 @dataclass
-class House:
+class Node:
     """A verifier of its own over tiers that may be shared."""
 
     engine: FakeEngine
     verifier: Verifier
-    prefixes: Prefixes
+    connector: KvConnector
     thread: ComputeThread
     woken: asyncio.Event
 
@@ -49,7 +50,7 @@ class House:
         self.woken.clear()
         assert self.verifier.open(source, 0.0)
         if looks:
-            self.prefixes.opened(source)
+            self.connector.start_load(source)
         assert self.verifier.submit("r1", task(source), 0.0) is None
         reused = None
         while True:
@@ -57,7 +58,7 @@ class House:
             reused = plan.slices[0].start if reused is None else reused
             result = await self.thread.run(partial(self.engine.step, plan))
             served = self.verifier.complete(plan, result, 0.0)
-            self.prefixes.computed(plan)
+            self.connector.save_new_blocks(plan)
             if served[0].result is not None:
                 verdict = served[0].result.outcome
                 assert isinstance(verdict, Verdict)
@@ -107,38 +108,43 @@ def projector(fingerprint: str) -> Projector:
 
 
 @contextmanager
-def house(tiers: Tiers, kv_tokens: int = 1024, *projectors: str, model: FakeOptions | None = None) -> Iterator[House]:
+def node(tiers: Tiers, kv_tokens: int = 1024, *projectors: str, model: FakeOptions | None = None) -> Iterator[Node]:
     kept = [projector(each) for each in projectors]
     engine = FakeEngine(model, kv_tokens=kv_tokens, sleep=None, projectors=kept)
     thread = ComputeThread("test")
     verifier = Verifier(
-        engine, engine.info, limits=Limits(), incarnation="inc-1", detokenizer=CODEC.detokenizer, cost_curve=SLOW
+        engine,
+        engine.info,
+        limits=VerifierLimits(),
+        incarnation="inc-1",
+        detokenizer=CODEC.detokenizer,
+        cost_curve=SLOW,
     )
     woken = asyncio.Event()
-    prefixes = Prefixes(verifier, engine.blocks, thread, tiers, wake=woken.set)
+    connector = KvConnector(verifier, engine.blocks, thread, tiers, wake=woken.set)
     try:
-        yield House(engine, verifier, prefixes, thread, woken)
+        yield Node(engine, verifier, connector, thread, woken)
     finally:
-        prefixes.close()
+        connector.close()
         thread.close()
 
 
 async def test_a_session_starts_on_what_another_engine_computed(tiers: Tiers) -> None:
     source = opening(tokens=PROMPT, tenant="a")
-    with house(tiers) as first, house(tiers) as second:
+    with node(tiers) as first, node(tiers) as second:
         reused, tokens = await first.answer(source)
         assert reused == 0
         assert await second.answer(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
 
 
 async def test_another_tenant_finds_nothing(tiers: Tiers) -> None:
-    with house(tiers) as first, house(tiers) as second:
+    with node(tiers) as first, node(tiers) as second:
         _, tokens = await first.answer(opening(tokens=PROMPT, tenant="a"))
         assert await second.answer(opening(tokens=PROMPT, tenant="b")) == (0, tokens)
 
 
 async def test_what_the_engine_forgot_comes_back(tiers: Tiers) -> None:
-    with house(tiers, kv_tokens=len(PROMPT) + PAGE) as only:
+    with node(tiers, kv_tokens=len(PROMPT) + PAGE) as only:
         _, tokens = await only.answer(opening("s1", PROMPT, max_tokens=2))
         only.verifier.release("s1", 1)
         await only.answer(opening("s2", PROMPT[::-1], max_tokens=2))
@@ -147,25 +153,25 @@ async def test_what_the_engine_forgot_comes_back(tiers: Tiers) -> None:
 
 
 async def test_sessions_that_begin_alike_have_it_brought_once(tiers: Tiers) -> None:
-    with house(tiers) as first, house(tiers) as second:
+    with node(tiers) as first, node(tiers) as second:
         await first.answer(opening(tokens=PROMPT))
         hits = tiers.memory.counts.hits
         for name in ("s1", "s2", "s3"):
             source = opening(name, PROMPT)
             assert second.verifier.open(source, 0.0)
-            second.prefixes.opened(source)
-        await until(lambda: not second.prefixes.loading, "all to go on")
+            second.connector.start_load(source)
+        await until(lambda: not second.connector.num_loading, "all to go on")
         assert tiers.memory.counts.hits == hits + len(PROMPT) // BLOCK
         second.engine.check_integrity()
         assert (await second.answer(opening("s4", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
 
 
 async def test_a_session_that_is_opened_again_waits_for_its_own_blocks(tiers: Tiers) -> None:
-    with house(tiers) as first, house(tiers) as second:
+    with node(tiers) as first, node(tiers) as second:
         _, tokens = await first.answer(opening(tokens=PROMPT))
         older = opening(tokens=PROMPT)
         assert second.verifier.open(older, 0.0)
-        second.prefixes.opened(older)
+        second.connector.start_load(older)
         await asyncio.sleep(0)  # its blocks are on their way
         found = await second.answer(replace(older, lease_epoch=older.lease_epoch + 1))
         assert found == (len(PROMPT) // BLOCK * BLOCK, tokens)
@@ -177,7 +183,7 @@ async def test_what_happens_to_pages_while_stores_are_asked_does_no_harm(meanwhi
     full = Tiers(Memory(1 << 20), {"shelf": shelf}, write=Write.THROUGH)
     writing = asyncio.create_task(full.run())
     model = FakeOptions(row_ms=1e3)  # as it says, without taking that long
-    with house(full, model=model) as first, house(Tiers(Memory(1), {"shelf": shelf}), model=model) as second:
+    with node(full, model=model) as first, node(Tiers(Memory(1), {"shelf": shelf}), model=model) as second:
         _, tokens = await first.answer(opening(tokens=prompt))
         await until(lambda: len(shelf.records) == len(prompt) // BLOCK, "all to be written")
         await second.answer(opening("s1", prompt[: BLOCK + 1], max_tokens=1), looks=False)
@@ -202,7 +208,7 @@ async def test_a_process_that_takes_over_goes_on_from_what_the_killed_one_had_wr
     shelf = Late()
     before = Tiers(Memory(1 << 20), {"shelf": shelf}, write=Write.THROUGH)
     writing = asyncio.create_task(before.run())
-    with house(before) as first:
+    with node(before) as first:
         _, tokens = await first.answer(opening(tokens=PROMPT))
         await until(lambda: len(shelf.records) == len(PROMPT) // BLOCK, "all to be written")
     writing.cancel()
@@ -210,7 +216,7 @@ async def test_a_process_that_takes_over_goes_on_from_what_the_killed_one_had_wr
     after = Tiers(Memory(1 << 20), {"shelf": shelf})
     writing = asyncio.create_task(after.run())
     await until(lambda: shelf.asked, "the process to have started")
-    with house(after) as second:
+    with node(after) as second:
         resumed = replace(opening(tokens=PROMPT), tokens=(*PROMPT, *tokens))
         assert (await second.answer(resumed))[0] == len(PROMPT) // BLOCK * BLOCK
     writing.cancel()
@@ -225,13 +231,13 @@ async def test_a_cache_that_breaks_costs_neither_request_nor_step() -> None:
             raise RuntimeError("another bug")
 
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    with house(Broken(Memory(1 << 20), {})) as broken, house(Tiers(Memory(1 << 20), {})) as whole:
+    with node(Broken(Memory(1 << 20), {})) as broken, node(Tiers(Memory(1 << 20), {})) as whole:
         source = opening(tokens=PROMPT)
         assert await broken.answer(source) == await whole.answer(source)
 
 
 async def test_a_damaged_block_is_computed_again(tiers: Tiers) -> None:
-    with house(tiers) as first, house(tiers) as second:
+    with node(tiers) as first, node(tiers) as second:
         _, tokens = await first.answer(opening(tokens=PROMPT))
         key = list(tiers.memory.keys())[1]
         tiers.memory.drop([key])
@@ -240,20 +246,20 @@ async def test_a_damaged_block_is_computed_again(tiers: Tiers) -> None:
 
 
 async def test_who_leaves_while_its_prefix_comes_holds_nothing(tiers: Tiers) -> None:
-    with house(tiers) as first, house(tiers) as second:
+    with node(tiers) as first, node(tiers) as second:
         await first.answer(opening(tokens=PROMPT))
         source = opening(tokens=PROMPT)
         assert second.verifier.open(source, 0.0)
-        second.prefixes.opened(source)
+        second.connector.start_load(source)
         assert second.verifier.release(source.session_id, 1)
-        await until(lambda: not second.prefixes.loading, "what came to be settled")
+        await until(lambda: not second.connector.num_loading, "what came to be settled")
         second.engine.check_integrity()
         assert (await second.answer(opening("s2", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
 
 
 async def test_features_are_read_too_and_where_there_are_none_a_session_starts_without(tiers: Tiers) -> None:
     end = len(PROMPT) // BLOCK * BLOCK
-    with house(tiers, 1024, "old") as first, house(tiers, 1024, "old") as same, house(tiers, 1024, "new") as other:
+    with node(tiers, 1024, "old") as first, node(tiers, 1024, "old") as same, node(tiers, 1024, "new") as other:
         _, tokens = await first.answer(opening(tokens=PROMPT))
         held = [first.engine.locate_features("s1", "old", 0, end)]
         assert await same.answer(opening(tokens=PROMPT)) == (end, tokens)
@@ -266,7 +272,7 @@ async def test_features_are_read_too_and_where_there_are_none_a_session_starts_w
 
 
 async def test_features_that_were_never_there_are_not_handed_on(tiers: Tiers) -> None:
-    with house(tiers, 1024, "old") as first, house(tiers, len(PROMPT) + 2 * PAGE, "new") as other:
+    with node(tiers, 1024, "old") as first, node(tiers, len(PROMPT) + 2 * PAGE, "new") as other:
         await first.answer(opening(tokens=PROMPT[: BLOCK + 1]))
         before = set(tiers.memory.keys())
         await other.answer(opening(tokens=PROMPT))
@@ -278,9 +284,9 @@ async def test_a_verifier_that_leaves_hands_over_what_it_would_not_have_written(
     shelf, source = Shelf(), opening(tokens=PROMPT)
     mine, theirs = (Tiers(Memory(1 << 20), {"shelf": shelf}) for _ in range(2))
     writing = asyncio.create_task(mine.run())
-    with house(mine) as leaving, house(theirs) as staying:
+    with node(mine) as leaving, node(theirs) as staying:
         _, tokens = await leaving.answer(source)
         assert mine.counters()["shelf"]["written"] == 0
-        await leaving.prefixes.hand_over(PATIENCE_S)
+        await leaving.connector.flush(PATIENCE_S)
         assert await staying.answer(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
     writing.cancel()

@@ -13,7 +13,7 @@ from paceline.cache.tiers import Tiers, Write
 from paceline.engine.fake.engine import FakeOptions
 
 from tests.redis_servers import reaching, serving, tell
-from tests.unit.verifier.test_verifier_prefixes import BLOCK, PROMPT, house
+from tests.unit.verifier.test_verifier_prefixes import BLOCK, PROMPT, node
 from tests.unit.verifier.verifier_kit import opening
 from tests.waiting import until
 
@@ -51,7 +51,7 @@ async def test_only_verifiers_of_one_model_read_each_others_blocks() -> None:
         found = []
         for model, count in zip(models, (BLOCKS, 2 * BLOCKS, 2 * BLOCKS), strict=True):
             async with tiers_on(server.url) as tiers:
-                with house(tiers, model=model) as each:
+                with node(tiers, model=model) as each:
                     found.append((await each.answer(source))[0])
                     await kept(count)
     assert found == [0, 0, BLOCKS * BLOCK]

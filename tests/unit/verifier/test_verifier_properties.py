@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from paceline.engine.interface import StepPlan
 from paceline.nouns.errors import Overloaded, StaleLease
 from paceline.nouns.messages import Resync, SessionOpen, Verdict, VerifyResult, VerifyTask
-from paceline.verifier.verifier import Served, Verifier
+from paceline.verifier.verifier import RoundOutput, Verifier
 
 from tests.unit.verifier.verifier_kit import EOS, VOCAB, ScriptedEngine, make_verifier, opening, plain, task
 
@@ -103,7 +103,7 @@ class Rounds(RuleBasedStateMachine):
             self.verifier.open(replace(client.lease, choice=99), self.now)
         except StaleLease:
             return
-        raise AssertionError("another content under the same lease was taken")
+        raise AssertionError("different content under the same lease was taken")
 
     @rule(place=PLACES, right=st.integers(0, 7), wrong=st.lists(st.integers(0, VOCAB + 1), max_size=3))
     def submit(self, place: int, right: int, wrong: list[int]) -> None:
@@ -239,7 +239,7 @@ class Rounds(RuleBasedStateMachine):
             return False
         return True
 
-    def take_all(self, served: list[Served]) -> None:
+    def take_all(self, served: list[RoundOutput]) -> None:
         for each in served:
             if each.result is not None:
                 self.take(each.result)

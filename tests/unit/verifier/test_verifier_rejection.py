@@ -16,7 +16,8 @@ from paceline.nouns.messages import DraftResult, Fence, PrefixDigest, Proposal, 
 from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.rounds.rounds import _within
 from paceline.text.codec import TextCodec
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 from tests.unit.draft.draft_kit import opening
 
@@ -28,7 +29,7 @@ TARGET = FakeOptions(vocab_size=VOCAB, order=1, spread=1.0, eos=0)
 def verifier(**limits: Any) -> Verifier:
     engine = FakeEngine(TARGET, sleep=None)
     detokenizer = TextCodec(fake_tokenizer_files()).detokenizer
-    made = Verifier(engine, engine.info, limits=Limits(**limits), incarnation="v", detokenizer=detokenizer)
+    made = Verifier(engine, engine.info, limits=VerifierLimits(**limits), incarnation="v", detokenizer=detokenizer)
     made.engine = engine  # type: ignore[attr-defined]
     return made
 

@@ -10,7 +10,7 @@ from paceline.nouns.messages import (
     ResyncReason,
 )
 
-from tests.unit.verifier.verifier_answers import ANSWER, S1, WRONG
+from tests.unit.verifier.expected_outputs import EXPECTED, S1, WRONG
 from tests.unit.verifier.verifier_kit import (
     make_verifier,
     opening,
@@ -40,7 +40,7 @@ def test_a_newer_round_replaces_a_waiting_one() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1, drafts=WRONG[:2], round_id=1), 0.0)
-    assert verifier.submit("r1", task(S1, drafts=ANSWER[:2], round_id=2), 0.0) is None
+    assert verifier.submit("r1", task(S1, drafts=EXPECTED[:2], round_id=2), 0.0) is None
     old = verifier.submit("r1", task(S1, round_id=1), 0.0)
     assert old is not None
     assert old.outcome == Resync(ResyncReason.OLD_ROUND, 3)
@@ -91,7 +91,7 @@ def test_what_does_not_fit_is_told_at_once(router: str, sent: object, reason: Re
     answer = verifier.submit(router, sent, 0.0)  # type: ignore[arg-type]
     assert answer is not None
     assert answer.outcome == Resync(reason, known)
-    assert verifier.waiting == 0
+    assert verifier.num_waiting_rounds == 0
 
 
 def test_rounds_of_all_routers_share_a_step_and_a_full_step_is_fair() -> None:

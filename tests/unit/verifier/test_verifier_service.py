@@ -86,7 +86,7 @@ async def test_rounds_that_arrive_during_a_step_share_the_next_one_and_go_to_the
         await until(lambda: engine.entered)
         await one.write(batch(task(third)))
         await two.write(batch(task(second), router="r2"))
-        await until(lambda: target.verifier.waiting == 2)
+        await until(lambda: target.verifier.num_waiting_rounds == 2)
         engine.gate.set()
         assert [r.fence.session_id for r in (await read(one))[0]] == ["s0"]
         (results_one, step_one), (results_two, step_two) = await read(one), await read(two)

@@ -129,7 +129,7 @@ async def test_three_failed_steps_in_a_row_are_the_end() -> None:
 
 async def test_a_stuck_step_is_the_end() -> None:
     engine, source = GatedEngine(), opening()
-    async with served(engine, step_limit_s=0.05) as target:
+    async with served(engine, step_timeout_s=0.05) as target:
         await target.open(source)
         stream = target.rounds()
         await stream.write(batch(task(source)))
@@ -144,7 +144,7 @@ async def test_a_router_that_does_not_read_loses_its_stream() -> None:
     stream.name("r")
     for _ in range(4):
         stream.send(pb.VerifyBatchResult())
-    with pytest.raises(Overloaded, match="router r leaves 2 messages unread"):
+    with pytest.raises(Overloaded, match="router r has 2 unread messages"):
         await anext(aiter(stream))
     with pytest.raises(InvalidRequest, match="router_id: expected r, got 'q'"):
         stream.name("q")

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from paceline.nouns.messages import SessionOpen, Verdict
-from paceline.verifier.verifier import Served, Verifier
+from paceline.verifier.verifier import RoundOutput, Verifier
 
 from tests.unit.verifier.verifier_kit import VOCAB, ScriptedEngine, make_verifier, opening, plain, task
 
 PROMPT = tuple((5 * place + place // 7) % VOCAB for place in range(40))
 
 
-def one_round(verifier: Verifier, engine: ScriptedEngine, source: SessionOpen) -> Served:
+def one_round(verifier: Verifier, engine: ScriptedEngine, source: SessionOpen) -> RoundOutput:
     """Open a session and serve its first round."""
     verifier.open(source, 0.0)
     verifier.submit(source.router_id, task(source), 0.0)

@@ -29,13 +29,13 @@ class Script:
 
     def __init__(self, *plans: StepPlan) -> None:
         self.plans = list(plans)
-        self.told: list[str] = []
+        self.events: list[str] = []
         self.info = SimpleNamespace(model_id="m")
-        self.waiting = 0
-        self.feeds = SimpleNamespace(of_step=lambda plan: [], addresses=frozenset())
+        self.num_waiting_rounds = 0
+        self.feeds = SimpleNamespace(step_ranges=lambda plan: [], addresses=frozenset())
         self._delivered = threading.Event()
 
-    def return_s(self, now: float) -> float:
+    def decode_wait_s(self, now: float) -> float:
         return 0.0
 
     def plan(self, now: float) -> StepPlan | None:
@@ -45,7 +45,7 @@ class Script:
         return StepReport(plan.step_id)
 
     def complete(self, plan: StepPlan, result: StepResult, now: float) -> list[Any]:
-        self.told.append(f"complete {plan.step_id}")
+        self.events.append(f"complete {plan.step_id}")
         return []
 
     def step(self, plan: StepPlan) -> StepResult:
@@ -53,23 +53,23 @@ class Script:
             assert self._delivered.wait(PATIENCE_S)
         return StepResult(((1,),), 0.0)
 
-    def deliver(self, answers: Mapping[str, Sequence[VerifyResult]], report: StepReport) -> None:
-        self.told.append(f"deliver {report.step_id}")
+    def deliver(self, results: Mapping[str, Sequence[VerifyResult]], report: StepReport) -> None:
+        self.events.append(f"deliver {report.step_id}")
         self._delivered.set()
 
 
 async def test_answers_are_delivered_while_the_next_step_computes() -> None:
     script, thread = Script(plan(1), plan(2)), ComputeThread("test")
     loop = StepLoop(
-        cast("Any", script), cast("Any", script), thread, deliver=script.deliver, feeder=cast("Any", None),
-        prefixes=None, observe=None, clock=time.monotonic,
+        cast("Any", script), cast("Any", script), thread, deliver=script.deliver, feature_sender=cast("Any", None),
+        kv_connector=None, observe=None, clock=time.monotonic,
     )  # fmt: skip
     running = asyncio.create_task(loop.run())
-    await until(lambda: "deliver 2" in script.told, "both steps' answers", lambda: str(script.told))
-    assert script.told == ["complete 1", "deliver 1", "complete 2", "deliver 2"]
+    await until(lambda: "deliver 2" in script.events, "both steps' answers", lambda: str(script.events))
+    assert script.events == ["complete 1", "deliver 1", "complete 2", "deliver 2"]
     script.plans.append(plan(3))
     loop.wake()
-    await until(lambda: "deliver 3" in script.told, "the last step's answers, with nothing after it")
+    await until(lambda: "deliver 3" in script.events, "the last step's answers, with nothing after it")
     running.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await running

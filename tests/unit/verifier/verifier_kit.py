@@ -27,7 +27,8 @@ from paceline.nouns.messages import (
 from paceline.nouns.params import SamplingParams
 from paceline.sampling.sampler import Row, sample
 from paceline.text.answer import Detokenizer
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 VOCAB = 12
 EOS = 11
@@ -199,7 +200,9 @@ def plain(opening: SessionOpen, context_length: int = 64) -> tuple[tuple[int, ..
 
 def make_verifier(engine: ScriptedEngine | None = None, **limits: Any) -> tuple[Verifier, ScriptedEngine]:
     engine = engine or ScriptedEngine()
-    return Verifier(engine, engine.info, limits=Limits(**limits), incarnation="inc-1", detokenizer=Words), engine
+    return Verifier(
+        engine, engine.info, limits=VerifierLimits(**limits), incarnation="inc-1", detokenizer=Words
+    ), engine
 
 
 def opening(session_id: str = "s1", tokens: Sequence[int] = (1, 2, 3), **changes: Any) -> SessionOpen:

@@ -1,0 +1,583 @@
+"""The verifier's sessions: fencing, committed tokens, KV cache admission and preemption. No I/O, clock or threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import Protocol
+
+from paceline.engine.interface import EngineInfo, KvRequest, Slice, SliceResult
+from paceline.nouns.errors import InvalidRequest, Overloaded, StaleLease, Unavailable, Unsupported
+from paceline.nouns.facts import StepPart
+from paceline.nouns.messages import (
+    GRAMMAR,
+    NO_TRACE,
+    Draft,
+    Fence,
+    PrefixDigest,
+    Proposal,
+    Resync,
+    ResyncReason,
+    SessionOpen,
+    SparseDistribution,
+    Timing,
+    TokenLogprobs,
+    Verdict,
+    VerifyTask,
+)
+from paceline.sampling.acceptance import agree
+from paceline.sampling.sampler import NOTHING
+from paceline.sampling.shaping import GrammarState, Shaping, shaping_of
+from paceline.text.answer import Answer, Detokenizer, resume
+from paceline.verifier.schedule import MIN_TOKEN_BUDGET, TokenAllocation
+
+RETRY_FULL_S = 1.0  # a running request has to finish first
+HEADROOM_TOKENS = 64  # admission leaves every running session KV pages for this many more tokens
+PREEMPT_IDLE_S = 1.0  # a session without a round for this long has a slow client, and is preempted first
+
+
+@dataclass(frozen=True, slots=True)
+class Fresh:
+    """The round continues exactly the tokens that the verifier holds, so it may run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Repeat:
+    """The round has already run, so its verdict is sent again."""
+
+    verdict: Verdict
+
+
+FRESH = Fresh()
+
+
+class SessionLedger:
+    """The committed tokens and last verdict of one lease, against which rounds are fenced (docs/design/protocol.md).
+
+    Invariant: ``tokens`` starts with ``opening.tokens`` and grows only by ``commit``; ``digest`` covers all of it.
+    """
+
+    __slots__ = ("_digest", "_last", "opening", "tokens")
+
+    def __init__(self, opening: SessionOpen) -> None:
+        assert 0 < opening.prompt_len <= len(opening.tokens), opening
+        self.opening = opening
+        self.tokens = list(opening.tokens)
+        self._digest = PrefixDigest(opening.tokens)
+        self._last: tuple[Fence, Verdict] | None = None
+
+    @property
+    def session_id(self) -> str:
+        return self.opening.session_id
+
+    @property
+    def lease_epoch(self) -> int:
+        return self.opening.lease_epoch
+
+    @property
+    def num_output_tokens(self) -> int:
+        """The count includes output tokens committed under earlier leases."""
+        return len(self.tokens) - self.opening.prompt_len
+
+    @property
+    def digest(self) -> bytes:
+        return self._digest.value
+
+    @property
+    def last_round_id(self) -> int | None:
+        return self._last[0].round_id if self._last else None
+
+    def admit(self, fence: Fence, incarnation: str) -> Fresh | Repeat | Resync:
+        """Check a fence against this ledger and the verifier's ``incarnation``. A Resync asks the router to reopen."""
+        assert fence.session_id == self.session_id, (fence, self.session_id)
+        if fence.lease_epoch > self.lease_epoch and fence.incarnation == incarnation:
+            return Resync(ResyncReason.UNKNOWN_SESSION)  # that lease was never opened here, or was lost
+        if self._last is not None and fence == self._last[0]:
+            return Repeat(self._last[1])
+        reason = self._mismatch(fence, incarnation)
+        return FRESH if reason is None else Resync(reason, len(self.tokens))
+
+    def commit(self, fence: Fence, verdict: Verdict) -> None:
+        assert fence.base_len == len(self.tokens), (fence, len(self.tokens))
+        assert self._last is None or fence.round_id > self._last[0].round_id, (fence, self._last)
+        self.tokens += verdict.tokens
+        self._digest.extend(verdict.tokens)
+        self._last = (fence, verdict)
+
+    def _mismatch(self, fence: Fence, incarnation: str) -> ResyncReason | None:
+        last_id = self.last_round_id
+        if fence.incarnation != incarnation:
+            return ResyncReason.OTHER_INCARNATION
+        if fence.lease_epoch < self.lease_epoch:
+            return ResyncReason.STALE_LEASE
+        if last_id is not None and fence.round_id <= last_id:  # includes the last id reused with another prefix
+            return ResyncReason.OLD_ROUND
+        if fence.base_len != len(self.tokens) or fence.prefix_digest != self.digest:
+            return ResyncReason.PREFIX_MISMATCH
+        return None
+
+
+def unknown_session_resync(fence: Fence, incarnation: str) -> Resync:
+    restarted = fence.incarnation != incarnation
+    return Resync(ResyncReason.OTHER_INCARNATION if restarted else ResyncReason.UNKNOWN_SESSION)
+
+
+@dataclass(slots=True)
+class PendingRound:
+    """A round that was submitted and has no result yet."""
+
+    task: VerifyTask
+    drafts: tuple[Draft, ...]
+    arrived_s: float
+    from_grammar: bool = False  # the drafts are tokens forced by the grammar, not the proposal's
+    started_s: float | None = None  # start of its first step
+    step_s: float = 0.0  # total time in steps
+
+    @property
+    def fence(self) -> Fence:
+        return self.task.fence
+
+    def timing(self, now: float) -> Timing:
+        started_s = now if self.started_s is None else self.started_s
+        return Timing(to_us(started_s - self.arrived_s), to_us(self.step_s), to_us(now - self.arrived_s))
+
+
+class VerifierSession:
+    """The verifier's state for one lease of a session.
+
+    Invariants: ``num_computed_tokens`` is 0 without KV pages, and below ``len(ledger.tokens)`` until the output ends,
+    because the last token is the next round's input. ``output`` and ``shaping`` reflect ``ledger.tokens``.
+    ``prompt_logprobs``, unless None, covers ``tokens[1 : num_computed_tokens + 1]``.
+    """
+
+    __slots__ = (
+        "arrival_index",
+        "last_active_s",
+        "ledger",
+        "num_cached_tokens",
+        "num_computed_tokens",
+        "num_preempted_tokens",
+        "output",
+        "prompt_logprobs",
+        "round",
+        "running",
+        "shaping",
+    )
+
+    def __init__(
+        self, opening: SessionOpen, output: Answer, *, arrival_index: int, now: float, shaping: Shaping | None = None
+    ) -> None:
+        self.ledger = SessionLedger(opening)
+        self.output = output
+        self.shaping = shaping
+        self.arrival_index = arrival_index
+        self.running = False  # whether it holds KV pages
+        self.num_computed_tokens = 0
+        self.num_cached_tokens = 0  # prefix cache hits at admission
+        self.num_preempted_tokens = 0  # num_computed_tokens at preemption
+        # None if they were not requested or have been reported.
+        self.prompt_logprobs: list[TokenLogprobs] | None = [] if wants_prompt_logprobs(opening) else None
+        self.last_active_s = now
+        self.round: PendingRound | None = None
+
+    @property
+    def session_id(self) -> str:
+        return self.ledger.session_id
+
+    @property
+    def router_id(self) -> str:
+        return self.ledger.opening.router_id
+
+    @property
+    def num_uncomputed_tokens(self) -> int:
+        return len(self.ledger.tokens) - self.num_computed_tokens
+
+    def usable_drafts(self, proposal: Proposal, *, max_drafts: int, vocab_size: int) -> tuple[Draft, ...]:
+        """Cut a proposal to what could be committed: within the output limit, the vocabulary and the grammar.
+
+        In rejection mode, whether a draft is verified must not depend on its value. An impossible token is therefore
+        judged like any other, and only the drafts after an out-of-vocabulary token, which has no embedding, are cut.
+        That mode cannot use drafts that lack their distributions.
+        """
+        max_drafts = max(0, min(max_drafts, self.output.remaining - 1))
+        num_known = sum(1 for _ in takewhile(lambda token: token < vocab_size, proposal.tokens[:max_drafts]))
+        if not self.ledger.opening.sampling.rejects:
+            drafts = proposal.tokens[:num_known]
+            num_allowed = num_known if self.shaping is None else self.shaping.fitting(drafts)
+            return tuple(Draft(token) for token in drafts[:num_allowed])
+        pairs = zip(proposal.tokens, proposal.distributions, strict=bool(proposal.distributions))
+        return tuple(Draft(token, q) for token, q in pairs)[: min(num_known + 1, max_drafts)]
+
+    def grammar_drafts(self, *, max_drafts: int) -> tuple[Draft, ...]:
+        """Return the tokens that the grammar forces next, as drafts for a round that has none."""
+        if self.shaping is None:
+            return ()
+        tokens = self.shaping.forced(())[: max(0, min(max_drafts, self.output.remaining - 1))]
+        if not self.ledger.opening.sampling.rejects:
+            return tuple(Draft(token) for token in tokens)
+        return tuple(Draft(token, SparseDistribution((token,), (1.0,))) for token in tokens)
+
+    def build_slice(self, allocation: TokenAllocation, vocab_size: int) -> Slice:
+        """Build the session's part of the engine's batch."""
+        assert self.round is not None
+        opening = self.ledger.opening
+        start = self.num_computed_tokens
+        drafts = self.round.drafts[: allocation.num_scheduled_drafts]
+        engine_judges_drafts = opening.sampling.rejects or opening.sampling.relaxed_acceptance is not None
+        # An out-of-vocabulary draft is never accepted, so any token can stand in for it.
+        draft_ids = tuple(draft.token if draft.token < vocab_size else 0 for draft in drafts)
+        return Slice(
+            session_id=self.session_id,
+            start=start,
+            tokens=tuple(self.ledger.tokens[start : start + allocation.num_scheduled_tokens]) + draft_ids,
+            samples=allocation.num_scheduled_drafts + 1 if allocation.is_sampled else 0,
+            sampling=opening.sampling,
+            prompt_len=opening.prompt_len,
+            choice=opening.choice,
+            shaping=self.shaping.rows(draft_ids) if self.shaping and allocation.is_sampled else (),
+            logprobs=opening.sampling.logprobs,
+            scored=self._prompt_logprob_targets(allocation.num_scheduled_tokens),
+            scored_likeliest=opening.sampling.prompt_logprobs or 0,
+            drafts=drafts if engine_judges_drafts else (),
+        )
+
+    def _prompt_logprob_targets(self, num_tokens: int) -> tuple[int, ...]:
+        """Return the prompt tokens that the next ``num_tokens`` positions predict, if their logprobs are wanted."""
+        if self.prompt_logprobs is None:
+            return ()
+        start = self.num_computed_tokens + 1
+        return tuple(self.ledger.tokens[start : min(start + num_tokens, self.ledger.opening.prompt_len)])
+
+    def advance_prefill(self, num_tokens: int, result: SliceResult) -> None:
+        """Record a prefill chunk that was not the last, or raise its error."""
+        if result.error is not None:
+            raise result.error
+        self.num_computed_tokens += num_tokens
+        if self.prompt_logprobs is not None:
+            self.prompt_logprobs += result.scores.prompt
+
+    def commit(self, pending: PendingRound, num_drafts: int, result: SliceResult, model_id: str) -> Verdict | Resync:
+        """Decide acceptance, and commit the target's samples until the output ends or no token is allowed.
+
+        Raises the slice's error if that leaves nothing to commit.
+        """
+        agreement = agree([draft.token for draft in pending.drafts[:num_drafts]], result.samples)
+        candidates = agreement.tokens[:-1] if agreement.tokens[-1] == NOTHING else agreement.tokens
+        if not candidates:
+            if result.error is not None:
+                raise result.error
+            return Resync(ResyncReason.DEAD_END, len(self.ledger.tokens))
+        texts = []
+        for token in candidates:
+            texts.append(self.output.push(token))
+            if self.output.finish is not None:
+                break
+        num_committed = len(texts)
+        prompt_len = self.ledger.opening.prompt_len
+        verdict = Verdict(
+            tokens=agreement.tokens[:num_committed],
+            sources=agreement.sources[:num_committed],
+            verify_len=num_drafts,
+            accepted=agreement.accepted,
+            text="".join(texts),
+            finish=self.output.finish,
+            verifier_model_id=model_id,
+            logprobs=result.scores.samples[:num_committed],
+            prompt_logprobs=(*(self.prompt_logprobs or ()), *result.scores.prompt),
+            lossy=any(result.relaxed[:num_committed]),
+            drafter=GRAMMAR if pending.from_grammar else "",
+            cached=min(self.num_cached_tokens, prompt_len) if len(self.ledger.tokens) == prompt_len else 0,
+        )
+        self.prompt_logprobs = None
+        # Accepted drafts are already in the KV cache; the corrected or bonus token is not. Until the output ends, the
+        # last token is the next round's input, even if it is an accepted draft before a dead end.
+        num_kept = num_committed - 1 if verdict.finish is None else min(num_committed, agreement.accepted)
+        self.num_computed_tokens = len(self.ledger.tokens) + num_kept
+        self.ledger.commit(pending.fence, verdict)
+        if self.shaping is not None:
+            self.shaping.commit(verdict.tokens)
+        return verdict
+
+    def trace_part(self, pending: PendingRound, allocation: TokenAllocation, verdict: Verdict | None) -> StepPart:
+        opening = self.ledger.opening
+        return StepPart(
+            trace=pending.task.trace,
+            session_id=self.session_id,
+            request_id=opening.request_id,
+            tenant=opening.tenant,
+            round_id=pending.fence.round_id,
+            rows=allocation.total_tokens,
+            verify_len=verdict.verify_len if verdict else 0,
+            accepted=verdict.accepted if verdict else 0,
+            tokens=verdict.tokens if verdict else (),
+            reused=self.num_cached_tokens,
+        )
+
+    def check_integrity(self) -> None:
+        ledger = self.ledger
+        num_tokens = len(ledger.tokens)
+        num_computed = self.num_computed_tokens
+        prompt_len = ledger.opening.prompt_len
+        state = f"{self.session_id}: {num_computed=} {num_tokens=} {prompt_len=} {self.running=}"
+        assert 0 <= num_computed <= num_tokens, state
+        assert self.running or num_computed == 0, state
+        assert num_computed < num_tokens or self.output.finish is not None, state
+        if (logprobs := self.prompt_logprobs) is not None:
+            assert len(logprobs) == min(num_computed, prompt_len - 1), f"{state} {len(logprobs)=}"
+        assert self.output.committed == ledger.num_output_tokens, f"{state}: output has {self.output.committed} tokens"
+        assert ledger.num_output_tokens <= ledger.opening.sampling.max_tokens, f"{state}: {ledger.opening.sampling}"
+        assert self.output.finish is None or self.round is None, f"{state}: a round after {self.output.finish}"
+
+
+def wants_prompt_logprobs(opening: SessionOpen) -> bool:
+    """Return whether the first verdict reports prompt logprobs. A resumed request has already received them."""
+    return opening.sampling.prompt_logprobs is not None and len(opening.tokens) == opening.prompt_len
+
+
+def to_us(seconds: float) -> int:
+    return max(0, round(seconds * 1e6))
+
+
+class KvAllocator(Protocol):
+    """The methods of ``Engine`` that manage the KV cache."""
+
+    def admit(self, request: KvRequest) -> int | None: ...
+    def reserve(self, session_id: str, max_len: int) -> bool: ...
+    def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None: ...
+    def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None: ...
+    @property
+    def kv_held(self) -> int: ...
+
+
+@dataclass(frozen=True, slots=True)
+class VerifierLimits:
+    max_sessions: int = 256
+    max_queue: int = 1024
+    step_tokens: int = 256  # the token budget of a step
+    max_draft_tokens: int = 32
+    session_ttl_s: float = 300.0
+    share_prefixes: bool = True  # enables the prefix cache
+    max_itl_s: float = 0.0  # see PrefillPacer
+
+    def __post_init__(self) -> None:
+        if self.step_tokens < MIN_TOKEN_BUDGET:
+            raise InvalidRequest("step_tokens", expected=f"{MIN_TOKEN_BUDGET} or more", got=self.step_tokens)
+
+    @property
+    def max_open_sessions(self) -> int:
+        """A session has one round at a time, so ``max_queue`` also bounds the sessions."""
+        return min(self.max_sessions, self.max_queue)
+
+
+class SessionTable:
+    """Holds a verifier's sessions, and admits and preempts them between steps.
+
+    KV pages are allocated for existing tokens, not for ``max_tokens``, so more sessions run than would fit at full
+    length. When pages run out, an idle session is preempted, or else the newest. It keeps its tokens, sampler, lease,
+    pending round and queue position. Its pages stay in the prefix cache until they are evicted, and recomputation is
+    bitwise reproducible, so preemption affects only latency.
+
+    Every session eventually finishes: the oldest active one is never preempted for another, and one that could not
+    fit alone is refused by ``open``.
+    """
+
+    def __init__(
+        self,
+        kv: KvAllocator,
+        info: EngineInfo,
+        limits: VerifierLimits,
+        detokenizer: Callable[[Sequence[int]], Detokenizer],
+        on_preempt: Callable[[str], None],
+    ) -> None:
+        self._kv = kv
+        self._info = info
+        self._limits = limits
+        self._detokenizer = detokenizer
+        self._on_preempt = on_preempt
+        self._sessions: dict[str, VerifierSession] = {}
+        self._num_opened = 0
+        self._pinned: frozenset[str] = frozenset()  # sessions in the running step
+        self._deferred_frees: dict[str, bool] = {}  # pinned session id -> whether the session has finished
+        self.num_preemptions = 0
+        self.num_recomputed_tokens = 0
+
+    def __len__(self) -> int:
+        return len(self._sessions)
+
+    def __iter__(self) -> Iterator[VerifierSession]:
+        return iter(self._sessions.values())
+
+    def get(self, session_id: str) -> VerifierSession | None:
+        return self._sessions.get(session_id)
+
+    def open(self, opening: SessionOpen, now: float, grammar: GrammarState | None = None) -> VerifierSession | None:
+        """Add a waiting session, and return the older lease's session that it replaces, if any. Idempotent.
+
+        A replacement inherits the arrival index. ``grammar`` is the grammar's state after the committed tokens.
+
+        Raises:
+            InvalidRequest: The session can never run on this verifier.
+            StaleLease: It is open under a newer lease epoch, or under this one with different content.
+            Unavailable: It requires another numerics class.
+            Overloaded: The session limit is reached.
+        """
+        existing = self._sessions.get(opening.session_id)
+        if existing is not None and opening.lease_epoch <= existing.ledger.lease_epoch:
+            _require_same(existing.ledger.opening, opening)
+            existing.last_active_s = now
+            return None
+        self._validate(opening, grammar)
+        if existing is None and len(self._sessions) >= self._limits.max_open_sessions:
+            message = f"the verifier is at its limit of {self._limits.max_open_sessions} sessions"
+            raise Overloaded(message, retry_after_s=RETRY_FULL_S)
+        output = resume(
+            opening.sampling,
+            opening.tokens[: opening.prompt_len],
+            opening.tokens[opening.prompt_len :],
+            context_length=self._info.context_length,
+            eos=self._info.eos_token_ids,
+            detokenizer=self._detokenizer,
+        )
+        shaping = shaping_of(
+            opening.sampling,
+            opening.tokens,
+            prompt_len=opening.prompt_len,
+            vocab_size=self._info.vocab_size,
+            eos=self._info.eos_token_ids,
+            grammar=grammar,
+        )
+        arrival_index = self._num_opened if existing is None else existing.arrival_index
+        self._num_opened += 1
+        if existing is not None:
+            self._free(existing, finished=False)
+        session = VerifierSession(opening, output, arrival_index=arrival_index, now=now, shaping=shaping)
+        self._sessions[opening.session_id] = session
+        return existing
+
+    def publish(self, session: VerifierSession) -> None:
+        """Add the session's computed tokens to the prefix cache."""
+        self._kv.publish(session.session_id, session.ledger.tokens, session.num_computed_tokens)
+
+    def drop(self, session: VerifierSession, *, failed: bool = False) -> None:
+        """Remove a session and free its KV pages. If it ``failed``, they may be corrupt and are not cached."""
+        assert self._sessions[session.session_id] is session, session.session_id
+        del self._sessions[session.session_id]
+        self._free(session, keep=not failed)
+
+    def pin(self, session_ids: Collection[str]) -> None:
+        """Defer freeing the KV pages of a step's sessions until ``unpin``."""
+        assert not self._pinned, sorted(self._pinned)
+        self._pinned = frozenset(session_ids)
+
+    def unpin(self, *, failed: bool = False) -> None:
+        self._pinned = frozenset()
+        for session_id, finished in self._deferred_frees.items():
+            self._kv.free(session_id, keep=not failed, over=finished)
+        self._deferred_frees.clear()
+
+    def reserve_or_preempt(self, session_ids: Sequence[str], now: float) -> None:
+        """Reserve KV pages for the committed tokens of those sessions that are running, preempting as needed."""
+        for session in map(self._sessions.__getitem__, session_ids):
+            while session.running and not self._kv.reserve(session.session_id, len(session.ledger.tokens)):
+                self._preempt(self._longest_idle(now) or max(self._running(), key=lambda other: other.arrival_index))
+
+    def reserve_drafts(self, session: VerifierSession, num_drafts: int) -> int:
+        """Reserve KV pages for all drafts or none, without preempting, and return how many fit."""
+        return num_drafts if self._kv.reserve(session.session_id, len(session.ledger.tokens) + num_drafts) else 0
+
+    def admit(self, session: VerifierSession, now: float) -> bool:
+        """Try to allocate KV pages for a waiting session, preempting only idle ones."""
+        while True:
+            running = self._running()
+            headroom = sum(min(HEADROOM_TOKENS, other.output.remaining) for other in (*running, session))
+            request = KvRequest(
+                session_id=session.session_id,
+                tokens=session.ledger.tokens,
+                max_len=len(session.ledger.tokens),
+                tenant=session.ledger.opening.tenant,
+                share=self._limits.share_prefixes and session.prompt_logprobs is None,
+                spare=headroom if running else 0,
+            )
+            num_cached_tokens = self._kv.admit(request)
+            if num_cached_tokens is not None:
+                break
+            idle = self._longest_idle(now)
+            if idle is None:
+                return False
+            self._preempt(idle)
+        session.running = True
+        session.num_computed_tokens = session.num_cached_tokens = num_cached_tokens
+        self.num_recomputed_tokens += max(0, session.num_preempted_tokens - num_cached_tokens)
+        session.num_preempted_tokens = 0
+        return True
+
+    def count_decode_tokens(self, now: float) -> tuple[int, int]:
+        """Return the decode tokens of queued rounds, and an estimate for the rounds still in flight from routers."""
+        num_queued = num_in_flight = 0
+        for session in self._running():
+            if session.num_uncomputed_tokens == 1 and session.round is not None:
+                num_queued += 1 + len(session.round.drafts)
+            elif session.num_uncomputed_tokens == 1 and session.output.finish is None:
+                num_in_flight += session.last_active_s > now - PREEMPT_IDLE_S
+        return num_queued, num_in_flight
+
+    def check_integrity(self) -> None:
+        state = f"{len(self)} of {self._limits.max_open_sessions} sessions, {self._pinned=} {self._deferred_frees=}"
+        assert len(self) <= self._limits.max_open_sessions, state
+        assert self._deferred_frees.keys() <= self._pinned, state
+        for session_id, session in self._sessions.items():
+            assert session.session_id == session_id, state
+            assert not (session.running and session_id in self._deferred_frees), f"{session_id}: {state}"
+            session.check_integrity()
+
+    def _running(self) -> list[VerifierSession]:
+        return [session for session in self if session.running]
+
+    def _longest_idle(self, now: float) -> VerifierSession | None:
+        cutoff_s = now - PREEMPT_IDLE_S
+        idle = [session for session in self._running() if session.round is None and session.last_active_s <= cutoff_s]
+        return min(idle, key=lambda session: session.last_active_s, default=None)
+
+    def _preempt(self, session: VerifierSession) -> None:
+        self.num_preemptions += 1
+        session.num_preempted_tokens = session.num_computed_tokens
+        self._free(session, finished=False)
+        session.running = False
+        session.num_computed_tokens = 0
+        if session.prompt_logprobs is not None:
+            session.prompt_logprobs = []
+        self._on_preempt(session.session_id)
+
+    def _free(self, session: VerifierSession, *, keep: bool = True, finished: bool = True) -> None:
+        if not session.running:
+            return
+        if session.session_id in self._pinned:
+            self._deferred_frees[session.session_id] = finished
+        else:
+            self._kv.free(session.session_id, keep=keep, over=finished)
+
+    def _validate(self, opening: SessionOpen, grammar: GrammarState | None) -> None:
+        info = self._info
+        if (requested := opening.sampling.grammar) is not None and grammar is None:
+            hint = "this verifier has no compiler for grammars"
+            raise Unsupported(f"grammar.{requested.kind.value}", got="a grammar", hint=hint)
+        if (required := opening.numerics_class) and required != info.numerics_class:
+            raise Unavailable(f"numerics_class: the session needs {required}, this verifier has {info.numerics_class}")
+        if opening.prompt_len + 1 > info.context_length:
+            expected = f"at most {info.context_length - 1} prompt tokens"
+            raise InvalidRequest("prompt_len", expected=expected, got=opening.prompt_len)
+        if max(opening.tokens) >= info.vocab_size:
+            raise InvalidRequest("tokens", expected=f"token ids below {info.vocab_size}", got=max(opening.tokens))
+        max_len = min(opening.prompt_len + opening.sampling.max_tokens, info.context_length)
+        if max_len > info.kv_tokens:
+            expected = f"prompt and output within the {info.kv_tokens} tokens of the verifier's KV cache"
+            raise InvalidRequest("max_tokens", expected=expected, got=max_len)
+
+
+def _require_same(existing: SessionOpen, opening: SessionOpen) -> None:
+    if replace(existing, trace=NO_TRACE) != replace(opening, trace=NO_TRACE):
+        raise StaleLease(
+            f"session {existing.session_id} is open under lease epoch {existing.lease_epoch} and cannot be reopened "
+            f"under epoch {opening.lease_epoch} with different content; use a newer epoch"
+        )
