@@ -1,4 +1,4 @@
-"""What the scripted target writes."""
+"""The output of the scripted target model without speculation."""
 
 from __future__ import annotations
 

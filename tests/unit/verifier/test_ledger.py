@@ -1,4 +1,4 @@
-"""The fencing of DESIGN.md section 5: which rounds a session takes."""
+"""Fencing: which rounds a session admits (docs/design/protocol.md)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_commit_extends_tokens_and_digest(after_round: SessionLedger) -> None:
     assert after_round.admit(fence((1, 2, 3, 4, 5, 6), round_id=5), "me") is FRESH
 
 
-def test_a_repeated_round_gets_the_same_answer(after_round: SessionLedger) -> None:
+def test_a_repeated_round_gets_the_same_verdict(after_round: SessionLedger) -> None:
     assert after_round.admit(fence(round_id=4), "me") == Repeat(VERDICT)
 
 
@@ -55,7 +55,7 @@ def test_a_repeated_round_gets_the_same_answer(after_round: SessionLedger) -> No
         (replace(fence((1, 2, 3, 4, 5, 6), round_id=5), prefix_digest=b"x" * 8), ResyncReason.PREFIX_MISMATCH),
     ],
 )
-def test_what_does_not_fit_is_told_with_the_length_held(
+def test_a_fence_mismatch_reports_the_committed_length(
     after_round: SessionLedger, wrong: Fence, reason: ResyncReason
 ) -> None:
     assert after_round.admit(wrong, "me") == Resync(reason, 6)

@@ -51,7 +51,9 @@ def test_a_round_without_draft_commits_the_targets_token() -> None:
         ((WRONG[0], *EXPECTED[1:3]), 1, 0, TokenSource.CORRECTED),
     ],
 )
-def test_what_agrees_is_accepted(drafts: tuple[int, ...], committed: int, accepted: int, last: TokenSource) -> None:
+def test_matching_drafts_are_accepted(
+    drafts: tuple[int, ...], committed: int, accepted: int, last: TokenSource
+) -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1, drafts=drafts), 0.0)
@@ -62,7 +64,7 @@ def test_what_agrees_is_accepted(drafts: tuple[int, ...], committed: int, accept
     assert verifier.tokens("s1") == (*S1.tokens, *EXPECTED[:committed])
 
 
-def test_the_next_round_feeds_only_what_is_new() -> None:
+def test_the_next_round_schedules_only_uncomputed_tokens() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1, drafts=(*EXPECTED[:2], WRONG[2])), 0.0)
@@ -73,7 +75,7 @@ def test_the_next_round_feeds_only_what_is_new() -> None:
     assert (piece.start, piece.tokens, piece.samples) == (5, EXPECTED[2:4], 2)
 
 
-def test_times_are_told_apart() -> None:
+def test_queue_step_and_total_times_are_separate() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1), 1.0)
@@ -85,7 +87,7 @@ def test_times_are_told_apart() -> None:
     assert (timing.queue_us, timing.step_us, timing.residence_us) == (500_000, STEP_S * 1e6, 1_000_000)
 
 
-def test_a_step_is_told_to_tracing() -> None:
+def test_a_step_is_reported_to_tracing() -> None:
     verifier, engine = make_verifier(step_tokens=2)
     verifier.open(replace(S1, request_id="q", tenant="t"), 0.0)
     verifier.submit("r1", task(S1, drafts=EXPECTED[:1]), 0.0)
@@ -100,7 +102,7 @@ def test_a_step_is_told_to_tracing() -> None:
     assert [(s.rows, s.verify_len, s.accepted, s.tokens) for s in spans] == [(2, 0, 0, ()), (2, 1, 1, EXPECTED[:2])]
 
 
-def test_a_prompt_longer_than_a_step_is_fed_in_chunks() -> None:
+def test_a_prompt_over_the_token_budget_is_prefilled_in_chunks() -> None:
     verifier, engine = make_verifier(step_tokens=4)
     long = opening(tokens=tuple(i % VOCAB for i in range(10)))
     verifier.open(long, 0.0)
@@ -142,7 +144,7 @@ def test_tokens_past_a_stop_are_never_committed_though_they_agreed() -> None:
     assert verdict.finish == Finish(FinishReason.STOP, stop_token_id=EXPECTED[1])
 
 
-def test_after_the_end_a_round_gets_the_end_again() -> None:
+def test_a_round_after_the_end_repeats_the_finish_reason() -> None:
     verifier, engine = make_verifier()
     source = opening(max_tokens=1)
     verifier.open(source, 0.0)
@@ -166,7 +168,7 @@ def test_a_session_opened_at_its_end_is_finished() -> None:
     assert answer.outcome.finish == Finish(FinishReason.STOP, stop_token_id=EOS)
 
 
-def test_a_broken_step_costs_its_sessions_only() -> None:
+def test_a_failed_step_drops_only_its_sessions() -> None:
     verifier, engine = make_verifier(step_tokens=2)
     first, second, third = (opening(name, tokens=(1,)) for name in ("s1", "s2", "s3"))
     for source in (first, second, third):
@@ -189,13 +191,13 @@ def test_steps_end_in_order() -> None:
     verifier.submit("r1", task(S1), 0.0)
     plan = verifier.plan(0.0)
     assert plan is not None
-    with pytest.raises(AssertionError, match="is (still|not) running"):
+    with pytest.raises(AssertionError, match="is still running"):
         verifier.plan(0.0)
-    with pytest.raises(AssertionError, match="is (still|not) running"):
+    with pytest.raises(AssertionError, match="is not running"):
         verifier.complete(replace(plan, step_id=9), engine.step(plan), 0.0)
 
 
-def test_prompts_are_cut_up_for_answers_however_long_these_have_waited() -> None:
+def test_prefills_are_chunked_however_long_decodes_have_waited() -> None:
     engine = ScriptedEngine(context_length=1000)
     curve = ((1, 0.010), (64, 0.073))
     verifier = Verifier(
@@ -216,7 +218,7 @@ def test_prompts_are_cut_up_for_answers_however_long_these_have_waited() -> None
     ]
 
 
-def test_a_step_of_prompts_waits_for_answers_that_are_about_to_return() -> None:
+def test_a_prefill_only_step_waits_for_decodes_in_flight() -> None:
     engine = ScriptedEngine(context_length=1000)
     verifier = Verifier(
         engine,

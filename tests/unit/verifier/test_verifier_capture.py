@@ -1,4 +1,4 @@
-"""Live capture: what a target serves is what it keeps, of those who agreed, within memory and disk."""
+"""Live capture stores what was served, only for tenants that opted in, within memory and disk budgets."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ drafts = st.lists(st.lists(st.integers(0, VOCAB - 1), max_size=4), min_size=1, m
     rounds=st.lists(drafts, min_size=3, max_size=3),
     step_tokens=st.integers(4, 64),
 )
-def test_what_is_served_is_what_is_kept(
+def test_captured_samples_match_the_served_tokens(
     prompts: list[list[int]], rounds: list[list[list[int]]], step_tokens: int
 ) -> None:
     target = Target(ALL, step_tokens=step_tokens)
@@ -75,19 +75,19 @@ def test_what_is_served_is_what_is_kept(
     assert all(same(each, in_one_step(each)) for each in target.kept)
 
 
-def test_only_those_who_agreed_and_only_their_share() -> None:
+def test_only_the_configured_fraction_of_opted_in_tenants_is_captured() -> None:
     choice = CapturePolicy(frozenset({"yes"}), fraction=0.25)
-    assert not any(choice.takes(f"s{i}", "no") for i in range(100))
-    taken = [choice.takes(f"s{i}", "yes") for i in range(4000)]
+    assert not any(choice.selects(f"s{i}", "no") for i in range(100))
+    taken = [choice.selects(f"s{i}", "yes") for i in range(4000)]
     assert 0.2 < np.mean(taken) < 0.3
-    assert taken == [choice.takes(f"s{i}", "yes") for i in range(4000)]
+    assert taken == [choice.selects(f"s{i}", "yes") for i in range(4000)]
     target = Target(CapturePolicy(frozenset({"yes"})))
     for tenant in ("yes", "no"):
         target.generate(opening(tenant, tenant=tenant, max_tokens=8), [()] * 4)
     assert len(target.kept) == 1
 
 
-def test_a_prefix_others_computed_is_computed_again_for_a_capture() -> None:
+def test_captured_sessions_bypass_the_prefix_cache() -> None:
     target = Target(CapturePolicy(frozenset({"yes"})))
     prompt = [place % VOCAB for place in range(40)]
     for tenant in ("yes", "yes", "no", "no"):
@@ -95,7 +95,7 @@ def test_a_prefix_others_computed_is_computed_again_for_a_capture() -> None:
     assert [len(each.input_ids) for each in target.kept] == [42, 42]
 
 
-def test_a_session_that_moves_here_half_done_is_kept_whole() -> None:
+def test_a_migrated_session_is_captured_in_full() -> None:
     target = Target(ALL)
     first = opening("a", max_tokens=20)
     output = target.generate(first, [()] * 4)
@@ -139,19 +139,19 @@ def test_a_failed_step_keeps_nothing_of_its_sessions() -> None:
     assert target.engine.counts.empty == 1
 
 
-def test_what_memory_does_not_hold_is_dropped_and_counted() -> None:
+def test_sessions_over_the_memory_budget_are_dropped_and_counted() -> None:
     row = 2 * (len(LAYERS) + 1) * engine().info.hidden_size
     target = Target(ALL, memory=10 * row)
     assert len(target.generate(opening("a", max_tokens=20), [()] * 12)) == 12
     assert (target.engine.counts.out_of_memory, target.kept) == (1, [])
     target.generate(opening("b", max_tokens=20), [()] * 5)
     assert (target.engine.counts.queued, len(target.kept)) == (1, 1), "its room is free again"
-    full = Target(ALL, room=0)
+    full = Target(ALL, capacity_bytes=0)
     full.generate(opening("a", max_tokens=20), [()] * 5)
     assert (full.engine.counts.out_of_memory, full.engine.counts.queued) == (1, 0)
 
 
-def test_the_oldest_cache_goes_when_the_folder_is_full(tmp_path: Path) -> None:
+def test_the_oldest_cache_is_deleted_when_the_folder_is_full(tmp_path: Path) -> None:
     size = sum(part.nbytes for part in sample(0, 40).parts)
     retention = 8 * (4 * size + 4000)
     segments = CacheRotation(tmp_path, SPEC, retention_bytes=retention)
@@ -167,7 +167,7 @@ def test_the_oldest_cache_goes_when_the_folder_is_full(tmp_path: Path) -> None:
     assert same(replace(TargetCache.open(caches[-1])[0], key=0), sample(0, 40))
 
 
-def test_what_a_killed_target_left_is_sealed_by_the_next(tmp_path: Path) -> None:
+def test_a_killed_verifiers_cache_is_sealed_on_the_next_start(tmp_path: Path) -> None:
     left = TargetCacheWriter(tmp_path / "000000", SPEC)
     left.write(sample(0))
     CacheRotation(tmp_path, SPEC, retention_bytes=1 << 20)
@@ -180,7 +180,7 @@ def test_what_a_killed_target_left_is_sealed_by_the_next(tmp_path: Path) -> None
     assert len(TargetCache.open(tmp_path / "000001")) == 1
 
 
-def test_the_store_writes_in_its_own_time_and_refuses_what_it_has_no_room_for(tmp_path: Path) -> None:
+def test_the_store_writes_asynchronously_and_bounds_its_queue(tmp_path: Path) -> None:
     size = sum(part.nbytes for part in sample(0).parts)
     store = CaptureStore(CacheRotation(tmp_path, SPEC, retention_bytes=1 << 20), queue_bytes=size)
     assert store.put(size, lambda: sample(0))

@@ -1,4 +1,4 @@
-"""What a platform hears of a live capture."""
+"""The metrics that live capture exports."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.verifier.verifier_kit import opening
 from tests.waiting import FOREVER_S, bounded
 
 
-async def test_a_collector_hears_what_was_kept_and_what_was_not_and_why(tmp_path: Path) -> None:
+async def test_a_collector_receives_stored_and_dropped_counts(tmp_path: Path) -> None:
     info, spec = engine().info, replace(SPEC, target_layer_ids=LAYERS)
     segments = CacheRotation(tmp_path, replace(spec, hidden_size=info.hidden_size), retention_bytes=1 << 20)
     store = CaptureStore(segments, queue_bytes=MEMORY)
@@ -53,7 +53,7 @@ async def test_a_collector_hears_what_was_kept_and_what_was_not_and_why(tmp_path
     assert collector.figures.resource[names.SERVICE_NAME] == "paceline-verifier"
 
 
-async def test_without_an_answering_collector_figures_are_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_export_to_an_unresponsive_collector_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metering, "EXPORT_DEADLINE_S", FOREVER_S)
     figures = metering.setup(Telemetry(otlp_endpoint="http://127.0.0.1:1"), "verifier", "inc-1")
     figures.meter.create_counter("paceline.test").add(1)

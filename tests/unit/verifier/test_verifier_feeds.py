@@ -1,4 +1,4 @@
-"""Which features go where, and how far they have got."""
+"""Routing, flow control and backfill of context features."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def step(start: int, count: int) -> StepPlan:
     return StepPlan(1, (Slice("s", start, (1,) * count, 1, SamplingParams(), 1),))
 
 
-def test_nothing_is_sent_before_the_draft_worker_said_where_to_begin() -> None:
+def test_nothing_is_sent_before_the_draft_worker_requests_a_position() -> None:
     made = feeds()
     made.set_computed("s", 20)
     made.set_feed("s", HOME)
@@ -60,7 +60,7 @@ def test_nothing_is_sent_before_the_draft_worker_said_where_to_begin() -> None:
     assert backfill(made) == []
 
 
-def test_rows_of_a_step_go_at_once_without_those_that_were_rejected() -> None:
+def test_step_features_are_sent_at_once_without_rejected_drafts() -> None:
     made = connected()
     assert made.step_ranges(step(20, 4)) == []  # the past goes first
     backfill(made)
@@ -76,7 +76,7 @@ def test_rows_of_a_step_go_at_once_without_those_that_were_rejected() -> None:
     assert made.step_ranges(step(22, 1))
 
 
-def test_features_nobody_drafts_from_wait_for_a_round_that_is_followed_by_a_question() -> None:
+def test_deferred_features_wait_for_the_next_draft_request() -> None:
     made = connected()
     backfill(made)
     made.set_feed("s", HOME, deferred=True)
@@ -105,7 +105,7 @@ def test_no_more_is_sent_than_there_is_credit_for() -> None:
     made.check_integrity()
 
 
-def test_long_pasts_go_in_chunks_and_those_who_lack_least_first() -> None:
+def test_backfill_is_chunked_and_the_smallest_backlog_goes_first() -> None:
     made = connected(ready=CHUNK_BYTES)
     made.set_computed("short", 5)
     made.set_feed("short", Feed(HOME.address, "inc", 4, "p"))
@@ -121,7 +121,7 @@ def test_long_pasts_go_in_chunks_and_those_who_lack_least_first() -> None:
     assert all(len(chunk.data) <= CHUNK_BYTES for chunk in sent)
 
 
-def test_a_draft_worker_that_lost_count_is_sent_again_what_it_wants() -> None:
+def test_features_are_resent_from_the_requested_position() -> None:
     made = connected()
     backfill(made)
     made.on_credit(HOME.address, 0, [FeatureWant("s", 3, 11), FeatureWant("s", 2, 0), FeatureWant("x", 3, 0)])
@@ -138,7 +138,7 @@ def test_a_refusal_holds_until_the_next_round() -> None:
     assert made.pop_outgoing(HOME.address) == []
 
 
-def test_what_is_nowhere_is_asked_for_no_more_under_that_lease() -> None:
+def test_missing_features_are_not_retried_under_the_same_lease() -> None:
     made = connected()
     rows = made.next_backfill(HOME.address)
     assert rows is not None
@@ -153,7 +153,7 @@ def test_what_is_nowhere_is_asked_for_no_more_under_that_lease() -> None:
     made.check_integrity()
 
 
-def test_a_new_lease_begins_anew_and_what_was_gathered_for_the_old_one_is_left() -> None:
+def test_a_new_lease_discards_the_old_leases_backfill() -> None:
     made = connected()
     rows = made.next_backfill(HOME.address)
     assert rows is not None
@@ -180,7 +180,7 @@ def test_a_broken_stream_is_offered_everything_anew() -> None:
     assert [(chunk.position, chunk.count) for chunk in backfill(made)] == [(12, 8)]
 
 
-def test_sessions_that_are_gone_or_not_ours_to_feed_go_nowhere() -> None:
+def test_unknown_sessions_and_projectors_get_no_feed() -> None:
     made = connected()
     made.drop("s")
     assert not made.addresses

@@ -1,4 +1,4 @@
-"""Grammars on their way into a session: compiled beside the rounds, refused by name, bounded in time and number."""
+"""Grammar compilation: off the event loop, with field-level errors, a timeout and a queue limit."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_a_session_without_a_grammar_needs_no_compiler() -> None:
     async_compiler.close()
 
 
-async def test_the_compiler_is_told_of_committed_tokens_and_the_loop_goes_on_meanwhile() -> None:
+async def test_the_compiler_gets_committed_tokens_off_the_event_loop() -> None:
     compiler = Gated()
     async_compiler = AsyncGrammarCompiler(compiler)
     state = asyncio.create_task(async_compiler.state(asking(committed=b"yes")))
@@ -86,7 +86,7 @@ async def test_the_compiler_is_told_of_committed_tokens_and_the_loop_goes_on_mea
     async_compiler.close()
 
 
-async def test_a_slow_compilation_is_refused_and_who_waits_behind_it_may_come_back() -> None:
+async def test_a_slow_compilation_is_refused_and_queued_ones_may_retry() -> None:
     for timeout_s in longer_and_longer():
         compiler = Gated()
         async_compiler = AsyncGrammarCompiler(compiler, timeout_s=timeout_s)
@@ -103,7 +103,7 @@ async def test_a_slow_compilation_is_refused_and_who_waits_behind_it_may_come_ba
     assert isinstance(behind, Overloaded)
 
 
-async def test_so_many_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_compilation_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grammars, "MAX_WAITING", 2)
     compiler = Gated()
     async_compiler = AsyncGrammarCompiler(compiler)
@@ -117,14 +117,14 @@ async def test_so_many_wait_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None
     async_compiler.close()
 
 
-def test_a_verifier_refuses_a_grammar_that_nobody_compiled() -> None:
+def test_a_verifier_refuses_an_uncompiled_grammar() -> None:
     verifier, _ = make_verifier()
     with pytest.raises(Unsupported, match=r"grammar\.regex: "):
         verifier.open(opening(sampling=SamplingParams(grammar=REGEX)), 0.0)
     assert verifier.sessions == 0
 
 
-async def test_a_verifier_that_is_leaving_once_the_grammar_is_compiled_refuses_its_session() -> None:
+async def test_draining_during_compilation_refuses_the_session() -> None:
     compiler = Gated()
     async with served(compiler=compiler) as target:
         opening = target.stub.Open(wire.to_open(asking()), timeout=PATIENCE_S)

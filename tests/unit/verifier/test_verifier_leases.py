@@ -85,7 +85,7 @@ def test_opening_again() -> None:
         (opening(numerics_class="class-b"), Unavailable, "class-b, this verifier has class-a"),
     ],
 )
-def test_what_can_not_run_here_is_refused(source: object, error: type[Exception], match: str) -> None:
+def test_sessions_that_cannot_run_are_refused(source: object, error: type[Exception], match: str) -> None:
     verifier, _ = make_verifier(ScriptedEngine(kv_tokens=32))
     with pytest.raises(error, match=match):
         verifier.open(source, 0.0)  # type: ignore[arg-type]
@@ -102,7 +102,7 @@ def test_sessions_are_bounded_and_so_is_the_queue() -> None:
     verifier.open(opening("s2", lease_epoch=2), 0.0)
 
 
-def test_a_step_needs_a_row_for_each_kind_of_round() -> None:
+def test_the_token_budget_must_fit_a_decode_and_a_prefill() -> None:
     with pytest.raises(InvalidRequest, match="step_tokens: expected 2 or more"):
         VerifierLimits(step_tokens=1)
 
@@ -127,7 +127,7 @@ def test_a_routers_end_releases_its_sessions_only() -> None:
     assert [result.fence.session_id for result in run_step(verifier, engine)] == ["s2"]
 
 
-def test_sessions_nobody_asks_about_expire() -> None:
+def test_sessions_without_rounds_expire() -> None:
     verifier, _ = make_verifier(session_ttl_s=10)
     for name in ("idle", "asked", "waiting"):
         verifier.open(opening(name), 0.0)
@@ -138,7 +138,7 @@ def test_sessions_nobody_asks_about_expire() -> None:
     assert [verifier.tokens(name) is None for name in ("idle", "asked", "waiting")] == [True, False, False]
 
 
-def test_what_is_released_during_its_step_is_freed_after_it() -> None:
+def test_a_session_released_during_its_step_is_freed_after_it() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1), 0.0)
@@ -153,7 +153,7 @@ def test_what_is_released_during_its_step_is_freed_after_it() -> None:
 
 
 @pytest.mark.parametrize("released", [False, True])
-def test_what_is_taken_over_during_its_step_gets_nothing_of_it(released: bool) -> None:
+def test_a_session_replaced_during_its_step_gets_no_result(released: bool) -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1, drafts=WRONG[:3]), 0.0)

@@ -1,4 +1,4 @@
-"""The target verifier as a process: what it describes, how it starts, how it ends."""
+"""The verifier process: its description, startup and shutdown."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_help_lists_the_fields(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_target_serves_until_it_is_told_to_stop(number: signal.Signals) -> None:
+def test_a_verifier_serves_until_it_is_signalled(number: signal.Signals) -> None:
     child, ready = start("verifier", "engine.model=fake")
     assert (ready.service, ready.pid, ready.model_id) == ("verifier", child.pid, "fake")
 

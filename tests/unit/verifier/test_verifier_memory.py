@@ -1,4 +1,4 @@
-"""A verifier over a real engine keeps its size, however many sessions come and go."""
+"""The memory use of a verifier with a real engine does not grow with the number of sessions served."""
 
 from __future__ import annotations
 

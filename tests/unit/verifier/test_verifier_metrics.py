@@ -1,4 +1,4 @@
-"""What a verifier's metrics say after steps that are known."""
+"""The verifier's metrics after known steps."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paceline.verifier.metrics import VerifierMetrics
 from tests.unit.verifier.verifier_kit import make_verifier, opening, run_step, task
 
 
-def test_a_verifier_tells_of_steps_its_kv_state_and_its_cache() -> None:
+def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     verifier, engine = make_verifier()
     tiers = Tiers(Memory(1 << 20), {})
     metrics = VerifierMetrics(verifier, tiers)

@@ -1,4 +1,4 @@
-"""Sessions of every mode share steps with several that go wrong, each in its way: not a bit of theirs changes."""
+"""Failing sessions leave the other sessions of their steps bitwise unchanged, in every mode."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ def split(askers: list[Asker]) -> tuple[dict[str, Asker], dict[str, Asker]]:
 @given(st.lists(good | bad, min_size=1, max_size=7))
 @example([Asker(mode, wrong) for mode in MODES for wrong in ("", *LOGITS)])
 @example([Asker("rejection", drafts=wrong) for wrong in ("", *DISTRIBUTIONS)])
-def test_nobody_notices_those_that_go_wrong(askers: list[Asker]) -> None:
+def test_failing_sessions_do_not_affect_others(askers: list[Asker]) -> None:
     named, alone = split(askers)
     together = answers(named)
     assert {name: together[name] for name in alone} == answers(alone)
@@ -165,7 +165,7 @@ def test_nobody_notices_those_that_go_wrong(askers: list[Asker]) -> None:
 @settings(max_examples=30)
 @given(st.lists(good | bad, min_size=2, max_size=7), st.sampled_from([9, 16, 40]))
 @example([*[Asker("greedy")] * 3, Asker("greedy", "nothing is left"), Asker("relaxed")], 9)
-def test_nor_where_prompts_are_read_in_pieces(askers: list[Asker], step_tokens: int) -> None:
+def test_failing_sessions_do_not_affect_others_with_chunked_prefill(askers: list[Asker], step_tokens: int) -> None:
     """Rounds get fewer rows then, and may commit fewer tokens, but the same ones. In rejection mode, and with relaxed
     acceptance, it is another text, for drafts were left out that could have been accepted."""
     named, alone = split([each for each in askers if each.mode != "rejection"])

@@ -1,4 +1,4 @@
-"""One session that breaks whatever touches it, among others that notice nothing."""
+"""A session that raises errors does not affect other sessions."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_log_probabilities_that_fit_no_message_are_refused_before_anything
         assert await code_of(target.open(long)) is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_an_answer_that_cannot_be_sent_is_its_sessions_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unsendable_result_fails_its_session(monkeypatch: pytest.MonkeyPatch) -> None:
     class Halves(Words):
         def feed(self, token: int) -> str:
             return "\ud800"  # no text that could be sent

@@ -1,4 +1,4 @@
-"""More sessions run than fit at full length; who has to make room goes on later, and writes what it would have."""
+"""Preemption: more sessions run than fit at full length, and their outputs are unchanged."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def answers(verifier: Verifier, engine: ScriptedEngine, sources: Sequence[Sessio
     return said
 
 
-def test_more_run_than_would_fit_at_full_length_and_write_what_they_would_alone() -> None:
+def test_preemption_oversubscribes_the_kv_cache_without_changing_outputs() -> None:
     verifier, engine = small(640)  # three of 170 tokens
     sources = [chat(number) for number in range(8)]
     for source in sources:
@@ -71,7 +71,7 @@ def test_more_run_than_would_fit_at_full_length_and_write_what_they_would_alone(
     assert starts == sorted(starts), "the first to have come goes on"
 
 
-def test_who_comes_while_others_need_the_room_waits_and_nobody_is_refused() -> None:
+def test_new_sessions_wait_while_the_kv_cache_is_full() -> None:
     verifier, engine = small(11 * 16)
     sources = [chat(number) for number in range(3)]
     for source in sources:
@@ -86,7 +86,7 @@ def test_who_comes_while_others_need_the_room_waits_and_nobody_is_refused() -> N
     assert list(engine.held) == ["s1"]
 
 
-def test_a_client_that_reads_slowly_holds_up_nobody() -> None:
+def test_a_slow_client_does_not_block_others() -> None:
     verifier, engine = small(11 * 16)
     sources = [chat(number) for number in range(2)]
     for source in sources:

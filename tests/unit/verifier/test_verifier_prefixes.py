@@ -1,4 +1,4 @@
-"""Prefixes between an engine and its tiers: sessions start on what another engine computed, and say the same."""
+"""The KV connector: sessions load prefixes that another engine computed, with unchanged outputs."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ async def test_another_tenant_finds_nothing(tiers: Tiers) -> None:
         assert await second.answer(opening(tokens=PROMPT, tenant="b")) == (0, tokens)
 
 
-async def test_what_the_engine_forgot_comes_back(tiers: Tiers) -> None:
+async def test_evicted_blocks_are_loaded_again(tiers: Tiers) -> None:
     with node(tiers, kv_tokens=len(PROMPT) + PAGE) as only:
         _, tokens = await only.answer(opening("s1", PROMPT, max_tokens=2))
         only.verifier.release("s1", 1)
@@ -152,7 +152,7 @@ async def test_what_the_engine_forgot_comes_back(tiers: Tiers) -> None:
         assert await only.answer(opening("s3", PROMPT, max_tokens=2)) == (len(PROMPT) // BLOCK * BLOCK, tokens)
 
 
-async def test_sessions_that_begin_alike_have_it_brought_once(tiers: Tiers) -> None:
+async def test_a_shared_prefix_is_loaded_once(tiers: Tiers) -> None:
     with node(tiers) as first, node(tiers) as second:
         await first.answer(opening(tokens=PROMPT))
         hits = tiers.memory.counts.hits
@@ -178,7 +178,7 @@ async def test_a_session_that_is_opened_again_waits_for_its_own_blocks(tiers: Ti
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "evicted", "computed"])
-async def test_what_happens_to_pages_while_stores_are_asked_does_no_harm(meanwhile: str) -> None:
+async def test_page_changes_during_a_store_lookup_are_safe(meanwhile: str) -> None:
     shelf, prompt = Gate(), 2 * PROMPT
     full = Tiers(Memory(1 << 20), {"shelf": shelf}, write=Write.THROUGH)
     writing = asyncio.create_task(full.run())
@@ -245,7 +245,7 @@ async def test_a_damaged_block_is_computed_again(tiers: Tiers) -> None:
         assert await second.answer(opening(tokens=PROMPT)) == (BLOCK, tokens)
 
 
-async def test_who_leaves_while_its_prefix_comes_holds_nothing(tiers: Tiers) -> None:
+async def test_a_session_released_while_loading_holds_no_pages(tiers: Tiers) -> None:
     with node(tiers) as first, node(tiers) as second:
         await first.answer(opening(tokens=PROMPT))
         source = opening(tokens=PROMPT)
@@ -271,7 +271,7 @@ async def test_features_are_read_too_and_where_there_are_none_a_session_starts_w
         assert not other.engine.locate_features("s1", "new", end, len(PROMPT)).missing
 
 
-async def test_features_that_were_never_there_are_not_handed_on(tiers: Tiers) -> None:
+async def test_missing_features_are_not_saved(tiers: Tiers) -> None:
     with node(tiers, 1024, "old") as first, node(tiers, len(PROMPT) + 2 * PAGE, "new") as other:
         await first.answer(opening(tokens=PROMPT[: BLOCK + 1]))
         before = set(tiers.memory.keys())
@@ -280,7 +280,7 @@ async def test_features_that_were_never_there_are_not_handed_on(tiers: Tiers) ->
         assert len(set(tiers.memory.keys()) - before) == 2 * (len(blocks) - 1), "of what it computed itself"
 
 
-async def test_a_verifier_that_leaves_hands_over_what_it_would_not_have_written() -> None:
+async def test_a_draining_verifier_flushes_unwritten_blocks() -> None:
     shelf, source = Shelf(), opening(tokens=PROMPT)
     mine, theirs = (Tiers(Memory(1 << 20), {"shelf": shelf}) for _ in range(2))
     writing = asyncio.create_task(mine.run())

@@ -1,4 +1,4 @@
-"""Clusters that use one Redis: those of one model help each other, others never read each other's blocks."""
+"""Clusters that share one Redis reuse each other's KV blocks only if they run the same model."""
 
 from __future__ import annotations
 

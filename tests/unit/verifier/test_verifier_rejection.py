@@ -1,4 +1,4 @@
-"""Rejection mode and relaxed acceptance from drafter to verdict: what was drawn from travels with the drafts."""
+"""Rejection mode and relaxed acceptance from drafter to verdict, including the draft distributions."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def _even(*ids: int) -> SparseDistribution:
     return SparseDistribution(ids, (1 / len(ids),) * len(ids))
 
 
-def test_a_draft_the_target_has_no_row_for_is_rejected_in_place() -> None:
+def test_an_out_of_vocabulary_draft_is_rejected_at_its_position() -> None:
     target = verifier()
     target.open(opening("s", PROMPT, sampling=REJECTING), 0.0)
     foreign = Proposal((VOCAB + 1, 3), "d", "m", distributions=(_even(VOCAB + 1, 5), _even(3)))
@@ -152,7 +152,7 @@ def test_a_forbidden_draft_is_verified_and_never_accepted(forbidding: dict[str, 
     assert verdict.tokens[0] != 3
 
 
-def test_drafts_that_do_not_say_what_they_were_drawn_from_are_not_used() -> None:
+def test_drafts_without_distributions_are_not_used() -> None:
     target = verifier()
     target.open(opening("s", PROMPT, sampling=REJECTING), 0.0)
     assert verify(target, list(PROMPT), Proposal((3, 4), "d", "m")).verify_len == 0
@@ -166,7 +166,7 @@ def test_distributions_are_clipped_with_their_drafts() -> None:
     assert verdict.verify_len == 2
 
 
-def test_relaxed_acceptance_is_told_only_where_it_changed_a_token() -> None:
+def test_relaxed_acceptance_is_reported_only_if_it_changed_a_token() -> None:
     plain = SamplingParams(seed=3, max_tokens=1 + 3)
     own, _ = answer(plain, None, 0)
     relaxed = replace(plain, relaxed_acceptance=1e-6)

@@ -1,4 +1,4 @@
-"""Rounds that come twice, late, or in place of another; and steps that many share."""
+"""Duplicate, late and superseding rounds, and steps shared between routers."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_newer_round_replaces_a_waiting_one() -> None:
     assert (result.fence.round_id, verdict_of([result]).accepted) == (2, 2)
 
 
-def test_a_newer_round_replaces_one_that_is_still_catching_up() -> None:
+def test_a_newer_round_replaces_one_that_is_still_prefilling() -> None:
     verifier, engine = make_verifier(step_tokens=2)
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1), 0.0)
@@ -61,7 +61,7 @@ def test_a_newer_round_replaces_one_that_is_still_catching_up() -> None:
     assert result.fence.round_id == 2
 
 
-def test_a_newer_round_during_the_step_that_answers_does_not_fit() -> None:
+def test_a_newer_round_during_the_sampling_step_gets_a_resync() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1), 0.0)
@@ -85,7 +85,7 @@ def test_a_newer_round_during_the_step_that_answers_does_not_fit() -> None:
         ("r1", task(S1, (9,)), ResyncReason.PREFIX_MISMATCH, 3),
     ],
 )
-def test_what_does_not_fit_is_told_at_once(router: str, sent: object, reason: ResyncReason, known: int) -> None:
+def test_a_fence_mismatch_is_returned_at_once(router: str, sent: object, reason: ResyncReason, known: int) -> None:
     verifier, _ = make_verifier()
     verifier.open(S1, 0.0)
     answer = verifier.submit(router, sent, 0.0)  # type: ignore[arg-type]

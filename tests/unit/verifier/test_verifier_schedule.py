@@ -1,4 +1,4 @@
-"""Rows of a step: bounded, fair, nobody starves."""
+"""The token budget is respected and divided fairly, and no session starves."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_step_is_bounded_and_wastes_nothing(demand: list[tuple[int, int]], tok
 
 
 @given(demands, st.integers(2, 300))
-def test_catching_up_always_gets_its_share(demand: list[tuple[int, int]], token_budget: int) -> None:
+def test_prefills_always_get_their_reserved_budget(demand: list[tuple[int, int]], token_budget: int) -> None:
     allocations = [TokenAllocation(missing, wanted) for missing, wanted in demand]
     schedule_step(allocations, token_budget)
     missing = sum(item.num_uncomputed_tokens for item in allocations if item.num_uncomputed_tokens > 1)
@@ -53,7 +53,7 @@ def test_catching_up_always_gets_its_share(demand: list[tuple[int, int]], token_
     assert got >= min(missing, max(1, token_budget // PREFILL_RESERVE_DIVISOR))
 
 
-def test_rounds_under_way_come_first() -> None:
+def test_decodes_come_first() -> None:
     assert scheduled((1, 3), (1000, 0), (1, 2), token_budget=64) == [(1, 3), (57, 0), (1, 2)]
 
 
@@ -74,7 +74,7 @@ def test_the_first_prompt_is_not_held_up_by_short_ones() -> None:
     assert scheduled((1000, 0), *[(10, 0)] * 9, token_budget=40)[:4] == [(20, 0), (10, 0), (10, 0), (0, 0)]
 
 
-def test_prompts_leave_answers_in_time() -> None:
+def test_prefills_respect_max_prefill_tokens() -> None:
     assert scheduled((1, 3), (1000, 0), (1000, 0), token_budget=256, max_prefill_tokens=24) == [(1, 3), (24, 0), (0, 0)]
 
 
@@ -91,7 +91,7 @@ def waiting(missing: int, arrival: int, kv_pool: dict[str, int]) -> TokenAllocat
     return TokenAllocation(missing, 0, arrival, admit)
 
 
-def test_who_has_no_kv_space_gets_some_when_it_is_its_turn_for_rows() -> None:
+def test_waiting_sessions_are_admitted_only_when_scheduled() -> None:
     allocations, kv_pool = [waiting(30, arrival, {"left": 1000}) for arrival in range(4)], {"left": 1000}
     allocations = [waiting(30, arrival, kv_pool) for arrival in range(4)]
     schedule_step(allocations, 40)
@@ -99,14 +99,14 @@ def test_who_has_no_kv_space_gets_some_when_it_is_its_turn_for_rows() -> None:
     assert kv_pool["left"] == 910, "the last one had no rows to hope for"
 
 
-def test_nobody_overtakes_one_that_there_is_no_kv_space_for() -> None:
+def test_no_session_overtakes_one_that_waits_for_kv_pages() -> None:
     kv_pool = {"left": 50}
     allocations = [TokenAllocation(30, 0, 1), waiting(60, 0, kv_pool), waiting(10, 2, kv_pool)]
     schedule_step(allocations, 100)
     assert [item.num_scheduled_tokens for item in allocations] == [30, 0, 0]
 
 
-def test_prompt_rows_follow_what_steps_take() -> None:
+def test_the_prefill_limit_follows_measured_step_times() -> None:
     curve = ((1, 0.010), (8, 0.012), (64, 0.068))
     assert PrefillPacer(CostCurve(curve)).max_prefill_tokens(0) is None, "nobody waits"
     pacer = PrefillPacer(CostCurve(curve))
@@ -122,15 +122,15 @@ def test_prompt_rows_follow_what_steps_take() -> None:
     assert MAX_ITL_SLOWDOWN <= 3
 
 
-def test_steps_of_no_time_leave_prompts_alone() -> None:
+def test_an_empty_cost_curve_does_not_limit_prefills() -> None:
     assert PrefillPacer(CostCurve()).max_prefill_tokens(8) is None
 
 
-def test_the_last_chunk_carries_drafts_if_rows_are_left() -> None:
+def test_the_last_chunk_carries_drafts_if_budget_is_left() -> None:
     assert scheduled((10, 5), token_budget=13) == [(10, 3)]
 
 
-def test_routers_take_turns_and_lines_keep_their_order() -> None:
+def test_the_queue_is_round_robin_between_routers_and_fifo_within() -> None:
     queue = FairQueue()
     for router, session in (("a", "a1"), ("a", "a2"), ("a", "a3"), ("b", "b1"), ("c", "c1"), ("c", "c2")):
         queue.push(router, session)
@@ -144,7 +144,7 @@ def test_routers_take_turns_and_lines_keep_their_order() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 60)), min_size=1, max_size=12), st.integers(2, 24))
-def test_nobody_starves_while_others_keep_coming_back(sessions: list[tuple[int, int]], token_budget: int) -> None:
+def test_no_session_starves_under_continuous_decodes(sessions: list[tuple[int, int]], token_budget: int) -> None:
     """Rounds under way return at once; every prompt is through and everyone served within a bounded number of steps."""
     queue, missing = FairQueue(), {}
     for i, (router, prompt) in enumerate(sessions):

@@ -37,7 +37,7 @@ from tests.unit.verifier.verifier_service_kit import (
 from tests.waiting import PATIENCE_S, until
 
 
-async def test_sixteen_sessions_in_one_message_share_a_step_and_an_answer() -> None:
+async def test_sixteen_sessions_in_one_message_share_a_step_and_a_response() -> None:
     steps: list[StepRun] = []
     sources = [opening(f"s{i}", tokens=(i % 5, 1)) for i in range(16)]
     async with served(observe=steps.append) as target:
@@ -55,7 +55,7 @@ async def test_sixteen_sessions_in_one_message_share_a_step_and_an_answer() -> N
     assert span.parts[3].tokens == plain(sources[3])[0][:3]
 
 
-async def test_an_answer_is_decoded_round_by_round() -> None:
+async def test_an_output_is_decoded_round_by_round() -> None:
     source = opening(max_tokens=9, stop=("d c",))
     tokens, text = plain(source)
     async with served() as target:
@@ -176,7 +176,7 @@ class MovingEngine(ScriptedEngine):
         return FakeEngine().blocks
 
 
-async def test_what_is_kept_beyond_the_engine_is_told() -> None:
+async def test_cache_tiers_are_reported() -> None:
     async with served() as target:
         told = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
         assert told == pb.CacheDescription()
@@ -189,7 +189,7 @@ async def test_what_is_kept_beyond_the_engine_is_told() -> None:
     assert list(told.tenants) == [pb.TenantUsage(tenant="ann", bytes=8)]
 
 
-async def test_a_leaving_verifier_waits_for_no_session_that_nobody_knows_of() -> None:
+async def test_a_draining_verifier_does_not_wait_for_orphaned_sessions() -> None:
     now = 0.0
     async with served(clock=lambda: now) as target:
         await target.open(opening())

@@ -1,4 +1,4 @@
-"""Broken rounds, lost streams, failing engines: what becomes of the others."""
+"""Fault isolation in the service: malformed rounds, lost streams and engine failures."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def test_a_stream_belongs_to_one_router_and_goes_on_after_messages_of_othe
         assert tokens_of(result) == plain(source)[0][:1]
 
 
-async def test_a_failed_step_makes_routers_open_again_and_the_answer_goes_on() -> None:
+async def test_a_request_continues_after_a_failed_step_and_a_reopen() -> None:
     source, steps = opening(), list[StepRun]()
     async with served(ScriptedEngine(failures=2), observe=steps.append) as target:
         stream = target.rounds()
@@ -116,7 +116,7 @@ async def test_a_failed_step_makes_routers_open_again_and_the_answer_goes_on() -
     assert [bool(span.error) for span in steps] == [True, True, False]
 
 
-async def test_three_failed_steps_in_a_row_are_the_end() -> None:
+async def test_three_failed_steps_in_a_row_fail_the_service() -> None:
     source = opening()
     async with served(ScriptedEngine(failures=3)) as target:
         stream = target.rounds()
@@ -127,7 +127,7 @@ async def test_three_failed_steps_in_a_row_are_the_end() -> None:
         await bounded(target.service.failed.wait())
 
 
-async def test_a_stuck_step_is_the_end() -> None:
+async def test_a_stuck_step_fails_the_service() -> None:
     engine, source = GatedEngine(), opening()
     async with served(engine, step_timeout_s=0.05) as target:
         await target.open(source)
@@ -150,14 +150,14 @@ async def test_a_router_that_does_not_read_loses_its_stream() -> None:
         stream.name("q")
 
 
-async def test_answers_of_routers_that_are_gone_are_dropped() -> None:
+async def test_results_for_disconnected_routers_are_dropped() -> None:
     streams = VerdictStreams()
     streams.deliver({"gone": []}, StepReport())
     nameless = streams.add()
     assert not streams.remove(nameless)
 
 
-async def test_answers_too_large_for_one_message_go_in_several() -> None:
+async def test_results_too_large_for_one_message_are_split() -> None:
     logprobs = (TokenLogprobs(-1.0, 1, tuple(range(2**20, 2**20 + 20)), (-1.0,) * 20),) * 2000
     verdict = Verdict((1,), (TokenSource.TARGET_ONLY,), 0, 0, logprobs=logprobs[:1], prompt_logprobs=logprobs)
     answers = [VerifyResult(task(opening(f"s{i}")).fence, verdict) for i in range(9)]

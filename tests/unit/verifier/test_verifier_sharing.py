@@ -1,4 +1,4 @@
-"""Sessions of one tenant start where others have computed the same tokens; and write the same answers as alone."""
+"""Prefix caching: sessions of one tenant reuse computed tokens, with unchanged outputs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The step loop: what was answered is delivered while the engine computes what comes next."""
+"""The step loop sends a step's results while the engine runs the next step."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Script:
         self._delivered.set()
 
 
-async def test_answers_are_delivered_while_the_next_step_computes() -> None:
+async def test_results_are_delivered_while_the_next_step_runs() -> None:
     script, thread = Script(plan(1), plan(2)), ComputeThread("test")
     loop = StepLoop(
         cast("Any", script), cast("Any", script), thread, deliver=script.deliver, feature_sender=cast("Any", None),

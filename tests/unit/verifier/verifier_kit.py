@@ -1,4 +1,4 @@
-"""What the target's tests share: a model small enough to enumerate, plain decoding of it, and words for its tokens."""
+"""Shared test helpers: a tiny scripted model, its plain decoding, and a detokenizer for it."""
 
 from __future__ import annotations
 

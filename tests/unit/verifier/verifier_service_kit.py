@@ -1,4 +1,4 @@
-"""A target service on a server of its own, for tests."""
+"""A verifier service on its own gRPC server, for tests."""
 
 from __future__ import annotations
 
