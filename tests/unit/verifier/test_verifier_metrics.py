@@ -1,4 +1,4 @@
-"""What a verifier's metrics say after steps that are known."""
+"""The verifier's metrics after known steps."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paceline.verifier.metrics import VerifierMetrics
 from tests.unit.verifier.verifier_kit import make_verifier, opening, run_step, task
 
 
-def test_a_verifier_tells_of_steps_its_kv_state_and_its_cache() -> None:
+def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     verifier, engine = make_verifier()
     tiers = Tiers(Memory(1 << 20), {})
     metrics = VerifierMetrics(verifier, tiers)
@@ -19,8 +19,8 @@ def test_a_verifier_tells_of_steps_its_kv_state_and_its_cache() -> None:
         verifier.open(opening(name), 0.0)
     verifier.submit("r1", task(opening("a")), 0.0)
     run_step(verifier, engine)
-    metrics.step_ended(StepRun(StepReport(1, 1, 3, 20_000, 0, 2, 7), "m", 0, 1, ()))
-    metrics.step_ended(StepRun(StepReport(2, 3, 4, 0, 0, 3, 9), "m", 0, 1, (), error="it broke"))
+    metrics.record_step(StepRun(StepReport(1, 1, 3, 20_000, 0, 2, 7), "m", 0, 1, ()))
+    metrics.record_step(StepRun(StepReport(2, 3, 4, 0, 0, 3, 9), "m", 0, 1, (), error="it broke"))
     tiers.memory.keep(b"key", (b"12345",), None)
     tiers.memory.fetch([b"key", b"another"])
     told = dict(line.rsplit(" ", 1) for line in metrics.text().splitlines() if line[0] != "#")

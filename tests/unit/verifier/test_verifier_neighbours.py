@@ -1,4 +1,4 @@
-"""Sessions of every mode share steps with several that go wrong, each in its way: not a bit of theirs changes."""
+"""Failing sessions leave the other sessions of their steps bitwise unchanged, in every mode."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ from paceline.nouns.messages import (
 )
 from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.text.codec import TextCodec
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 from torch import Tensor
 
 from tests.unit.draft.draft_kit import opening
@@ -107,7 +108,7 @@ class Asker:
 def answers(askers: Mapping[str, Asker], step_tokens: int = 4096) -> dict[str, list[Verdict | Resync]]:
     """What all sessions get in some rounds that they share; one that fails gets no more."""
     engine = Poisoned({name: LOGITS[asker.logits] for name, asker in askers.items() if asker.logits})
-    limits = Limits(step_tokens=step_tokens)
+    limits = VerifierLimits(step_tokens=step_tokens)
     verifier = Verifier(engine, engine.info, limits=limits, incarnation="v", detokenizer=CODEC.detokenizer)
     texts = {name: [(ord(name) + 7 * place) % VOCAB for place in range(PROMPT_LEN)] for name in askers}
     for name, asker in askers.items():
@@ -153,7 +154,7 @@ def split(askers: list[Asker]) -> tuple[dict[str, Asker], dict[str, Asker]]:
 @given(st.lists(good | bad, min_size=1, max_size=7))
 @example([Asker(mode, wrong) for mode in MODES for wrong in ("", *LOGITS)])
 @example([Asker("rejection", drafts=wrong) for wrong in ("", *DISTRIBUTIONS)])
-def test_nobody_notices_those_that_go_wrong(askers: list[Asker]) -> None:
+def test_failing_sessions_do_not_affect_others(askers: list[Asker]) -> None:
     named, alone = split(askers)
     together = answers(named)
     assert {name: together[name] for name in alone} == answers(alone)
@@ -164,7 +165,7 @@ def test_nobody_notices_those_that_go_wrong(askers: list[Asker]) -> None:
 @settings(max_examples=30)
 @given(st.lists(good | bad, min_size=2, max_size=7), st.sampled_from([9, 16, 40]))
 @example([*[Asker("greedy")] * 3, Asker("greedy", "nothing is left"), Asker("relaxed")], 9)
-def test_nor_where_prompts_are_read_in_pieces(askers: list[Asker], step_tokens: int) -> None:
+def test_failing_sessions_do_not_affect_others_with_chunked_prefill(askers: list[Asker], step_tokens: int) -> None:
     """Rounds get fewer rows then, and may commit fewer tokens, but the same ones. In rejection mode, and with relaxed
     acceptance, it is another text, for drafts were left out that could have been accepted."""
     named, alone = split([each for each in askers if each.mode != "rejection"])

@@ -1,4 +1,4 @@
-"""One session that breaks whatever touches it, among others that notice nothing."""
+"""A session that raises errors does not affect other sessions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from paceline.nouns.messages import Resync, ResyncReason, VerifyResult
 from paceline.nouns.params import SamplingParams
 from paceline.sampling.shaping import Shaping
 from paceline.text.answer import Detokenizer
-from paceline.verifier.verifier import Verifier, VerifierSession
+from paceline.verifier.sessions import VerifierSession
+from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, make_verifier, opening, plain, run_step, task
 from tests.unit.verifier.verifier_service_kit import batch, code_of, read, served, tokens_of
@@ -48,7 +49,7 @@ def break_grammar(verifier: Verifier, how: type[BaseException]) -> None:
 
 
 def break_text(verifier: Verifier, how: type[BaseException]) -> None:
-    session_of(verifier).answer._detokenizer = cast(Detokenizer, Broken(how))
+    session_of(verifier).output._detokenizer = cast(Detokenizer, Broken(how))
 
 
 BREAKS: dict[str, Callable[[Verifier, type[BaseException]], None]] = {
@@ -113,7 +114,7 @@ async def test_log_probabilities_that_fit_no_message_are_refused_before_anything
         assert await code_of(target.open(long)) is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_an_answer_that_cannot_be_sent_is_its_sessions_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unsendable_result_fails_its_session(monkeypatch: pytest.MonkeyPatch) -> None:
     class Halves(Words):
         def feed(self, token: int) -> str:
             return "\ud800"  # no text that could be sent
@@ -121,7 +122,7 @@ async def test_an_answer_that_cannot_be_sent_is_its_sessions_failure(monkeypatch
     async with served() as target:
         good, bad = opening("good"), opening("bad")
         await target.open(good, bad)
-        session_of(target.verifier).answer._detokenizer = Halves(())
+        session_of(target.verifier).output._detokenizer = Halves(())
         stream = target.rounds()
         await stream.write(batch(task(good), task(bad)))
         found = outcomes((await read(stream))[0])

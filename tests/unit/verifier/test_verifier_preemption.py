@@ -1,11 +1,12 @@
-"""More sessions run than fit at full length; who has to make room goes on later, and writes what it would have."""
+"""Preemption: more sessions run than fit at full length, and their outputs are unchanged."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from paceline.nouns.messages import SessionOpen, Verdict
-from paceline.verifier.verifier import IDLE_S, Verifier
+from paceline.verifier.sessions import PREEMPT_IDLE_S
+from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import (
     STEP_S,
@@ -54,7 +55,7 @@ def answers(verifier: Verifier, engine: ScriptedEngine, sources: Sequence[Sessio
     return said
 
 
-def test_more_run_than_would_fit_at_full_length_and_write_what_they_would_alone() -> None:
+def test_preemption_oversubscribes_the_kv_cache_without_changing_outputs() -> None:
     verifier, engine = small(640)  # three of 170 tokens
     sources = [chat(number) for number in range(8)]
     for source in sources:
@@ -70,7 +71,7 @@ def test_more_run_than_would_fit_at_full_length_and_write_what_they_would_alone(
     assert starts == sorted(starts), "the first to have come goes on"
 
 
-def test_who_comes_while_others_need_the_room_waits_and_nobody_is_refused() -> None:
+def test_new_sessions_wait_while_the_kv_cache_is_full() -> None:
     verifier, engine = small(11 * 16)
     sources = [chat(number) for number in range(3)]
     for source in sources:
@@ -85,18 +86,18 @@ def test_who_comes_while_others_need_the_room_waits_and_nobody_is_refused() -> N
     assert list(engine.held) == ["s1"]
 
 
-def test_a_client_that_reads_slowly_holds_up_nobody() -> None:
+def test_a_slow_client_does_not_block_others() -> None:
     verifier, engine = small(11 * 16)
     sources = [chat(number) for number in range(2)]
     for source in sources:
         verifier.open(source, 0.0)
         verifier.submit("r1", task(source), 0.0)
     (first,) = run_step(verifier, engine)
-    assert verifier.plan(IDLE_S / 2) is None
-    (second,) = run_step(verifier, engine, IDLE_S + STEP_S)
+    assert verifier.plan(PREEMPT_IDLE_S / 2) is None
+    (second,) = run_step(verifier, engine, PREEMPT_IDLE_S + STEP_S)
     assert (first.fence.session_id, second.fence.session_id) == ("s0", "s1")
     assert isinstance(first.outcome, Verdict)
-    later = 3 * IDLE_S
+    later = 3 * PREEMPT_IDLE_S
     verifier.submit("r1", task(sources[0], first.outcome.tokens, round_id=2), later)
     (again,) = run_step(verifier, engine, later)
     assert isinstance(again.outcome, Verdict)

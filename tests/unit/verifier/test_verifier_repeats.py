@@ -1,4 +1,4 @@
-"""Rounds that come twice, late, or in place of another; and steps that many share."""
+"""Duplicate, late and superseding rounds, and steps shared between routers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from paceline.nouns.messages import (
     ResyncReason,
 )
 
-from tests.unit.verifier.verifier_answers import ANSWER, S1, WRONG
+from tests.unit.verifier.expected_outputs import EXPECTED, S1, WRONG
 from tests.unit.verifier.verifier_kit import (
     make_verifier,
     opening,
@@ -40,7 +40,7 @@ def test_a_newer_round_replaces_a_waiting_one() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1, drafts=WRONG[:2], round_id=1), 0.0)
-    assert verifier.submit("r1", task(S1, drafts=ANSWER[:2], round_id=2), 0.0) is None
+    assert verifier.submit("r1", task(S1, drafts=EXPECTED[:2], round_id=2), 0.0) is None
     old = verifier.submit("r1", task(S1, round_id=1), 0.0)
     assert old is not None
     assert old.outcome == Resync(ResyncReason.OLD_ROUND, 3)
@@ -48,7 +48,7 @@ def test_a_newer_round_replaces_a_waiting_one() -> None:
     assert (result.fence.round_id, verdict_of([result]).accepted) == (2, 2)
 
 
-def test_a_newer_round_replaces_one_that_is_still_catching_up() -> None:
+def test_a_newer_round_replaces_one_that_is_still_prefilling() -> None:
     verifier, engine = make_verifier(step_tokens=2)
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1), 0.0)
@@ -61,7 +61,7 @@ def test_a_newer_round_replaces_one_that_is_still_catching_up() -> None:
     assert result.fence.round_id == 2
 
 
-def test_a_newer_round_during_the_step_that_answers_does_not_fit() -> None:
+def test_a_newer_round_during_the_sampling_step_gets_a_resync() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     verifier.submit("r1", task(S1), 0.0)
@@ -85,13 +85,13 @@ def test_a_newer_round_during_the_step_that_answers_does_not_fit() -> None:
         ("r1", task(S1, (9,)), ResyncReason.PREFIX_MISMATCH, 3),
     ],
 )
-def test_what_does_not_fit_is_told_at_once(router: str, sent: object, reason: ResyncReason, known: int) -> None:
+def test_a_fence_mismatch_is_returned_at_once(router: str, sent: object, reason: ResyncReason, known: int) -> None:
     verifier, _ = make_verifier()
     verifier.open(S1, 0.0)
     answer = verifier.submit(router, sent, 0.0)  # type: ignore[arg-type]
     assert answer is not None
     assert answer.outcome == Resync(reason, known)
-    assert verifier.waiting == 0
+    assert verifier.num_waiting_rounds == 0
 
 
 def test_rounds_of_all_routers_share_a_step_and_a_full_step_is_fair() -> None:
