@@ -1,5 +1,5 @@
-"""The draft worker: a service, the sessions it holds, and a lane for each drafter; see ``worker``."""
+"""The draft worker: a gRPC service, its sessions, and one lane per drafter. Start reading at ``worker``."""
 
 from paceline.runtime.compute import wait_briefly
 
-wait_briefly()  # here, since torch is loaded with the modules of this package
+wait_briefly()  # must run before this package's modules import torch

@@ -1,4 +1,4 @@
-"""What a draft worker counts: it hears of every run of a drafter."""
+"""Prometheus metrics of a draft worker."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from paceline.telemetry.series import Book
 
 
 class DraftMetrics:
-    """Of one process."""
-
     def __init__(self, worker: DraftWorker) -> None:
         self._worker = worker
         book = self._book = Book()
@@ -29,14 +27,14 @@ class DraftMetrics:
         book.number(metrics.BUILD_INFO, "draft", metadata.version("paceline")).set(1)
 
     def run_ended(self, run: DraftRun) -> None:
-        """A drafter has drafted for those who asked."""
-        seconds, proposed, failed = self._runs[run.drafter]
-        seconds.observe((run.end_ns - run.start_ns) / 1e9)
+        """Record one finished drafter run."""
+        duration_s, proposed, failed = self._runs[run.drafter]
+        duration_s.observe((run.end_ns - run.start_ns) / 1e9)
         proposed.add(sum(part.drafted for part in run.parts))
         if run.error:
             failed.add()
 
     def text(self) -> str:
-        """All of it, as it is now."""
+        """Render the current values in the Prometheus text format."""
         self._sessions.set(self._worker.sessions)
         return exposition(metrics.of("draft"), self._book.totals())

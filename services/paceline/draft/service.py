@@ -1,4 +1,4 @@
-"""DraftService over grpc.aio: translate, call the worker, translate."""
+"""The gRPC layer of a draft worker: converts messages, calls ``DraftWorker`` and runs its lanes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from typing import Any
 
 import grpc
 
-from paceline.draft.worker import WINDOW_BYTES, Answer, DrafterBatch, DraftReply, DraftWorker, Intake, Outcome
+from paceline.draft.intake import WINDOW_BYTES, FeatureIntake, FeatureReply
+from paceline.draft.lanes import BatchOutcome, DrafterBatch, RoutedResult
+from paceline.draft.worker import DraftWorker
 from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.facts import DraftPart, DraftRun
@@ -30,26 +32,25 @@ from paceline.v1.draft_pb2_grpc import DraftServiceServicer, add_DraftServiceSer
 log = logging.getLogger(__name__)
 
 
-# Answers --------------------------------------------------------------------------------------------------------------
-
-
 class DraftStream(RouterStream):
-    """The answers' way back to one router. One that doesn't read loses them, as it would lose late ones."""
+    """The result stream to one router. On overflow results are dropped, which the router treats like late ones."""
 
     def _overflow(self, message: Any) -> None:
-        log.warning("router %s does not read its answers; %d dropped", self.router_id, len(message.results))
+        log.warning(
+            "router %s is not reading its stream; dropped %d draft results", self.router_id, len(message.results)
+        )
 
 
 class DraftStreams(Streams):
-    """All open streams."""
+    """The open result streams of all routers."""
 
     def __init__(self) -> None:
         super().__init__(DraftStream, pb.DraftBatchResult(leaving=True))
 
-    def deliver(self, answers: Iterable[Answer]) -> None:
-        """Send answers, those of one router as one message; those of routers that are gone are dropped."""
+    def deliver(self, routed: Iterable[RoutedResult]) -> None:
+        """Send one message per router. Results for disconnected routers are dropped."""
         by_router: dict[str, list[DraftResult]] = {}
-        for router_id, result in answers:
+        for router_id, result in routed:
             by_router.setdefault(router_id, []).append(result)
         for router_id, results in by_router.items():
             stream = self.latest(router_id)
@@ -57,33 +58,29 @@ class DraftStreams(Streams):
                 stream.send(pb.DraftBatchResult(results=[wire.to_draft_result(result) for result in results]))
 
 
-# Features -------------------------------------------------------------------------------------------------------------
-
-
 class FeatureStream:
-    """One target's stream. What is to be told on it waits in the intake, so that there is at most one message here."""
+    """The feature stream from one target. Replies accumulate in the intake, so at most one is buffered here."""
 
-    def __init__(self, name: str, intake: Intake) -> None:
+    def __init__(self, name: str, intake: FeatureIntake) -> None:
         self.name = name
         self._intake = intake
         self._ready = asyncio.Event()
         self._closed = False
-        self._credit = 0  # bytes granted and not sent yet
+        self._credit_bytes = 0  # granted to the target and not yet used
 
-    def received(self, size: int) -> None:
-        """Raises InvalidRequest if the target sends more than it was granted."""
-        if size > self._credit:
-            expected = f"at most {self._credit} bytes, what was granted (window: {WINDOW_BYTES})"
-            raise InvalidRequest("data", expected=expected, got=size)
-        self._credit -= size
+    def charge(self, num_bytes: int) -> None:
+        """Charge a chunk to the stream's credit. Raises InvalidRequest if it exceeds the credit."""
+        if num_bytes > self._credit_bytes:
+            expected = f"at most {self._credit_bytes} bytes, the remaining credit (window: {WINDOW_BYTES})"
+            raise InvalidRequest("data", expected=expected, got=num_bytes)
+        self._credit_bytes -= num_bytes
 
     def wake(self) -> None:
-        """There may be something to tell."""
+        """Wake the sender if a reply is due."""
         if self._intake.reply_due(self.name):
             self._ready.set()
 
     def close(self) -> None:
-        """End the stream."""
         self._closed = True
         self._ready.set()
 
@@ -94,67 +91,59 @@ class FeatureStream:
             if reply is None:
                 await self._ready.wait()
             else:
-                self._credit += reply.credit
-                yield _message(reply)
+                self._credit_bytes += reply.credit
+                yield _credit_message(reply)
 
 
 class FeatureStreams:
-    """All open ones."""
+    """The open feature streams of all targets."""
 
-    def __init__(self, intake: Intake) -> None:
+    def __init__(self, intake: FeatureIntake) -> None:
         self._intake = intake
         self._open: dict[str, FeatureStream] = {}
         self._names = count(1)
 
     def open(self) -> FeatureStream:
-        """A target opened a stream."""
         name = str(next(self._names))
         self._intake.opened(name)
         stream = self._open[name] = FeatureStream(name, self._intake)
         return stream
 
     def remove(self, stream: FeatureStream) -> None:
-        """A stream is over."""
         del self._open[stream.name]
         self._intake.closed(stream.name)
 
     def wake(self) -> None:
-        """There may be something to tell on any of them."""
         for stream in self._open.values():
             stream.wake()
 
     def close(self) -> None:
-        """End all of them."""
         for stream in self._open.values():
             stream.close()
 
 
-def _message(reply: DraftReply) -> pb.FeatureCredit:
+def _credit_message(reply: FeatureReply) -> pb.FeatureCredit:
     return pb.FeatureCredit(bytes=reply.credit, wants=[to_want(want) for want in reply.wants])
 
 
-# Runs -----------------------------------------------------------------------------------------------------------------
-# Each drafter's batches run one after the other, in a thread of its own.
-
-
-MAX_FAILURES = 3  # runs in a row in which the drafter failed, and not a session
+MAX_FAILURES = 3  # consecutive failed runs; failures of single sessions do not count
 RUN_LIMIT_S = 120.0
 
 
 class DrafterFailed(Exception):
-    """A drafter cannot be relied on any more; the process should be replaced."""
+    """A drafter has failed permanently, and the process should be replaced."""
 
 
 class LaneRunner:
-    """Plan, run, complete, deliver; then wait for the next wake-up.
+    """Runs one drafter's batches in sequence, in its own thread: plan, run, complete, deliver.
 
     Args:
         drafter: the lane's name.
-        thread: the drafter's own; ``close`` closes it.
-        deliver: takes answers as soon as there are any.
-        observe: told of every run.
+        thread: the drafter's thread, which ``close`` closes.
+        deliver: called with results as soon as they are ready.
+        observe: called after every run that had draft requests.
         clock: monotonic seconds.
-        run_limit_s: a run that takes longer is stuck.
+        run_limit_s: a longer run counts as hung.
     """
 
     def __init__(
@@ -163,79 +152,82 @@ class LaneRunner:
         drafter: str,
         thread: ComputeThread,
         *,
-        deliver: Callable[[Iterable[Answer]], None],
+        deliver: Callable[[Iterable[RoutedResult]], None],
         observe: Callable[[DraftRun], None] | None,
         clock: Callable[[], float],
         run_limit_s: float = RUN_LIMIT_S,
     ) -> None:
         self.drafter = drafter
-        self._worker, self._deliver, self._observe, self._clock = worker, deliver, observe, clock
+        self._worker = worker
+        self._deliver = deliver
+        self._observe = observe
+        self._clock = clock
         self._run_limit_s = run_limit_s
         self._thread = thread
-        self._work = asyncio.Event()
-        self._failures = 0
+        self._wakeup = asyncio.Event()
+        self._num_failures = 0
         self._complain = Complaints(log)
 
     def wake(self) -> None:
-        """Something was submitted, opened or released."""
+        """Wake the loop if the lane has work."""
         if self._worker.has_work(self.drafter):
-            self._work.set()
+            self._wakeup.set()
 
     def close(self) -> None:
-        """Give the thread back; a run under way ends by itself."""
+        """Close the thread without interrupting a run in progress."""
         self._thread.close()
 
     async def run(self) -> None:
-        """Work until cancelled. Raises DrafterFailed after MAX_FAILURES failed runs in a row, or one that is stuck."""
+        """Run until cancelled. Raises DrafterFailed after MAX_FAILURES consecutive failures or one hung run."""
         while True:
             batch = self._worker.plan(self.drafter, self._clock())
             if batch is None:
-                self._work.clear()
+                self._wakeup.clear()
                 await self._until_woken()
                 continue
             self._deliver(batch.expired)
             await self._run(batch)
 
     async def _until_woken(self) -> None:
-        """Wait for work, or until a task has waited long enough for its features."""
-        until = self._worker.held_until(self.drafter)
+        """Wait for new work, or until a task's wait for features times out."""
+        until_s = self._worker.feature_wait_deadline(self.drafter)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None if until is None else max(0.0, until - self._clock())):
-                await self._work.wait()
+            async with asyncio.timeout(None if until_s is None else max(0.0, until_s - self._clock())):
+                await self._wakeup.wait()
 
     async def _run(self, batch: DrafterBatch) -> None:
         start_ns = time.time_ns()
         error: Exception | None = None
-        outcome: Outcome | None = None
+        outcome: BatchOutcome | None = None
         try:
             outcome = await self._compute(batch)
-            self._failures = 0
+            self._num_failures = 0
             for session_id, cause in outcome.failed.items():
-                # Logits that are no numbers come of what it was fed or of its weights; all else is a bug.
+                # Non-finite logits come from the input or the weights. Anything else is a bug: log its traceback.
                 bug = None if isinstance(cause, FloatingPointError) else cause
-                self._complain("drafter %s broke on session %s: %r", self.drafter, session_id, cause, cause=bug)
+                self._complain("drafter %s failed on session %s: %r", self.drafter, session_id, cause, cause=bug)
         except Exception as caught:
-            log.exception("drafter %s failed on %d sessions", self.drafter, len(batch.asks))
+            log.exception("drafter %s failed on a batch of %d sessions", self.drafter, len(batch.requests))
             error = caught
-            self._failures += 1
-        # Drafts are advisory: routers go on with empty ones.
+            self._num_failures += 1
+        # Drafts are advisory, so after a failure routers continue with empty proposals.
         self._deliver(self._worker.complete(batch, outcome, self._clock()))
-        if batch.asks and self._observe is not None:
-            self._observe(_told(batch, outcome, start_ns, error))
+        if batch.requests and self._observe is not None:
+            self._observe(_run_record(batch, outcome, start_ns, error))
         if isinstance(error, DrafterFailed):
             raise error
-        if error is not None and self._failures >= MAX_FAILURES:
-            raise DrafterFailed(f"drafter {self.drafter}: {self._failures} runs in a row failed") from error
+        if error is not None and self._num_failures >= MAX_FAILURES:
+            raise DrafterFailed(f"drafter {self.drafter}: {self._num_failures} consecutive runs failed") from error
 
-    async def _compute(self, batch: DrafterBatch) -> Outcome:
+    async def _compute(self, batch: DrafterBatch) -> BatchOutcome:
         try:
             return await self._thread.run(partial(DraftWorker.run, batch, self._clock), limit_s=self._run_limit_s)
         except TimeoutError as error:
             raise DrafterFailed(f"drafter {self.drafter}: a run was {error}") from error
 
 
-def _told(batch: DrafterBatch, outcome: Outcome | None, start_ns: int, error: Exception | None) -> DraftRun:
-    lengths = [len(proposal.tokens) for proposal in outcome.proposals] if outcome else [0] * len(batch.asks)
+def _run_record(batch: DrafterBatch, outcome: BatchOutcome | None, start_ns: int, error: Exception | None) -> DraftRun:
+    lengths = [len(proposal.tokens) for proposal in outcome.proposals] if outcome else [0] * len(batch.requests)
     return DraftRun(
         drafter=batch.drafter.name,
         model_id=batch.drafter.model_id,
@@ -243,33 +235,30 @@ def _told(batch: DrafterBatch, outcome: Outcome | None, start_ns: int, error: Ex
         end_ns=time.time_ns(),
         parts=tuple(
             DraftPart(
-                trace=waiting.task.trace,
-                session_id=waiting.task.fence.session_id,
-                round_id=waiting.task.fence.round_id,
-                asked=waiting.max_tokens,
+                trace=pending.task.trace,
+                session_id=pending.task.fence.session_id,
+                round_id=pending.task.fence.round_id,
+                asked=pending.max_tokens,
                 drafted=drafted,
             )
-            for waiting, drafted in zip(batch.waiting, lengths, strict=True)
+            for pending, drafted in zip(batch.pending, lengths, strict=True)
         ),
         error=repr(error) if error else "",
     )
-
-
-# The service ----------------------------------------------------------------------------------------------------------
 
 
 SERVICE_NAME = pb.DESCRIPTOR.services_by_name["DraftService"].full_name
 
 
 class DraftService(WorkerService, DraftServiceServicer):
-    """Serves one DraftWorker. It has failed when a drafter cannot be relied on any more.
+    """Serves one DraftWorker. The service fails when any drafter fails permanently.
 
     Args:
-        worker: the sessions; touched by the event loop's thread only.
-        description: the answer to Describe.
-        threads: by drafter, those that made them; new ones for drafters that do not mind.
-        beside: what drafters need to have run on the event loop.
-        observe: told of every run.
+        worker: accessed only from the event loop's thread.
+        description: the response to Describe.
+        threads: by name, for drafters bound to the thread that created them. The others get new threads.
+        background_tasks: run on the event loop on behalf of drafters.
+        observe: called after every run that had draft requests.
         clock: monotonic seconds.
     """
 
@@ -279,17 +268,18 @@ class DraftService(WorkerService, DraftServiceServicer):
         description: pb.DraftDescription,
         *,
         threads: Mapping[str, ComputeThread] | None = None,
-        beside: Sequence[Runner] = (),
+        background_tasks: Sequence[Runner] = (),
         observe: Callable[[DraftRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         run_limit_s: float = RUN_LIMIT_S,
     ) -> None:
-        streams, self._features = DraftStreams(), FeatureStreams(worker.intake)
+        streams = DraftStreams()
+        self._features = FeatureStreams(worker.intake)
         threads = threads or {}
 
-        def deliver(answers: Iterable[Answer]) -> None:
-            streams.deliver(answers)
-            self._features.wake()  # a run has used features up
+        def deliver(results: Iterable[RoutedResult]) -> None:
+            streams.deliver(results)
+            self._features.wake()  # the run may have freed credit
 
         lanes = [
             LaneRunner(
@@ -303,10 +293,13 @@ class DraftService(WorkerService, DraftServiceServicer):
             )
             for name in worker.drafters
         ]
-        super().__init__("draft worker", worker, description, streams, [*lanes, *beside], log=log, clock=clock)
-        self._worker, self._lanes = worker, lanes
+        super().__init__(
+            "draft worker", worker, description, streams, [*lanes, *background_tasks], log=log, clock=clock
+        )
+        self._worker = worker
+        self._lanes = lanes
 
-    # Names and signatures of the RPCs are the stubs'.
+    # The generated stubs dictate the RPCs' names and signatures.
     async def Open(self, request: common.SessionOpen, context: Context) -> common.OpenResponse:  # noqa: N802
         async with told(context):
             opening = wire.from_open(request)
@@ -335,7 +328,6 @@ class DraftService(WorkerService, DraftServiceServicer):
             self._features.remove(stream)
 
     async def stop(self) -> None:
-        """See WorkerService."""
         self._features.close()
         await super().stop()
 
@@ -344,45 +336,45 @@ class DraftService(WorkerService, DraftServiceServicer):
             if message is None:  # see ``runtime.calls``
                 continue
             try:
-                stream.received(len(message.data))
+                stream.charge(len(message.data))
             except InvalidRequest as error:
-                self._complain("a verifier sent features that nobody has room for: %s", error)
+                self._complain("dropped features that exceed a verifier's flow-control credit: %s", error)
                 continue
             try:
                 self._worker.feed(stream.name, from_chunk(message))
-            except Exception as error:  # noqa: BLE001  # drafts can do without them
-                self._complain("a verifier sent broken features: %r", error)
-                self._worker.intake.left_out(stream.name, len(message.data))
+            except Exception as error:  # noqa: BLE001  # features are best effort
+                self._complain("dropped a malformed feature chunk from a verifier: %r", error)
+                self._worker.intake.return_credit(stream.name, len(message.data))
             stream.wake()
             self._wake()
 
     def _take(self, message: pb.DraftBatch, stream: RouterStream) -> None:
         now = self._clock()
-        answers = [self._submit(stream.router_id, task, now) for task in message.tasks]
-        results = [answer for answer in answers if answer is not None]
+        submitted = [self._submit(stream.router_id, task, now) for task in message.tasks]
+        results = [result for result in submitted if result is not None]
         if results:
             stream.send(pb.DraftBatchResult(results=results))
-        self._features.wake()  # features that were forgotten may be wanted again
+        self._features.wake()  # evicted features may have been requested again
 
     def _submit(self, router_id: str, message: pb.DraftTask, now: float) -> pb.DraftResult | None:
         try:
-            answer = self._worker.submit(router_id, wire.from_draft_task(message), now)
-        except Exception as error:  # noqa: BLE001  # it gets no drafts, at no cost to the questions beside it
-            self._complain("router %s sent a broken question: %r", router_id, error)
+            result = self._worker.submit(router_id, wire.from_draft_task(message), now)
+        except Exception as error:  # noqa: BLE001  # must not affect the other tasks in the batch
+            self._complain("router %s sent a malformed draft task: %r", router_id, error)
             return pb.DraftResult(fence=message.fence, proposal=pb.DraftProposal())
-        return wire.to_draft_result(answer) if answer is not None else None
+        return wire.to_draft_result(result) if result is not None else None
 
     def _wake(self) -> None:
         for lane in self._lanes:
             lane.wake()
 
     def _changed(self) -> None:
-        self._wake()  # drafters are told of sessions
+        self._wake()  # drafters must see opened and closed sessions
 
     def _gone(self, router_id: str, dropped: int) -> None:
         self._changed()
 
 
 def add_to(service: DraftService) -> Callable[[grpc.aio.Server], None]:
-    """What WorkerServer's ``add`` wants."""
+    """Return the ``add`` callback for WorkerServer."""
     return lambda server: add_DraftServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]

@@ -1,11 +1,11 @@
-"""A draft worker from loading to the end: what ``python -m paceline.draft`` runs once it holds its port."""
+"""Loads and runs a draft worker, once ``python -m paceline.draft`` has reserved its port."""
 
 from __future__ import annotations
 
 import uuid
 from functools import partial
 
-from paceline.draft.assembly import assemble, besides, describe
+from paceline.draft.assembly import assemble, background_tasks_of, describe
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
@@ -21,24 +21,24 @@ from paceline.telemetry.provider import both, setup
 from paceline.telemetry.worker_spans import DraftSpans
 
 
-async def serve(config: DraftConfig, place: Reservation, progress: Progress) -> int:
-    """Load and serve until stopped (0) or until a drafter cannot be relied on any more (1).
+async def serve(config: DraftConfig, reservation: Reservation, progress: Progress) -> int:
+    """Load the drafters and serve. Returns 0 after a requested stop, or 1 after a drafter has failed permanently.
 
-    Raises what ``assemble`` raises.
+    Errors from ``assemble`` propagate.
     """
     thread = ComputeThread("engine")
     with loading():
         offered = await thread.run(partial(assemble, config, progress))
     incarnation = uuid.uuid4().hex
     worker = DraftWorker(
-        [each.drafter for each in offered],
+        [entry.drafter for entry in offered],
         default_drafter(config),
         incarnation=incarnation,
         max_sessions=config.max_sessions,
         max_queue=config.max_queue,
         max_draft_tokens=config.max_draft_tokens,
         session_ttl_s=config.session_ttl_s,
-        wait_s=config.hidden.wait_ms / 1e3,
+        feature_wait_s=config.hidden.wait_ms / 1e3,
     )
     tracing = setup(config.telemetry, "draft", incarnation)
     metrics = DraftMetrics(worker) if config.tells_metrics else None
@@ -46,12 +46,12 @@ async def serve(config: DraftConfig, place: Reservation, progress: Progress) -> 
     service = DraftService(
         worker,
         describe(config, offered, incarnation),
-        threads={each.drafter.name: thread for each in offered if each.has_engine},
-        beside=besides(offered),
+        threads={entry.drafter.name: thread for entry in offered if entry.has_engine},
+        background_tasks=background_tasks_of(offered),
         observe=spans if metrics is None else both(spans, metrics.run_ended),
     )
     trust = trust_of(config)
-    server = server_at(place, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
+    server = server_at(reservation, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
     return await serve_until_stopped(
         "draft",
         config,

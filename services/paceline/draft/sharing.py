@@ -1,11 +1,11 @@
-"""Answers that draft workers tell each other, through Redis.
+"""Shares completions between draft workers through Redis.
 
-What a worker learns it puts there, under digests of the prompt and of its longer beginnings; for a prompt that it has
-no answer to, it looks there. So nothing is sent to those who have no use for it, and a worker that starts anew knows
-what was answered before. A key holds tenant and tokenizer: nobody finds what isn't theirs.
+A worker stores each new completion under digests of its prompt and of the prompt's longer prefixes, and looks up
+prompts for which it has none. Nothing is broadcast, and a restarted worker still finds earlier completions. Keys
+include the tenant and the tokenizer, which isolates tenants.
 
-Drafters don't wait for any of this: a session may be a few rounds old when an answer to its prompt comes. What there is
-no room or no time for is dropped.
+Drafters never wait for Redis, so a completion may arrive a few rounds into a session. Work that overflows the queue or
+times out is dropped.
 """
 
 from __future__ import annotations
@@ -26,101 +26,99 @@ from paceline.runtime.complaints import Complaints
 
 log = logging.getLogger(__name__)
 
-WAITING = 256  # answers to tell or to look for, at most
-MOST_TOKENS = 16_384  # of an answer that is told
+MAX_QUEUED_JOBS = 256  # publish and fetch jobs
+MAX_SHARED_TOKENS = 16_384  # longer completions are not published
 
 
-class _Told(NamedTuple):
-    whose: Whose
-    answer: Continuation
+class _PublishJob(NamedTuple):
+    owner: Whose
+    completion: Continuation
 
 
-class _Sought(NamedTuple):
-    whose: Whose
+class _FetchJob(NamedTuple):
+    owner: Whose
     contexts: tuple[bytes, ...]
-    take: Callable[[Continuation], object]
+    on_found: Callable[[Continuation], object]
 
 
 @dataclass(slots=True)
 class SharingCounts:
-    """What became of answers since the start."""
+    """Totals since start-up."""
 
-    told: int = 0
+    published: int = 0
     found: int = 0
-    missed: int = 0  # nobody had answered, or the server didn't
-    dropped: int = 0  # there was too much to do
+    missed: int = 0  # no completion is stored, or Redis did not respond
+    dropped: int = 0  # the queue was full
 
 
-class SharedAnswers:
-    """``drafters.continuation.Others``. Run it on the event loop that ``run`` is awaited on.
+class RedisHistory:
+    """Implements ``drafters.continuation.RemoteHistory``. Jobs execute on the event loop that awaits ``run``.
 
     Args:
-        url: of the server, see ``cache.redis.address``.
-        budget_s: how long the server may take for anything.
-        ttl_s: how long an answer stays there.
+        url: the Redis server; see ``cache.redis.address``.
+        budget_s: timeout of one Redis operation.
+        ttl_s: lifetime of a stored completion.
     """
 
     def __init__(self, url: str, *, budget_s: float, ttl_s: float) -> None:
         self.counts = SharingCounts()
         self._shards = Shards(url, budget_s=budget_s)
-        self._answers = RedisNotes(self._shards, ANSWER, ttl_s=ttl_s)
-        self._waiting: deque[_Told | _Sought] = deque()
+        self._store = RedisNotes(self._shards, ANSWER, ttl_s=ttl_s)
+        self._queue: deque[_PublishJob | _FetchJob] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._work = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._complain = Complaints(log)
 
-    def tell(self, whose: Whose, answer: Continuation) -> None:
-        """See Others."""
-        if len(answer.tokens) <= MOST_TOKENS:
-            self._put(_Told(whose, answer))
+    def publish(self, owner: Whose, completion: Continuation) -> None:
+        if len(completion.tokens) <= MAX_SHARED_TOKENS:
+            self._enqueue(_PublishJob(owner, completion))
 
-    def seek(self, whose: Whose, contexts: tuple[bytes, ...], take: Callable[[Continuation], object]) -> None:
-        """See Others."""
-        self._put(_Sought(whose, contexts, take))
+    def fetch(self, owner: Whose, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]) -> None:
+        self._enqueue(_FetchJob(owner, contexts, on_found))
 
     async def run(self) -> None:
-        """Tell and look, until cancelled."""
+        """Process queued jobs until cancelled."""
         self._loop = asyncio.get_running_loop()
         try:
             await self._shards.start()
             while True:
-                self._work.clear()
-                while self._waiting:
-                    await self._do(self._waiting.popleft())
-                await self._work.wait()
+                self._wakeup.clear()
+                while self._queue:
+                    await self._process(self._queue.popleft())
+                await self._wakeup.wait()
         finally:
             await self._shards.close()
 
     def close(self) -> None:
-        """See Runner: ``run`` lets go of everything."""
+        """Do nothing: ``run`` closes the connections when it is cancelled."""
 
-    def _put(self, job: _Told | _Sought) -> None:
-        if len(self._waiting) >= WAITING:
+    def _enqueue(self, job: _PublishJob | _FetchJob) -> None:
+        if len(self._queue) >= MAX_QUEUED_JOBS:
             self.counts.dropped += 1
             return
-        self._waiting.append(job)
+        self._queue.append(job)
         if self._loop is not None:
-            with suppress(RuntimeError):  # it has ended, and a drafter hasn't yet
-                self._loop.call_soon_threadsafe(self._work.set)
+            with suppress(RuntimeError):  # the loop closed before the drafter's thread stopped
+                self._loop.call_soon_threadsafe(self._wakeup.set)
 
-    async def _do(self, job: _Told | _Sought) -> None:
+    async def _process(self, job: _PublishJob | _FetchJob) -> None:
         try:
-            await (self._tell(job) if isinstance(job, _Told) else self._seek(job))
-        except Exception as error:  # noqa: BLE001  # drafts can do without, and the worker goes on
-            self._complain("an answer could not be shared: %r", error, cause=error)
+            await (self._publish(job) if isinstance(job, _PublishJob) else self._fetch(job))
+        except Exception as error:  # noqa: BLE001  # sharing is best effort
+            self._complain("failed to share a completion through Redis: %r", error, cause=error)
 
-    async def _tell(self, job: _Told) -> None:
-        record = job.answer.pack()
-        keys = map(job.whose.key_of, job.answer.contexts)
-        self.counts.told += await self._answers.keep({key: seal(key, [record]) for key in keys})
+    async def _publish(self, job: _PublishJob) -> None:
+        record = job.completion.pack()
+        keys = map(job.owner.key_of, job.completion.contexts)
+        self.counts.published += await self._store.keep({key: seal(key, [record]) for key in keys})
 
-    async def _seek(self, job: _Sought) -> None:
-        keys = list(map(job.whose.key_of, job.contexts))
-        for key, record in zip(keys, await self._answers.find(keys), strict=True):
+    async def _fetch(self, job: _FetchJob) -> None:
+        keys = list(map(job.owner.key_of, job.contexts))
+        for key, record in zip(keys, await self._store.find(keys), strict=True):
             with suppress(Damaged):
-                answer = None if record is None else Continuation.unpack(bytes(unseal(key, record)))
-                if answer is not None:
-                    job.take(answer)
+                completion = None if record is None else Continuation.unpack(bytes(unseal(key, record)))
+                if completion is not None:
+                    job.on_found(completion)
                     self.counts.found += 1
                     return
         self.counts.missed += 1

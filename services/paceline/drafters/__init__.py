@@ -1,1 +1,1 @@
-"""drafters"""
+"""Drafters propose the tokens that the target verifies. ``interface`` defines their protocols."""

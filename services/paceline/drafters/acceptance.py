@@ -12,7 +12,7 @@ import math
 from collections.abc import Sequence
 
 PRIOR_WEIGHT = 12.0  # tokens
-MEMORY = 400.0  # tokens per bucket
+WINDOW_TOKENS = 400.0  # effective averaging window, in tokens per bucket
 SESSION_DECAY = 0.99  # of all counts, per new session: a drafter that stopped being used is eventually tried again
 OFFSET_LEARNING_RATE = 0.15
 OFFSET_DECAY = 1 - 1 / 128  # per round
@@ -30,8 +30,8 @@ class AcceptanceTable:
         return (self._accepted[bucket] + PRIOR_WEIGHT * self._priors[bucket]) / (self._seen[bucket] + PRIOR_WEIGHT)
 
     def add(self, bucket: int, *, accepted: bool) -> None:
-        self._accepted[bucket] += accepted - self._accepted[bucket] / MEMORY
-        self._seen[bucket] += 1 - self._seen[bucket] / MEMORY
+        self._accepted[bucket] += accepted - self._accepted[bucket] / WINDOW_TOKENS
+        self._seen[bucket] += 1 - self._seen[bucket] / WINDOW_TOKENS
 
     def new_session(self) -> SessionAcceptance:
         self._accepted = [count * SESSION_DECAY for count in self._accepted]
@@ -57,7 +57,8 @@ class SessionAcceptance:
             self._table.add(bucket, accepted=accepted)
             if not accepted:
                 break
-        self._base_len, self._drafts = base_len, []
+        self._base_len = base_len
+        self._drafts = []
 
     def add(self, token: int, bucket: int) -> float:
         """Record this round's next draft token. Returns its probability of acceptance if all before it are accepted."""

@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 
 from paceline.drafters.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.drafters.interface import (
-    Ask,
     Drafter,
+    DraftRequest,
     DraftSession,
     FeatureDrafter,
     Features,
@@ -34,7 +34,7 @@ _MATCH_PRIORS = (0.3, 0.45, 0.55, 0.7, 0.8, 0.92)
 @dataclass(slots=True)
 class _Session:
     session: DraftSession
-    acceptance: tuple[SessionAcceptance, ...]  # of each lookup
+    acceptance: tuple[SessionAcceptance, ...]  # one per lookup
 
 
 @dataclass(slots=True)
@@ -47,24 +47,25 @@ class _Guess:
 
 
 class ChoiceDrafter:
-    """See SharedDrafter: sessions that name the model are served by the model alone.
+    """A SharedDrafter: sessions that select the model by name bypass the lookups.
 
     Args:
-        model: reports confidences, and is driven by this drafter alone. None chooses among the lookups.
+        model: must report confidences, and is used by this drafter only. With None, only the lookups compete.
         lookups: at least one.
     """
 
     name = NAME
 
     def __init__(self, model: Drafter | None, *lookups: LookupDrafter) -> None:
-        assert lookups, "nothing to choose from"
-        self._model, self._lookups = model, lookups
+        assert lookups, "at least one lookup drafter is required"
+        self._model = model
+        self._lookups = lookups
         self._prefiller = model if isinstance(model, PrefillingDrafter) else None
         self._tables = tuple(AcceptanceTable(_MATCH_PRIORS) for _ in lookups)
         self._sessions: dict[str, _Session] = {}
         self.model_id = (model or lookups[0]).model_id
         self.needs_features = model is not None and model.needs_features
-        self.others = {} if model is None else {model.name: model.model_id}
+        self.extra_names = {} if model is None else {model.name: model.model_id}
 
     @property
     def prefill_pending(self) -> bool:
@@ -96,29 +97,34 @@ class ChoiceDrafter:
             for lookup in self._lookups:
                 lookup.close(session_id)
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
-        own = [ask for ask in asks if ask.session_id in self._sessions]
-        looked_up = zip(own, *(lookup.look_up(own) for lookup in self._lookups), strict=True)
-        guesses = {ask.session_id: self._best_guess(ask, found) for ask, *found in looked_up}
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        auto_requests = [request for request in requests if request.session_id in self._sessions]
+        looked_up = zip(auto_requests, *(lookup.look_up(auto_requests) for lookup in self._lookups), strict=True)
+        guesses = {request.session_id: self._best_guess(request, found) for request, *found in looked_up}
         if self._model is None:
             return [guess.proposal.prefix(guess.length) for guess in guesses.values()]
-        drafts = self._model.propose([_with_hint(ask, guesses.get(ask.session_id)) for ask in asks])
-        return [_better(ask, draft, guesses.get(ask.session_id)) for ask, draft in zip(asks, drafts, strict=True)]
+        drafts = self._model.propose([_with_hint(request, guesses.get(request.session_id)) for request in requests])
+        return [
+            _better(request, draft, guesses.get(request.session_id))
+            for request, draft in zip(requests, drafts, strict=True)
+        ]
 
-    def _best_guess(self, ask: Ask, found: Sequence[Lookup]) -> _Guess:
-        state = self._sessions[ask.session_id]
+    def _best_guess(self, request: DraftRequest, found: Sequence[Lookup]) -> _Guess:
+        state = self._sessions[request.session_id]
         guesses = []
         for lookup, acceptance in zip(found, state.acceptance, strict=True):
-            acceptance.begin_round(state.session.tokens, ask.base_len)
+            acceptance.begin_round(state.session.tokens, request.base_len)
             # Every accepted token makes the match one longer.
-            matches = enumerate(lookup.proposal.tokens, lookup.matched)
+            matches = enumerate(lookup.proposal.tokens, lookup.match_len)
             confidence = tuple(acceptance.add(token, bisect_right(_MATCH_EDGES, length)) for length, token in matches)
-            guesses.append(_Guess(replace(lookup.proposal, confidence=confidence), *ask.prices.best_prefix(confidence)))
+            guesses.append(
+                _Guess(replace(lookup.proposal, confidence=confidence), *request.prices.best_prefix(confidence))
+            )
         return max(guesses, key=lambda guess: guess.gain)
 
 
 class FeatureChoiceDrafter(ChoiceDrafter):
-    """See FeatureDrafter: the model reads the target's hidden states. Where they are missing, lookups go on."""
+    """``auto`` over a FeatureDrafter. Lookups keep drafting while features are missing."""
 
     def __init__(self, model: FeatureDrafter, *lookups: LookupDrafter) -> None:
         super().__init__(model, *lookups)
@@ -126,38 +132,34 @@ class FeatureChoiceDrafter(ChoiceDrafter):
 
     @property
     def projector(self) -> str:
-        """See FeatureDrafter."""
         return self._features.projector
 
     @property
     def feature_width(self) -> int:
-        """See FeatureDrafter."""
         return self._features.feature_width
 
     def feed(self, features: Sequence[Features]) -> None:
-        """See FeatureDrafter."""
         self._features.feed(features)
 
-    def forgotten(self) -> frozenset[str]:
-        """See FeatureDrafter."""
-        return self._features.forgotten()
+    def take_evicted(self) -> frozenset[str]:
+        return self._features.take_evicted()
 
 
-def chooser(model: Drafter | None, *lookups: LookupDrafter) -> ChoiceDrafter:
-    """The drafter ``auto`` over a model's drafter, of whichever kind that is."""
+def create_auto_drafter(model: Drafter | None, *lookups: LookupDrafter) -> ChoiceDrafter:
+    """Create the ``auto`` drafter that suits the model drafter's type."""
     if isinstance(model, FeatureDrafter):
         return FeatureChoiceDrafter(model, *lookups)
     return ChoiceDrafter(model, *lookups)
 
 
-def _with_hint(ask: Ask, guess: _Guess | None) -> Ask:
+def _with_hint(request: DraftRequest, guess: _Guess | None) -> DraftRequest:
     if guess is None or not guess.proposal.tokens:
-        return ask
-    return replace(ask, hint=guess.proposal.tokens, alternative_gain=guess.gain)
+        return request
+    return replace(request, hint=guess.proposal.tokens, alternative_gain=guess.gain)
 
 
-def _better(ask: Ask, draft: Proposal, guess: _Guess | None) -> Proposal:
+def _better(request: DraftRequest, draft: Proposal, guess: _Guess | None) -> Proposal:
     # A draft drawn for rejection sampling must be verified whatever its tokens are.
-    if guess is None or draft.distributions or ask.prices.best_prefix(draft.confidence)[1] >= guess.gain:
+    if guess is None or draft.distributions or request.prices.best_prefix(draft.confidence)[1] >= guess.gain:
         return draft
     return guess.proposal.prefix(guess.length)

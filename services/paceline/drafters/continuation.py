@@ -1,17 +1,16 @@
-"""The continuation drafter: what was answered before to the same question, or to one like it.
+"""The continuation drafter: drafts from the tenant's earlier completions of the same or a similar prompt.
 
-A session begins at the answer to the longest beginning its prompt shares with an earlier one, and follows that answer
-as long as they agree. Where it leaves it, it goes on wherever the last tokens came before in any answer of the tenant,
-or near the place it left: a name was exchanged, and the text around it is the same. Text that was never written before
-finds a few of its tokens everywhere, so as many tokens are drafted as agree before them, and more only on **credit**:
-tokens that agreed while it followed.
+A session starts at the completion whose prompt shares the longest prefix with its own, and follows it while they match.
+After a mismatch it resumes wherever its last tokens occur in any of the tenant's completions, or near the mismatch, as
+when only a name differs. New text has short matches everywhere, so a draft is only as long as the match before it, plus
+**credit** earned by tokens that matched earlier.
 
-Answers are learnt when their session ends, prompts never: whoever drafts with n-grams finds those anyway, and every
-turn of a long chat would hold all turns before it again. So what a session costs here follows from its answer alone.
+Completions are stored when their session ends. Prompts are not: the ngram drafter covers them, and each turn of a chat
+would store all earlier turns again. A session's memory cost therefore depends only on its completion.
 
-**Rejection mode** takes a draft to know nothing of the noise it is judged by (DESIGN.md, section 3). An answer does, if
-it was drawn under the same seed. So a session that rejects gets no drafts while an answer with its own noise is held,
-and only answers that no draft had a part in are learnt: neither those of rejection mode nor relaxed ones.
+**Rejection mode** requires drafts to be independent of the noise that verifies them (docs/design/drafters.md), which a
+completion sampled with the same seed is not. Such a session gets no drafts while a completion with its own noise is
+stored. Completions that drafts influenced (rejection mode, relaxed acceptance) are never stored.
 """
 
 from __future__ import annotations
@@ -26,185 +25,197 @@ from functools import partial
 from typing import Protocol
 
 from paceline.cache.continuations import TAIL_TOKENS, Continuation, Whose, contexts_of, noise_of
-from paceline.drafters.interface import Ask, DraftSession, Lookup
-from paceline.drafters.passages import GRAM, Passages
+from paceline.drafters.completion_index import NGRAM_SIZE, CompletionIndex
+from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.nouns.messages import Proposal, SparseDistribution
 from paceline.nouns.params import SamplingParams
 
 NAME = "continuation"
-TENANT_TOKENS = 262_144
-TENANTS = 32
+TOKENS_PER_TENANT = 262_144
+MAX_TENANTS = 32
 TTL_S = 86_400.0
-LEAST_TOKENS = 8  # of an answer worth keeping
-SURE = 16  # tokens that agree where a session follows an answer, so that no other is looked for
-MOST_CREDIT = 32
-STRAY_DRAFTS = 3  # where hardly anything agrees just now
+MIN_COMPLETION_TOKENS = 8  # shorter completions are not stored
+CONFIDENT_MATCH_TOKENS = 16  # a match this long is followed without searching for a better one
+MAX_CREDIT = 32
+MAX_WEAK_MATCH_DRAFTS = 3  # draft length limit while the current match is shorter than NGRAM_SIZE
 
 
-class Others(Protocol):
-    """Other workers' memories. Any thread may call; nothing blocks, and whatever fails is not said."""
+class RemoteHistory(Protocol):
+    """Completions shared between workers. Thread-safe and non-blocking; failures are silent."""
 
-    def tell(self, whose: Whose, answer: Continuation) -> None:
-        """An answer was learnt here."""
+    def publish(self, owner: Whose, completion: Continuation) -> None:
+        """Offer a new completion to other workers."""
         ...
 
-    def seek(self, whose: Whose, contexts: tuple[bytes, ...], take: Callable[[Continuation], object]) -> None:
-        """Have ``take`` called, in any thread, with an answer to the longest of these contexts that they know."""
+    def fetch(self, owner: Whose, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]) -> None:
+        """Call ``on_found``, from any thread, with a completion of the longest known context, if there is one."""
         ...
 
 
-class AnswerHistory:
-    """The answers of all tenants, each to itself. Any thread may use it.
+class CompletionHistory:
+    """Earlier completions, isolated by tenant. Thread-safe.
 
     Args:
-        tokens: held for each tenant.
-        tenants: held at once; the one heard of least recently is forgotten first.
-        ttl_s: for which an answer is held.
-        without: tenants whose answers are neither kept nor drafted from.
-        others: those of other workers; None if there are none.
+        max_tenants: beyond this, the least recently used tenant is evicted.
+        ttl_s: lifetime of a completion.
+        excluded_tenants: their completions are neither stored nor used for drafts.
+        remote: other workers' completions, if they are shared.
         clock: monotonic seconds.
     """
 
     def __init__(
         self,
         *,
-        tokens: int = TENANT_TOKENS,
-        tenants: int = TENANTS,
+        tokens_per_tenant: int = TOKENS_PER_TENANT,
+        max_tenants: int = MAX_TENANTS,
         ttl_s: float = TTL_S,
-        without: Collection[str] = (),
-        others: Others | None = None,
+        excluded_tenants: Collection[str] = (),
+        remote: RemoteHistory | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._tokens, self._most, self._ttl_s, self._without = tokens, tenants, ttl_s, frozenset(without)
-        self._others, self._clock = others, clock
-        self._tenants: OrderedDict[str, Passages] = OrderedDict()  # least recently heard of first
-        self._lock = threading.Lock()  # for whoever writes
+        self._tokens_per_tenant = tokens_per_tenant
+        self._max_tenants = max_tenants
+        self._ttl_s = ttl_s
+        self._excluded_tenants = frozenset(excluded_tenants)
+        self._remote = remote
+        self._clock = clock
+        self._tenants: OrderedDict[str, CompletionIndex] = OrderedDict()  # least recently used first
+        self._lock = threading.Lock()  # serialises writers
 
-    def of(self, tenant: str) -> Passages | None:
-        """A tenant's answers, without those that have expired; None if it wants none kept."""
+    def for_tenant(self, tenant: str) -> CompletionIndex | None:
+        """Return a tenant's unexpired completions, or None if the tenant is excluded."""
         with self._lock:
-            return self._of(tenant)
+            return self._get_index(tenant)
 
-    def learn(self, whose: Whose, answer: Continuation) -> None:
-        """Keep an answer, and tell others if it is new."""
-        if self._keep(whose.tenant, answer) and self._others is not None:
-            self._others.tell(whose, answer)
+    def add(self, owner: Whose, completion: Continuation) -> None:
+        """Store a completion, and publish it if it is new."""
+        if self._store(owner.tenant, completion) and self._remote is not None:
+            self._remote.publish(owner, completion)
 
-    def seek(self, whose: Whose, contexts: tuple[bytes, ...]) -> None:
-        """Keep what others answered to a prompt, or to what it begins with, as soon as it comes."""
-        if self._others is not None:
-            self._others.seek(whose, contexts, partial(self._keep, whose.tenant))
+    def fetch(self, owner: Whose, contexts: tuple[bytes, ...]) -> None:
+        """Fetch a remote completion of a prompt or its prefix in the background, and store it."""
+        if self._remote is not None:
+            self._remote.fetch(owner, contexts, partial(self._store, owner.tenant))
 
-    def _keep(self, tenant: str, answer: Continuation) -> bool:
+    def _store(self, tenant: str, completion: Continuation) -> bool:
         with self._lock:
-            passages = self._of(tenant)
-            return passages is not None and passages.keep(answer, self._clock())
+            index = self._get_index(tenant)
+            return index is not None and index.add(completion, self._clock())
 
-    def _of(self, tenant: str) -> Passages | None:
-        if tenant in self._without:
+    def _get_index(self, tenant: str) -> CompletionIndex | None:
+        if tenant in self._excluded_tenants:
             return None
-        passages = self._tenants.get(tenant)
-        if passages is None:
-            passages = self._tenants[tenant] = Passages(self._tokens)
-            if len(self._tenants) > self._most:
+        index = self._tenants.get(tenant)
+        if index is None:
+            index = self._tenants[tenant] = CompletionIndex(self._tokens_per_tenant)
+            if len(self._tenants) > self._max_tenants:
                 self._tenants.popitem(last=False)
         self._tenants.move_to_end(tenant)
-        for each in self._tenants.values():  # nobody else may come to forget those of a tenant who has left
-            each.forget(self._clock() - self._ttl_s)
-        return passages
+        for tenant_index in self._tenants.values():  # nothing else expires an inactive tenant's completions
+            tenant_index.expire(self._clock() - self._ttl_s)
+        return index
 
 
 @dataclass(slots=True)
-class _Following:
-    """A session, and the answer it follows: ``place`` is where that stood when the text had ``length`` tokens."""
+class _Cursor:
+    """A session's cursor in the index: ``position`` corresponds to the session's first ``length`` tokens."""
 
     session: DraftSession
     contexts: tuple[bytes, ...]
-    passages: Passages
-    place: int
+    index: CompletionIndex
+    position: int
     length: int
-    credit: int  # tokens it may write without agreeing before it follows no longer
+    credit: int  # mismatched tokens tolerated before the completion is abandoned
 
-    def knows_noise(self) -> bool:
-        """Whether an answer is held that was drawn with the noise that this session's drafts are judged by."""
-        return self.session.sampling.rejects and self.passages.drawn_with(_noise(self.session))
+    def has_same_noise(self) -> bool:
+        """Whether a stored completion was sampled with the noise that verifies this session's drafts."""
+        return self.session.sampling.rejects and self.index.has_noise(_noise(self.session))
 
-    def look_up(self, length: int, count: int) -> tuple[tuple[int, ...], int]:
-        """At most ``count`` tokens after the first ``length``, and how many before them are the same."""
-        text, passages, new = self.session.tokens, self.passages, length - self.length
-        place = self.place + new if self.place else 0
-        same = passages.agreement(text, length, place)
-        self.credit = min(MOST_CREDIT, self.credit + min(same, new)) if same else max(0, self.credit - new)
-        if same < SURE:
-            other, more = passages.find(text, length)
-            if more > max(same, self.credit // 4):  # the better it followed, the more another must agree
-                place, same = other, more
-        trusted = same + self.credit
-        if same < GRAM:
-            trusted = min(self.credit, STRAY_DRAFTS)
-            place = passages.near(place, text[length - 1]) if trusted and place else 0
-            if not passages.agreement(text, length, place):  # within a name or a number, which may well go on
-                trusted = 0
-        self.place, self.length = place, length
-        return passages.after(place, min(count, trusted)), same
+    def look_up(self, length: int, max_tokens: int) -> tuple[tuple[int, ...], int]:
+        """Return up to ``max_tokens`` drafts after the first ``length`` tokens, and the match length."""
+        text = self.session.tokens
+        index = self.index
+        num_new = length - self.length
+        position = self.position + num_new if self.position else 0
+        match_len = index.match_length(text, length, position)
+        self.credit = (
+            min(MAX_CREDIT, self.credit + min(match_len, num_new)) if match_len else max(0, self.credit - num_new)
+        )
+        if match_len < CONFIDENT_MATCH_TOKENS:
+            candidate, candidate_len = index.find(text, length)
+            if candidate_len > max(match_len, self.credit // 4):  # more credit requires a longer match to switch
+                position = candidate
+                match_len = candidate_len
+        max_draft_len = match_len + self.credit
+        if match_len < NGRAM_SIZE:
+            max_draft_len = min(self.credit, MAX_WEAK_MATCH_DRAFTS)
+            position = index.realign(position, text[length - 1]) if max_draft_len and position else 0
+            if not index.match_length(text, length, position):  # probably inside a name or number that continues
+                max_draft_len = 0
+        self.position = position
+        self.length = length
+        return index.tokens_at(position, min(max_tokens, max_draft_len)), match_len
 
 
 class ContinuationDrafter:
-    """Drafts from a memory, and adds to it what its sessions were answered."""
+    """Drafts from a completion history, and adds its sessions' completions to it."""
 
     name = NAME
     model_id = NAME
     needs_features = False
 
-    def __init__(self, memory: AnswerHistory) -> None:
-        self.memory = memory
-        self._sessions: dict[str, _Following | None] = {}  # None: it has opted out
+    def __init__(self, history: CompletionHistory) -> None:
+        self.history = history
+        self._sessions: dict[str, _Cursor | None] = {}  # None if the session opted out
 
     def open(self, session: DraftSession) -> None:
         self.close(session.session_id)
-        passages = self.memory.of(session.tenant) if session.continuations else None
-        following = None
-        if passages is not None:
+        index = self.history.for_tenant(session.tenant) if session.continuations else None
+        cursor = None
+        if index is not None:
             contexts = contexts_of(session.tokens[: session.prompt_len])
-            place = passages.answer_to(contexts)
-            credit = MOST_CREDIT if place else 0
-            if not passages.answer_to(contexts[:1]):
-                self.memory.seek(Whose(session.tenant, session.tokenizer), contexts)
-            following = _Following(session, contexts, passages, place, session.prompt_len, credit)
-        self._sessions[session.session_id] = following
+            position = index.completion_start(contexts)
+            credit = MAX_CREDIT if position else 0
+            if not index.completion_start(contexts[:1]):
+                self.history.fetch(Whose(session.tenant, session.tokenizer), contexts)
+            cursor = _Cursor(session, contexts, index, position, session.prompt_len, credit)
+        self._sessions[session.session_id] = cursor
 
     def close(self, session_id: str) -> None:
-        following = self._sessions.pop(session_id, None)
-        if following is None:
+        cursor = self._sessions.pop(session_id, None)
+        if cursor is None:
             return
-        session = following.session
-        tokens, prompt_len, sampling = session.tokens, session.prompt_len, session.sampling
-        if len(tokens) - prompt_len >= LEAST_TOKENS and _undrafted(sampling):
+        session = cursor.session
+        tokens = session.tokens
+        prompt_len = session.prompt_len
+        sampling = session.sampling
+        if len(tokens) - prompt_len >= MIN_COMPLETION_TOKENS and _is_draft_independent(sampling):
             start = min(prompt_len, TAIL_TOKENS)
-            answer = array("I", tokens[prompt_len - start :])
-            whose = Whose(session.tenant, session.tokenizer)
-            self.memory.learn(whose, Continuation(following.contexts, answer, start, _noise(session)))
+            completion = array("I", tokens[prompt_len - start :])
+            owner = Whose(session.tenant, session.tokenizer)
+            self.history.add(owner, Continuation(cursor.contexts, completion, start, _noise(session)))
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
-        return [found.proposal for found in self.look_up(asks)]
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        return [found.proposal for found in self.look_up(requests)]
 
-    def look_up(self, asks: Sequence[Ask]) -> list[Lookup]:
-        """See LookupDrafter."""
-        return [self._look_up(self._sessions[ask.session_id], ask) for ask in asks]
+    def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
+        return [self._look_up(self._sessions[request.session_id], request) for request in requests]
 
-    def _look_up(self, following: _Following | None, ask: Ask) -> Lookup:
+    def _look_up(self, cursor: _Cursor | None, request: DraftRequest) -> Lookup:
         draft: tuple[int, ...] = ()
-        matched, rejects = 0, following is not None and following.session.sampling.rejects
-        if following is not None and not following.knows_noise():
-            draft, matched = following.look_up(ask.base_len, ask.max_tokens)
-            if following.knows_noise():  # it was learnt meanwhile, in another thread
-                draft, matched = (), 0
-        certain = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if rejects else ()
-        return Lookup(Proposal(draft, self.name, self.model_id, distributions=certain), matched)
+        match_len = 0
+        rejects = cursor is not None and cursor.session.sampling.rejects
+        if cursor is not None and not cursor.has_same_noise():
+            draft, match_len = cursor.look_up(request.base_len, request.max_tokens)
+            if cursor.has_same_noise():  # another thread stored it during the lookup
+                draft = ()
+                match_len = 0
+        one_hot = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if rejects else ()
+        return Lookup(Proposal(draft, self.name, self.model_id, distributions=one_hot), match_len)
 
 
-def _undrafted(sampling: SamplingParams) -> bool:
-    """Whether an answer is the target's own, whatever was drafted."""
+def _is_draft_independent(sampling: SamplingParams) -> bool:
+    """Whether drafts cannot influence the completion."""
     return not sampling.rejects and sampling.relaxed_acceptance is None
 
 

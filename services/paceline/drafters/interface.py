@@ -1,7 +1,7 @@
-"""The drafter seam: K tokens for each of these sessions.
+"""The drafter interface: propose up to K tokens for each session in a batch.
 
-A drafter holds advisory state only: losing all of it costs time, never a token. Its methods are called from one
-thread at a time and may block.
+A drafter's state is advisory: losing it costs time but never changes the output. Its methods are called from one thread
+at a time and may block.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from paceline.rounds.pricing import FREE, Prices
 
 @dataclass(slots=True, eq=False)
 class DraftSession:
-    """A session as a draft worker knows it: an advisory copy of what the target committed.
+    """A draft worker's advisory copy of the tokens that the target has committed.
 
-    ``tokens`` only ever grows, so a drafter may read ``tokens[:base_len]`` while more are appended in another thread.
-    Invariants: 0 < prompt_len <= len(tokens); digest is that of tokens.
+    ``tokens`` is append-only, so a drafter may read ``tokens[:base_len]`` while another thread appends. Invariants: 0 <
+    prompt_len <= len(tokens), and ``digest`` is the digest of ``tokens``.
     """
 
     session_id: str
     lease_epoch: int
     drafter: str
-    tokens: list[int]  # prompt and committed
+    tokens: list[int]  # prompt and committed output
     digest: PrefixDigest
     prompt_len: int
     sampling: SamplingParams
     choice: int
     tenant: str = ""
     continuations: bool = True  # see SpeculationParams
-    tokenizer: str = ""  # of the target, its fingerprint
+    tokenizer: str = ""  # fingerprint of the target's tokenizer
 
     @classmethod
     def opened(cls, opening: SessionOpen, drafter: str) -> DraftSession:
-        """A fresh session for the drafter of that name."""
+        """Create a session from its Open message, for the named drafter."""
         return cls(
             session_id=opening.session_id,
             lease_epoch=opening.lease_epoch,
@@ -55,13 +55,13 @@ class DraftSession:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
-    """At most ``max_tokens`` draft tokens after the first ``base_len`` tokens of an opened session."""
+class DraftRequest:
+    """A request for up to ``max_tokens`` draft tokens after the first ``base_len`` tokens of an open session."""
 
     session_id: str
     base_len: int
     max_tokens: int  # K >= 1
-    budget_s: float = math.inf  # the answer is of no use after this long from the start of the batch
+    budget_s: float = math.inf  # time from the start of the batch until the proposal is useless
     prices: Prices = FREE
     hint: tuple[int, ...] = ()  # a lookup's guess at the same positions
     alternative_gain: float = 0.0  # expected net gain of that guess, in tokens; a model that cannot beat it is not run
@@ -73,20 +73,20 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Features:
-    """Context features of consecutive committed positions of an opened session, as its target sent them."""
+    """Context features of consecutive committed positions of an open session, as sent by its target."""
 
     session_id: str
-    start: int  # position of the first
+    start: int  # position of the first row
     count: int
     data: bytes  # rows back to back, little-endian
-    dtype: str = "bfloat16"  # of a number: one of FEATURE_BYTES
+    dtype: str = "bfloat16"  # a key of FEATURE_BYTES
 
     def __post_init__(self) -> None:
         assert self.start >= 0, self.start
         assert self.count > 0, self.count
 
 
-FEATURE_BYTES = {"bfloat16": 2, "float16": 2, "float32": 4}  # by dtype, of one number
+FEATURE_BYTES = {"bfloat16": 2, "float16": 2, "float32": 4}  # bytes per element
 
 
 class Drafter(Protocol):
@@ -94,51 +94,51 @@ class Drafter(Protocol):
 
     @property
     def name(self) -> str:
-        """What sessions ask for it by."""
+        """The name by which sessions select this drafter."""
         ...
 
     @property
     def model_id(self) -> str:
-        """The model its draft tokens are attributed to."""
+        """The model to which its draft tokens are attributed."""
         ...
 
     @property
     def needs_features(self) -> bool:
-        """Whether it runs on the target's hidden states beside token ids."""
+        """Whether it needs the target's hidden states in addition to token ids."""
         ...
 
     def open(self, session: DraftSession) -> None:
-        """Take a session on. An open one of the same id is replaced; what was computed for it may be reused."""
+        """Open a session, replacing any with the same id. State computed for the old one may be reused."""
         ...
 
     def close(self, session_id: str) -> None:
-        """Forget a session. Unknown ones are ignored."""
+        """Drop a session. Unknown ids are ignored."""
         ...
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
-        """One proposal per ask, in order; possibly empty. Asks name opened sessions, each at most once. Blocks."""
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        """Return one proposal, possibly empty, per request, in order. Requests name distinct open sessions."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """What a lookup found, and how long the text was that it found again: 0 if none."""
+    """A lookup's proposal and the length of the match it is based on (0 if there is none)."""
 
     proposal: Proposal
-    matched: int
+    match_len: int
 
 
 class LookupDrafter(Drafter, Protocol):
-    """A drafter without a model, which costs next to nothing and finds text that was written before."""
+    """A nearly free drafter that copies earlier text instead of running a model."""
 
-    def look_up(self, asks: Sequence[Ask]) -> list[Lookup]:
-        """As ``propose``, and how much each rests on."""
+    def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
+        """Like ``propose``, but also return the match lengths."""
         ...
 
 
 @runtime_checkable
 class PrefillingDrafter(Protocol):
-    """A drafter that reads prompts while no round waits for it, which is mostly during the target's prefill."""
+    """A drafter that prefills prompts while no round is waiting, mostly during the target's own prefill."""
 
     @property
     def prefill_pending(self) -> bool: ...
@@ -154,19 +154,19 @@ class PrefillingDrafter(Protocol):
 
 @runtime_checkable
 class SharedDrafter(Drafter, Protocol):
-    """A drafter that also serves sessions of other names: a DraftSession says by which it was asked for."""
+    """A drafter that serves several names. ``DraftSession.drafter`` is the name that a session selected."""
 
     @property
-    def others(self) -> dict[str, str]:
-        """Those other names, and the model that drafts under each."""
+    def extra_names(self) -> dict[str, str]:
+        """The model id for each name other than ``name``."""
         ...
 
 
 @runtime_checkable
 class FeatureDrafter(Drafter, Protocol):
-    """A drafter that reads the target's hidden states, projected (``needs_features``).
+    """A drafter that reads the target's projected hidden states.
 
-    An ask for a base_len is drafted on the features of positions 0 … base_len - 2; the anchor after them has none yet.
+    A request uses the features of positions 0 … base_len - 2. The anchor token after them has none yet.
     """
 
     @property
@@ -176,13 +176,13 @@ class FeatureDrafter(Drafter, Protocol):
 
     @property
     def feature_width(self) -> int:
-        """Numbers per position."""
+        """The number of elements per position."""
         ...
 
     def feed(self, features: Sequence[Features]) -> None:
-        """Take features in; they go on where a session's ended, or begin it. Others are ignored. Blocks."""
+        """Store features that start or directly continue a session's. Any others are ignored."""
         ...
 
-    def forgotten(self) -> frozenset[str]:
-        """Sessions whose features it had to forget, for want of room, since this was last called."""
+    def take_evicted(self) -> frozenset[str]:
+        """Return the sessions whose features were evicted since the last call."""
         ...

@@ -16,7 +16,7 @@ RESERVE_TOKENS = 64  # reservations grow by multiples of this
 class _Entry:
     session: DraftSession
     computed: list[int]  # tokens whose KV the engine holds, drafts included
-    num_committed: int  # leading ones that are the session's text; they are shared, and cannot be rolled back
+    num_committed: int  # the prefix that matches committed text; it is shared and cannot be rolled back
     num_reserved: int
 
     def continues_as(self, session: DraftSession, base_len: int) -> bool:
@@ -44,8 +44,8 @@ class DraftKvCache:
         """Roll a session back to its text and reserve ``max_len`` positions, evicting any but the ``protected`` ones.
 
         Returns:
-            The tokens already computed, fewer than ``base_len``; the caller appends those it computes. None if there
-            is no room.
+            The tokens already computed, fewer than ``base_len``; the caller appends those it computes. None if the
+            KV cache is full.
         """
         session_id = session.session_id
         if session_id in self._entries and not self._entries[session_id].continues_as(session, base_len):
@@ -70,7 +70,7 @@ class DraftKvCache:
             self._engine.free(session_id)
 
     def discard(self, session_id: str) -> None:
-        """Free a session's pages after a failed step, and keep nothing of them."""
+        """Free a session's pages after a failed step, without adding them to the prefix cache."""
         self._entries.pop(session_id, None)
         self._engine.free(session_id, keep=False)
 
@@ -91,7 +91,8 @@ class DraftKvCache:
 
     def _commit(self, entry: _Entry, limit: int) -> None:
         """Keep and publish the computed tokens that match the session's first ``limit``."""
-        tokens, count = entry.session.tokens, entry.num_committed
+        tokens = entry.session.tokens
+        count = entry.num_committed
         end = min(len(entry.computed), limit)
         while count < end and entry.computed[count] == tokens[count]:
             count += 1

@@ -1,4 +1,4 @@
-"""How far a model drafts: on while the next token's expected gain exceeds its cost (see ``rounds.pricing``).
+"""Draft length policy: continue while the next token's expected gain exceeds its cost (see ``rounds.pricing``).
 
 In rejection mode the length is fixed before anything is drawn, from the session's acceptance rate. A later confidence
 depends on the tokens before it, so stopping by it would let a token influence whether it meets its deadline, and so
@@ -11,7 +11,7 @@ from bisect import bisect_right
 from dataclasses import replace
 
 from paceline.drafters.acceptance import AcceptanceTable, SessionAcceptance
-from paceline.drafters.interface import Ask, DraftSession
+from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.nouns.messages import Proposal
 
 _EDGES = (0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)  # between levels of a model's own confidence
@@ -27,7 +27,7 @@ _RECOVERY_RATE = 1 / 256  # per round, towards the initial shares: a model that 
 
 
 class LengthPolicy:
-    """What one model's confidences have meant, over all sessions."""
+    """Calibrates one model's confidences against acceptance, across all sessions."""
 
     def __init__(self) -> None:
         self._tables = {greedy: AcceptanceTable(_PRIORS) for greedy in (False, True)}
@@ -40,15 +40,17 @@ class DraftLength:
     """Decides the length of one session's drafts. Each round: ``begin``, ``add`` for every token, then ``trim``."""
 
     def __init__(self, session: DraftSession, acceptance: SessionAcceptance) -> None:
-        self._session, self._acceptance = session, acceptance
+        self._session = session
+        self._acceptance = acceptance
         self._rejects = session.sampling.rejects
         self._initial_shares = _ONLY_UNKNOWN if self._rejects else _INITIAL_SHARES
         self._shares = list(self._initial_shares)  # how often each level of confidence occurs
 
-    def begin(self, ask: Ask) -> None:
+    def begin(self, request: DraftRequest) -> None:
         """Learn from the text committed since the last round, and start a new one."""
-        self._acceptance.begin_round(self._session.tokens, ask.base_len)
-        self._ask, self._hint = ask, () if self._rejects else ask.hint
+        self._acceptance.begin_round(self._session.tokens, request.base_len)
+        self._request = request
+        self._hint = () if self._rejects else request.hint
         self._confidences: list[float] = []
         self._survival = 1.0
         shares = zip(self._shares, self._initial_shares, strict=True)
@@ -58,8 +60,8 @@ class DraftLength:
         self._outlook = [(share, self._acceptance.probability(level)) for level, share in enumerate(self._shares)]
 
     def worth_starting(self, max_tokens: int, *, round_s: float = 0.0, token_s: float = 0.0) -> bool:
-        """Whether the model is expected to beat the ask's alternative, given its time per round and per token."""
-        prices = self._ask.prices
+        """Whether the model is expected to beat the request's alternative, given its time per round and per token."""
+        prices = self._request.prices
         mean = sum(share * probability for share, probability in self._outlook)
         gain = -prices.cost(round_s)
         for position in range(max_tokens):
@@ -67,26 +69,27 @@ class DraftLength:
             if marginal <= 0:
                 break
             gain += marginal
-            if gain > self._ask.alternative_gain:
+            if gain > self._request.alternative_gain:
                 return True
         return False
 
     def worth_extending(self, token_s: float) -> bool:
         """Whether one more token is expected to gain more than drafting and verifying it costs."""
-        prices = self._ask.prices
+        prices = self._request.prices
         return not prices.token_s or self._expected_gain(len(self._confidences), self._survival) > prices.cost(token_s)
 
     def block_length(self, max_tokens: int) -> int:
-        """How many tokens to draw where confidences come only with the whole block."""
+        """Return the draft length for a drafter that reports confidences only after a whole block."""
         if not self._rejects:
             return max_tokens
-        return self._ask.prices.best_prefix([self._acceptance.probability(_UNKNOWN)] * max_tokens)[0]
+        return self._request.prices.best_prefix([self._acceptance.probability(_UNKNOWN)] * max_tokens)[0]
 
     def add(self, token: int, confidence: float | None) -> None:
         """Record a drafted token and the model's own confidence, if it has one."""
         level = _UNKNOWN if confidence is None or self._rejects else bisect_right(_EDGES, confidence)
         if level == _UNKNOWN:
-            self._initial_shares, self._shares = _ONLY_UNKNOWN, list(_ONLY_UNKNOWN)
+            self._initial_shares = _ONLY_UNKNOWN
+            self._shares = list(_ONLY_UNKNOWN)
         self._shares[level] += _SHARE_RATE
         lookup = _NO_LOOKUP if not self._hint else _LOOKUP_AGREES if self._hint[0] == token else _LOOKUP_DIFFERS
         self._hint = self._hint[1:] if lookup == _LOOKUP_AGREES else ()
@@ -94,14 +97,14 @@ class DraftLength:
         self._survival *= self._confidences[-1]
 
     def trim(self, proposal: Proposal) -> Proposal:
-        """The tokens that are worth verifying, with calibrated confidences."""
-        if proposal.confidence and not self._ask.prices.token_s:
+        """Keep the tokens that are worth verifying, and attach calibrated confidences."""
+        if proposal.confidence and not self._request.prices.token_s:
             return proposal  # at a fixed K, `paceline eval` measures the calibration of the drafter's own head
-        length, _ = self._ask.prices.best_prefix(self._confidences)
+        length, _ = self._request.prices.best_prefix(self._confidences)
         calibrated = replace(proposal, confidence=tuple(self._confidences))
         return calibrated if self._rejects else calibrated.prefix(length)
 
     def _expected_gain(self, position: int, survival: float) -> float:
         """Net gain of a token not drafted yet. One that turns out unlikely is dropped, and costs no verification."""
-        cost = self._ask.prices.row_cost(position)
+        cost = self._request.prices.row_cost(position)
         return sum(share * gain for share, probability in self._outlook if (gain := survival * probability - cost) > 0)

@@ -1,13 +1,13 @@
-"""The model drafter: a second, smaller model behind the engine seam.
+"""The model drafter: a smaller model behind the engine interface.
 
-It samples with the target's sampler, options and noise coordinates, so at any temperature the two draw the same token
-wherever their distributions mostly agree. Where the options leave no token, a draft ends. In rejection mode it draws
-with noise of its own, from its likeliest tokens, and says from what.
+It uses the target's sampler, options and noise coordinates, so at any temperature both draw the same token wherever
+their distributions mostly agree. A draft ends where the options allow no token. In rejection mode it samples from its
+top tokens with independent noise, and returns the distributions.
 
 A call runs at most K engine steps, one per draft position, for all sessions at once; each session stops when another
-token would not pay (``length``). Prompts are prefilled in chunks between calls, starting from the engine's prefix
-cache. A session that is slightly behind catches up inside the draft steps. One that is far behind gets no drafts until
-its prefill is done, unless its request fixes K.
+token is not worth its cost (``length``). Prompts are prefilled in chunks between calls, starting from the engine's
+prefix cache. A session that is slightly behind catches up inside the draft steps. One that is far behind gets no drafts
+until its prefill is done, unless its request fixes K.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
-from paceline.drafters.interface import Ask, DraftSession
+from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.kv_cache import DraftKvCache
 from paceline.drafters.length import DraftLength, LengthPolicy
-from paceline.drafters.pace import Pace
 from paceline.drafters.shaping import DraftShaping
+from paceline.drafters.step_budget import StepBudget
 from paceline.engine import isolation
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
@@ -35,7 +35,7 @@ from paceline.sampling.shaping import Shaping
 log = logging.getLogger(__name__)
 
 STEP_TOKENS = 128
-PREFILL_DEADLINE_SHARE = 0.25  # of a draft deadline that one prefill chunk may hold up other sessions' rounds
+PREFILL_DEADLINE_SHARE = 0.25  # share of a draft deadline by which one prefill chunk may delay other sessions
 MIN_PREFILL_TOKENS = 8
 MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the prefill
 
@@ -44,22 +44,22 @@ MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the p
 class _State:
     session: DraftSession
     length: DraftLength
-    shaping: Shaping | None = None  # after ``session.tokens`` up to where the last ask stood
-    broken: Exception | None = None  # what went wrong with it: there are no more drafts under this lease
+    shaping: Shaping | None = None  # state at the last request's ``base_len``
+    error: Exception | None = None  # once set, the session gets no more drafts under this lease
 
 
 @dataclass(slots=True)
 class _Run:
-    """One ask in progress."""
+    """One draft request in progress."""
 
     state: _State
     sequence: DraftSequence
     computed: list[int]  # see DraftKvCache.prepare
     max_tokens: int
-    ends: frozenset[int]  # tokens after which nothing follows
+    ends: frozenset[int]  # tokens that end the draft
     drafts: list[int] = field(default_factory=list)
     stopped: bool = False
-    distributions: list[SparseDistribution] = field(default_factory=list)  # rejection mode: of each draft
+    distributions: list[SparseDistribution] = field(default_factory=list)  # one per draft, in rejection mode
 
     @property
     def active(self) -> bool:
@@ -69,8 +69,9 @@ class _Run:
     def needs_full_sampler(self) -> bool:
         return self.state.shaping is not None or self.sequence.sampling.rejects
 
-    def piece(self, rows: int) -> Slice:
-        sequence, shaping = self.sequence, self.state.shaping
+    def next_slice(self, rows: int) -> Slice:
+        sequence = self.sequence
+        shaping = self.state.shaping
         samples = self.active and rows >= len(sequence.pending)
         return Slice(
             session_id=sequence.session_id,
@@ -85,20 +86,21 @@ class _Run:
             confidence=samples and not sequence.sampling.rejects,
         )
 
-    def take(self, piece: Slice, result: SliceResult) -> None:
+    def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
         if result.error is not None:
-            self.state.broken, self.stopped = result.error, True
+            self.state.error = result.error
+            self.stopped = True
             return
-        self.advance(len(piece.tokens))
+        self.advance(len(step_slice.tokens))
         self.distributions.extend(result.distributions)
         if NOTHING in result.samples:
             self.stopped = True
         elif result.samples:
             self.append(result.samples[0], result.confidence)
-            self.force()
+            self.append_forced()
 
     def advance(self, rows: int) -> None:
-        """The engine has computed this many pending tokens."""
+        """Mark the first ``rows`` pending tokens as computed."""
         self.computed += self.sequence.pending[:rows]
         del self.sequence.pending[:rows]
         self.sequence.start += rows
@@ -109,10 +111,10 @@ class _Run:
         self.state.length.add(token, confidence)
         self.stopped = token in self.ends
 
-    def force(self) -> None:
-        """Draft what the grammar leaves no choice about: the model need not be asked, it would say the same.
+    def append_forced(self) -> None:
+        """Append the tokens that the grammar forces, without running the model.
 
-        Not in rejection mode, where a draft comes with what it was drawn from.
+        Skipped in rejection mode, where every draft needs its distribution.
         """
         shaping = self.state.shaping
         if shaping is not None and self.active and not self.sequence.sampling.rejects:
@@ -125,14 +127,12 @@ class _Run:
 
 
 class ModelDrafter:
-    """Drafts with a model.
-
-    The model must read the target's tokens: routers compare vocabularies before they pair the two.
+    """Drafts with a model that shares the target's vocabulary, which routers check before pairing the two.
 
     Args:
-        engine: driven by this drafter alone.
-        grammars: compiles them, so that drafts agree with a target that follows one.
-        step_tokens: rows of one step at most.
+        engine: used by this drafter only.
+        grammars: the grammar compiler, so that drafts obey the same constraints as the target.
+        step_tokens: the maximum number of rows per step.
     """
 
     name = "model"
@@ -142,14 +142,14 @@ class ModelDrafter:
         self._engine = engine
         self._info = engine.info
         self._shaping = DraftShaping(vocab_size=self._info.vocab_size, eos=self._info.eos_token_ids, grammars=grammars)
-        self._pace = Pace(engine.cost_curve(), step_tokens)
+        self._step_budget = StepBudget(engine.cost_curve(), step_tokens)
         self._stepper = engine.draft_stepper(step_tokens) if isinstance(engine, DraftEngine) else None
         self._cache = DraftKvCache(engine)
         self._lengths = LengthPolicy()
         self._states: dict[str, _State] = {}
         self._prefill_queue: dict[str, _State] = {}
         self._prefill_budget_s = math.inf
-        self._steps = 0
+        self._num_steps = 0
         self._complain = Complaints(log)
 
     @property
@@ -167,23 +167,23 @@ class ModelDrafter:
 
     @property
     def prefill_pending(self) -> bool:
-        """See PrefillingDrafter."""
         return bool(self._prefill_queue)
 
     def is_prefilling(self, session_id: str) -> bool:
-        """See PrefillingDrafter."""
         return session_id in self._prefill_queue
 
     def prefill(self) -> None:
-        """See PrefillingDrafter. Sessions take turns, so that a long prompt does not hold up a short one."""
+        """Prefill one chunk, round-robin across sessions so that a long prompt does not block a short one."""
         budget_s = self._prefill_budget_s if len(self._states) > 1 else math.inf
-        rows = max(MIN_PREFILL_TOKENS, self._pace.rows(budget_s, 1, 1))
-        runs, taken, num_pending = [], [], 0
+        rows = max(MIN_PREFILL_TOKENS, self._step_budget.rows(budget_s, 1, 1))
+        runs = []
+        visited = []
+        num_pending = 0
         try:
             for session_id, state in self._prefill_queue.items():
                 if num_pending >= rows:
                     break
-                taken.append(session_id)
+                visited.append(session_id)
                 # Work done in advance never evicts another session.
                 if run := self._prepare(state, len(state.session.tokens), 0, protected=self._states):
                     runs.append(run)
@@ -192,26 +192,26 @@ class ModelDrafter:
                 with self._discarding_failures(runs):
                     self._engine_step(runs, rows)
         finally:
-            for session_id in taken:
+            for session_id in visited:
                 del self._prefill_queue[session_id]
         for run in runs:
             if run.sequence.pending and not run.stopped:
                 self._prefill_queue[run.sequence.session_id] = run.state
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
-        """See Drafter. A session that breaks the engine's steps has no more drafts under this lease.
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        """Draft for a batch. A session that makes a step fail gets no more drafts under its lease.
 
-        Raises whatever the engine raises if it is broken itself, after discarding the KV cache of these sessions.
+        If the engine itself fails, the batch's KV cache is discarded and the exception propagates.
         """
-        budget_s = self._pace.budget_s(ask.budget_s for ask in asks)
+        budget_s = self._step_budget.budget_s(request.budget_s for request in requests)
         self._prefill_budget_s = PREFILL_DEADLINE_SHARE * budget_s
-        batch = {ask.session_id for ask in asks}
-        runs = [self._begin(ask, batch) if ask.budget_s >= budget_s else None for ask in asks]
+        batch = {request.session_id for request in requests}
+        runs = [self._begin(request, batch) if request.budget_s >= budget_s else None for request in requests]
         started = [run for run in runs if run is not None]
-        if not any(ask.budget_s >= budget_s for ask in asks):
-            self._pace.refuse()
+        if not any(request.budget_s >= budget_s for request in requests):
+            self._step_budget.refuse()
         elif not started:
-            self._pace.skip()
+            self._step_budget.skip()
         with self._discarding_failures(started):
             self._draft(started, budget_s)
         empty = Proposal((), self.name, self.model_id)
@@ -226,36 +226,38 @@ class ModelDrafter:
                 self._cache.discard(run.sequence.session_id)
             raise
         for run in runs:
-            if run.state.broken is not None:
-                name, cause = run.sequence.session_id, run.state.broken
+            if run.state.error is not None:
+                name = run.sequence.session_id
+                cause = run.state.error
                 self._cache.discard(name)
-                self._complain("session %s broke the draft model's step by itself: %r", name, cause, cause=cause)
+                self._complain("draft model step failed for session %s: %r", name, cause, cause=cause)
 
-    def _begin(self, ask: Ask, batch: Collection[str]) -> _Run | None:
-        """None if the session gets no drafts in this round."""
-        state = self._states[ask.session_id]
-        state.length.begin(ask)
-        if not state.length.worth_starting(ask.max_tokens, token_s=self._pace.per_row_s(len(batch))):
+    def _begin(self, request: DraftRequest, batch: Collection[str]) -> _Run | None:
+        """Start a run, or return None if the session gets no drafts in this round."""
+        state = self._states[request.session_id]
+        state.length.begin(request)
+        if not state.length.worth_starting(request.max_tokens, token_s=self._step_budget.per_row_s(len(batch))):
             return None
-        run = self._prepare(state, ask.base_len, ask.max_tokens, protected=batch)
+        run = self._prepare(state, request.base_len, request.max_tokens, protected=batch)
         if run is None:
             return None
         if len(run.sequence.pending) <= MAX_CATCH_UP_TOKENS:
-            self._prefill_queue.pop(ask.session_id, None)
+            self._prefill_queue.pop(request.session_id, None)
         else:
-            self._prefill_queue[ask.session_id] = state
-            if ask.prices.token_s:
+            self._prefill_queue[request.session_id] = state
+            if request.prices.token_s:
                 return None
-        state.shaping = self._shaping.at(state.session, state.shaping, ask.base_len)
-        run.force()
+        state.shaping = self._shaping.at(state.session, state.shaping, request.base_len)
+        run.append_forced()
         return run
 
     def _prepare(self, state: _State, base_len: int, max_tokens: int, *, protected: Collection[str]) -> _Run | None:
-        """None if the model cannot read the text, or has no room for it."""
-        session, room = state.session, self._info.context_length - base_len
-        if state.broken is not None or room <= 0:
+        """Return None if the session has failed, exceeds the context or vocabulary, or does not fit the KV cache."""
+        session = state.session
+        remaining_context = self._info.context_length - base_len
+        if state.error is not None or remaining_context <= 0:
             return None
-        max_tokens = min(max_tokens, room)
+        max_tokens = min(max_tokens, remaining_context)
         computed = self._cache.prepare(session, base_len, base_len + max_tokens, protected)
         if computed is None:
             return None
@@ -278,32 +280,32 @@ class ModelDrafter:
         # Sessions that are up to date go first, and must not wait for those catching up.
         active = sorted(runs, key=lambda run: len(run.sequence.pending))
         for step in range(steps):
-            token_s = self._pace.per_row_s(len(active))
+            token_s = self._step_budget.per_row_s(len(active))
             active = [run for run in active if run.active and run.state.length.worth_extending(token_s)]
             if not active:
                 return
             pending = [len(run.sequence.pending) for run in active]
-            urgent = sum(min(count, 1 + steps) for count in pending)
-            rows = min(sum(pending), self._pace.rows(budget_s, steps - step, urgent))
+            urgent_rows = sum(min(count, 1 + steps) for count in pending)
+            rows = min(sum(pending), self._step_budget.rows(budget_s, steps - step, urgent_rows))
             if not rows:
                 return
             fits = rows == sum(pending)
             duration_s = _fast_step(stepper, active) if stepper and fits else self._engine_step(active, rows)
-            self._pace.observe(rows, duration_s)
+            self._step_budget.observe(rows, duration_s)
             budget_s -= duration_s
 
     def _engine_step(self, runs: Sequence[_Run], rows: int) -> float:
-        """One general step of at most ``rows`` rows. Returns its duration in seconds."""
-        pieces: list[tuple[_Run, Slice]] = []
+        """Run one general step of at most ``rows`` rows and return its duration in seconds."""
+        slices: list[tuple[_Run, Slice]] = []
         for run in runs:
             if rows:
-                piece = run.piece(rows)
-                pieces.append((run, piece))
-                rows -= len(piece.tokens)
-        self._steps += 1
-        result = isolation.step(self._engine, StepPlan(self._steps, tuple(piece for _, piece in pieces)))
-        for (run, piece), drawn in zip(pieces, result.by_slice(), strict=True):
-            run.take(piece, drawn)
+                step_slice = run.next_slice(rows)
+                slices.append((run, step_slice))
+                rows -= len(step_slice.tokens)
+        self._num_steps += 1
+        result = isolation.step(self._engine, StepPlan(self._num_steps, tuple(step_slice for _, step_slice in slices)))
+        for (run, step_slice), slice_result in zip(slices, result.by_slice(), strict=True):
+            run.apply_result(step_slice, slice_result)
         return result.duration_s
 
 
@@ -313,7 +315,8 @@ def _fast_step(stepper: DraftStepper, runs: Sequence[_Run]) -> float:
         sequence = run.sequence
         run.advance(len(sequence.pending))
         if sequence.sampled < 0:
-            run.state.broken, run.stopped = FloatingPointError("the logits are not finite"), True
+            run.state.error = FloatingPointError("the logits are not finite")
+            run.stopped = True
         else:
             run.append(sequence.sampled, sequence.confidence)
     return duration_s

@@ -1,12 +1,10 @@
-"""The ngram drafter: what followed the last time these tokens were written, in the prompt or in the output.
+"""The ngram drafter (prompt lookup): proposes what followed the current suffix earlier in the prompt or output.
 
-It needs no model, so a draft costs microseconds and any acceptance at all is a gain. The longest suffix that occurred
-before decides, because a longer agreement is stronger evidence that the text repeats. Among occurrences of that suffix
-the most recent one is taken: text that changes as it is written (an edited list, a renamed variable) agrees with its
-latest version, and a repeating pattern is continued from its last period.
+It needs no model, so a draft costs microseconds and any acceptance is a gain. The longest matching suffix wins, as the
+strongest evidence of repetition. Its most recent occurrence is used, because evolving text (an edited list, a renamed
+variable) resembles its latest version, and a repeating pattern continues from its last period.
 
-A match may overlap the end of the text: reading on past the end continues with the draft's own tokens, so "abab" goes
-on as "abab…".
+A match may run past the end of the text into the draft itself, so "abab" continues as "abab…".
 """
 
 from __future__ import annotations
@@ -14,49 +12,49 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from paceline.drafters.interface import Ask, DraftSession, Lookup
+from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import Proposal, SparseDistribution
 
 MODEL_ID = "ngram"
-WINDOW_TOKENS = 65_536  # of one session; older occurrences are forgotten
-TOTAL_TOKENS = 524_288  # indexed for all sessions together: about 150 bytes for each and each n
-MATCH_TOKENS = 32  # how far back an agreement is followed: beyond that it says no more
-CATCH_UP_TOKENS = 16_384  # indexed in one call: about 20 ms, so that a long prompt doesn't hold up the batch
+WINDOW_TOKENS = 65_536  # per session; older occurrences are dropped
+MAX_INDEXED_TOKENS = 524_288  # across all sessions; about 150 bytes per token and n-gram size
+MAX_MATCH_TOKENS = 32  # longer matches are no stronger evidence
+CATCH_UP_TOKENS = 16_384  # indexed per call (about 20 ms), so that a long prompt does not stall the batch
 
 
 class NgramIndex:
-    """Where each n-gram of a growing sequence last ended, other than at the sequence's own end.
+    """Maps each n-gram of a growing sequence to the end of its latest occurrence, excluding the current suffix.
 
     Args:
-        low, high: the lengths indexed, inclusive.
-        window: ends further back than this many tokens are forgotten, which bounds memory.
+        min_n, max_n: the n-gram sizes indexed, inclusive.
+        window: older occurrences than this many tokens are dropped, which bounds memory.
     """
 
-    def __init__(self, low: int, high: int, window: int) -> None:
-        self._lengths = range(low, high + 1)
+    def __init__(self, min_n: int, max_n: int, window: int) -> None:
+        self._lengths = range(min_n, max_n + 1)
         self._window = window
         self._ends: dict[int, dict[tuple[int, ...], int]] = {n: {} for n in self._lengths}
         self.length = 0  # tokens seen
 
     def extend(self, tokens: Sequence[int], length: int) -> None:
-        """Take in ``tokens[self.length : length]``; O(new tokens)."""
+        """Index ``tokens[self.length : length]`` in O(new tokens)."""
         for end in range(self.length, length):
-            # A gram counts once the token after it is known, so the sequence's own suffix is never found.
+            # An n-gram is indexed only once its next token is known, so the suffix never matches itself.
             old = end - self._window
             for n in self._lengths:
                 if end >= n:
                     self._ends[n][tuple(tokens[end - n : end])] = end
                 if old >= n:
-                    self._forget(n, tuple(tokens[old - n : old]), old)
+                    self._remove(n, tuple(tokens[old - n : old]), old)
         self.length = max(self.length, length)
 
-    def _forget(self, n: int, gram: tuple[int, ...], end: int) -> None:
-        if self._ends[n].get(gram) == end:
-            del self._ends[n][gram]
+    def _remove(self, n: int, ngram: tuple[int, ...], end: int) -> None:
+        if self._ends[n].get(ngram) == end:
+            del self._ends[n][ngram]
 
     def find(self, tokens: Sequence[int]) -> int | None:
-        """Where the latest earlier occurrence of the longest known suffix of ``tokens[: self.length]`` ends."""
+        """Return the end of the latest earlier occurrence of the longest indexed suffix, if there is one."""
         for n in reversed(self._lengths):
             if n < self.length:
                 end = self._ends[n].get(tuple(tokens[self.length - n : self.length]))
@@ -65,8 +63,7 @@ class NgramIndex:
         return None
 
     @property
-    def entries(self) -> int:
-        """n-grams held."""
+    def num_entries(self) -> int:
         return sum(len(ends) for ends in self._ends.values())
 
 
@@ -74,14 +71,13 @@ class NgramDrafter:
     """Suffix lookup over prompt and output.
 
     Args:
-        low, high: shortest and longest suffix matched.
-        window: tokens of a session that are searched, counted back from its end.
-        total: tokens indexed for all sessions together; the index of the session asked about least recently goes
-            first, and is built again when it is asked about.
-        catch_up: tokens indexed in one ``propose``; a session that needs more answers empty until it has caught up.
+        min_n, max_n: the shortest and longest suffix matched.
+        window: the number of trailing tokens searched per session.
+        max_indexed_tokens: limit across sessions. The least recently used index is evicted, and rebuilt on demand.
+        catch_up_tokens: indexed per ``propose`` call. A session gets empty proposals until its index has caught up.
 
     Raises:
-        InvalidRequest: low > high.
+        InvalidRequest: ``min_n`` is not between 1 and ``max_n``.
     """
 
     name = "ngram"
@@ -90,21 +86,24 @@ class NgramDrafter:
 
     def __init__(
         self,
-        low: int = 2,
-        high: int = 5,
+        min_n: int = 2,
+        max_n: int = 5,
         *,
         window: int = WINDOW_TOKENS,
-        total: int = TOTAL_TOKENS,
-        catch_up: int = CATCH_UP_TOKENS,
+        max_indexed_tokens: int = MAX_INDEXED_TOKENS,
+        catch_up_tokens: int = CATCH_UP_TOKENS,
     ) -> None:
-        if not 1 <= low <= high:
-            raise InvalidRequest("ngram_min", expected=f"1 to ngram_max ({high})", got=low)
-        assert window > high, (window, high)
-        self._low, self._high, self._window = low, high, window
-        self._total, self._catch_up = total, catch_up
+        if not 1 <= min_n <= max_n:
+            raise InvalidRequest("ngram_min", expected=f"1 to ngram_max ({max_n})", got=min_n)
+        assert window > max_n, (window, max_n)
+        self._min_n = min_n
+        self._max_n = max_n
+        self._window = window
+        self._max_indexed_tokens = max_indexed_tokens
+        self._catch_up_tokens = catch_up_tokens
         self._sessions: dict[str, DraftSession] = {}
-        self._indexes: OrderedDict[str, NgramIndex] = OrderedDict()  # least recently asked about first
-        self._indexed = 0  # tokens of all indexes, each counted up to its window
+        self._indexes: OrderedDict[str, NgramIndex] = OrderedDict()  # least recently used first
+        self._num_indexed = 0  # over all indexes, each capped at the window
 
     def open(self, session: DraftSession) -> None:
         self.close(session.session_id)
@@ -114,60 +113,62 @@ class NgramDrafter:
         self._sessions.pop(session_id, None)
         self._drop_index(session_id)
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
-        return [found.proposal for found in self.look_up(asks)]
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        return [found.proposal for found in self.look_up(requests)]
 
-    def look_up(self, asks: Sequence[Ask]) -> list[Lookup]:
-        """See LookupDrafter."""
-        left = self._catch_up
+    def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
+        token_budget = self._catch_up_tokens
         found = []
-        for ask in asks:
-            session = self._sessions[ask.session_id]
+        for request in requests:
+            session = self._sessions[request.session_id]
             tokens = session.tokens
-            index = self._index(ask.session_id)
-            before, weight = index.length, self._weight(index)
-            index.extend(tokens, min(ask.base_len, before + left))
-            left -= index.length - before
-            self._indexed += self._weight(index) - weight
-            draft, matched = _continue(tokens, index, ask.max_tokens) if index.length == ask.base_len else ((), 0)
-            # What a lookup finds is drawn from nothing: it is certain.
-            certain = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if session.sampling.rejects else ()
-            found.append(Lookup(Proposal(draft, self.name, self.model_id, distributions=certain), matched))
+            index = self._index(request.session_id)
+            old_length = index.length
+            old_size = self._size(index)
+            index.extend(tokens, min(request.base_len, old_length + token_budget))
+            token_budget -= index.length - old_length
+            self._num_indexed += self._size(index) - old_size
+            draft, match_len = (
+                _draft_from_match(tokens, index, request.max_tokens) if index.length == request.base_len else ((), 0)
+            )
+            # A lookup is deterministic, so its draft distribution is one-hot.
+            one_hot = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if session.sampling.rejects else ()
+            found.append(Lookup(Proposal(draft, self.name, self.model_id, distributions=one_hot), match_len))
         self._evict()
         return found
 
     def _index(self, session_id: str) -> NgramIndex:
         index = self._indexes.get(session_id)
         if index is None:
-            index = self._indexes[session_id] = NgramIndex(self._low, self._high, self._window)
+            index = self._indexes[session_id] = NgramIndex(self._min_n, self._max_n, self._window)
         self._indexes.move_to_end(session_id)
         return index
 
-    def _weight(self, index: NgramIndex) -> int:
+    def _size(self, index: NgramIndex) -> int:
         return min(index.length, self._window)
 
     def _drop_index(self, session_id: str) -> None:
         index = self._indexes.pop(session_id, None)
         if index is not None:
-            self._indexed -= self._weight(index)
+            self._num_indexed -= self._size(index)
 
     def _evict(self) -> None:
-        while self._indexed > self._total and len(self._indexes) > 1:
+        while self._num_indexed > self._max_indexed_tokens and len(self._indexes) > 1:
             self._drop_index(next(iter(self._indexes)))
 
 
-def _continue(tokens: Sequence[int], index: NgramIndex, count: int) -> tuple[tuple[int, ...], int]:
+def _draft_from_match(tokens: Sequence[int], index: NgramIndex, max_tokens: int) -> tuple[tuple[int, ...], int]:
     end = index.find(tokens)
     if end is None:
         return (), 0
     draft: list[int] = []
-    for source in range(end, end + count):
-        # Past the text's end the match reads its own draft; end < length, so that token is there already.
+    for source in range(end, end + max_tokens):
+        # Past the end of the text, copy from the draft; end < length, so that token already exists.
         draft.append(tokens[source] if source < index.length else draft[source - index.length])
-    return tuple(draft), _agreement(tokens, end, index.length)
+    return tuple(draft), _match_length(tokens, end, index.length)
 
 
-def _agreement(tokens: Sequence[int], end: int, length: int) -> int:
-    """How many tokens before ``end`` are those before ``length``."""
-    most = min(end, MATCH_TOKENS)
-    return next((n for n in range(most) if tokens[end - 1 - n] != tokens[length - 1 - n]), most)
+def _match_length(tokens: Sequence[int], end: int, length: int) -> int:
+    """Count the matching tokens before ``end`` and ``length``, up to MAX_MATCH_TOKENS."""
+    limit = min(end, MAX_MATCH_TOKENS)
+    return next((n for n in range(limit) if tokens[end - 1 - n] != tokens[length - 1 - n]), limit)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from paceline.drafters.interface import Ask, DraftSession
+from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import StepPlan, StepResult
 from paceline.nouns.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
@@ -55,7 +55,7 @@ class CountingDrafter:
     def __init__(self, name: str = "counting") -> None:
         self.name = name
         self.sessions: dict[str, DraftSession] = {}
-        self.batches: list[list[Ask]] = []
+        self.batches: list[list[DraftRequest]] = []
         self.broken = False
         self.poison: set[str] = set()  # sessions it breaks on
         self.cause: Exception = RuntimeError("the drafter broke")
@@ -66,14 +66,14 @@ class CountingDrafter:
     def close(self, session_id: str) -> None:
         self.sessions.pop(session_id, None)
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
-        self.batches.append(list(asks))
-        assert all(ask.session_id in self.sessions for ask in asks)
-        if self.broken or self.poison & {ask.session_id for ask in asks}:
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        self.batches.append(list(requests))
+        assert all(ask.session_id in self.sessions for ask in requests)
+        if self.broken or self.poison & {ask.session_id for ask in requests}:
             raise self.cause
         return [
             Proposal(tuple(range(ask.base_len, ask.base_len + ask.max_tokens)), self.name, self.model_id)
-            for ask in asks
+            for ask in requests
         ]
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
-from paceline.drafters.interface import Ask, Drafter
+from paceline.drafters.interface import Drafter, DraftRequest
 from paceline.nouns import wire
 from paceline.nouns.messages import DraftResult, DraftTask, Proposal, SessionOpen
 from paceline.runtime.server import WorkerServer
@@ -31,10 +31,10 @@ class GatedDrafter(CountingDrafter):
         super().__init__(name)
         self.gate, self.entered = threading.Event(), threading.Event()
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
         self.entered.set()
         assert self.gate.wait(PATIENCE_S)
-        return super().propose(asks)
+        return super().propose(requests)
 
 
 class Cluster:

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from paceline.draft.worker import FEW_ROWS, WAIT_S, WINDOW_BYTES, DraftWorker
-from paceline.drafters.interface import Ask, DraftSession, Features
+from paceline.draft.intake import WAIT_S, WINDOW_BYTES
+from paceline.draft.lanes import MIN_FEATURE_BATCH_ROWS
+from paceline.draft.worker import DraftWorker
+from paceline.drafters.interface import DraftRequest, DraftSession, Features
 from paceline.nouns.features import FeatureChunk, FeatureWant
 from paceline.nouns.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
 from paceline.nouns.params import SamplingParams
@@ -37,21 +39,21 @@ class Reader:
     def feed(self, features: Sequence[Features]) -> None:
         self.fed.extend(features)
 
-    def forgotten(self) -> frozenset[str]:
+    def take_evicted(self) -> frozenset[str]:
         out, self.forgets = frozenset(self.forgets), set()
         return out
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
         count = sum(each.count for each in self.fed)
-        return [Proposal((7,) if count == ask.base_len - 1 else (), self.name, self.model_id) for ask in asks]
+        return [Proposal((7,) if count == ask.base_len - 1 else (), self.name, self.model_id) for ask in requests]
 
 
 def worker_of(reader: Reader) -> DraftWorker:
     worker = DraftWorker([reader], "reader", incarnation="inc")
     worker.intake.opened("line")
-    told = worker.intake.reply("line")
-    assert told is not None
-    assert (told.credit, told.wants) == (WINDOW_BYTES, ())
+    reply = worker.intake.reply("line")
+    assert reply is not None
+    assert (reply.credit, reply.wants) == (WINDOW_BYTES, ())
     worker.open(SessionOpen("s", 4, "r", PROMPT, len(PROMPT), SamplingParams(max_tokens=40)), 0.0)
     return worker
 
@@ -67,8 +69,8 @@ def task(round_id: int, *, deadline_us: int = 0) -> DraftTask:
 
 
 def wants(worker: DraftWorker) -> list[tuple[int, bool]]:
-    told = worker.intake.reply("line")
-    return [(want.position, want.refused) for want in told.wants] if told is not None else []
+    reply = worker.intake.reply("line")
+    return [(want.position, want.refused) for want in reply.wants] if reply is not None else []
 
 
 def run(worker: DraftWorker, now: float = 0.0) -> list[int] | None:
@@ -91,9 +93,9 @@ def test_an_offer_is_answered_with_where_to_go_on_and_features_reach_the_drafter
     assert worker.submit("r", task(1), 0.0) is None
     assert run(worker) == [1]
     assert [(each.start, each.count, len(each.data)) for each in reader.fed] == [(0, 12, 72), (12, 7, 42)]
-    told = worker.intake.reply("line")
-    assert told is not None
-    assert told.credit == 21 * ROW  # used up, those that were known as well
+    reply = worker.intake.reply("line")
+    assert reply is not None
+    assert reply.credit == 21 * ROW  # used up, those that were known as well
 
 
 def test_a_few_features_are_taken_in_with_a_question_and_many_by_themselves() -> None:
@@ -102,11 +104,14 @@ def test_a_few_features_are_taken_in_with_a_question_and_many_by_themselves() ->
     prompt = tuple(range(200))
     worker.open(SessionOpen("s", 4, "r", prompt, len(prompt), SamplingParams(max_tokens=9)), 0.0)
     run(worker)
-    worker.feed("line", chunk(0, FEW_ROWS - 1))
+    worker.feed("line", chunk(0, MIN_FEATURE_BATCH_ROWS - 1))
     assert run(worker) is None
-    worker.feed("line", chunk(FEW_ROWS - 1, 1))
+    worker.feed("line", chunk(MIN_FEATURE_BATCH_ROWS - 1, 1))
     assert run(worker) == []
-    assert [(each.start, each.count) for each in reader.fed] == [(0, FEW_ROWS - 1), (FEW_ROWS - 1, 1)]
+    assert [(each.start, each.count) for each in reader.fed] == [
+        (0, MIN_FEATURE_BATCH_ROWS - 1),
+        (MIN_FEATURE_BATCH_ROWS - 1, 1),
+    ]
 
 
 def test_a_gap_is_told_once() -> None:
@@ -129,10 +134,10 @@ def test_what_is_meant_for_another_is_refused() -> None:
     ]  # fmt: skip
     for each in wrong:
         worker.feed("line", each)
-        told = worker.intake.reply("line")
-        assert told is not None
-        assert told.wants == (FeatureWant(each.session_id, each.lease_epoch, refused=True),)
-        assert told.credit == len(each.data)
+        reply = worker.intake.reply("line")
+        assert reply is not None
+        assert reply.wants == (FeatureWant(each.session_id, each.lease_epoch, refused=True),)
+        assert reply.credit == len(each.data)
     assert run(worker) == []  # nothing but the opening
 
 
@@ -142,10 +147,10 @@ def test_a_draft_waits_for_its_last_features_and_not_for_long() -> None:
     run(worker)
     assert worker.submit("r", task(1), 1.0) is None
     assert run(worker, 1.0) is None  # four rows are missing: they left the target before the ask did
-    assert worker.held_until("reader") == 1.0 + WAIT_S
+    assert worker.feature_wait_deadline("reader") == 1.0 + WAIT_S
     worker.feed("line", chunk(15, 4))
     assert run(worker, 1.001) == [1]
-    assert worker.held_until("reader") is None
+    assert worker.feature_wait_deadline("reader") is None
 
 
 def test_who_waited_in_vain_does_not_wait_again_until_features_come() -> None:
@@ -168,7 +173,7 @@ def test_a_short_deadline_shortens_the_wait() -> None:
     run(worker)
     worker.submit("r", task(1, deadline_us=8000), 1.0)
     assert run(worker, 1.0) is None
-    assert worker.held_until("reader") == 1.002
+    assert worker.feature_wait_deadline("reader") == 1.002
 
 
 def test_nobody_waits_for_a_long_past() -> None:
@@ -186,8 +191,8 @@ def test_what_was_forgotten_is_wanted_again_when_drafts_are_asked_for_ever_less_
     worker = worker_of(reader)
     asked = []
     for round_id in range(1, 12):
-        told = wants(worker)
-        if told:
+        reply = wants(worker)
+        if reply:
             asked.append(round_id)
             worker.feed("line", chunk(0, 19))
         if round_id == 1:
@@ -203,9 +208,9 @@ def test_a_released_session_gives_its_credit_back() -> None:
     worker = worker_of(Reader())
     worker.feed("line", chunk(0, 5))
     worker.release("s", 4)
-    told = worker.intake.reply("line")
-    assert told is not None
-    assert told.credit == 5 * ROW
+    reply = worker.intake.reply("line")
+    assert reply is not None
+    assert reply.credit == 5 * ROW
     worker.intake.closed("line")
     worker.feed("line", chunk(0, 5))
     assert worker.intake.reply("line") is None

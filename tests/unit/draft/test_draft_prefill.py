@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from paceline.draft.worker import DraftWorker
-from paceline.drafters.choice import chooser
+from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 
@@ -15,7 +15,7 @@ PROMPT = list(range(60))
 def opened():
     engine = RecordingEngine()
     worker = DraftWorker(
-        [chooser(ModelDrafter(engine, step_tokens=16), NgramDrafter())], "auto", incarnation=INCARNATION
+        [create_auto_drafter(ModelDrafter(engine, step_tokens=16), NgramDrafter())], "auto", incarnation=INCARNATION
     )
     worker.open(opening(tokens=PROMPT), 0)
     return worker, engine

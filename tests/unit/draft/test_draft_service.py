@@ -80,7 +80,7 @@ async def test_answers_of_one_run_go_to_the_routers_that_asked() -> None:
         for i, (router, stream) in enumerate([*streams.items()] * 2):
             await cluster.open(opening(f"{router}-{i}", PROMPT, router_id=router))
             await stream.write(batch(task(PROMPT, session_id=f"{router}-{i}"), router=router))
-        await until(lambda: cluster.worker._waiting() == 4)
+        await until(lambda: cluster.worker._num_queued() == 4)
         slow.gate.set()
         assert [r.fence.session_id for r in await read(streams["r1"])] == ["first"]
         assert [r.fence.session_id for r in await read(streams["r1"])] == ["r1-0", "r1-2"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import grpc
 import pytest
+from paceline.draft.intake import WINDOW_BYTES
 from paceline.draft.service import DraftStream, DraftStreams
-from paceline.draft.worker import WINDOW_BYTES
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest
@@ -86,13 +86,13 @@ async def test_sessions_a_drafter_breaks_on_have_no_drafts_and_cost_the_others_n
                 found |= {result.fence.session_id: drafted(result) for result in await read(stream)}
             assert found == {name: () if name in drafter.poison else (5, 6, 7, 8) for name in "abcde"}
         assert not cluster.service.failed.is_set()
-        assert {ask.session_id for asks in drafter.batches[-6:] for ask in asks} == {"a", "c", "e"}
+        assert {ask.session_id for requests in drafter.batches[-6:] for ask in requests} == {"a", "c", "e"}
         cluster.worker.check_integrity()
         drafter.poison = set()  # under a new lease it is tried again
         await cluster.open(opening("b", PROMPT, lease_epoch=2))
         await stream.write(batch(task(PROMPT, session_id="b", epoch=2)))
         assert drafted((await read(stream))[0]) == (5, 6, 7, 8)
-    (told,) = (record for record in caplog.records if "broke on session" in record.getMessage())
+    (told,) = (record for record in caplog.records if "failed on session" in record.getMessage())
     assert bool(told.exc_info) == isinstance(cause, RuntimeError)  # what it was fed may have been no numbers
 
 

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 from paceline.cache.continuations import Continuation, Whose, contexts_of
 from paceline.cache.redis import store
-from paceline.draft.sharing import MOST_TOKENS, WAITING, SharedAnswers
+from paceline.draft.sharing import MAX_QUEUED_JOBS, MAX_SHARED_TOKENS, RedisHistory
 
 from tests.redis_servers import reaching, serving
 from tests.waiting import FOREVER_S, PATIENCE_S, until
@@ -21,9 +21,9 @@ ANN = Whose("ann", "of the target's tokenizer")
 
 
 @asynccontextmanager
-async def sharing(url: str) -> AsyncIterator[SharedAnswers]:
+async def sharing(url: str) -> AsyncIterator[RedisHistory]:
     """A worker's side, at work."""
-    shared = SharedAnswers(url, budget_s=PATIENCE_S, ttl_s=FOREVER_S)
+    shared = RedisHistory(url, budget_s=PATIENCE_S, ttl_s=FOREVER_S)
     working = asyncio.create_task(shared.run())
     try:
         yield shared
@@ -33,10 +33,10 @@ async def sharing(url: str) -> AsyncIterator[SharedAnswers]:
             await working
 
 
-async def sought(shared: SharedAnswers, whose: Whose, contexts: tuple[bytes, ...]) -> list[Continuation]:
+async def fetched(shared: RedisHistory, owner: Whose, contexts: tuple[bytes, ...]) -> list[Continuation]:
     """What others know."""
     before, found = shared.counts.found + shared.counts.missed, list[Continuation]()
-    shared.seek(whose, contexts, found.append)
+    shared.fetch(owner, contexts, found.append)
     await until(lambda: shared.counts.found + shared.counts.missed > before)
     return found
 
@@ -44,40 +44,40 @@ async def sought(shared: SharedAnswers, whose: Whose, contexts: tuple[bytes, ...
 @pytest.mark.e2e
 async def test_an_answer_is_found_by_its_prompt_or_a_beginning_of_it_and_by_its_tenant_alone() -> None:
     async with serving() as server, sharing(server.url) as one, sharing(server.url) as other:
-        one.tell(ANN, ANSWER)
-        await until(lambda: one.counts.told)
-        assert await sought(other, ANN, ANSWER.contexts) == [ANSWER]
-        assert await sought(other, ANN, contexts_of([*PROMPT[:80], 7, 8, 9])) == [ANSWER]
-        assert await sought(other, ANN, contexts_of(range(2, 50))) == []
+        one.publish(ANN, ANSWER)
+        await until(lambda: one.counts.published)
+        assert await fetched(other, ANN, ANSWER.contexts) == [ANSWER]
+        assert await fetched(other, ANN, contexts_of([*PROMPT[:80], 7, 8, 9])) == [ANSWER]
+        assert await fetched(other, ANN, contexts_of(range(2, 50))) == []
         for stranger in (Whose("bob", ANN.tokenizer), Whose("ann", "another")):
-            assert await sought(other, stranger, ANSWER.contexts) == []
+            assert await fetched(other, stranger, ANSWER.contexts) == []
 
 
 @pytest.mark.e2e
 async def test_what_is_damaged_is_nobodys_answer() -> None:
     async with serving() as server, sharing(server.url) as shared, reaching(server.url) as shards:
         first, *others = map(ANN.key_of, ANSWER.contexts)
-        shared.tell(ANN, ANSWER)
-        await until(lambda: shared.counts.told)
+        shared.publish(ANN, ANSWER)
+        await until(lambda: shared.counts.published)
         answers = store.RedisNotes(shards, store.ANSWER)
         (whole,) = await answers.find([first])
         assert whole is not None
         assert await answers.keep({first: (bytes(whole[:-1]) + b"?",)})
-        assert await sought(shared, ANN, ANSWER.contexts) == [ANSWER]  # by a beginning
+        assert await fetched(shared, ANN, ANSWER.contexts) == [ANSWER]  # by a beginning
         assert await answers.keep(dict.fromkeys(others, (whole,)))
-        assert await sought(shared, ANN, ANSWER.contexts) == []
+        assert await fetched(shared, ANN, ANSWER.contexts) == []
 
 
 async def test_without_a_server_nothing_is_found_and_nothing_fails() -> None:
     async with sharing("redis://127.0.0.1:1") as shared:
-        shared.tell(ANN, ANSWER)
-        assert await sought(shared, ANN, ANSWER.contexts) == []
-        assert shared.counts.told == 0
+        shared.publish(ANN, ANSWER)
+        assert await fetched(shared, ANN, ANSWER.contexts) == []
+        assert shared.counts.published == 0
 
 
 async def test_what_there_is_no_room_for_is_dropped() -> None:
-    shared = SharedAnswers("redis://127.0.0.1:1", budget_s=PATIENCE_S, ttl_s=FOREVER_S)  # it isn't at work
-    shared.tell(ANN, Continuation(ANSWER.contexts, array("I", [1]) * (MOST_TOKENS + 1), 1))
-    for _ in range(WAITING + 3):
-        shared.tell(ANN, ANSWER)
+    shared = RedisHistory("redis://127.0.0.1:1", budget_s=PATIENCE_S, ttl_s=FOREVER_S)  # it isn't at work
+    shared.publish(ANN, Continuation(ANSWER.contexts, array("I", [1]) * (MAX_SHARED_TOKENS + 1), 1))
+    for _ in range(MAX_QUEUED_JOBS + 3):
+        shared.publish(ANN, ANSWER)
     assert shared.counts.dropped == 3

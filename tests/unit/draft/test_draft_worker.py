@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.draft.worker import Answer, DrafterBatch, DraftWorker
+from paceline.draft.lanes import DrafterBatch, RoutedResult
+from paceline.draft.worker import DraftWorker
 from paceline.nouns.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.nouns.messages import DraftResult, DraftTask, Proposal, Resync, ResyncReason, Timing
 from paceline.nouns.params import SamplingParams
@@ -24,7 +25,7 @@ def make(*drafters: CountingDrafter, **limits: Any) -> DraftWorker:
     return DraftWorker(offered, offered[0].name, incarnation=INCARNATION, **limits)
 
 
-def finish(worker: DraftWorker, now: float = 0.0, drafter: str = "counting") -> list[Answer]:
+def finish(worker: DraftWorker, now: float = 0.0, drafter: str = "counting") -> list[RoutedResult]:
     batch = worker.plan(drafter, now)
     if batch is None:
         return []
@@ -137,13 +138,13 @@ def test_whatever_arrives_a_round_is_drafted_only_after_the_prefix_it_names(data
         sent.append(asked)
         result = worker.submit("r", asked, 0) or dict(finish(worker)).get("r")
         held = worker._sessions["s"]
-        assert held.session.tokens == truth[: held.known_len]
+        assert held.session.tokens == truth[: held.num_tokens]
         assert isinstance(result, DraftResult)
         if isinstance(result.outcome, Proposal):
             assert result.fence == asked.fence
-            assert held.known_len == asked.fence.base_len
+            assert held.num_tokens == asked.fence.base_len
         else:
-            assert result.outcome.known_len == held.known_len
+            assert result.outcome.known_len == held.num_tokens
         worker.check_integrity()
 
 
@@ -229,7 +230,7 @@ def test_each_drafter_has_a_lane_and_unknown_ones_are_named() -> None:
     assert (set(fast.sessions), set(slow.sessions)) == ({"a", "b"}, set())
     with pytest.raises(InvalidRequest, match="default_drafter"):
         DraftWorker([fast], "slow", incarnation=INCARNATION)
-    with pytest.raises(InvalidRequest, match="drafters: expected different names"):
+    with pytest.raises(InvalidRequest, match="drafters: expected unique names"):
         DraftWorker([fast, fast], "fast", incarnation=INCARNATION)
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from paceline.draft.worker import Answer, DrafterBatch, DraftWorker
+from paceline.draft.lanes import DrafterBatch, RoutedResult
+from paceline.draft.worker import DraftWorker
 from paceline.nouns.errors import Overloaded
 
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, opening, task
@@ -88,7 +89,7 @@ class Books(RuleBasedStateMachine):
         for answer in self.worker.complete(batch, outcome if works else None, self.now):
             self.check(answer)
 
-    def check(self, answer: Answer) -> None:
+    def check(self, answer: RoutedResult) -> None:
         fence = answer[1].fence
         assert fence.lease_epoch == self.leases[fence.session_id]
         assert self.due.pop(fence.session_id) == fence.round_id

@@ -4,7 +4,7 @@ import random
 
 import pytest
 from paceline.drafters.acceptance import AcceptanceTable
-from paceline.drafters.interface import Ask
+from paceline.drafters.interface import DraftRequest
 from paceline.drafters.length import LengthPolicy
 from paceline.nouns.messages import Proposal
 from paceline.nouns.params import SamplingParams, VerificationMode
@@ -19,7 +19,7 @@ GREEDY = SamplingParams(temperature=0)
 def draft(confidences, *, prices=PRICES, sampling=GREEDY, hint=()):
     """Tokens drafted, and tokens sent."""
     length = LengthPolicy().new_session(session(tokens=[1], sampling=sampling))
-    length.begin(Ask("s", 1, len(confidences), prices=prices, hint=hint))
+    length.begin(DraftRequest("s", 1, len(confidences), prices=prices, hint=hint))
     drafted = 0
     while drafted < len(confidences) and length.worth_extending(0.1):
         length.add(7, confidences[drafted])

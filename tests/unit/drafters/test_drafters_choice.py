@@ -6,9 +6,9 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 
-from paceline.drafters.choice import ChoiceDrafter, FeatureChoiceDrafter, chooser
-from paceline.drafters.continuation import AnswerHistory, ContinuationDrafter
-from paceline.drafters.interface import Ask, DraftSession, FeatureDrafter, Features, SharedDrafter
+from paceline.drafters.choice import ChoiceDrafter, FeatureChoiceDrafter, create_auto_drafter
+from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
+from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, SharedDrafter
 from paceline.drafters.length import LengthPolicy
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns.messages import Proposal
@@ -29,7 +29,7 @@ class Oracle:
         self.text, self.chance, self.cost_s = list(text), chance, cost_s
         self.policy, self.lengths = LengthPolicy(), {}
         self.rng = random.Random(1)
-        self.asked: list[Ask] = []
+        self.asked: list[DraftRequest] = []
         self.open_sessions: set[str] = set()
 
     def open(self, session: DraftSession) -> None:
@@ -39,11 +39,11 @@ class Oracle:
     def close(self, session_id: str) -> None:
         self.open_sessions.discard(session_id)
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
-        assert all(ask.session_id in self.open_sessions for ask in asks)
-        return [self._propose(ask, self.cost_s / len(asks)) for ask in asks]
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        assert all(ask.session_id in self.open_sessions for ask in requests)
+        return [self._propose(ask, self.cost_s / len(requests)) for ask in requests]
 
-    def _propose(self, ask: Ask, cost_s: float) -> Proposal:
+    def _propose(self, ask: DraftRequest, cost_s: float) -> Proposal:
         length, tokens = self.lengths[ask.session_id], []
         length.begin(ask)
         if length.worth_starting(ask.max_tokens, round_s=cost_s):
@@ -53,7 +53,7 @@ class Oracle:
             length.add(token, None)
         return length.trim(Proposal(tuple(tokens), self.name, self.model_id))
 
-    def _drafts(self, ask: Ask) -> list[int]:
+    def _drafts(self, ask: DraftRequest) -> list[int]:
         truth = self.text[ask.base_len : ask.base_len + ask.max_tokens]
         return [token if self.rng.random() < self.chance else token + 1000 for token in truth]
 
@@ -68,7 +68,7 @@ class FeatureOracle(Oracle):
     def feed(self, features: Sequence[Features]) -> None:
         self.fed = list(features)
 
-    def forgotten(self) -> frozenset[str]:
+    def take_evicted(self) -> frozenset[str]:
         return frozenset({"x"})
 
 
@@ -86,7 +86,7 @@ class Written:
     def run(self, until: int, k: int = 6) -> Written:
         tokens = self.session.tokens
         while len(tokens) < until:
-            (proposal,) = self.drafter.propose([Ask("s", len(tokens), k, prices=Prices(TOKEN_S, (ROW_S,)))])
+            (proposal,) = self.drafter.propose([DraftRequest("s", len(tokens), k, prices=Prices(TOKEN_S, (ROW_S,)))])
             accepted = agreeing(proposal.tokens, self.text, len(tokens), len(self.text))
             tokens.extend(self.text[len(tokens) : len(tokens) + accepted + 1])
             self.proposals.append(proposal)
@@ -108,7 +108,7 @@ def random_text(length: int, seed: int = 0) -> list[int]:
 
 
 def made(model: Oracle) -> ChoiceDrafter:
-    return chooser(model, NgramDrafter())
+    return create_auto_drafter(model, NgramDrafter())
 
 
 def test_where_the_text_repeats_lookup_is_taken_and_the_model_is_left_alone() -> None:
@@ -124,7 +124,7 @@ def test_what_was_answered_before_is_taken_from_there() -> None:
     rng = random.Random(5)
     text = [rng.randrange(10**4) for _ in range(300)]
     model = Oracle(text, 0.6)
-    choice = chooser(model, NgramDrafter(), ContinuationDrafter(AnswerHistory()))
+    choice = create_auto_drafter(model, NgramDrafter(), ContinuationDrafter(CompletionHistory()))
     first = Written(choice, text).run(280)
     assert first.share("continuation") == 0
     choice.close("s")
@@ -195,7 +195,7 @@ def test_a_session_that_names_the_model_gets_the_model() -> None:
     model = Oracle(text, 0.5)
     drafter = made(model)
     assert isinstance(drafter, SharedDrafter)
-    assert drafter.others == {"oracle": "oracle-model"}
+    assert drafter.extra_names == {"oracle": "oracle-model"}
     written = Written(drafter, text, name="oracle").run(300)
     assert written.share("oracle") == 1
     assert len(model.asked) == len(written.proposals)
@@ -232,7 +232,7 @@ def test_without_prices_the_longer_gain_wins() -> None:
     drafter = made(model)
     written = Written(drafter, text).run(60)
     length = len(written.session.tokens)
-    (proposal,) = drafter.propose([Ask("s", length, 4)])
+    (proposal,) = drafter.propose([DraftRequest("s", length, 4)])
     assert proposal.drafter == "ngram"
     assert len(proposal.tokens) == 4
 
@@ -244,7 +244,7 @@ def test_who_fixes_k_is_never_left_without_drafts() -> None:
     session = Written(drafter, text).session
     for length in range(len(session.tokens), 300):
         session.tokens[:] = text[:length]
-        (proposal,) = drafter.propose([Ask("s", length, 4)])
+        (proposal,) = drafter.propose([DraftRequest("s", length, 4)])
         assert len(proposal.tokens) == 4
 
 
@@ -258,7 +258,7 @@ def test_features_reach_the_model() -> None:
     drafter.feed([piece])
     assert model.fed == [piece]
     assert (drafter.projector, drafter.feature_width, drafter.needs_features) == ("projector", 4, True)
-    assert drafter.forgotten() == frozenset({"x"})
+    assert drafter.take_evicted() == frozenset({"x"})
 
 
 def test_closing_and_opening_again() -> None:
@@ -268,7 +268,7 @@ def test_closing_and_opening_again() -> None:
     written = Written(drafter, text).run(100)
     again = replace(written.session, tokens=list(written.session.tokens))
     drafter.open(again)
-    (proposal,) = drafter.propose([Ask("s", len(again.tokens), 4, prices=Prices(TOKEN_S))])
+    (proposal,) = drafter.propose([DraftRequest("s", len(again.tokens), 4, prices=Prices(TOKEN_S))])
     assert proposal.tokens
     drafter.close("s")
     drafter.close("s")
@@ -287,6 +287,6 @@ def test_sessions_share_what_a_pass_of_the_model_costs() -> None:
         drafter.open(DraftSession.opened(opening(name, text[:100], sampling=SamplingParams(max_tokens=10_000)), "auto"))
     before = len(model.asked)
     for _ in range(3):
-        drafter.propose([Ask(name, 100, 4, prices=Prices(TOKEN_S, (ROW_S,))) for name in names])
+        drafter.propose([DraftRequest(name, 100, 4, prices=Prices(TOKEN_S, (ROW_S,))) for name in names])
     assert asked_alone < 60
     assert len(model.asked) - before >= 16

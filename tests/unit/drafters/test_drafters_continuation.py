@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from paceline.cache.continuations import Continuation, Whose, contexts_of
-from paceline.drafters.continuation import AnswerHistory, ContinuationDrafter
-from paceline.drafters.interface import Ask, DraftSession
-from paceline.drafters.passages import Passages
+from paceline.drafters.completion_index import CompletionIndex
+from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
+from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.nouns.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import agreeing, opening
@@ -41,7 +41,7 @@ def written(
     drafter.open(session)
     whole, rounds = [*prompt, *answer], 0
     while len(session.tokens) < len(whole):
-        (proposal,) = drafter.propose([Ask("s", len(session.tokens), k)])
+        (proposal,) = drafter.propose([DraftRequest("s", len(session.tokens), k)])
         assert len(proposal.tokens) <= k
         assert len(proposal.distributions) == (len(proposal.tokens) if session.sampling.rejects else 0)
         accepted = agreeing(proposal.tokens, whole, len(session.tokens), len(whole))
@@ -52,17 +52,17 @@ def written(
 
 
 def test_an_answer_that_comes_again_takes_a_round_for_every_k_and_one_tokens() -> None:
-    drafter = ContinuationDrafter(AnswerHistory())
+    drafter = ContinuationDrafter(CompletionHistory())
     traffic = [([*text(200, seed), *TEMPLATE_END], text(90, 100 + seed)) for seed in range(40)]
     assert [written(drafter, *each) for each in traffic] == [90] * 40
     assert [written(drafter, *each) for each in traffic] == [10] * 40
-    assert len(drafter.memory.of("") or ()) == 40  # what is known is not kept twice
+    assert len(drafter.history.for_tenant("") or ()) == 40  # what is known is not kept twice
 
 
 @pytest.mark.parametrize("change", ["replaced", "put in", "left out"])
 @pytest.mark.parametrize("place", [5, 150, 199])
 def test_a_near_repeat_is_followed_around_its_changes(change: str, place: int) -> None:
-    drafter = ContinuationDrafter(AnswerHistory())
+    drafter = ContinuationDrafter(CompletionHistory())
     prompt, answer = text(200, 1), text(120, 2)
     for seed in range(10, 20):  # others, asked later, which end alike
         written(drafter, [*prompt, *TEMPLATE_END], answer)
@@ -74,14 +74,14 @@ def test_a_near_repeat_is_followed_around_its_changes(change: str, place: int) -
 
 
 def test_a_passage_is_found_in_the_middle_of_another_answer() -> None:
-    drafter = ContinuationDrafter(AnswerHistory())
+    drafter = ContinuationDrafter(CompletionHistory())
     passage = text(80, 5)
     written(drafter, text(50, 6), [*text(30, 7), *passage, *text(30, 8)])
     assert written(drafter, text(50, 9), [*text(20, 10), *passage]) <= 20 + 3 + 10
 
 
 def test_tenants_share_nothing_and_may_opt_out() -> None:
-    drafter = ContinuationDrafter(AnswerHistory(without={"shy"}))
+    drafter = ContinuationDrafter(CompletionHistory(excluded_tenants={"shy"}))
     prompt, answer = text(50, 1), text(40, 2)
 
     def rounds(**fields: Any) -> int:
@@ -94,7 +94,7 @@ def test_tenants_share_nothing_and_may_opt_out() -> None:
 
 
 def test_rejection_mode_drafts_from_answers_that_know_nothing_of_its_noise() -> None:
-    drafter = ContinuationDrafter(AnswerHistory())
+    drafter = ContinuationDrafter(CompletionHistory())
     prompt, answer = text(50, 1), text(40, 2)
 
     def rounds(seed: int, *, rejects: bool, relaxed: float | None = None) -> int:
@@ -109,11 +109,11 @@ def test_rejection_mode_drafts_from_answers_that_know_nothing_of_its_noise() -> 
 
 def test_answers_expire_and_the_oldest_make_room() -> None:
     clock = Clock()
-    drafter = ContinuationDrafter(AnswerHistory(tokens=1000, ttl_s=60, clock=clock))
+    drafter = ContinuationDrafter(CompletionHistory(tokens_per_tenant=1000, ttl_s=60, clock=clock))
     traffic = [(text(50, seed), text(100, 100 + seed)) for seed in range(20)]
     for each in traffic:
         assert written(drafter, *each) == 100
-    passages = drafter.memory.of("")
+    passages = drafter.history.for_tenant("")
     assert passages is not None
     assert len(passages) == 7  # of 132 tokens and a boundary each
     assert [written(drafter, *each) for each in traffic[-7:]] == [12] * 7
@@ -122,7 +122,7 @@ def test_answers_expire_and_the_oldest_make_room() -> None:
 
 
 def test_the_tenant_heard_of_least_recently_is_forgotten() -> None:
-    drafter = ContinuationDrafter(AnswerHistory(tenants=2))
+    drafter = ContinuationDrafter(CompletionHistory(max_tenants=2))
     prompt, answer = text(50, 1), text(40, 2)
     rounds = [written(drafter, prompt, answer, tenant=tenant) for tenant in "abacab"]
     assert rounds == [40, 40, 5, 40, 5, 40]
@@ -136,34 +136,34 @@ class Neighbours:
         self.sought = 0
         self._known: dict[bytes, Continuation] = {}
 
-    def tell(self, whose: Whose, answer: Continuation) -> None:
+    def publish(self, owner: Whose, answer: Continuation) -> None:
         self.told.append(answer)
-        self._known.update({whose.key_of(context): answer for context in answer.contexts})
+        self._known.update({owner.key_of(context): answer for context in answer.contexts})
 
-    def seek(self, whose: Whose, contexts: tuple[bytes, ...], take: Callable[[Continuation], object]) -> None:
+    def fetch(self, owner: Whose, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]) -> None:
         self.sought += 1
-        for key in map(whose.key_of, contexts):
+        for key in map(owner.key_of, contexts):
             if key in self._known:
-                take(self._known[key])
+                on_found(self._known[key])
                 return
 
 
 def test_what_one_worker_learns_others_draft() -> None:
     others = Neighbours()
-    near, far = (ContinuationDrafter(AnswerHistory(others=others)) for _ in range(2))
+    near, far = (ContinuationDrafter(CompletionHistory(remote=others)) for _ in range(2))
     prompt, answer = text(50, 1), text(40, 2)
     assert [written(near, prompt, answer, tenant="a") for _ in range(2)] == [40, 5]
     (told,) = others.told
     assert len(told.pack()) < 2 * 72 + 50
     assert written(far, prompt, answer, tenant="a") == 5
     assert written(far, prompt, answer, tenant="b") == 40
-    other = ContinuationDrafter(AnswerHistory(others=others))
+    other = ContinuationDrafter(CompletionHistory(remote=others))
     assert written(other, prompt, answer, tenant="a", tokenizer_fingerprint="of another target") == 40
 
 
 def test_whoever_opted_out_is_neither_told_of_nor_sought_for() -> None:
     others = Neighbours()
-    drafter = ContinuationDrafter(AnswerHistory(others=others, without={"shy"}))
+    drafter = ContinuationDrafter(CompletionHistory(remote=others, excluded_tenants={"shy"}))
     prompt, answer = text(50, 1), text(40, 2)
     for fields in ({"tenant": "shy"}, {"continuations": False}):
         assert [written(drafter, prompt, answer, **fields) for _ in range(2)] == [40, 40]
@@ -171,14 +171,14 @@ def test_whoever_opted_out_is_neither_told_of_nor_sought_for() -> None:
 
 
 def test_an_answer_with_the_same_noise_that_comes_late_ends_drafts_by_rejection() -> None:
-    memory = AnswerHistory()
+    memory = CompletionHistory()
     drafter, prompt, answer = ContinuationDrafter(memory), text(50, 1), text(40, 2)
     rejecting = SamplingParams(seed=5, max_tokens=1000, verification_mode=VerificationMode.REJECTION)
     sampled = SamplingParams(seed=5, max_tokens=1000)
     written(drafter, prompt, answer)
     start = opening(tokens=prompt, sampling=rejecting)
     drafter.open(DraftSession.opened(start, drafter.name))
-    ask = Ask("s", len(prompt), 4)
+    ask = DraftRequest("s", len(prompt), 4)
     assert len(drafter.propose([ask])[0].tokens) == 4
     written(ContinuationDrafter(memory), prompt, text(40, 3), sampling=sampled)
     assert drafter.propose([ask])[0].tokens == ()
@@ -208,17 +208,17 @@ def test_prompts_that_begin_alike_share_contexts() -> None:
 def test_the_ring_never_finds_what_it_no_longer_holds() -> None:
     """Random answers over few tokens, so that grams repeat everywhere and the ring goes round many times."""
     rng = random.Random(4)
-    passages = Passages(300)
+    passages = CompletionIndex(300)
     for number in range(300):
         answer = [rng.randrange(6) for _ in range(rng.randrange(4, 70))]
-        assert isinstance(passages.keep(_answer(number, answer), float(number)), bool)
-        passages.forget(number - 5.0)
+        assert isinstance(passages.add(_answer(number, answer), float(number)), bool)
+        passages.expire(number - 5.0)
         query = [rng.randrange(6) for _ in range(40)]
         place, agreed = passages.find(query, 40)
-        held = [_tokens(passages, kept.start, kept.end) for kept in passages._kept]
+        held = [_tokens(passages, kept.start, kept.end) for kept in passages._entries]
         assert sum(map(len, held)) + len(held) < 300
         if place:
-            following = passages.after(place, 5)
+            following = passages.tokens_at(place, 5)
             found = [*query[40 - min(agreed, 32) :], *following]
             assert any(_contains(each, found) for each in held)
 
@@ -227,7 +227,7 @@ def _answer(number: int, answer: list[int]) -> Continuation:
     return Continuation((number.to_bytes(8, "little"),), array("I", [1, *answer]), 1)
 
 
-def _tokens(passages: Passages, start: int, end: int) -> list[int]:
+def _tokens(passages: CompletionIndex, start: int, end: int) -> list[int]:
     return list(passages._tokens[start:end])
 
 

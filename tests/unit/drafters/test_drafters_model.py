@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.drafters.interface import Ask, DraftSession
+from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
-from paceline.drafters.pace import Pace
+from paceline.drafters.step_budget import StepBudget
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan
 from paceline.nouns.params import SamplingParams
@@ -30,7 +30,7 @@ def plain(held: DraftSession, count: int, options: FakeOptions = OPTIONS) -> lis
 
 
 def propose(drafter: ModelDrafter, held: DraftSession, count: int) -> list[int]:
-    (proposal,) = drafter.propose([Ask(held.session_id, len(held.tokens), count)])
+    (proposal,) = drafter.propose([DraftRequest(held.session_id, len(held.tokens), count)])
     assert (proposal.drafter, proposal.proposer_model_id) == ("model", "small")
     return list(proposal.tokens)
 
@@ -73,7 +73,7 @@ def test_a_batch_drafts_what_each_session_drafts_alone(prompts: list[list[int]],
     for held in sessions:
         drafter.open(held)
     for accept in accepts:
-        proposals = drafter.propose([Ask(held.session_id, len(held.tokens), 4) for held in sessions])
+        proposals = drafter.propose([DraftRequest(held.session_id, len(held.tokens), 4) for held in sessions])
         for held, proposal in zip(sessions, proposals, strict=True):
             assert list(proposal.tokens) == plain(held, 4)
             held.tokens.extend([*proposal.tokens[:accept], 1])
@@ -86,7 +86,7 @@ def test_a_long_prompt_catches_up_over_several_calls_and_delays_nobody() -> None
     long = session("long", [n % 60 for n in range(130)], sampling=SAMPLED)
     drafter.open(short)
     drafter.open(long)
-    asks = [Ask("long", 130, 4), Ask("short", 3, 4)]
+    asks = [DraftRequest("long", 130, 4), DraftRequest("short", 3, 4)]
     first = drafter.propose(asks)
     assert [len(proposal.tokens) for proposal in first] == [0, 4]
     assert len(engine.plans) == 4
@@ -130,7 +130,7 @@ def test_what_does_not_fit_beside_the_batch_gets_no_draft() -> None:
     drafter = ModelDrafter(engine)
     for name in "abc":
         drafter.open(session(name, [1, 2, 3], sampling=SAMPLED))
-    proposals = drafter.propose([Ask(name, 3, 4) for name in "abc"])
+    proposals = drafter.propose([DraftRequest(name, 3, 4) for name in "abc"])
     assert [len(proposal.tokens) for proposal in proposals] == [4, 4, 0]
     for name in "abc":
         drafter.close(name)
@@ -160,7 +160,9 @@ def test_text_the_model_cannot_read_gets_no_draft() -> None:
     drafter.open(session("foreign", [1, 64]))
     drafter.open(session("long", [1] * (engine.info.context_length - 2)))
     drafter.open(session("longer", [1] * (engine.info.context_length + 5)))
-    foreign, longer = drafter.propose([Ask("foreign", 2, 4), Ask("longer", engine.info.context_length + 5, 4)])
+    foreign, longer = drafter.propose(
+        [DraftRequest("foreign", 2, 4), DraftRequest("longer", engine.info.context_length + 5, 4)]
+    )
     assert (foreign.tokens, longer.tokens) == ((), ())
     assert engine.plans == []
 
@@ -170,7 +172,7 @@ def test_a_context_that_ends_cuts_the_draft() -> None:
     drafter = ModelDrafter(engine, step_tokens=40_000)
     length = engine.info.context_length - 2
     drafter.open(session("long", [1] * length, sampling=SAMPLED))
-    assert len(drafter.propose([Ask("long", length, 4)])[0].tokens) == 2
+    assert len(drafter.propose([DraftRequest("long", length, 4)])[0].tokens) == 2
 
 
 def test_after_an_engine_error_nothing_is_believed_to_be_held() -> None:
@@ -192,27 +194,27 @@ def test_drafting_ends_in_time_for_the_most_urgent_session() -> None:
     drafter = ModelDrafter(engine)
     for name in ("urgent", "patient", "late"):
         drafter.open(session(name, [1, 2, 3], sampling=SAMPLED))
-    asks = [Ask("urgent", 3, 6, 0.05), Ask("patient", 3, 6), Ask("late", 3, 6, 0.001)]
+    asks = [DraftRequest("urgent", 3, 6, 0.05), DraftRequest("patient", 3, 6), DraftRequest("late", 3, 6, 0.001)]
     assert [len(proposal.tokens) for proposal in drafter.propose(asks)] == [2, 2, 0]
 
 
 def test_pace_shares_the_time_and_prefers_some_drafts_to_none() -> None:
-    pace = Pace(((8, 0.010), (16, 0.009), (32, 0.040)), 64)
-    assert pace.rows(float("inf"), 4, 4) == 64
-    assert pace.rows(0.161, 4, 4) == 32  # 33 rows take longer
-    assert pace.rows(0.040, 4, 4) == 16  # 10 ms each
-    assert pace.rows(0.030, 4, 4) == 4  # a share of 7.5 ms is too short for a step
-    assert pace.rows(0.005, 4, 4) == 0
-    assert pace.budget_s([1.0, 0.5, 0.001]) == 0.5
-    assert Pace((), 16).rows(0.0, 2, 1) == 16
+    budget = StepBudget(((8, 0.010), (16, 0.009), (32, 0.040)), 64)
+    assert budget.rows(float("inf"), 4, 4) == 64
+    assert budget.rows(0.161, 4, 4) == 32  # 33 rows take longer
+    assert budget.rows(0.040, 4, 4) == 16  # 10 ms each
+    assert budget.rows(0.030, 4, 4) == 4  # a share of 7.5 ms is too short for a step
+    assert budget.rows(0.005, 4, 4) == 0
+    assert budget.budget_s([1.0, 0.5, 0.001]) == 0.5
+    assert StepBudget((), 16).rows(0.0, 2, 1) == 16
 
 
 def test_pace_follows_the_steps_that_are_run() -> None:
-    pace = Pace(((8, 0.010), (16, 0.020)), 16)
+    budget = StepBudget(((8, 0.010), (16, 0.020)), 16)
     for _ in range(20):
-        pace.observe(8, 0.040)  # the machine got four times slower
-    assert pace.rows(0.041, 1, 1) == 8
-    assert pace.rows(0.039, 1, 1) == 0
+        budget.observe(8, 0.040)  # the machine got four times slower
+    assert budget.rows(0.041, 1, 1) == 8
+    assert budget.rows(0.039, 1, 1) == 0
 
 
 def test_a_drafter_measured_on_a_busy_machine_is_tried_again() -> None:
@@ -221,7 +223,7 @@ def test_a_drafter_measured_on_a_busy_machine_is_tried_again() -> None:
     engine.curve = ((128, 1.0),)
     drafter = ModelDrafter(engine)
     drafter.open(session("s", [1, 2, 3], sampling=SAMPLED))
-    drafted = [len(drafter.propose([Ask("s", 3, 4, 0.05)])[0].tokens) for _ in range(40)]
+    drafted = [len(drafter.propose([DraftRequest("s", 3, 4, 0.05)])[0].tokens) for _ in range(40)]
     assert drafted[0] == 0
     assert drafted[-1] == 4
 
@@ -248,7 +250,7 @@ def test_a_priced_round_does_not_wait_for_an_unfinished_prefill():
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine, step_tokens=16)
     drafter.open(session(tokens=[n % 60 for n in range(100)], sampling=SAMPLED))
-    ask = Ask("s", 100, 4, prices=Prices(token_s=1.0))
+    ask = DraftRequest("s", 100, 4, prices=Prices(token_s=1.0))
     assert (drafter.propose([ask])[0].tokens, engine.rows) == ((), 0)
     prefill(drafter)
     assert len(drafter.propose([ask])[0].confidence) == 4

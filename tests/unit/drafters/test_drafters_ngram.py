@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.drafters.interface import Ask
+from paceline.drafters.interface import DraftRequest
 from paceline.drafters.ngram import NgramDrafter, NgramIndex
 from paceline.nouns.errors import InvalidRequest
 
@@ -25,7 +25,7 @@ def naive(tokens: list[int], count: int, low: int, high: int, window: int = 10**
 
 
 def propose(drafter: NgramDrafter, tokens: list[int], count: int, session_id: str = "s") -> list[int]:
-    (proposal,) = drafter.propose([Ask(session_id, len(tokens), count)])
+    (proposal,) = drafter.propose([DraftRequest(session_id, len(tokens), count)])
     assert (proposal.drafter, proposal.proposer_model_id, proposal.confidence) == ("ngram", "ngram", ())
     return list(proposal.tokens)
 
@@ -75,32 +75,32 @@ def test_tokens_beyond_the_base_are_not_looked_at() -> None:
     held = session(tokens=[1, 2, 3, 1, 2])
     drafter.open(held)
     held.tokens.extend([50, 60])  # appended by the worker meanwhile
-    assert drafter.propose([Ask("s", 5, 2)])[0].tokens == (3, 1)
+    assert drafter.propose([DraftRequest("s", 5, 2)])[0].tokens == (3, 1)
 
 
 def test_memory_is_bounded_by_the_window() -> None:
     index = NgramIndex(2, 4, window=50)
     tokens = list(range(5000))
     index.extend(tokens, 5000)
-    assert index.entries == 3 * 50
+    assert index.num_entries == 3 * 50
 
 
 def test_the_least_recently_used_index_goes_first_and_comes_back() -> None:
-    drafter = NgramDrafter(2, 3, window=100, total=150)
+    drafter = NgramDrafter(2, 3, window=100, max_indexed_tokens=150)
     tokens = [*range(60), 0, 1]
     for name in ("a", "b", "c"):
         drafter.open(session(name, tokens))
         assert propose(drafter, tokens, 2, name) == [2, 3]
     assert list(drafter._indexes) == ["b", "c"]
-    assert drafter._indexed == 124
+    assert drafter._num_indexed == 124
     assert propose(drafter, tokens, 2, "a") == [2, 3]
     for name in ("a", "b", "c"):
         drafter.close(name)
-    assert drafter._indexed == 0
+    assert drafter._num_indexed == 0
 
 
 def test_a_long_prompt_is_taken_in_over_several_calls() -> None:
-    drafter = NgramDrafter(2, 3, catch_up=40)
+    drafter = NgramDrafter(2, 3, catch_up_tokens=40)
     tokens = [*range(90), 0, 1]
     drafter.open(session("long", tokens))
     answers = [propose(drafter, tokens, 2, "long") for _ in range(3)]
