@@ -26,7 +26,7 @@ def silent(line: str) -> None:
     del line
 
 
-def test_people_are_told_who_computes_with_how_many_threads(folder: Path) -> None:
+def test_thread_counts_are_reported(folder: Path) -> None:
     shared = Configurations(ClusterSpec(drafter_checkpoint=folder, verifiers=2, drafts=1, threads=3)).sharing()
     assert shared.endswith(" CPUs, shared: 2 verifier × 3 threads, 1 draft × 3 threads")
     settings = ("verifier.engine.threads=1", "draft.hidden.threads=2")
@@ -35,7 +35,7 @@ def test_people_are_told_who_computes_with_how_many_threads(folder: Path) -> Non
     assert Configurations(ClusterSpec(drafts=0, threads=1)).sharing().endswith("shared: 1 verifier × 1 thread")
 
 
-def test_both_sides_are_told_and_no_draft_model_is_loaded_unless_named(folder: Path) -> None:
+def test_both_sides_are_configured_and_no_draft_model_is_loaded_unless_named(folder: Path) -> None:
     told = Configurations(ClusterSpec(drafter_checkpoint=folder))
     target, draft = told.of("verifier", {}), told.of("draft", {})
     assert isinstance(target, VerifierConfig)
@@ -52,7 +52,7 @@ def test_both_sides_are_told_and_no_draft_model_is_loaded_unless_named(folder: P
     assert auto_model(named) == "dflash"
 
 
-def test_what_is_wrong_with_a_folder_is_told_by_setting(folder: Path, tmp_path: Path) -> None:
+def test_a_bad_checkpoint_folder_is_reported_with_its_setting(folder: Path, tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="drafter_checkpoint: expected a drafter's folder"):
         Configurations(ClusterSpec(drafter_checkpoint=tmp_path / "nothing")).check()
     with pytest.raises(InvalidRequest, match="projectors: expected folders of hidden-state drafters"):

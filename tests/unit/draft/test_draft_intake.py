@@ -83,7 +83,7 @@ def run(worker: DraftWorker, now: float = 0.0) -> list[int] | None:
     return [len(result.outcome.tokens) for _, result in answers if isinstance(result.outcome, Proposal)]
 
 
-def test_an_offer_is_answered_with_where_to_go_on_and_features_reach_the_drafter() -> None:
+def test_an_offer_gets_the_resume_position_and_features_reach_the_drafter() -> None:
     reader = Reader()
     worker = worker_of(reader)
     worker.feed("line", chunk(0, 0))
@@ -98,7 +98,7 @@ def test_an_offer_is_answered_with_where_to_go_on_and_features_reach_the_drafter
     assert reply.credit == 21 * ROW  # used up, those that were known as well
 
 
-def test_a_few_features_are_taken_in_with_a_question_and_many_by_themselves() -> None:
+def test_few_features_wait_for_a_task_and_many_get_their_own_batch() -> None:
     reader = Reader()
     worker = DraftWorker([reader], "reader", incarnation="inc")
     prompt = tuple(range(200))
@@ -114,7 +114,7 @@ def test_a_few_features_are_taken_in_with_a_question_and_many_by_themselves() ->
     ]
 
 
-def test_a_gap_is_told_once() -> None:
+def test_a_gap_is_reported_once() -> None:
     worker = worker_of(Reader())
     worker.feed("line", chunk(0, 5))
     for _ in range(3):
@@ -125,7 +125,7 @@ def test_a_gap_is_told_once() -> None:
     assert wants(worker) == [(6, False)]
 
 
-def test_what_is_meant_for_another_is_refused() -> None:
+def test_mismatched_features_are_refused() -> None:
     worker = worker_of(Reader())
     wrong = [
         chunk(0, 1, lease_epoch=3), chunk(0, 1, incarnation="other"), chunk(0, 1, projector="q"),
@@ -176,7 +176,7 @@ def test_a_short_deadline_shortens_the_wait() -> None:
     assert worker.feature_wait_deadline("reader") == 1.002
 
 
-def test_nobody_waits_for_a_long_past() -> None:
+def test_tasks_do_not_wait_for_a_large_feature_backlog() -> None:
     worker = DraftWorker([Reader()], "reader", incarnation="inc")
     prompt = tuple(range(200))
     worker.open(SessionOpen("s", 4, "r", prompt, len(prompt), SamplingParams(max_tokens=9)), 0.0)
@@ -186,7 +186,7 @@ def test_nobody_waits_for_a_long_past() -> None:
     assert run(worker) == [0]
 
 
-def test_what_was_forgotten_is_wanted_again_when_drafts_are_asked_for_ever_less_readily() -> None:
+def test_evicted_features_are_requested_again_with_backoff() -> None:
     reader = Reader()
     worker = worker_of(reader)
     asked = []

@@ -33,7 +33,7 @@ def config(**values: Any) -> DraftConfig:
     return parse(DraftConfig, {"engine": {"model": "fake:quality=0.8", "model_id": "small"}, **values})
 
 
-def test_what_is_offered_is_described() -> None:
+def test_offered_drafters_are_described() -> None:
     lines: list[str] = []
     offered = assemble(config(), lines.append)
     described = describe(config(), offered, "i")
@@ -95,7 +95,7 @@ def test_help_lists_the_fields(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_worker_serves_until_it_is_told_to_stop(number: signal.Signals) -> None:
+def test_a_worker_serves_until_it_is_signalled(number: signal.Signals) -> None:
     child, ready = start("draft", "drafters=[ngram]")
     assert (ready.service, ready.pid, ready.model_id) == ("draft", child.pid, "ngram")
 

@@ -19,7 +19,7 @@ from tests.unit.draft.draft_service_kit import PROMPT, GatedDrafter, batch, draf
 from tests.waiting import PATIENCE_S, bounded, until
 
 
-async def test_sixteen_sessions_in_one_message_are_answered_in_one_message() -> None:
+async def test_sixteen_sessions_in_one_message_get_one_result_message() -> None:
     runs: list[DraftRun] = []
     async with served(ModelDrafter(RecordingEngine()), observe=runs.append) as cluster:
         names = [f"s{i}" for i in range(16)]
@@ -55,7 +55,7 @@ async def test_a_lookup_does_not_wait_for_a_model() -> None:
         assert third.fence.session_id == "slow"
 
 
-async def test_what_came_too_late_is_answered_empty_and_refusals_at_once() -> None:
+async def test_late_tasks_get_empty_results_and_refusals_are_immediate() -> None:
     slow = GatedDrafter("slow")
     async with served(slow) as cluster:
         for name in ("a", "b"):
@@ -70,7 +70,7 @@ async def test_what_came_too_late_is_answered_empty_and_refusals_at_once() -> No
         assert results == {"a": (5, 6, 7, 8), "b": ()}
 
 
-async def test_answers_of_one_run_go_to_the_routers_that_asked() -> None:
+async def test_results_go_to_the_requesting_routers() -> None:
     slow = GatedDrafter("slow")
     async with served(slow) as cluster:
         streams = {router: cluster.rounds() for router in ("r1", "r2")}

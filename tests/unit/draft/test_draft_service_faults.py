@@ -29,7 +29,7 @@ async def test_a_stream_belongs_to_one_router_and_goes_on_after_messages_of_othe
             assert (await read(stream))[0].fence.round_id == rounds[-1][1]
 
 
-async def test_errors_of_open_have_their_status_and_features_nobody_reads_are_refused() -> None:
+async def test_errors_of_open_have_their_status_and_unused_features_are_refused() -> None:
     async with served(NgramDrafter()) as cluster:
         with pytest.raises(grpc.aio.AioRpcError, match=r"offered here \(ngram\), got 'model'") as caught:
             await cluster.open(opening(drafter="model"))
@@ -108,7 +108,7 @@ async def test_a_run_that_never_ends_is_a_failure() -> None:
         stuck.gate.set()
 
 
-async def test_a_router_that_does_not_read_loses_answers_and_memory_stays_bounded() -> None:
+async def test_a_router_that_does_not_read_loses_results_and_memory_stays_bounded() -> None:
     stream = DraftStream(max_unsent=2)
     stream.name("r")
     with pytest.raises(InvalidRequest):

@@ -42,7 +42,7 @@ async def fetched(shared: RedisHistory, owner: Whose, contexts: tuple[bytes, ...
 
 
 @pytest.mark.e2e
-async def test_an_answer_is_found_by_its_prompt_or_a_beginning_of_it_and_by_its_tenant_alone() -> None:
+async def test_a_completion_is_found_by_prompt_or_prefix_within_its_tenant() -> None:
     async with serving() as server, sharing(server.url) as one, sharing(server.url) as other:
         one.publish(ANN, ANSWER)
         await until(lambda: one.counts.published)
@@ -54,7 +54,7 @@ async def test_an_answer_is_found_by_its_prompt_or_a_beginning_of_it_and_by_its_
 
 
 @pytest.mark.e2e
-async def test_what_is_damaged_is_nobodys_answer() -> None:
+async def test_a_corrupt_record_is_a_miss() -> None:
     async with serving() as server, sharing(server.url) as shared, reaching(server.url) as shards:
         first, *others = map(ANN.key_of, ANSWER.contexts)
         shared.publish(ANN, ANSWER)
@@ -75,7 +75,7 @@ async def test_without_a_server_nothing_is_found_and_nothing_fails() -> None:
         assert shared.counts.published == 0
 
 
-async def test_what_there_is_no_room_for_is_dropped() -> None:
+async def test_jobs_beyond_the_queue_limit_are_dropped() -> None:
     shared = RedisHistory("redis://127.0.0.1:1", budget_s=PATIENCE_S, ttl_s=FOREVER_S)  # it isn't at work
     shared.publish(ANN, Continuation(ANSWER.contexts, array("I", [1]) * (MAX_SHARED_TOKENS + 1), 1))
     for _ in range(MAX_QUEUED_JOBS + 3):

@@ -65,7 +65,7 @@ def test_a_round_appends_drafts_and_is_repeated_alike() -> None:
     assert proposed(ask(worker, task((*PROMPT, 4, 5), (6,), round_id=2))).tokens == (6, 7, 8, 9)
 
 
-def test_a_repetition_while_the_round_waits_is_answered_once_to_the_last_asker() -> None:
+def test_a_retry_of_a_queued_round_gets_one_result_for_the_last_router() -> None:
     worker = make()
     worker.open(opening(), 0)
     assert worker.submit("r", task(PROMPT), 0) is None
@@ -162,7 +162,7 @@ def test_opening_again_needs_a_larger_epoch_unless_it_is_the_same_opening() -> N
     assert worker.sessions == 1
 
 
-def test_answers_of_sessions_that_changed_meanwhile_are_dropped() -> None:
+def test_results_of_sessions_that_changed_meanwhile_are_dropped() -> None:
     drafter = CountingDrafter()
     worker = make(drafter)
     for name in ("released", "reopened", "newer", "kept"):
@@ -183,7 +183,7 @@ def test_answers_of_sessions_that_changed_meanwhile_are_dropped() -> None:
     assert drafter.sessions["reopened"].lease_epoch == 2
 
 
-def test_a_deadline_that_passed_means_an_empty_answer_without_work() -> None:
+def test_a_deadline_that_passed_means_an_empty_result_without_work() -> None:
     drafter = CountingDrafter()
     worker = make(drafter)
     for name in ("late", "urgent", "patient"):
@@ -199,7 +199,7 @@ def test_a_deadline_that_passed_means_an_empty_answer_without_work() -> None:
     assert batch[0].budget_s == pytest.approx(0.04)
 
 
-def test_timing_tells_queue_step_and_residence() -> None:
+def test_timing_reports_queue_step_and_residence() -> None:
     worker = make()
     worker.open(opening(), 0)
     worker.submit("r", task(PROMPT), 1.0)
@@ -234,7 +234,7 @@ def test_each_drafter_has_a_lane_and_unknown_ones_are_named() -> None:
         DraftWorker([fast, fast], "fast", incarnation=INCARNATION)
 
 
-def test_a_drafter_that_fails_gives_empty_answers() -> None:
+def test_a_drafter_that_fails_gives_empty_results() -> None:
     worker = make()
     worker.open(opening(), 0)
     worker.submit("r", task(PROMPT), 0)

@@ -120,7 +120,7 @@ def test_where_the_text_repeats_lookup_is_taken_and_the_model_is_left_alone() ->
     assert written.tau > 5
 
 
-def test_what_was_answered_before_is_taken_from_there() -> None:
+def test_an_earlier_completion_is_reused() -> None:
     rng = random.Random(5)
     text = [rng.randrange(10**4) for _ in range(300)]
     model = Oracle(text, 0.6)
@@ -142,7 +142,7 @@ def test_where_nothing_repeats_the_model_is_taken() -> None:
     assert written.tau > 2.5
 
 
-def test_a_model_that_knows_nothing_is_asked_less_and_less() -> None:
+def test_a_useless_model_runs_less_and_less() -> None:
     rng = random.Random(3)
     text = [rng.randrange(10**6) for _ in range(1500)]
     model = Oracle(text, 0.0)

@@ -51,7 +51,7 @@ def written(
     return rounds
 
 
-def test_an_answer_that_comes_again_takes_a_round_for_every_k_and_one_tokens() -> None:
+def test_a_repeated_completion_takes_a_round_for_every_k_and_one_tokens() -> None:
     drafter = ContinuationDrafter(CompletionHistory())
     traffic = [([*text(200, seed), *TEMPLATE_END], text(90, 100 + seed)) for seed in range(40)]
     assert [written(drafter, *each) for each in traffic] == [90] * 40
@@ -73,7 +73,7 @@ def test_a_near_repeat_is_followed_around_its_changes(change: str, place: int) -
     assert written(drafter, [*prompt, *TEMPLATE_END], answer) <= 24
 
 
-def test_a_passage_is_found_in_the_middle_of_another_answer() -> None:
+def test_a_passage_is_found_in_the_middle_of_another_completion() -> None:
     drafter = ContinuationDrafter(CompletionHistory())
     passage = text(80, 5)
     written(drafter, text(50, 6), [*text(30, 7), *passage, *text(30, 8)])
@@ -93,7 +93,7 @@ def test_tenants_share_nothing_and_may_opt_out() -> None:
     assert [rounds(tenant="c", continuations=False), rounds(tenant="c")] == [40, 5]
 
 
-def test_rejection_mode_drafts_from_answers_that_know_nothing_of_its_noise() -> None:
+def test_rejection_mode_drafts_from_completions_independent_of_its_noise() -> None:
     drafter = ContinuationDrafter(CompletionHistory())
     prompt, answer = text(50, 1), text(40, 2)
 
@@ -107,7 +107,7 @@ def test_rejection_mode_drafts_from_answers_that_know_nothing_of_its_noise() -> 
     assert rounds(1, rejects=False) == 5
 
 
-def test_answers_expire_and_the_oldest_make_room() -> None:
+def test_completions_expire_and_the_oldest_are_evicted() -> None:
     clock = Clock()
     drafter = ContinuationDrafter(CompletionHistory(tokens_per_tenant=1000, ttl_s=60, clock=clock))
     traffic = [(text(50, seed), text(100, 100 + seed)) for seed in range(20)]
@@ -121,7 +121,7 @@ def test_answers_expire_and_the_oldest_make_room() -> None:
     assert written(drafter, *traffic[-1]) == 100
 
 
-def test_the_tenant_heard_of_least_recently_is_forgotten() -> None:
+def test_the_least_recently_used_tenant_is_evicted() -> None:
     drafter = ContinuationDrafter(CompletionHistory(max_tenants=2))
     prompt, answer = text(50, 1), text(40, 2)
     rounds = [written(drafter, prompt, answer, tenant=tenant) for tenant in "abacab"]
@@ -148,7 +148,7 @@ class Neighbours:
                 return
 
 
-def test_what_one_worker_learns_others_draft() -> None:
+def test_completions_are_shared_between_workers() -> None:
     others = Neighbours()
     near, far = (ContinuationDrafter(CompletionHistory(remote=others)) for _ in range(2))
     prompt, answer = text(50, 1), text(40, 2)
@@ -161,7 +161,7 @@ def test_what_one_worker_learns_others_draft() -> None:
     assert written(other, prompt, answer, tenant="a", tokenizer_fingerprint="of another target") == 40
 
 
-def test_whoever_opted_out_is_neither_told_of_nor_sought_for() -> None:
+def test_opting_out_disables_publishing_and_fetching() -> None:
     others = Neighbours()
     drafter = ContinuationDrafter(CompletionHistory(remote=others, excluded_tenants={"shy"}))
     prompt, answer = text(50, 1), text(40, 2)
@@ -170,7 +170,7 @@ def test_whoever_opted_out_is_neither_told_of_nor_sought_for() -> None:
     assert (others.told, others.sought) == ([], 0)
 
 
-def test_an_answer_with_the_same_noise_that_comes_late_ends_drafts_by_rejection() -> None:
+def test_a_late_completion_with_the_same_noise_ends_drafts_by_rejection() -> None:
     memory = CompletionHistory()
     drafter, prompt, answer = ContinuationDrafter(memory), text(50, 1), text(40, 2)
     rejecting = SamplingParams(seed=5, max_tokens=1000, verification_mode=VerificationMode.REJECTION)

@@ -79,7 +79,7 @@ def test_a_batch_drafts_what_each_session_drafts_alone(prompts: list[list[int]],
             held.tokens.extend([*proposal.tokens[:accept], 1])
 
 
-def test_a_long_prompt_catches_up_over_several_calls_and_delays_nobody() -> None:
+def test_a_long_prompt_catches_up_over_several_calls_and_delays_no_other_session() -> None:
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine, step_tokens=16)
     short = session("short", [1, 2, 3], sampling=SAMPLED)
@@ -112,7 +112,7 @@ def test_drafting_stops_after_an_end() -> None:
     assert propose(drafter, stopped, 3) == [63]
 
 
-def test_idle_sessions_make_room_least_recently_used_first() -> None:
+def test_idle_sessions_are_evicted_least_recently_used_first() -> None:
     engine = RecordingEngine(OPTIONS, kv_tokens=192)
     drafter = ModelDrafter(engine)
     held = {name: session(name, [1, 2, 3, 4], sampling=SAMPLED) for name in "abcd"}
@@ -257,7 +257,7 @@ def test_a_priced_round_does_not_wait_for_an_unfinished_prefill():
 
 
 @pytest.mark.parametrize(("tenant", "cached"), [("a", 64), ("b", 0)])
-def test_the_next_turn_starts_from_its_own_tenants_cached_prompt_and_answer(tenant, cached):
+def test_the_next_turn_starts_from_its_own_tenants_cached_prompt_and_completion(tenant, cached):
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine)
     first = session("first", list(range(60)), sampling=SAMPLED, tenant="a")
