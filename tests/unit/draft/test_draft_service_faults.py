@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import grpc
 import pytest
+from paceline.draft.intake import WINDOW_BYTES
 from paceline.draft.service import DraftStream, DraftStreams
-from paceline.draft.worker import WINDOW_BYTES
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest
@@ -29,7 +29,7 @@ async def test_a_stream_belongs_to_one_router_and_goes_on_after_messages_of_othe
             assert (await read(stream))[0].fence.round_id == rounds[-1][1]
 
 
-async def test_errors_of_open_have_their_status_and_features_nobody_reads_are_refused() -> None:
+async def test_errors_of_open_have_their_status_and_unused_features_are_refused() -> None:
     async with served(NgramDrafter()) as cluster:
         with pytest.raises(grpc.aio.AioRpcError, match=r"offered here \(ngram\), got 'model'") as caught:
             await cluster.open(opening(drafter="model"))
@@ -86,13 +86,13 @@ async def test_sessions_a_drafter_breaks_on_have_no_drafts_and_cost_the_others_n
                 found |= {result.fence.session_id: drafted(result) for result in await read(stream)}
             assert found == {name: () if name in drafter.poison else (5, 6, 7, 8) for name in "abcde"}
         assert not cluster.service.failed.is_set()
-        assert {ask.session_id for asks in drafter.batches[-6:] for ask in asks} == {"a", "c", "e"}
+        assert {ask.session_id for requests in drafter.batches[-6:] for ask in requests} == {"a", "c", "e"}
         cluster.worker.check_integrity()
         drafter.poison = set()  # under a new lease it is tried again
         await cluster.open(opening("b", PROMPT, lease_epoch=2))
         await stream.write(batch(task(PROMPT, session_id="b", epoch=2)))
         assert drafted((await read(stream))[0]) == (5, 6, 7, 8)
-    (told,) = (record for record in caplog.records if "broke on session" in record.getMessage())
+    (told,) = (record for record in caplog.records if "failed on session" in record.getMessage())
     assert bool(told.exc_info) == isinstance(cause, RuntimeError)  # what it was fed may have been no numbers
 
 
@@ -108,7 +108,7 @@ async def test_a_run_that_never_ends_is_a_failure() -> None:
         stuck.gate.set()
 
 
-async def test_a_router_that_does_not_read_loses_answers_and_memory_stays_bounded() -> None:
+async def test_a_router_that_does_not_read_loses_results_and_memory_stays_bounded() -> None:
     stream = DraftStream(max_unsent=2)
     stream.name("r")
     with pytest.raises(InvalidRequest):

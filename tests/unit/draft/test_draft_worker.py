@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.draft.worker import Answer, DrafterBatch, DraftWorker
+from paceline.draft.lanes import DrafterBatch, RoutedResult
+from paceline.draft.worker import DraftWorker
 from paceline.nouns.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.nouns.messages import DraftResult, DraftTask, Proposal, Resync, ResyncReason, Timing
 from paceline.nouns.params import SamplingParams
@@ -24,7 +25,7 @@ def make(*drafters: CountingDrafter, **limits: Any) -> DraftWorker:
     return DraftWorker(offered, offered[0].name, incarnation=INCARNATION, **limits)
 
 
-def finish(worker: DraftWorker, now: float = 0.0, drafter: str = "counting") -> list[Answer]:
+def finish(worker: DraftWorker, now: float = 0.0, drafter: str = "counting") -> list[RoutedResult]:
     batch = worker.plan(drafter, now)
     if batch is None:
         return []
@@ -64,7 +65,7 @@ def test_a_round_appends_drafts_and_is_repeated_alike() -> None:
     assert proposed(ask(worker, task((*PROMPT, 4, 5), (6,), round_id=2))).tokens == (6, 7, 8, 9)
 
 
-def test_a_repetition_while_the_round_waits_is_answered_once_to_the_last_asker() -> None:
+def test_a_retry_of_a_queued_round_gets_one_result_for_the_last_router() -> None:
     worker = make()
     worker.open(opening(), 0)
     assert worker.submit("r", task(PROMPT), 0) is None
@@ -137,13 +138,13 @@ def test_whatever_arrives_a_round_is_drafted_only_after_the_prefix_it_names(data
         sent.append(asked)
         result = worker.submit("r", asked, 0) or dict(finish(worker)).get("r")
         held = worker._sessions["s"]
-        assert held.session.tokens == truth[: held.known_len]
+        assert held.session.tokens == truth[: held.num_tokens]
         assert isinstance(result, DraftResult)
         if isinstance(result.outcome, Proposal):
             assert result.fence == asked.fence
-            assert held.known_len == asked.fence.base_len
+            assert held.num_tokens == asked.fence.base_len
         else:
-            assert result.outcome.known_len == held.known_len
+            assert result.outcome.known_len == held.num_tokens
         worker.check_integrity()
 
 
@@ -161,7 +162,7 @@ def test_opening_again_needs_a_larger_epoch_unless_it_is_the_same_opening() -> N
     assert worker.sessions == 1
 
 
-def test_answers_of_sessions_that_changed_meanwhile_are_dropped() -> None:
+def test_results_of_sessions_that_changed_meanwhile_are_dropped() -> None:
     drafter = CountingDrafter()
     worker = make(drafter)
     for name in ("released", "reopened", "newer", "kept"):
@@ -182,7 +183,7 @@ def test_answers_of_sessions_that_changed_meanwhile_are_dropped() -> None:
     assert drafter.sessions["reopened"].lease_epoch == 2
 
 
-def test_a_deadline_that_passed_means_an_empty_answer_without_work() -> None:
+def test_a_deadline_that_passed_means_an_empty_result_without_work() -> None:
     drafter = CountingDrafter()
     worker = make(drafter)
     for name in ("late", "urgent", "patient"):
@@ -198,7 +199,7 @@ def test_a_deadline_that_passed_means_an_empty_answer_without_work() -> None:
     assert batch[0].budget_s == pytest.approx(0.04)
 
 
-def test_timing_tells_queue_step_and_residence() -> None:
+def test_timing_reports_queue_step_and_residence() -> None:
     worker = make()
     worker.open(opening(), 0)
     worker.submit("r", task(PROMPT), 1.0)
@@ -229,11 +230,11 @@ def test_each_drafter_has_a_lane_and_unknown_ones_are_named() -> None:
     assert (set(fast.sessions), set(slow.sessions)) == ({"a", "b"}, set())
     with pytest.raises(InvalidRequest, match="default_drafter"):
         DraftWorker([fast], "slow", incarnation=INCARNATION)
-    with pytest.raises(InvalidRequest, match="drafters: expected different names"):
+    with pytest.raises(InvalidRequest, match="drafters: expected unique names"):
         DraftWorker([fast, fast], "fast", incarnation=INCARNATION)
 
 
-def test_a_drafter_that_fails_gives_empty_answers() -> None:
+def test_a_drafter_that_fails_gives_empty_results() -> None:
     worker = make()
     worker.open(opening(), 0)
     worker.submit("r", task(PROMPT), 0)
