@@ -1,4 +1,4 @@
-"""The laws of sampling and acceptance: functions of logits and of the coordinates of noise.
+"""Sampling and draft acceptance, as pure functions of logits and noise coordinates.
 
-They need torch, which routers never load.
+This package needs torch, so routers must not import it.
 """

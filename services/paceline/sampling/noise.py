@@ -1,20 +1,20 @@
-"""The noise of sampling: Exp(1) variables, a pure function of (seed, choice, stream, position, token).
+"""Sampling noise: Exp(1) variables that are a pure function of (seed, choice, stream, position, token).
 
 Gumbel-max sampling, ``argmax(log p + gumbel)``, is the same as an exponential race, ``argmin(E / p)`` with
-``gumbel = -log E``. Whoever knows the coordinates knows the noise, so a drafter and a target that never exchange a
-probability draw with the same one.
+``gumbel = -log E``. The coordinates determine the noise, so a drafter and a target share it without exchanging
+any probabilities.
 
 The integers come from Philox 4×32-10 (Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011), checked
-against Random123's known answers. The exponentials are laid over the vocabulary in two levels, so that the winner is
+against Random123's known-answer tests. The exponentials are generated in two levels, so that the winner is
 found without evaluating all of them:
 
-- tokens are grouped in blocks of ``BLOCK``. The least of n independent Exp(1) variables is Exp(n), and which one it is
-  is uniform: level 0 draws both for a block;
-- given the least, the others are the least plus independent Exp(1) (the exponential has no memory): level 1 draws
-  those, for the tokens somebody asks about.
+- Level 0: tokens are grouped in blocks of ``BLOCK``. The minimum of n independent Exp(1) variables is Exp(n) and its
+  index is uniform. Both are drawn per block.
+- Level 1: given the minimum, the others are the minimum plus independent Exp(1) variables (memorylessness). They are
+  drawn on demand.
 
-The joint law is that of independent Exp(1) variables, one per token. A uniform v is ``(word + 1/2) / 2^n`` and the
-exponential is ``-log1p(-v)``, so the fine end of the grid lies at the small exponentials: where winners are. Level 0
+The result is one independent Exp(1) variable per token. A uniform v is ``(word + 1/2) / 2^n`` and the
+exponential is ``-log1p(-v)``, so resolution is finest at the small exponentials, which win the race. Level 0
 has 53 bits, level 1 has 32. All arithmetic on integers is exact and the same on every device; floats are float64.
 """
 
@@ -26,10 +26,10 @@ import torch
 from torch import Tensor
 
 BLOCK = 128  # tokens per block; a power of two
-STREAM_TARGET = 0  # of the target's own samples; in agreement mode the drafter shares it
-STREAM_DRAFT = 1  # rejection mode's: what a draft is drawn with,
-STREAM_ACCEPT = 2  # whether it is kept,
-STREAM_RECOVERY = 3  # and what takes its place
+STREAM_TARGET = 0  # target samples; shared with the drafter in agreement mode
+STREAM_DRAFT = 1  # rejection mode: sampling the draft token
+STREAM_ACCEPT = 2  # rejection mode: the acceptance test
+STREAM_RECOVERY = 3  # rejection mode: sampling from the residual
 
 _MASK = 0xFFFFFFFF
 _MULTIPLIERS = (0xD2511F53, 0xCD9E8D57)
@@ -70,7 +70,7 @@ def _uniform32(words: Tensor) -> Tensor:
 
 
 def _uniform53(high: Tensor, low: Tensor) -> Tensor:
-    # The uppermost would round to 1, whose exponential is infinite.
+    # The largest value would round to 1, whose exponential is infinite.
     return ((((high << 21) | (low >> 11)).to(torch.float64) + 0.5) * 2.0**-53).clamp_(max=1 - 2.0**-53)
 
 
@@ -95,23 +95,23 @@ class Noise:
     ) -> None:
         words = [(seed & _MASK, seed >> 32) for seed in seeds]
         self._key = torch.tensor(words, dtype=torch.int64, device=device).T.reshape(2, -1)  # [2, R]
-        self._place = torch.tensor([positions, choices], dtype=torch.int64, device=device)  # [2, R]
+        self._coordinates = torch.tensor([positions, choices], dtype=torch.int64, device=device)  # [2, R]
         self._stream = stream
 
     def _words(self, index: Tensor, rows: Tensor, level: int) -> Tensor:
-        """int64 words [4, …] of broadcastable index and rows; rows may stay unexpanded to keep keys small."""
-        position, choice = self._place[:, rows] + torch.zeros_like(index)
+        """Return int64 words [4, …]. ``rows`` broadcasts against ``index``, which keeps the keys small."""
+        position, choice = self._coordinates[:, rows] + torch.zeros_like(index)
         tag = torch.full_like(position, 2 * self._stream + level)
         return philox(torch.stack((index + torch.zeros_like(position), position, choice, tag)), self._key[:, rows])
 
     def uniforms(self) -> Tensor:
-        """One number in (0, 1) per row: float64 [R], of 53 bits."""
-        rows = torch.arange(self._place.shape[1], device=self._place.device)
+        """Return one 53-bit uniform in (0, 1) per row, as float64 [R]."""
+        rows = torch.arange(self._coordinates.shape[1], device=self._coordinates.device)
         high, low, _, _ = self._words(torch.zeros_like(rows), rows, 0)
         return _uniform53(high, low)
 
     def block_minima(self, rows: Tensor, blocks: Tensor) -> tuple[Tensor, Tensor]:
-        """Level 0: the least exponential of each block, and which of its tokens has it.
+        """Return each block's minimum exponential and the offset of its token (level 0).
 
         Args:
             rows, blocks: int64, broadcastable against each other.
@@ -123,7 +123,7 @@ class Noise:
         return -torch.log1p(-_uniform53(high, low)) / BLOCK, offset & (BLOCK - 1)
 
     def exponentials(self, rows: Tensor, blocks: Tensor, minima: Tensor, offsets: Tensor) -> Tensor:
-        """Level 1: the exponentials of all tokens of some blocks, given level 0.
+        """Return the exponentials of all tokens in the given blocks (level 1).
 
         Args:
             rows, blocks, minima, offsets: [n].
@@ -137,7 +137,7 @@ class Noise:
         return above.scatter_(1, offsets[:, None], minima[:, None])
 
     def at(self, rows: Tensor, tokens: Tensor) -> Tensor:
-        """The exponential of each (row, token) pair; int64 [n] twice -> float64 [n]."""
+        """Return the exponential of each (row, token) pair: two int64 [n] -> float64 [n]."""
         minima, offsets = self.block_minima(rows, tokens // BLOCK)
         words = self._words(tokens >> 2, rows, 1)
         word = words.gather(0, (tokens & 3)[None]).squeeze(0)

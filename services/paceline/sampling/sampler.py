@@ -1,11 +1,10 @@
-"""One sampler for target and drafter: logits in, tokens out, noise from coordinates.
+"""The seeded sampler shared by the target and the drafters.
 
-Logits are shaped first if the request's options ask for it (``shaping``). The distribution is what top-k, top-p and
-min-p leave of softmax(logits / temperature) (``cutting``). The token is ``argmax(logit / T - log E)`` over the
-survivors, E being ``paceline.sampling.noise``; greedy is the same rule with no noise. Equal scores go to the lowest
-token id.
+Logits processors run first (``logits_processors``), then top-k, top-p and min-p truncate softmax(logits / temperature)
+(``truncation``). The token is ``argmax(logit / T - log E)`` over the remaining candidates, with E from ``noise``.
+Greedy sampling is the same rule without noise. Ties go to the lowest token id.
 
-A row's token depends on that row alone: every reduction whose rounding could depend on its neighbours runs per row.
+Sampling is batch-invariant: every reduction whose rounding could depend on other rows runs per row.
 """
 
 from __future__ import annotations
@@ -19,51 +18,50 @@ from torch import Tensor
 
 from paceline.nouns import messages
 from paceline.nouns.params import SamplingParams
-from paceline.sampling.cutting import cuts, survivors
+from paceline.sampling.logits_processors import RowLogitsProcessor
 from paceline.sampling.noise import BLOCK, STREAM_TARGET, Noise
-from paceline.sampling.shaping import RowShaping
+from paceline.sampling.truncation import candidate_tokens, truncates
 
-NOTHING = -1  # in place of a token: the options leave none
+NO_TOKEN = -1  # returned instead of a token id when every token is masked
 SAMPLER_VERSION = messages.SAMPLER_VERSION
 
-_FIRST_BLOCKS = 4  # blocks looked into at first; the winner is almost always in one of them
-_MARGIN = 1e-9  # bounds and scores are float64: far above their rounding, far below any gap that matters
+_FIRST_BLOCKS = 4  # blocks evaluated in the first pass, which almost always finds the winner
+_MARGIN = 1e-9  # far above the float64 rounding of bounds and scores, far below any gap that matters
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Whose logits a row holds: the request's options and the coordinates of its noise."""
+    """The sampling parameters and noise coordinates of one row of logits."""
 
     params: SamplingParams
     position: int  # output position of the token to draw; 0 is the first generated token
     choice: int = 0
-    shaping: RowShaping | None = None  # what the options do to the logits first; None leaves them as they are
-    draft: messages.Draft | None = None  # to be judged by rejection or relaxed acceptance; see ``drawing``
-    proposes: bool = False  # draws a draft for rejection mode
+    shaping: RowLogitsProcessor | None = None  # None leaves the logits unchanged
+    draft: messages.Draft | None = None  # to verify by rejection sampling or relaxed acceptance
+    proposes: bool = False  # sample a draft token for rejection mode
 
     @property
-    def cut(self) -> bool:
-        """Whether top-k, top-p or min-p leaves some tokens out."""
-        return cuts(self.params)
+    def truncated(self) -> bool:
+        """Whether top-k, top-p or min-p is enabled."""
+        return truncates(self.params)
 
 
-Draw = Callable[[Tensor, Sequence[Row]], Tensor]
-DrawFast = Draw  # draws what this module would, but for rounding; takes float32 too, whatever dtype logits have
+SampleFn = Callable[[Tensor, Sequence[Row]], Tensor]
+FastSampler = SampleFn  # matches ``sample`` up to rounding; must accept float32 as well as the model's dtype
 
 
-def sample(logits: Tensor, rows: Sequence[Row], fast: DrawFast | None = None) -> Tensor:
-    """Draw one token per row.
+def sample(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None = None) -> Tensor:
+    """Sample one token per row.
 
     Args:
         logits: [R, V], any float type and device.
-        rows: R descriptions.
-        fast: draws rows once they are shaped, if there is a faster way than this module's.
+        fast: An optional faster implementation, called on processed logits.
 
     Returns:
-        int64 [R] on the CPU; NOTHING where shaping left no token.
+        int64 [R] on the CPU, with NO_TOKEN where every token is masked.
 
     Raises:
-        FloatingPointError: a row's logits hold NaN, or no finite value, before shaping.
+        FloatingPointError: A row's raw logits contain NaN or no finite value.
     """
     if logits.shape[0] != len(rows):
         raise ValueError(f"rows: expected {logits.shape[0]}, one per row of logits, got {len(rows)}")
@@ -71,14 +69,18 @@ def sample(logits: Tensor, rows: Sequence[Row], fast: DrawFast | None = None) ->
     if not rows:
         return out
     if any(row.shaping is not None for row in rows):
-        return _sample_shaped(logits, rows, fast)
+        return _sample_processed(logits, rows, fast)
     if fast is not None:
         return fast(logits, rows)
-    cut = [i for i, row in enumerate(rows) if not row.params.greedy and row.cut]
+    truncated = [i for i, row in enumerate(rows) if not row.params.greedy and row.truncated]
     greedy = [i for i, row in enumerate(rows) if row.params.greedy]
-    full = [i for i, row in enumerate(rows) if not row.params.greedy and not row.cut]
-    kinds: list[tuple[list[int], Draw]] = [(cut, _sample_cut), (greedy, _sample_greedy), (full, _sample_full)]
-    for indices, draw in kinds:
+    untruncated = [i for i, row in enumerate(rows) if not row.params.greedy and not row.truncated]
+    groups: list[tuple[list[int], SampleFn]] = [
+        (truncated, _sample_truncated),
+        (greedy, _sample_greedy),
+        (untruncated, _sample_untruncated),
+    ]
+    for indices, draw in groups:
         if len(indices) == len(rows):  # the usual case, without a copy of the logits
             return draw(logits, rows)
         if indices:
@@ -86,61 +88,42 @@ def sample(logits: Tensor, rows: Sequence[Row], fast: DrawFast | None = None) ->
     return out
 
 
-def shaped(logits: Tensor, row: Row) -> Tensor:
-    """The logits a row's token is drawn from, for ``cutting.survivors`` and ``probabilities``.
-
-    Args:
-        logits: [V].
-
-    Returns:
-        float32 [V], all -inf if the options leave no token.
-    """
+def processed_logits(logits: Tensor, row: Row) -> Tensor:
+    """Apply the row's logits processor to logits [V]. The result is float32, all -inf if every token is masked."""
     return logits.to(torch.float32) if row.shaping is None else row.shaping.apply(logits)
 
 
-def all_shaped(logits: Tensor, rows: Sequence[Row], places: Sequence[int]) -> tuple[list[int], Tensor, list[Row]]:
-    """Some rows as their options leave them.
-
-    Args:
-        logits: [R, V].
-        rows: R descriptions.
-        places: at least one, which of them.
+def process_rows(logits: Tensor, rows: Sequence[Row], indices: Sequence[int]) -> tuple[list[int], Tensor, list[Row]]:
+    """Apply the logits processors of the rows at ``indices``, which must not be empty.
 
     Returns:
-        Where those lie that have a token left, their logits [n, V], and what to draw of these.
+        For the n rows that still have a candidate: their indices, logits [n, V], and rows with the processor removed.
 
     Raises:
-        FloatingPointError: a row's logits hold NaN, or no finite value, before shaping.
+        FloatingPointError: A row's raw logits contain NaN or no finite value.
     """
-    require_finite(logits[places].amax(dim=1))
-    left = torch.stack([shaped(logits[i], rows[i]) for i in places])
-    alive = torch.nonzero(left.amax(dim=1) > -math.inf).squeeze(1).tolist()
-    found = [places[i] for i in alive]
-    return found, left[alive], [replace(rows[i], shaping=None) for i in found]
+    require_finite(logits[indices].amax(dim=1))
+    live_logits = torch.stack([processed_logits(logits[i], rows[i]) for i in indices])
+    live_indices = torch.nonzero(live_logits.amax(dim=1) > -math.inf).squeeze(1).tolist()
+    found = [indices[i] for i in live_indices]
+    return found, live_logits[live_indices], [replace(rows[i], shaping=None) for i in found]
 
 
 def probabilities(logits: Tensor, params: SamplingParams) -> Tensor:
-    """The exact distribution a token is drawn from; the reference the sampler is tested against.
-
-    Args:
-        logits: [V], shaped.
-
-    Returns:
-        float64 [V], summing to 1.
-    """
+    """Return the exact sampling distribution of processed logits [V] as float64 [V]; the reference in tests."""
     out = torch.zeros(logits.shape[0], dtype=torch.float64, device=logits.device)
     if params.greedy:
         out[int(_lowest_argmax(logits[None])[0])] = 1.0
         return out
-    if not cuts(params):
+    if not truncates(params):
         return torch.softmax(logits.to(torch.float64) / params.temperature, dim=0)
-    tokens = survivors(logits, params)
+    tokens = candidate_tokens(logits, params)
     out[tokens] = torch.softmax(logits[tokens].to(torch.float64) / params.temperature, dim=0)
     return out
 
 
 def require_finite(peak: Tensor) -> None:
-    """Raises FloatingPointError. peak: the rows' maxima, NaN where a row holds one."""
+    """Raise FloatingPointError unless all row maxima are finite. A row containing NaN has a NaN maximum."""
     if not bool(torch.isfinite(peak).all()):
         raise FloatingPointError("logits: expected no NaN and a finite maximum in every row; the model is broken")
 
@@ -153,8 +136,7 @@ def _lowest_argmax(scores: Tensor) -> Tensor:
     return torch.where(scores == peak, index, scores.shape[1]).amin(dim=1).cpu()
 
 
-def noise_of(rows: Sequence[Row], device: torch.device | str, stream: int = STREAM_TARGET) -> Noise:
-    """The noise of so many rows in one stream."""
+def make_noise(rows: Sequence[Row], device: torch.device | str, stream: int = STREAM_TARGET) -> Noise:
     return Noise(
         [row.params.seed for row in rows],
         [row.choice for row in rows],
@@ -164,15 +146,17 @@ def noise_of(rows: Sequence[Row], device: torch.device | str, stream: int = STRE
     )
 
 
-def _sample_shaped(logits: Tensor, rows: Sequence[Row], fast: DrawFast | None) -> Tensor:
-    """Rows with and without shaping: the latter are drawn as ever, the former from what their options leave."""
-    out = torch.full((len(rows),), NOTHING)
+def _sample_processed(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None) -> Tensor:
+    """Sample a batch in which some rows have a logits processor."""
+    out = torch.untruncated((len(rows),), NO_TOKEN)
     plain = [i for i, row in enumerate(rows) if row.shaping is None]
     if plain:
         out[plain] = sample(logits[plain], [rows[i] for i in plain], fast)
-    alive, left, described = all_shaped(logits, rows, [i for i, row in enumerate(rows) if row.shaping is not None])
-    if alive:
-        out[alive] = sample(left, described, fast)
+    live_indices, live_logits, live_rows = process_rows(
+        logits, rows, [i for i, row in enumerate(rows) if row.shaping is not None]
+    )
+    if live_indices:
+        out[live_indices] = sample(live_logits, live_rows, fast)
     return out
 
 
@@ -181,73 +165,74 @@ def _sample_greedy(logits: Tensor, rows: Sequence[Row]) -> Tensor:
     return _lowest_argmax(logits)
 
 
-def _sample_cut(logits: Tensor, rows: Sequence[Row]) -> Tensor:
-    """Noise is evaluated at the survivors only, for all rows in one go."""
+def _sample_truncated(logits: Tensor, rows: Sequence[Row]) -> Tensor:
+    """Sample truncated rows, evaluating noise only at their candidates, in one batch."""
     require_finite(logits.amax(dim=1))
-    kept = [survivors(row_logits, row.params) for row_logits, row in zip(logits, rows, strict=True)]
-    owner = torch.repeat_interleave(torch.tensor([len(tokens) for tokens in kept])).to(logits.device)
+    kept = [candidate_tokens(row_logits, row.params) for row_logits, row in zip(logits, rows, strict=True)]
+    row_ids = torch.repeat_interleave(torch.tensor([len(tokens) for tokens in kept])).to(logits.device)
     tokens = torch.cat(kept)
     temperature = torch.tensor([row.params.temperature for row in rows], dtype=torch.float64, device=logits.device)
-    scores = logits[owner, tokens].to(torch.float64) / temperature[owner]
-    scores = (scores - torch.log(noise_of(rows, logits.device).at(owner, tokens))).cpu()
+    scores = logits[row_ids, tokens].to(torch.float64) / temperature[row_ids]
+    scores = (scores - torch.log(make_noise(rows, logits.device).at(row_ids, tokens))).cpu()
     out = torch.empty(len(rows), dtype=torch.int64)
     start = 0
     for i, ids in enumerate(kept):
-        piece = scores[start : start + len(ids)]
-        out[i] = ids.cpu()[piece == piece.amax()].amin()
+        row_scores = scores[start : start + len(ids)]
+        out[i] = ids.cpu()[row_scores == row_scores.amax()].amin()
         start += len(ids)
     return out
 
 
-def _sample_full(logits: Tensor, rows: Sequence[Row]) -> Tensor:
+def _sample_untruncated(logits: Tensor, rows: Sequence[Row]) -> Tensor:
     temperature = torch.tensor([row.params.temperature for row in rows], dtype=torch.float64, device=logits.device)
-    return race(logits, temperature, noise_of(rows, logits.device))
+    return race(logits, temperature, make_noise(rows, logits.device))
 
 
 def race(logits: Tensor, temperature: Tensor, noise: Noise) -> Tensor:
-    """Draw from softmax(logits / temperature): the exact argmax, looking only into blocks that can hold it.
+    """Sample from softmax(logits / temperature) by exact Gumbel-max, skipping blocks that cannot hold the winner.
 
-    A block's best score is at most its best logit plus the noise of its least exponential. First the blocks with the
-    highest such bounds are looked into, then every block whose bound reaches the best score seen.
+    A block's best score is bounded by its maximum logit plus the noise of its minimum exponential. The first pass
+    evaluates the blocks with the highest bounds, the second every block whose bound reaches the best score so far.
 
     Args:
         logits: [R, V]; -inf never wins.
         temperature: float64 [R].
-        noise: of R rows.
+        noise: The noise of the R rows.
 
     Returns:
         int64 [R] on the CPU.
     """
-    device, (count, vocab) = logits.device, logits.shape
-    blocks = -(-vocab // BLOCK)
-    if vocab % BLOCK:
-        logits = torch.nn.functional.pad(logits, (0, blocks * BLOCK - vocab), value=-math.inf)
-    grouped = logits.reshape(count, blocks, BLOCK)
+    device = logits.device
+    num_rows, vocab_size = logits.shape
+    num_blocks = -(-vocab_size // BLOCK)
+    if vocab_size % BLOCK:
+        logits = torch.nn.functional.pad(logits, (0, num_blocks * BLOCK - vocab_size), value=-math.inf)
+    grouped = logits.reshape(num_rows, num_blocks, BLOCK)
     peaks = grouped.amax(dim=2)
     require_finite(peaks.amax(dim=1))
-    row_index = torch.arange(count, device=device)[:, None]
-    minima, offsets = noise.block_minima(row_index, torch.arange(blocks, device=device)[None])
+    row_index = torch.arange(num_rows, device=device)[:, None]
+    minima, offsets = noise.block_minima(row_index, torch.arange(num_blocks, device=device)[None])
     bounds = peaks.to(torch.float64) / temperature[:, None] - torch.log(minima)
 
-    def look(owner: Tensor, block: Tensor) -> tuple[Tensor, Tensor]:
-        """Best score of each (row, block) pair and the lowest token that has it: [n] -> float64 [n], int64 [n]."""
-        exponentials = noise.exponentials(owner, block, minima[owner, block], offsets[owner, block])
-        scores = grouped[owner, block].to(torch.float64) / temperature[owner, None] - torch.log(exponentials)
+    def evaluate(row_ids: Tensor, block: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the best score (float64 [n]) and its lowest token (int64 [n]) for n (row, block) pairs."""
+        exponentials = noise.exponentials(row_ids, block, minima[row_ids, block], offsets[row_ids, block])
+        scores = grouped[row_ids, block].to(torch.float64) / temperature[row_ids, None] - torch.log(exponentials)
         best = scores.amax(dim=1)
         index = torch.arange(BLOCK, device=device)
         lowest = torch.where(scores == best[:, None], index, BLOCK).amin(dim=1)
         return best, block * BLOCK + lowest
 
-    first = torch.topk(bounds, min(_FIRST_BLOCKS, blocks), dim=1).indices
-    owner = row_index.expand_as(first).flatten()
-    found = [(owner, *look(owner, first.flatten()))]
-    seen = torch.full((count,), -math.inf, dtype=torch.float64, device=device)
-    seen.scatter_reduce_(0, owner, found[0][1], "amax")
-    rest = (bounds + _MARGIN >= seen[:, None]).scatter_(1, first, False)
-    owner, block = torch.nonzero(rest, as_tuple=True)
-    if len(owner):
-        found.append((owner, *look(owner, block)))
-    owner, score, token = (torch.cat(parts) for parts in zip(*found, strict=True))
-    seen.scatter_reduce_(0, owner, score, "amax")
-    winner = torch.where(score == seen[owner], token, vocab)
-    return torch.full((count,), vocab, device=device).scatter_reduce_(0, owner, winner, "amin").cpu()
+    first = torch.topk(bounds, min(_FIRST_BLOCKS, num_blocks), dim=1).indices
+    row_ids = row_index.expand_as(first).flatten()
+    found = [(row_ids, *evaluate(row_ids, first.flatten()))]
+    best_scores = torch.untruncated((num_rows,), -math.inf, dtype=torch.float64, device=device)
+    best_scores.scatter_reduce_(0, row_ids, found[0][1], "amax")
+    rest = (bounds + _MARGIN >= best_scores[:, None]).scatter_(1, first, False)
+    row_ids, block = torch.nonzero(rest, as_tuple=True)
+    if len(row_ids):
+        found.append((row_ids, *evaluate(row_ids, block)))
+    row_ids, compute_logprobs, token = (torch.cat(parts) for parts in zip(*found, strict=True))
+    best_scores.scatter_reduce_(0, row_ids, compute_logprobs, "amax")
+    winner = torch.where(compute_logprobs == best_scores[row_ids], token, vocab_size)
+    return torch.untruncated((num_rows,), vocab_size, device=device).scatter_reduce_(0, row_ids, winner, "amin").cpu()

@@ -1,1 +1,1 @@
-"""Tokens ↔ text of a model: tokenizers, chat templates, stop strings, and the processes that handle long texts."""
+"""Tokenizers, chat templates, detokenization, stop strings, tool-call parsers and the tokenizer process pool."""

@@ -1,5 +1,4 @@
-"""Tokens that the files beside a tokenizer.json add to it or change, and which of them are special: by transformers'
-rules, to the id."""
+"""Applies the added and special tokens from the files next to tokenizer.json, with the same ids as transformers."""
 
 from __future__ import annotations
 
@@ -8,71 +7,78 @@ from typing import Any
 
 from tokenizers import AddedToken, Tokenizer
 
-from paceline.text.tokenizer_config import ADDED_TOKENS_FILE, CONFIG_FILE, SPECIAL_TOKENS_FILE, broken, read_object
+from paceline.text.tokenizer_config import (
+    ADDED_TOKENS_FILE,
+    CONFIG_FILE,
+    SPECIAL_TOKENS_FILE,
+    malformed_file_error,
+    read_object,
+)
 
-_NAMES = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
+_STANDARD_NAMES = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 
 Entries = Mapping[str, Any]
 
 
-def complete(tokenizer: Tokenizer, files: Mapping[str, bytes]) -> dict[str, str]:
-    """Give a tokenizer the tokens it lacks, and those it has the options they should have.
+def add_configured_tokens(tokenizer: Tokenizer, files: Mapping[str, bytes]) -> dict[str, str]:
+    """Add missing tokens to the tokenizer and update the flags of existing ones.
 
     Args:
-        files: name -> content; all of them may be missing.
+        files: File contents by name. Every file is optional.
 
     Returns:
-        The special tokens' texts by the names that templates know them by, such as ``bos_token``.
+        The text of each special token by its template variable name, such as ``bos_token``.
 
     Raises:
-        InvalidRequest: a file is broken.
+        InvalidRequest: A file is malformed.
     """
     config = read_object(files, CONFIG_FILE)
-    if config.get("added_tokens_decoder") is None:  # files from before that entry was written say the rest
-        older, added = read_object(files, SPECIAL_TOKENS_FILE), read_object(files, ADDED_TOKENS_FILE)
+    if config.get("added_tokens_decoder") is None:  # older models use two separate files
+        legacy, added = read_object(files, SPECIAL_TOKENS_FILE), read_object(files, ADDED_TOKENS_FILE)
     else:
-        older, added = {}, {}
+        legacy, added = {}, {}
     try:
-        named = _named(config, older, tokenizer)
-        special = {token.content: token for token in [*named.values(), *_nameless(config, older)]}
-        tokens = _numbered(config, added, tokenizer, special)
+        named = _named_special_tokens(config, legacy, tokenizer)
+        special = {token.content: token for token in [*named.values(), *_unnamed_special_tokens(config, legacy)]}
+        tokens = _tokens_with_ids(config, added, tokenizer, special)
         known = {token.content for token in [*tokens, *tokenizer.get_added_tokens_decoder().values()]}
         tokens += [token for text, token in special.items() if text not in known]
         names = {name: token.content for name, token in named.items()}
         for token in tokens:
             token.special = token.special or token.content in names.values()
     except (AttributeError, TypeError, ValueError) as error:
-        raise broken(CONFIG_FILE, "tokens", error) from error
+        raise malformed_file_error(CONFIG_FILE, "tokens", error) from error
     tokenizer.add_tokens(tokens)
     return names
 
 
-def _named(config: Entries, older: Entries, tokenizer: Tokenizer) -> dict[str, AddedToken]:
-    """Special tokens by name."""
-    usual = {"pad_token": (tokenizer.padding or {}).get("pad_token"), **config, **older}
-    others = {name: value for name, value in {**older, **config}.items() if name.endswith("_token")}
-    named = {name: usual.get(name) for name in _NAMES} | {name: others[name] for name in others if name not in _NAMES}
-    for entries in (config, older):
+def _named_special_tokens(config: Entries, legacy: Entries, tokenizer: Tokenizer) -> dict[str, AddedToken]:
+    standard = {"pad_token": (tokenizer.padding or {}).get("pad_token"), **config, **legacy}
+    others = {name: value for name, value in {**legacy, **config}.items() if name.endswith("_token")}
+    named = {name: standard.get(name) for name in _STANDARD_NAMES} | {
+        name: others[name] for name in others if name not in _STANDARD_NAMES
+    }
+    for entries in (config, legacy):
         for group in ("extra_special_tokens", "model_specific_special_tokens"):
             named |= entries[group] if isinstance(entries.get(group), dict) else {}
-    # Some entries only sound like tokens, such as add_bos_token.
+    # Skip entries that end in "_token" but are not tokens, such as add_bos_token.
     return {name: _token(value) for name, value in named.items() if isinstance(value, str | dict)}
 
 
-def _nameless(config: Entries, older: Entries) -> list[AddedToken]:
-    """Special tokens that no template can ask for."""
+def _unnamed_special_tokens(config: Entries, legacy: Entries) -> list[AddedToken]:
+    """Return the special tokens that have no template variable."""
     groups = ("extra_special_tokens", "additional_special_tokens")
-    found = [entries.get(group) for entries in (config, older) for group in groups]
+    found = [entries.get(group) for entries in (config, legacy) for group in groups]
     return [_token(entry) for group in found if isinstance(group, list) for entry in group]
 
 
-def _numbered(config: Entries, added: Entries, tokenizer: Tokenizer, special: Entries) -> list[AddedToken]:
-    """Tokens with an id, in the order of ids."""
-    numbered = config.get("added_tokens_decoder")
-    if numbered is None:
-        numbered = {number: {"content": text, "special": text in special} for text, number in added.items()}
-        numbered |= {number: token.__getstate__() for number, token in tokenizer.get_added_tokens_decoder().items()}
-    return [_token(numbered[number]) for number in sorted(numbered, key=int)]
+def _tokens_with_ids(config: Entries, added: Entries, tokenizer: Tokenizer, special: Entries) -> list[AddedToken]:
+    """Return the tokens that have an explicit id, sorted by id."""
+    by_id = config.get("added_tokens_decoder")
+    if by_id is None:
+        by_id = {token_id: {"content": text, "special": text in special} for text, token_id in added.items()}
+        by_id |= {token_id: token.__getstate__() for token_id, token in tokenizer.get_added_tokens_decoder().items()}
+    return [_token(by_id[token_id]) for token_id in sorted(by_id, key=int)]
 
 
 def _token(entry: str | Entries) -> AddedToken:

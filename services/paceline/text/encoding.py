@@ -1,4 +1,4 @@
-"""A request's texts → token ids, unless they can't fit into the context."""
+"""Tokenizes a request's text inputs and checks them against the context length."""
 
 from __future__ import annotations
 
@@ -8,81 +8,83 @@ from dataclasses import dataclass
 
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.requests import Content, Toolbox, ToolCalls, ToolResult
-from paceline.text.chat import message_of
+from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
 
 
 @dataclass(frozen=True, slots=True)
-class Texts:
-    """What of a request is text."""
+class RequestTexts:
+    """The inputs of a request that need tokenizing."""
 
     prompt: str | None = None
     messages: tuple[tuple[str, Content], ...] | None = None  # (role, content)
-    words: tuple[str, ...] = ()  # each is encoded by itself, without special tokens
-    tools: Toolbox | None = None  # beside messages
-    template_kwargs: str = ""  # the same; a JSON object
+    words: tuple[str, ...] = ()  # each is encoded separately, without special tokens
+    tools: Toolbox | None = None  # only with messages
+    template_kwargs: str = ""  # a JSON object; only with messages
 
     @property
     def characters(self) -> int:
-        """How much there is to do; a message costs its template something, too."""
+        """The tokenization cost in characters, including a fixed template overhead per message."""
         messages = self.messages or ()
-        said = sum(len(role) + 64 + sum(map(len, _texts_in(content))) for role, content in messages)
-        told = len(self.tools.functions) if self.tools else 0
-        return len(self.prompt or "") + said + told + len(self.template_kwargs) + sum(map(len, self.words))
+        message_chars = sum(len(role) + 64 + sum(map(len, _texts_in(content))) for role, content in messages)
+        tool_chars = len(self.tools.functions) if self.tools else 0
+        return (
+            len(self.prompt or "") + message_chars + tool_chars + len(self.template_kwargs) + sum(map(len, self.words))
+        )
 
 
 def _texts_in(content: Content) -> Iterator[str]:
     if isinstance(content, ToolCalls):
         yield from (call.name + call.arguments for call in content.calls)
-    said = content.text if isinstance(content, ToolCalls | ToolResult) else content
-    yield from (said,) if isinstance(said, str) else said
+    text = content.text if isinstance(content, ToolCalls | ToolResult) else content
+    yield from (text,) if isinstance(text, str) else text
 
 
-NO_TEXTS = Texts()
+NO_TEXTS = RequestTexts()
 
 
 @dataclass(frozen=True, slots=True)
-class Encoded:
-    """Token ids of texts."""
+class EncodedTexts:
+    """The token ids of a ``RequestTexts``."""
 
     prompt: tuple[int, ...] = ()
     words: tuple[tuple[int, ...], ...] = ()
 
 
-def encode(codec: TextCodec, texts: Texts, context_length: int) -> Encoded:
+def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> EncodedTexts:
     """Encode a request's texts.
 
     Raises:
-        InvalidRequest: the prompt does not fit into the context, or its template refuses it.
+        InvalidRequest: the prompt does not fit into the context, or the chat template rejects it.
         Unsupported: the model has no chat template.
     """
     prompt: Sequence[int] = ()
     if texts.prompt is not None:
-        require_room(codec, texts.prompt, context_length)
+        require_text_fits(codec, texts.prompt, context_length)
         prompt = codec.encode(texts.prompt)
     elif texts.messages is not None:
-        messages = [message_of(role, content) for role, content in texts.messages]
+        messages = [to_template_message(role, content) for role, content in texts.messages]
         text = codec.render_chat(messages, texts.tools, json.loads(texts.template_kwargs or "{}"))
-        require_room(codec, text, context_length)
+        require_text_fits(codec, text, context_length)
         prompt = codec.encode(text, special=False)  # the template writes special tokens itself
     if texts.prompt is not None or texts.messages is not None:
-        require_fits(len(prompt), context_length)  # before thousands of them are handed on
-    return Encoded(tuple(prompt), tuple(tuple(codec.encode(word, special=False)) for word in texts.words))
+        require_prompt_fits(len(prompt), context_length)  # fail before passing on an oversized token list
+    return EncodedTexts(tuple(prompt), tuple(tuple(codec.encode(word, special=False)) for word in texts.words))
 
 
-def require_room(codec: TextCodec, text: str, context_length: int) -> None:
-    """Raise InvalidRequest for a text so long that no way to write it fits into the context: it isn't encoded."""
-    longest = codec.characters_per_token
-    if longest is not None and len(text) > longest * context_length:
-        raise _misfit(f"a text of {len(text)} characters", context_length)
+def require_text_fits(codec: TextCodec, text: str, context_length: int) -> None:
+    """Raise InvalidRequest, without tokenizing, if the text is too long to fit under any tokenization."""
+    max_token_chars = codec.characters_per_token
+    if max_token_chars is not None and len(text) > max_token_chars * context_length:
+        raise _length_error(f"a text of {len(text)} characters", context_length)
 
 
-def require_fits(tokens: int, context_length: int) -> None:
-    """Raise InvalidRequest unless there is a prompt, and room for an answer after it."""
-    if not 0 < tokens < context_length:
-        raise _misfit(tokens, context_length)
+def require_prompt_fits(num_tokens: int, context_length: int) -> None:
+    """Raise InvalidRequest if the prompt is empty or leaves no room for an output token."""
+    if not 0 < num_tokens < context_length:
+        raise _length_error(num_tokens, context_length)
 
 
-def _misfit(got: object, context_length: int) -> InvalidRequest:
+def _length_error(got: object, context_length: int) -> InvalidRequest:
     expected = f"1 to {context_length - 1} tokens (the model's context length is {context_length})"
-    return InvalidRequest("prompt", expected=expected, got=got, hint="" if got else "say something")
+    return InvalidRequest("prompt", expected=expected, got=got, hint="" if got else "send a non-empty prompt")

@@ -1,4 +1,4 @@
-"""What a model's generation_config.json recommends to sample with. Which of it counts is as in vLLM."""
+"""Default sampling parameters from generation_config.json. The same keys are honoured as in vLLM."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ GENERATION_FILE = "generation_config.json"
 _OPTIONS = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")
 
 
-def recommended(config: Mapping[str, Any]) -> dict[str, float]:
-    """Sampling options by the names of ``SamplingParams``.
+def sampling_defaults(config: Mapping[str, Any]) -> dict[str, float]:
+    """Return the defaults, keyed by ``SamplingParams`` field.
 
     Raises InvalidRequest if one of them is out of its range.
     """
-    found = {name: config[name] for name in _OPTIONS if config.get(name) is not None}
-    if found.get("top_k") == -1:  # no limit, as some write it
-        found["top_k"] = 0
+    defaults = {name: config[name] for name in _OPTIONS if config.get(name) is not None}
+    if defaults.get("top_k") == -1:  # some models use -1 to disable top-k
+        defaults["top_k"] = 0
     try:
-        SamplingParams(**found)
+        SamplingParams(**defaults)
     except InvalidRequest as error:
         field = f"{GENERATION_FILE}: {error.field}"
-        raise InvalidRequest(field, expected=error.expected, got=error.got, hint="mend the model's file") from None
-    return found
+        raise InvalidRequest(field, expected=error.expected, got=error.got, hint="fix the model's file") from None
+    return defaults

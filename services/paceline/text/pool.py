@@ -1,7 +1,7 @@
-"""Texts that take long, handled by a few processes beside the one that runs rounds.
+"""A process pool that keeps long tokenization jobs off the router's event loop.
 
-A tokenizer keeps Python's lock while it encodes, in a thread too, and so do templates and JSON: for as long as they
-take, nothing else of their process runs. And a process, unlike a thread, can be ended when it takes too long.
+Tokenizers, templates and JSON parsing hold the GIL, so a thread would still stall the process. A subprocess can also be
+killed on timeout.
 """
 
 from __future__ import annotations
@@ -22,139 +22,147 @@ from typing import Any
 from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
 from paceline.runtime.status import Told
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import Encoded, Texts, encode
+from paceline.text.encoding import EncodedTexts, RequestTexts, encode
 
 PROCESSES = 2
-MAX_JOBS = 256  # waiting or under way
+MAX_JOBS = 256  # queued or running
 JOB_TIMEOUT_S = 30.0
-MAX_CODECS = 8  # a process holds; one that was taught more is replaced
+MAX_CODECS = 8  # per process; a process that has loaded more is replaced
 INLINE_CHARACTERS = 4096  # 1 to 5 ms of encoding, which is less than a round
-CLOSING = "the router is closing"
-REMEMBERED = 16  # short texts
+_SHUTDOWN_MESSAGE = "the router is shutting down"
+INLINE_CACHE_SIZE = 16  # cached results of inline encoding
 
 
 class TextPool:
-    """Started when it is first needed; a process that dies, or takes too long, is replaced by the next job.
+    """Starts worker processes on demand, and replaces those that die or time out.
 
     Args:
-        timeout_s: of one job, from when a process has taken it.
-        clock: seconds; what was encoded in an earlier one is encoded again, for templates write the date.
+        timeout_s: The time limit of one job, counted from when a process takes it.
+        clock: Returns seconds. Cached results expire every second, because templates can render the date.
     """
 
     def __init__(self, *, timeout_s: float = JOB_TIMEOUT_S, clock: Callable[[], float] = time.time) -> None:
-        self._timeout_s, self._clock, self._closed = timeout_s, clock, False
-        self._threads = ThreadPoolExecutor(PROCESSES, thread_name_prefix="text")  # one for each process, to wait for it
+        self._timeout_s = timeout_s
+        self._clock = clock
+        self._closed = False
+        self._threads = ThreadPoolExecutor(PROCESSES, thread_name_prefix="text")  # each waits on one process
         self._processes: list[_Process] = []
         self._idle: list[_Process] = []
         self._jobs: dict[object, _Job] = {}
-        self._encode = lru_cache(REMEMBERED)(_encode_in)  # several choices of an answer ask one after the other
+        self._encode = lru_cache(INLINE_CACHE_SIZE)(_encode_at_second)  # a request's choices encode the same texts
 
-    async def encode(self, codec: TextCodec, texts: Texts, context_length: int) -> Encoded:
-        """As ``encoding.encode``, here or in another process. The same texts, asked for at once, are encoded once.
+    async def encode(self, codec: TextCodec, texts: RequestTexts, context_length: int) -> EncodedTexts:
+        """Run ``encoding.encode``, inline for short texts. Concurrent identical calls share one job.
 
         Raises:
-            Overloaded, DeadlineExceeded, Unavailable: it was not to be had.
+            Overloaded: The queue is full.
+            DeadlineExceeded: The job timed out.
+            Unavailable: The pool is closed or the worker process failed.
         """
         if texts.characters <= INLINE_CHARACTERS:
             return self._encode(int(self._clock()), codec, texts, context_length)
         work = lambda process: process.encode(codec, texts, context_length)  # noqa: E731
-        prompt, words = await self._share((codec, texts, context_length), work)
-        return Encoded(tuple(prompt), tuple(map(tuple, words)))
+        prompt, words = await self._run_shared((codec, texts, context_length), work)
+        return EncodedTexts(tuple(prompt), tuple(map(tuple, words)))
 
-    async def weigh(self, content: bytes, most: int) -> bool:
-        """Whether the JSON of a body has at most so many values. Raises InvalidRequest if it is none."""
-        return bool(await self._share(object(), lambda process: process.ask("weigh", most, more=(content,))))
+    async def json_within_limit(self, content: bytes, max_values: int) -> bool:
+        """Return whether a JSON body has at most ``max_values`` values. Raises InvalidRequest for invalid JSON."""
+        return bool(
+            await self._run_shared(
+                object(), lambda process: process.call("json_within_limit", max_values, payloads=(content,))
+            )
+        )
 
-    async def _share(self, job: object, work: Callable[[_Process], Any]) -> Any:
-        under_way = self._jobs.get(job) or self._begin(job, work)
-        under_way.asking += 1
+    async def _run_shared(self, key: object, work: Callable[[_Process], Any]) -> Any:
+        job = self._jobs.get(key) or self._submit(key, work)
+        job.num_waiters += 1
         try:
-            return await asyncio.shield(under_way.answer)  # one who leaves leaves it to the others
+            return await asyncio.shield(job.future)  # one waiter's cancellation must not affect the others
         except asyncio.CancelledError:
-            if under_way.answer.cancelled():
-                raise Unavailable(CLOSING) from None
+            if job.future.cancelled():
+                raise Unavailable(_SHUTDOWN_MESSAGE) from None
             raise
         finally:
-            under_way.asking -= 1
-            if not under_way.asking:
-                del self._jobs[job]
-                under_way.answer.cancel()  # if no process has taken it, none will
+            job.num_waiters -= 1
+            if not job.num_waiters:
+                del self._jobs[key]
+                job.future.cancel()  # drops the job if it is still queued
 
-    def _begin(self, job: object, work: Callable[[_Process], Any]) -> _Job:
+    def _submit(self, key: object, work: Callable[[_Process], Any]) -> _Job:
         if self._closed:
-            raise Unavailable(CLOSING)
+            raise Unavailable(_SHUTDOWN_MESSAGE)
         if len(self._jobs) >= MAX_JOBS:
-            raise Overloaded(f"{len(self._jobs)} long texts wait to be read", retry_after_s=1)
-        answer = asyncio.get_running_loop().run_in_executor(self._threads, self._do, work)
-        self._jobs[job] = under_way = _Job(answer)
-        return under_way
+            raise Overloaded(f"{len(self._jobs)} tokenization jobs are already pending", retry_after_s=1)
+        future = asyncio.get_running_loop().run_in_executor(self._threads, self._run, work)
+        self._jobs[key] = job = _Job(future)
+        return job
 
-    def _do(self, work: Callable[[_Process], Any]) -> Any:
-        """In a thread."""
+    def _run(self, work: Callable[[_Process], Any]) -> Any:
+        """Run a job on a worker process. Called on an executor thread."""
         try:
-            process = self._take()
+            process = self._acquire()
         except OSError as error:
-            raise Unavailable(f"no process could be started to read the text ({error})") from error
+            raise Unavailable(f"no process could be started for tokenization ({error})") from error
         timer = threading.Timer(self._timeout_s, process.interrupt)
         timer.start()
-        answered = False
+        completed = False
         try:
-            answer = work(process)
-            answered = True
+            result = work(process)
+            completed = True
         except (EOFError, OSError) as error:
             if process.interrupted:
-                raise DeadlineExceeded(f"the text was not read within {self._timeout_s:g} s") from error
-            raise Unavailable("the process that read the text has ended") from error
+                raise DeadlineExceeded(f"text processing did not finish within {self._timeout_s:g} s") from error
+            raise Unavailable("the tokenizer process exited unexpectedly") from error
         finally:
             timer.cancel()
-            if answered and not process.full and not process.interrupted:
+            if completed and not process.full and not process.interrupted:
                 self._idle.append(process)
             else:
-                self._end(process)
-        return _checked(*answer)
+                self._discard(process)
+        return _unwrap(*result)
 
-    def _take(self) -> _Process:
+    def _acquire(self) -> _Process:
         while self._idle:
             process = self._idle.pop()
             if process.alive:
                 return process
-            self._end(process)
+            self._discard(process)
         process = _Process()
         self._processes.append(process)
-        if self._closed:  # just now
+        if self._closed:  # closed while the process was starting
             process.interrupt()
         return process
 
-    def _end(self, process: _Process) -> None:
+    def _discard(self, process: _Process) -> None:
         self._processes.remove(process)
-        process.end()
+        process.terminate()
 
     def close(self) -> None:
-        """End the processes, whatever they do."""
+        """Kill all worker processes, including busy ones."""
         self._closed = True
         self._threads.shutdown(wait=False, cancel_futures=True)
         for process in tuple(self._processes):
             process.interrupt()
         while self._idle:
-            self._end(self._idle.pop())
+            self._discard(self._idle.pop())
 
 
 @dataclass(slots=True)
 class _Job:
-    """Something that is read for all who ask for it meanwhile."""
+    """A pending job, shared by all concurrent callers with the same key."""
 
-    answer: asyncio.Future[Any]
-    asking: int = 0
+    future: asyncio.Future[Any]
+    num_waiters: int = 0
 
 
 class _Process:
-    """One ``text_worker``. Its methods wait; they raise EOFError or OSError when it has ended."""
+    """A ``paceline.text.worker`` subprocess. Calls block, and raise EOFError or OSError if it has exited."""
 
     def __init__(self) -> None:
-        self._connection, theirs = multiprocessing.Pipe()
-        with theirs:
-            command = [sys.executable, "-m", "paceline.text.worker", str(theirs.fileno())]
-            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])  # noqa: S603
+        self._connection, child_end = multiprocessing.Pipe()
+        with child_end:
+            command = [sys.executable, "-m", "paceline.text.worker", str(child_end.fileno())]
+            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, pass_fds=[child_end.fileno()])  # noqa: S603
         self._codecs: list[TextCodec] = []
         self.interrupted = False
 
@@ -166,37 +174,37 @@ class _Process:
     def full(self) -> bool:
         return len(self._codecs) > MAX_CODECS
 
-    def encode(self, codec: TextCodec, texts: Texts, context_length: int) -> Any:
+    def encode(self, codec: TextCodec, texts: RequestTexts, context_length: int) -> Any:
         if codec not in self._codecs:
             self._codecs.append(codec)
-            self.ask("learn", len(self._codecs) - 1, list(codec.files), more=tuple(codec.files.values()))
-        return self.ask("encode", self._codecs.index(codec), asdict(texts), context_length)
+            self.call("load_codec", len(self._codecs) - 1, list(codec.files), payloads=tuple(codec.files.values()))
+        return self.call("encode", self._codecs.index(codec), asdict(texts), context_length)
 
-    def ask(self, job: str, *arguments: object, more: tuple[bytes, ...] = ()) -> Any:
-        for part in (json.dumps([job, arguments]).encode(), *more):
+    def call(self, job: str, *arguments: object, payloads: tuple[bytes, ...] = ()) -> Any:
+        for part in (json.dumps([job, arguments]).encode(), *payloads):
             self._connection.send_bytes(part)
         return json.loads(self._connection.recv_bytes())
 
     def interrupt(self) -> None:
-        """End it from another thread: whoever waits for it hears of it."""
+        """Kill the process from another thread, which unblocks any pending call."""
         self.interrupted = True
         self._process.kill()
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         self._process.kill()
         self._process.wait()
         self._connection.close()
 
 
-def _encode_in(_second: int, codec: TextCodec, texts: Texts, context_length: int) -> Encoded:
+def _encode_at_second(_second: int, codec: TextCodec, texts: RequestTexts, context_length: int) -> EncodedTexts:
     return encode(codec, texts, context_length)
 
 
-def _checked(fine: bool, answer: Any) -> Any:
-    """The answer, or the error it stands for."""
-    if fine:
-        return answer
-    unsupported, field, expected, got, hint = answer
+def _unwrap(ok: bool, result: Any) -> Any:
+    """Return a worker's result, or raise the error it reported."""
+    if ok:
+        return result
+    unsupported, field, expected, got, hint = result
     if unsupported:
         raise Unsupported(field, got=Told(got), hint=hint)
     raise InvalidRequest(field, expected=expected, got=Told(got), hint=hint)

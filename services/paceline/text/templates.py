@@ -1,8 +1,7 @@
-"""The Jinja that chat templates are written in: transformers' environment, in a sandbox with limits.
+"""The Jinja environment for chat templates: compatible with transformers, and sandboxed with resource limits.
 
-A template is a program that comes with a model. It must not stop a process that serves others, so turns of loops and
-calls are counted, and sizes have limits. It is sizes that tell how much it makes, not time or memory: so what renders
-here renders anywhere.
+A template is untrusted code shipped with a model and must not stall a shared process. The limits count loop iterations,
+calls and value sizes rather than time or memory, so a template that renders on one host renders on all.
 """
 
 from __future__ import annotations
@@ -23,29 +22,27 @@ from jinja2.runtime import Context, Macro
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 
-MAX_STEPS = 100_000  # turns of loops and calls of what a template defines, in one rendering
-# A variable and two filters of our own; the spaces keep them from templates.
+MAX_STEPS = 100_000  # loop iterations and macro or block calls per render
+# An internal variable and two internal filters. The spaces make the names unreachable from templates.
 _STEPS, _COUNTED, _BOUNDED = "steps so far", "counted step", "bounded value"
-MAX_SIZE = 1 << 24  # characters: of the whole text, and of a value that is kept or handed on, with all that is in it
-MAX_MADE = 1 << 28  # characters or items that a single call might make
-MAX_BITS = 1 << 14  # of a number; Python writes no longer ones
-_CONTAINER, _ITEM = 64, 8  # characters that a list counts as, and a place in it
-_UNREAD = 100_000  # items of what can be read only once: the sandbox has no longer ranges
+MAX_SIZE = 1 << 24  # characters in the output, or in any assigned or passed value including its contents
+MAX_RESULT_SIZE = 1 << 28  # characters or items that one call may produce
+MAX_BITS = 1 << 14  # integer size; Python refuses to print longer ones
+_CONTAINER_SIZE = 64  # size charged per container, in characters
+_ITEM_SIZE = 8  # size charged per item
+_ITERATOR_LEN = 100_000  # assumed length of an iterator; the sandbox allows no longer range
 
-# Methods and filters that can make much of little: no more than the size of what they are called on, times the largest
-# thing or number they are given. Others make a few times what there was, at most.
-GROWING = frozenset({
+# Methods and filters that can amplify their input, up to the size of the receiver times the largest argument (its size
+# or numeric value). All others grow their input by a small constant factor at most.
+_AMPLIFYING = frozenset({
     "batch", "center", "expandtabs", "format", "fromkeys", "indent", "join", "ljust", "map",
     "replace", "rjust", "round", "slice", "to_bytes", "tojson", "translate", "urlize", "wordwrap", "zfill",
 })  # fmt: skip
-_FORMAT = re.compile(r"%(?:\([^)%]*\))?([-+ #\d.*]*)|{[^{}:]*:([^}]*)")  # how wide % and str.format write a value
+_FORMAT = re.compile(r"%(?:\([^)%]*\))?([-+ #\d.*]*)|{[^{}:]*:([^}]*)")  # width specs of % and str.format
 
 
-class Program:
-    """A compiled template.
-
-    Raises whatever Jinja and Python raise for a source that cannot be compiled.
-    """
+class CompiledTemplate:
+    """A compiled template. Invalid source raises any Jinja or Python exception."""
 
     def __init__(self, source: str) -> None:
         environment = _Environment()
@@ -54,8 +51,8 @@ class Program:
             *tree.find_all(nodes.For), *tree.find_all(nodes.Macro), *tree.find_all(nodes.CallBlock),
             *tree.find_all(nodes.Block),
         ]  # fmt: skip
-        for each in repeated:
-            each.body.insert(0, nodes.ExprStmt(_filtered(nodes.Const(None), _COUNTED), lineno=each.lineno))
+        for item in repeated:
+            item.body.insert(0, nodes.ExprStmt(_filtered(nodes.Const(None), _COUNTED), lineno=item.lineno))
         for value in tree.find_all(nodes.Assign):
             value.node = _filtered(value.node, _BOUNDED)
         for block in tree.find_all(nodes.AssignBlock):
@@ -63,8 +60,8 @@ class Program:
         self._template = environment.from_string(tree)
 
     def run(self, /, **values: Any) -> str:
-        """The text it writes. Raises whatever its expressions do."""
-        return "".join(_limited(self._template.generate(values | {_STEPS: count(1)}), "the whole text"))
+        """Render the template. Exceptions from its expressions propagate."""
+        return "".join(_limited(self._template.generate(values | {_STEPS: count(1)}), "the rendered text"))
 
 
 def _filtered(node: nodes.Node | None, name: str) -> nodes.Filter:
@@ -72,21 +69,21 @@ def _filtered(node: nodes.Node | None, name: str) -> nodes.Filter:
 
 
 class _Generation(Extension):
-    """``{% generation %}`` marks what a model is trained to write; the text is as without it."""
+    """Supports ``{% generation %}``, which marks training targets and does not change the output."""
 
-    tags = {"generation"}  # noqa: RUF012 - as the base class has it
+    tags = {"generation"}  # noqa: RUF012 - matches the base class
 
     def parse(self, parser: Parser) -> nodes.Node:
         line = next(parser.stream).lineno
         body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
-        return nodes.CallBlock(self.call_method("_whole"), [], [], body).set_lineno(line)
+        return nodes.CallBlock(self.call_method("_render_body"), [], [], body).set_lineno(line)
 
-    def _whole(self, caller: Macro) -> str:
+    def _render_body(self, caller: Macro) -> str:
         return str(caller())
 
 
 class _Dict:
-    """``dict`` without the methods that would change a dictionary given to them."""
+    """A ``dict`` stand-in without the unbound methods that could mutate an argument."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> dict[Any, Any]:
         return dict(*args, **kwargs)
@@ -96,16 +93,16 @@ class _Dict:
 
 
 class _Namespace(Namespace):
-    """A namespace that takes no name Python may have a use for."""
+    """A namespace that rejects names with a leading underscore, which Python may treat specially."""
 
-    def __init__(*args: Any, **kwargs: Any) -> None:  # "self" may be one of its names
+    def __init__(*args: Any, **kwargs: Any) -> None:  # "self" is a valid keyword argument
         Namespace.__init__(args[0])
         for name, value in dict(*args[1:], **kwargs).items():
             args[0][name] = value
 
     def __setitem__(self, name: Any, value: Any) -> None:
         if isinstance(name, str) and name.startswith("_"):
-            _refuse(f"a namespace can't hold {name!r}: its name begins with an underscore")
+            _fail(f"a namespace cannot hold {name!r}: names must not start with an underscore")
         super().__setitem__(name, value)
 
 
@@ -116,33 +113,31 @@ class _Environment(ImmutableSandboxedEnvironment):
         extensions = [_Generation, "jinja2.ext.loopcontrols"]
         super().__init__(trim_blocks=True, lstrip_blocks=True, extensions=extensions, finalize=_bounded)
         self.filters |= {"tojson": _tojson, _BOUNDED: _bounded, _COUNTED: _count_step}
-        self.filters |= {name: _checked(name, self.filters[name]) for name in GROWING & self.filters.keys()}
+        self.filters |= {name: _checked(name, self.filters[name]) for name in _AMPLIFYING & self.filters.keys()}
         self.globals |= {
-            "dict": _Dict(), "namespace": _Namespace, "raise_exception": _refuse, "strftime_now": _strftime_now
+            "dict": _Dict(), "namespace": _Namespace, "raise_exception": _fail, "strftime_now": _strftime_now
         }  # fmt: skip
-        del self.globals["lipsum"]  # writes random words, as many as it is asked for: nothing to send a model
+        del self.globals["lipsum"]  # generates unbounded random text
 
-    def call(__self, __context: Context, __obj: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: N805 - as the base class
-        """See SandboxedEnvironment."""
+    def call(__self, __context: Context, __obj: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: N805 - base signature
         method = getattr(__obj, "__wrapped__", __obj)  # the sandbox wraps str.format
-        given = [*args, *(value for name, value in kwargs.items() if not name.startswith("_"))]
-        _check_call(getattr(method, "__name__", ""), getattr(method, "__self__", None), list(map(_bounded, given)))
+        arguments = [*args, *(value for name, value in kwargs.items() if not name.startswith("_"))]
+        _check_call(getattr(method, "__name__", ""), getattr(method, "__self__", None), list(map(_bounded, arguments)))
         return super().call(__context, __obj, *args, **kwargs)
 
     def call_binop(self, context: Context, operator: str, left: Any, right: Any) -> Any:
-        """See SandboxedEnvironment."""
         _check_operator(operator, left, right)
         return super().call_binop(context, operator, left, right)
 
 
 def _checked(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-    """A filter that is not called if it could make too much."""
+    """Wrap a filter so that it fails before producing an oversized result."""
     injected = hasattr(function, "jinja_pass_arg")
 
     @wraps(function)
     def checked(*args: Any, **options: Any) -> Any:
-        subject, *given = args[injected:]
-        _check_call(name, subject, [*given, *options.values()])
+        subject, *arguments = args[injected:]
+        _check_call(name, subject, [*arguments, *options.values()])
         return function(*args, **options)
 
     return checked
@@ -150,9 +145,9 @@ def _checked(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
 
 @jinja2.pass_context
 def _count_step(context: Context, _: None) -> None:
-    """Applied in every turn of a loop, and in every call of what the template defines."""
+    """Count one loop iteration or call against ``MAX_STEPS``."""
     if next(context.parent[_STEPS]) > MAX_STEPS:
-        _refuse(f"the template takes more than {MAX_STEPS} steps")
+        _fail(f"the template takes more than {MAX_STEPS} steps")
 
 
 def _strftime_now(pattern: str) -> str:
@@ -173,88 +168,83 @@ def _tojson(
 # Sizes ---------------------------------------------------------------------------------------------------------------
 
 
-def _refuse(message: str) -> NoReturn:
-    """Raise a TemplateError, as templates themselves do."""
+def _fail(message: str) -> NoReturn:
     raise TemplateError(message)
 
 
-def _require(size: int, what: str, most: int = MAX_SIZE) -> None:
-    """Refuse what is too large."""
-    if size > most:
-        _refuse(f"{what} is larger than {most}")
+def _check_size(size: int, label: str, max_size: int = MAX_SIZE) -> None:
+    if size > max_size:
+        _fail(f"{label} is larger than {max_size}")
 
 
-def _limited(pieces: Iterable[str], what: str) -> Iterator[str]:
-    """The pieces of a text, until it is too large."""
+def _limited(pieces: Iterable[str], label: str) -> Iterator[str]:
+    """Yield the pieces of a text, failing once their total size exceeds the limit."""
     size = 0
     for piece in pieces:
         size += len(piece)
-        _require(size, what)
+        _check_size(size, label)
         yield piece
 
 
 def _bounded(value: Any) -> Any:
-    """The value, unless it is too large."""
-    _require(_weight(value), "a value")
+    """Return the value, failing if it exceeds the size limit."""
+    _check_size(_deep_size(value), "a value")
     return value
 
 
-def _check_call(name: str, subject: Any, given: Sequence[Any]) -> None:
-    """Refuse a call that could make too much.
-
-    Args:
-        subject: whose method it is, or what is filtered.
-    """
-    if name not in GROWING:
+def _check_call(name: str, subject: Any, arguments: Sequence[Any]) -> None:
+    """Reject a call whose result could be too large. ``subject`` is the receiver or the filtered value."""
+    if name not in _AMPLIFYING:
         return
     if name == "format" and isinstance(subject, str):
-        size = _widths(subject, given)
-    elif name == "replace" and isinstance(subject, str) and len(given) > 1:
-        size = subject.count(str(given[0])) * len(str(given[1]))
+        size = _format_width(subject, arguments)
+    elif name == "replace" and isinstance(subject, str) and len(arguments) > 1:
+        size = subject.count(str(arguments[0])) * len(str(arguments[1]))
     else:
-        size = _extent(subject) * max(map(_size, given), default=0)
-    _require(size, "what a call makes", MAX_MADE)
+        size = _length(subject) * max(map(_magnitude, arguments), default=0)
+    _check_size(size, "the result of a call", MAX_RESULT_SIZE)
 
 
 def _check_operator(operator: str, left: Any, right: Any) -> None:
-    """Refuse ``*``, ``**`` or ``%`` that would make too much."""
+    """Reject a ``*``, ``**`` or ``%`` whose result would be too large."""
     if operator == "%":
         if isinstance(left, str):
             _check_call("format", left, right if isinstance(right, tuple) else (right,))
     elif isinstance(left, int) and isinstance(right, int):
         bits = left.bit_length() * right if operator == "**" else left.bit_length() + right.bit_length()
-        _require(bits if abs(left) > 1 else 0, "a number of bits", MAX_BITS)
+        _check_size(bits if abs(left) > 1 else 0, "an integer's bit length", MAX_BITS)
     else:
         value, times = (right, left) if isinstance(left, int) else (left, right)
-        _require(_weight(value) * times if value and isinstance(times, int) else 0, "a value")
+        _check_size(_deep_size(value) * times if value and isinstance(times, int) else 0, "a value")
 
 
-def _widths(pattern: str, values: Sequence[Any]) -> int:
-    """What a format fills up with spaces, zeros and digits."""
+def _format_width(pattern: str, values: Sequence[Any]) -> int:
+    """Return an upper bound on the padding and digits that a format string requests."""
     specs = ["".join(spec) for spec in _FORMAT.findall(pattern)]
-    told = sum(int(width) for spec in specs for width in re.findall(r"\d+", spec))
-    given = max((abs(value) for value in values if isinstance(value, int)), default=0)
-    return told + given * sum("*" in spec or "{" in spec for spec in specs)
+    literal_width = sum(int(width) for spec in specs for width in re.findall(r"\d+", spec))
+    max_width = max((abs(value) for value in values if isinstance(value, int)), default=0)
+    return literal_width + max_width * sum("*" in spec or "{" in spec for spec in specs)
 
 
-def _extent(value: Any) -> int:
+def _length(value: Any) -> int:
     if isinstance(value, Iterator):
-        return _UNREAD
+        return _ITERATOR_LEN
     return len(value) if isinstance(value, str | bytes | list | tuple | dict | range) else 1
 
 
-def _size(value: Any) -> int:
-    return abs(value) if isinstance(value, int) else _weight(value)
+def _magnitude(value: Any) -> int:
+    return abs(value) if isinstance(value, int) else _deep_size(value)
 
 
-def _weight(value: Any) -> int:
-    """Characters of a value and all that is in it, as often as it is in it; counting stops beyond MAX_SIZE."""
-    rest, size = [value], 0
-    while rest and size <= MAX_SIZE:
-        each = rest.pop()
-        if isinstance(each, str | bytes):
-            size += len(each)
-        elif isinstance(each, list | tuple | dict):
-            size += _CONTAINER + _ITEM * len(each)
-            rest += [*each, *each.values()] if isinstance(each, dict) else each
+def _deep_size(value: Any) -> int:
+    """Return a value's deep size in characters, counting repeated references. Stops once past MAX_SIZE."""
+    stack = [value]
+    size = 0
+    while stack and size <= MAX_SIZE:
+        item = stack.pop()
+        if isinstance(item, str | bytes):
+            size += len(item)
+        elif isinstance(item, list | tuple | dict):
+            size += _CONTAINER_SIZE + _ITEM_SIZE * len(item)
+            stack += [*item, *item.values()] if isinstance(item, dict) else item
     return size

@@ -1,4 +1,4 @@
-"""How much text a token can stand for: what tells a prompt that can't fit from its length alone."""
+"""Bounds the characters per token, so that oversized prompts can be rejected without tokenizing them."""
 
 from __future__ import annotations
 
@@ -8,35 +8,43 @@ from typing import Any
 from tokenizers import Tokenizer
 from tokenizers.pre_tokenizers import ByteLevel
 
-_COMPOSED = 4  # characters that become one when they are composed (NFC), at most
-_KEPT = {"Prepend": 1, "ByteLevel": 1, "Lowercase": 1, "NFD": 1, "NFKD": 1, "NFC": _COMPOSED, "NFKC": _COMPOSED}
+_MAX_COMPOSED = 4  # maximum characters that NFC composes into one
+_SHRINK_FACTORS = {
+    "Prepend": 1,
+    "ByteLevel": 1,
+    "Lowercase": 1,
+    "NFD": 1,
+    "NFKD": 1,
+    "NFC": _MAX_COMPOSED,
+    "NFKC": _MAX_COMPOSED,
+}
 _SPLITTING = {"ByteLevel", "Metaspace", "Digits", "Punctuation", "Split"}
 
 
 def characters_per_token(tokenizer: Tokenizer) -> int | None:
-    """The most characters of text that one token can stand for; None where there is no telling.
+    """Return an upper bound on the characters one token covers, or None if there is no known bound.
 
-    That is the longest token's, as long as nothing of a text is dropped or drawn together on its way to the model.
+    The bound is the length of the longest token, scaled by how much normalisation can shrink the text.
     """
     added = tokenizer.get_added_tokens_decoder().values()
-    if any(token.lstrip or token.rstrip for token in added):  # takes any number of spaces beside it
+    if any(token.lstrip or token.rstrip for token in added):  # absorbs any amount of adjacent whitespace
         return None
-    if not _spells_everything(tokenizer):
+    if not _covers_all_characters(tokenizer):
         return None
-    most = max(map(len, tokenizer.get_vocab(with_added_tokens=True)))
+    max_chars = max(map(len, tokenizer.get_vocab(with_added_tokens=True)))
     for step in _steps(tokenizer.normalizer, "normalizers"):
-        kept = _KEPT.get(step["type"]) or _replacing(step)
-        if kept is None:
+        factor = _SHRINK_FACTORS.get(step["type"]) or _replace_factor(step)
+        if factor is None:
             return None
-        most *= kept
+        max_chars *= factor
     for step in _steps(tokenizer.pre_tokenizer, "pretokenizers"):
         if step["type"] not in _SPLITTING or step.get("behavior") == "Removed":
             return None
-    return most
+    return max_chars
 
 
-def _spells_everything(tokenizer: Tokenizer) -> bool:
-    """Whether each character is at least one token: no run of unknown ones becomes one, or nothing."""
+def _covers_all_characters(tokenizer: Tokenizer) -> bool:
+    """Return whether every character is encoded, so that unknown runs are neither fused nor dropped."""
     model, vocabulary = tokenizer.model, tokenizer.get_vocab(with_added_tokens=False)
     if type(model).__name__ != "BPE":
         return False
@@ -48,19 +56,23 @@ def _spells_everything(tokenizer: Tokenizer) -> bool:
     return model.unk_token is not None and not model.fuse_unk
 
 
-def _replacing(step: dict[str, Any]) -> int | None:
-    """How many characters one becomes of, at most, when a fixed text is replaced by another."""
+def _replace_factor(step: dict[str, Any]) -> int | None:
+    """Return the maximum shrink factor of a literal Replace normaliser, or None for any other step."""
     old, new = step.get("pattern", {}).get("String", ""), step.get("content", "")
     return -(-len(old) // len(new)) if old and new else None
 
 
-def _steps(part: Any, several: str) -> list[dict[str, Any]]:
-    """What a normaliser or pre-tokenizer does, one after the other."""
+def _steps(part: Any, sequence_key: str) -> list[dict[str, Any]]:
+    """Return the steps of a normaliser or pre-tokenizer as a flat list."""
     if part is None:
         return []
     step = json.loads(part.__getstate__())
-    return _flat(step, several)
+    return _flatten(step, sequence_key)
 
 
-def _flat(step: dict[str, Any], several: str) -> list[dict[str, Any]]:
-    return [inner for each in step[several] for inner in _flat(each, several)] if several in step else [step]
+def _flatten(step: dict[str, Any], sequence_key: str) -> list[dict[str, Any]]:
+    return (
+        [inner for child in step[sequence_key] for inner in _flatten(child, sequence_key)]
+        if sequence_key in step
+        else [step]
+    )

@@ -1,6 +1,6 @@
-"""``python -m paceline.text.worker FD``: does for ``text_pool`` what texts cost, one after the other.
+"""``python -m paceline.text.worker FD``: the ``TextPool`` subprocess, which runs jobs one at a time.
 
-A job is a line of JSON and, for files, their contents after it; an answer is JSON, too.
+A job is a JSON message followed by any binary payloads. The response is JSON.
 """
 
 from __future__ import annotations
@@ -17,46 +17,45 @@ from paceline.nouns.requests import Content, Toolbox, ToolCall, ToolCalls, ToolR
 from paceline.runtime.process import follow_parent
 from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import Texts, encode
+from paceline.text.encoding import RequestTexts, encode
 
-NICENESS = 5  # rounds come first
+NICENESS = 5  # decoding rounds take priority
 CONTAINER_VALUES = 8
 
 
 class Jobs:
-    """What can be asked for, by name."""
+    """The jobs that the pool can call by name."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._codecs: dict[int, TextCodec] = {}
 
-    def learn(self, number: int, names: Sequence[str]) -> None:
-        """Take a codec's files; it goes by that number from now on."""
-        self._codecs[number] = TextCodec({name: self._connection.recv_bytes() for name in names})
+    def load_codec(self, codec_id: int, names: Sequence[str]) -> None:
+        """Receive a codec's files and register it under ``codec_id``."""
+        self._codecs[codec_id] = TextCodec({name: self._connection.recv_bytes() for name in names})
 
-    def encode(self, number: int, texts: Mapping[str, Any], context_length: int) -> list[Any]:
-        """See ``encoding.encode``."""
+    def encode(self, codec_id: int, texts: Mapping[str, Any], context_length: int) -> list[Any]:
         messages = texts["messages"] and tuple((role, _content(content)) for role, content in texts["messages"])
         tools = texts["tools"] and Toolbox(**texts["tools"])
-        given = Texts(texts["prompt"], messages, tuple(texts["words"]), tools, texts["template_kwargs"])
-        encoded = encode(self._codecs[number], given, context_length)
+        request_texts = RequestTexts(texts["prompt"], messages, tuple(texts["words"]), tools, texts["template_kwargs"])
+        encoded = encode(self._codecs[codec_id], request_texts, context_length)
         return [encoded.prompt, encoded.words]
 
-    def weigh(self, most: int) -> bool:
-        """Whether the JSON that follows has at most so many values, a list or object costing as much as several."""
-        rest = [parse_json(self._connection.recv_bytes(), "body")]
+    def json_within_limit(self, max_values: int) -> bool:
+        """Return whether the JSON payload has at most ``max_values`` values. Containers count extra."""
+        stack = [parse_json(self._connection.recv_bytes(), "body")]
         count = 0
-        while rest and count <= most:
-            value = rest.pop()
+        while stack and count <= max_values:
+            value = stack.pop()
             count += 1
             if isinstance(value, dict | list):
                 count += CONTAINER_VALUES
-                rest += value.values() if isinstance(value, dict) else value
-        return count <= most
+                stack += value.values() if isinstance(value, dict) else value
+        return count <= max_values
 
 
 def _content(value: Any) -> Content:
-    """A message's content from its JSON."""
+    """Rebuild a message's content from its JSON form."""
     if isinstance(value, str):
         return value
     if isinstance(value, list):
@@ -78,11 +77,11 @@ def main() -> None:
             except EOFError:
                 return
             try:
-                answer = [True, getattr(jobs, name)(*arguments)]
+                response = [True, getattr(jobs, name)(*arguments)]
             except InvalidRequest as error:
-                told = [error.field, error.expected, quoted(error.got), error.hint]
-                answer = [False, [isinstance(error, Unsupported), *told]]
-            connection.send_bytes(json.dumps(answer).encode())
+                details = [error.field, error.expected, quoted(error.got), error.hint]
+                response = [False, [isinstance(error, Unsupported), *details]]
+            connection.send_bytes(json.dumps(response).encode())
 
 
 if __name__ == "__main__":

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from paceline.nouns import wire
 from paceline.nouns.messages import MAX_SUPPORT, Draft, SparseDistribution
 from paceline.nouns.params import SamplingParams, VerificationMode
-from paceline.sampling.drawing import Drawn, draw
+from paceline.sampling.batch_sampler import SampledTokens, draw
+from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.noise import STREAM_ACCEPT, STREAM_DRAFT, STREAM_RECOVERY, STREAM_TARGET, Noise
 from paceline.sampling.rejection import normalised, serialised
-from paceline.sampling.sampler import NOTHING, Row, probabilities, sample
-from paceline.sampling.shaping import shaping_of
+from paceline.sampling.sampler import NO_TOKEN, Row, probabilities, sample
 from scipy import stats
 from torch import Tensor
 
@@ -86,7 +86,7 @@ def test_a_row_does_not_depend_on_its_neighbours() -> None:
         options = SamplingParams(seed=i, top_p=top_p, presence_penalty=penalty, verification_mode=REJECTION)
         sent = SparseDistribution((7, 11 + i, 5000), (0.5, 0.25, 0.25))
         draft = Draft(sent.ids[i % 3], sent) if i % 4 == 0 else None
-        shaping = shaping_of(options, [1, 2, 7], prompt_len=1, vocab_size=2000, eos=())
+        shaping = make_logits_processor(options, [1, 2, 7], prompt_len=1, vocab_size=2000, eos=())
         described.append(Row(options, i, 0, shaping.row() if shaping else None, draft, i % 4 == 1))
     together = draw(logits, described)
     alone = [draw(logits[i : i + 1], [row]) for i, row in enumerate(described)]
@@ -171,7 +171,7 @@ def test_a_greedy_row_is_the_argmax_whatever_was_drafted() -> None:
     drawn = draw(
         torch.tensor([[0.0, 1.0, 2.0]] * 2), [Row(greedy, 0, draft=Draft(1, sent)), Row(greedy, 0, proposes=True)]
     )
-    assert drawn == Drawn.plain([2, 2])
+    assert drawn == SampledTokens.plain([2, 2])
 
 
 def test_a_row_without_a_draft_is_the_targets_own_sample() -> None:
@@ -182,11 +182,11 @@ def test_a_row_without_a_draft_is_the_targets_own_sample() -> None:
 
 def test_where_the_options_leave_nothing_nothing_is_drafted_or_accepted() -> None:
     options = SamplingParams(bad_words=((0,), (1,)), verification_mode=REJECTION)
-    shaping = shaping_of(options, [0], prompt_len=1, vocab_size=2, eos=())
+    shaping = make_logits_processor(options, [0], prompt_len=1, vocab_size=2, eos=())
     assert shaping is not None
     sent = SparseDistribution((1,), (1.0,))
     dead = [Row(options, 0, 0, shaping.row(), Draft(1, sent)), Row(options, 0, 0, shaping.row(), proposes=True)]
-    assert draw(torch.zeros(2, 2), dead).tokens == [NOTHING, NOTHING]
+    assert draw(torch.zeros(2, 2), dead).tokens == [NO_TOKEN, NO_TOKEN]
 
 
 @pytest.mark.parametrize("poison", [math.nan, math.inf])
@@ -226,10 +226,10 @@ def test_relaxed_acceptance_keeps_drafts_that_are_likely_enough(options: dict[st
             assert drawn.tokens == [draft] * 100
             assert drawn.relaxed == [token != draft for token in own]
         else:
-            assert drawn == Drawn.plain(own)
+            assert drawn == SampledTokens.plain(own)
 
 
 def test_the_own_sample_under_relaxed_acceptance_is_drawn_as_any_other() -> None:
     """By the kernels where there are some: else a draft beside it could change its last bits."""
     row = Row(SamplingParams(relaxed_acceptance=1.0), 0, draft=Draft(3))
-    assert draw(LADDER[None], [row], lambda logits, rows: torch.tensor([2])) == Drawn.plain([2])
+    assert draw(LADDER[None], [row], lambda logits, rows: torch.tensor([2])) == SampledTokens.plain([2])

@@ -11,9 +11,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.nouns.params import SamplingParams
-from paceline.sampling.cutting import survivors
 from paceline.sampling.noise import Noise
 from paceline.sampling.sampler import Row, probabilities, sample
+from paceline.sampling.truncation import candidate_tokens
 from torch import Tensor
 
 
@@ -30,7 +30,7 @@ def _slow(logits: Tensor, row: Row) -> int:
     tokens = torch.arange(vocabulary)
     exponentials = noise.at(torch.zeros_like(tokens), tokens)
     scores = logits.double() / row.params.temperature - torch.log(exponentials)
-    kept = set(survivors(logits, row.params).tolist())
+    kept = set(candidate_tokens(logits, row.params).tolist())
     best: int = max(kept, key=lambda token: (float(scores[token]), -token))
     return best
 
@@ -109,7 +109,7 @@ LADDER = torch.log(torch.tensor([0.4, 0.3, 0.2, 0.1]))
 )
 def test_survivors_of_a_known_distribution(options: dict[str, float], kept: list[int]) -> None:
     chosen = SamplingParams(**options)  # type: ignore[arg-type]
-    assert survivors(LADDER, chosen).tolist() == kept
+    assert candidate_tokens(LADDER, chosen).tolist() == kept
     exact = probabilities(LADDER, chosen)
     weights = torch.exp(LADDER.double() / chosen.temperature)[kept]
     assert torch.allclose(exact[kept], weights / weights.sum())
@@ -119,7 +119,7 @@ def test_survivors_of_a_known_distribution(options: dict[str, float], kept: list
 def test_tokens_that_weigh_the_same_count_the_same() -> None:
     """Weights are float32, as in the kernels: of three equal ones, two are two thirds."""
     logits = 20 + torch.tensor([1.0, 0.0, 0.0]) * 2.0**-19
-    assert survivors(logits, SamplingParams(temperature=100, top_p=2 / 3)).tolist() == [0, 1]
+    assert candidate_tokens(logits, SamplingParams(temperature=100, top_p=2 / 3)).tolist() == [0, 1]
 
 
 def _cut_one_by_one(logits: Tensor, order: str, params: SamplingParams) -> int:
@@ -149,7 +149,7 @@ def test_top_k_cuts_before_top_p_and_min_p_cuts_last() -> None:
             min_p=draw.choice((0.0, draw.uniform(0.01, 0.5))),
         )
         logits = _logits(1, draw.choice((40, 300)), 2.0, seed)[0]
-        left = survivors(logits, options).shape[0]
+        left = candidate_tokens(logits, options).shape[0]
         assert left == _cut_one_by_one(logits, "top_k top_p min_p", options), options
         told |= {order for order in others if left != _cut_one_by_one(logits, order, options)}
     assert told == others

@@ -8,8 +8,8 @@ from itertools import product
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.text.answer import Detokenizer
 from paceline.text.codec import TextCodec
+from paceline.text.output_processor import Detokenizer
 
 from tests.unit.text.tokenizers_kit import KINDS, Kind
 

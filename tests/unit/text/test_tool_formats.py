@@ -8,25 +8,25 @@ from typing import get_args
 
 import pytest
 from paceline.runtime.config import RouterConfig
-from paceline.text.tools.formats import FORMATS, CallReader, format_of
-from paceline.text.tools.reading import MAX_TEXT_CHARS, Argued, Called, Delta, Said
+from paceline.text.tools.formats import FORMATS, ToolCallParser, detect_format
+from paceline.text.tools.scanner import MAX_TEXT_CHARS, Delta, ParsedArguments, ParsedCall, ParsedText
 
 from tests.unit.text.tool_outputs import COUNT, NAMES, Output, outputs
 
 
 def read(family: str, pieces: Iterable[str]) -> tuple[str, list[tuple[str, str]]]:
     """The text and the calls of an answer that comes in pieces."""
-    reader = CallReader(family, NAMES)
+    reader = ToolCallParser(family, NAMES)
     deltas: list[Delta] = [delta for piece in pieces for delta in reader.feed(piece)] + reader.finish()
     said, calls = "", list[tuple[str, str]]()
     for delta in deltas:
-        if isinstance(delta, Said):
+        if isinstance(delta, ParsedText):
             said += delta.text
-        elif isinstance(delta, Called):
+        elif isinstance(delta, ParsedCall):
             assert delta.index == len(calls)
             calls.append((delta.name, ""))
         else:
-            assert isinstance(delta, Argued)
+            assert isinstance(delta, ParsedArguments)
             assert delta.index == len(calls) - 1, "arguments come after their call's beginning, and before the next"
             calls[-1] = (calls[-1][0], calls[-1][1] + delta.text)
     return said, calls
@@ -54,11 +54,11 @@ def test_every_output_is_read_right_in_every_split(family: str) -> None:
 
 
 def test_arguments_are_told_as_they_come() -> None:
-    reader = CallReader("hermes", NAMES)
-    assert reader.feed('Hm.\n<tool_call>\n{"name": "get_weather", ') == [Said("Hm.")]
-    assert reader.feed('"arguments": {"ci') == [Called(0, "get_weather"), Argued(0, '{"ci')]
-    assert reader.feed('ty": "Os') == [Argued(0, 'ty": "Os')]
-    assert reader.feed('lo"}}\n</tool_call>') == [Argued(0, 'lo"}')]
+    reader = ToolCallParser("hermes", NAMES)
+    assert reader.feed('Hm.\n<tool_call>\n{"name": "get_weather", ') == [ParsedText("Hm.")]
+    assert reader.feed('"arguments": {"ci') == [ParsedCall(0, "get_weather"), ParsedArguments(0, '{"ci')]
+    assert reader.feed('ty": "Os') == [ParsedArguments(0, 'ty": "Os')]
+    assert reader.feed('lo"}}\n</tool_call>') == [ParsedArguments(0, 'lo"}')]
     assert reader.finish() == []
 
 
@@ -74,9 +74,9 @@ def test_common_slips_are_read_as_they_were_meant() -> None:
 
 
 def test_what_is_held_back_has_a_limit() -> None:
-    reader = CallReader("llama", NAMES)
+    reader = ToolCallParser("llama", NAMES)
     text = '{"story": "' + "x" * (2 * MAX_TEXT_CHARS)
-    said = "".join(delta.text for delta in reader.feed(text) if isinstance(delta, Said))
+    said = "".join(delta.text for delta in reader.feed(text) if isinstance(delta, ParsedText))
     assert said == text
     assert read("llama", ["[" * 5000]) == ("[" * 5000, [])
     assert read("llama", ["[get_weather(a=" + "[" * 5000])[1] == []
@@ -95,7 +95,7 @@ def test_what_is_held_back_has_a_limit() -> None:
     ],
 )
 def test_a_template_tells_its_family(template: str, family: str) -> None:
-    assert format_of(template) == family
+    assert detect_format(template) == family
 
 
 def test_every_format_can_be_configured() -> None:

@@ -1,5 +1,5 @@
-"""Calls of tools: how models are told of tools, how they write calls, and how calls are read while they are written.
+"""Tool calling.
 
-``formats`` has the ways of model families, ``reading`` what their readers are made of, ``prompts`` puts tools, calls
-and results into a conversation, ``grammar`` holds calls to the schemas of their tools.
+``formats`` holds the tool-call parser of each model family and ``scanner`` their streaming primitives. ``prompts``
+renders tools, calls and results into a chat, and ``grammar`` constrains calls to the tools' schemas.
 """

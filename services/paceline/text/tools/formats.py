@@ -1,7 +1,6 @@
-"""How model families write calls of tools, as their makers document it: to read their answers, and to tell them.
+"""Tool-call parsers and writers for each model family, following the vendors' documentation.
 
-A reader takes text until something looks like a call, and tries to read it as one. What doesn't turn out to be one is
-text.
+A parser passes text through until something looks like a call. If that fails to parse, it is emitted as text.
 """
 
 from __future__ import annotations
@@ -12,278 +11,280 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.text.tools.reading import MAX_TEXT_CHARS, Delta, NotACall, Reading, Script, text_of
+from paceline.text.tools.scanner import MAX_TEXT_CHARS, Delta, NotACall, Parse, Scanner, decode_json_string
 
-_MAX_DEPTH = 16  # of Python's literals; JSON is never taken apart here
+_MAX_DEPTH = 16  # nesting of Python literals; JSON is only scanned, not parsed
 
-Written = tuple[str, str]
+RawCall = tuple[str, str]
 """A tool's name, and its arguments as JSON."""
 
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """One way to write calls.
+    """A tool-call format.
 
     Args:
-        read: takes a whole answer.
-        write: calls as the model would have written them.
-        signs: what is found in the family's chat templates, and in no others: all of a set.
+        parse: Parses a whole output.
+        write: Serialises calls as the model would.
+        signatures: Sets of substrings. A chat template that contains all of one set uses this format.
     """
 
-    read: Callable[[Script], Reading[None]]
-    write: Callable[[Sequence[Written]], str]
-    signs: tuple[frozenset[str], ...] = ()
+    parse: Callable[[Scanner], Parse[None]]
+    write: Callable[[Sequence[RawCall]], str]
+    signatures: tuple[frozenset[str], ...] = ()
 
 
-class CallReader:
-    """Reads one answer, piece by piece.
+class ToolCallParser:
+    """A streaming tool-call parser for one output.
 
     Args:
-        form: a name in FORMATS.
-        names: of the tools that can be called.
+        format_name: A key of ``FORMATS``.
+        names: The names of the available tools.
     """
 
-    def __init__(self, form: str, names: Collection[str]) -> None:
-        self._script = Script(names)
-        self._reading = _whole(FORMATS[form].read, self._script)
-        next(self._reading)
+    def __init__(self, format_name: str, names: Collection[str]) -> None:
+        self._scanner = Scanner(names)
+        self._parser = _parse_all(FORMATS[format_name].parse, self._scanner)
+        next(self._parser)
 
     def feed(self, text: str) -> list[Delta]:
-        """More of the answer; what is now certain."""
+        """Parse more output text and return the deltas that are now certain."""
         for char in text:
-            self._reading.send(char)
-        return self._script.news()
+            self._parser.send(char)
+        return self._scanner.drain()
 
     def finish(self) -> list[Delta]:
-        """The answer has ended; what was held back."""
+        """Signal the end of the output and return the remaining deltas."""
         try:
-            self._reading.send("")
+            self._parser.send("")
         except StopIteration:
-            return self._script.news()
-        raise AssertionError("a reader awaits more than the end")
+            return self._scanner.drain()
+        raise AssertionError("the parser expects input after the end of the output")
 
 
-def _whole(read: Callable[[Script], Reading[None]], script: Script) -> Reading[None]:
-    yield from read(script)
-    yield from script.text_until()
-    script.say()
+def _parse_all(parse: Callable[[Scanner], Parse[None]], scanner: Scanner) -> Parse[None]:
+    yield from parse(scanner)
+    yield from scanner.text_until()
+    scanner.emit_pending()
 
 
-def _attempt(script: Script, read: Callable[[Script], Reading[None]]) -> Reading[None]:
-    """Read calls, if they are some: else what is still undecided is text."""
+def _try_parse(scanner: Scanner, parse: Callable[[Scanner], Parse[None]]) -> Parse[None]:
+    """Try to parse calls. On failure, emit the pending input as text."""
     try:
-        yield from read(script)
+        yield from parse(scanner)
     except NotACall:
-        script.say()
+        scanner.emit_pending()
     else:
-        yield from script.space()
-        script.drop()
+        yield from scanner.skip_space()
+        scanner.drop_pending()
 
 
-def _object(script: Script) -> Reading[None]:
-    """``{"name": …, "arguments": {…}}``, in any order, with ``parameters`` for the latter, perhaps with more keys."""
-    yield from script.expect("{")
-    name, early, called = "", "", False
+def _call_object(scanner: Scanner) -> Parse[None]:
+    """Parse ``{"name": …, "arguments": {…}}``. Keys may be in any order; ``parameters`` and extra keys are allowed."""
+    yield from scanner.expect("{")
+    name = ""
+    early_arguments = ""  # arguments that precede the name
+    called = False
     while True:
-        yield from script.space()
-        key = yield from script.string()
-        yield from script.space()
-        yield from script.expect(":")
-        yield from script.space()
+        yield from scanner.skip_space()
+        key = yield from scanner.string()
+        yield from scanner.skip_space()
+        yield from scanner.expect(":")
+        yield from scanner.skip_space()
         if key == "name" and not called:
-            name = yield from script.name()
+            name = yield from scanner.name()
         elif key in {"arguments", "parameters"} and name and not called:
-            yield from script.arguments(name)
+            yield from scanner.arguments(name)
             called = True
         else:
-            written = yield from script.value()
-            early = written if key in {"arguments", "parameters"} else early
-        yield from script.space()
-        if (yield from script.look()) != ",":
+            raw = yield from scanner.value()
+            early_arguments = raw if key in {"arguments", "parameters"} else early_arguments
+        yield from scanner.skip_space()
+        if (yield from scanner.peek()) != ",":
             break
-        yield from script.take()
-    if not called and (yield from script.look()) != "}":
+        yield from scanner.take()
+    if not called and (yield from scanner.peek()) != "}":
         raise NotACall
     if not called:
-        script.call(name, early if early.startswith("{") else "{}")
-    yield from _close(script, "}")
+        scanner.start_call(name, early_arguments if early_arguments.startswith("{") else "{}")
+    yield from _close(scanner, "}")
 
 
-def _list(script: Script) -> Reading[None]:
-    """``[{…}, {…}]``, of objects as above."""
-    yield from script.expect("[")
+def _call_array(scanner: Scanner) -> Parse[None]:
+    """Parse a JSON array of call objects."""
+    yield from scanner.expect("[")
     while True:
-        yield from script.space()
-        yield from _object(script)
-        yield from script.space()
-        if (yield from script.look()) != ",":
+        yield from scanner.skip_space()
+        yield from _call_object(scanner)
+        yield from scanner.skip_space()
+        if (yield from scanner.peek()) != ",":
             break
-        yield from script.take()
-    yield from _close(script, "]")
+        yield from scanner.take()
+    yield from _close(scanner, "]")
 
 
-def _close(script: Script, *markers: str) -> Reading[str]:
-    """Take what ends a call; an answer that was cut here lacks nothing but that, and "" is returned."""
-    yield from script.space()
+def _close(scanner: Scanner, *markers: str) -> Parse[str]:
+    """Consume and return a closing marker, or return "" if the output was cut off just before it."""
+    yield from scanner.skip_space()
     found = ""
     try:
-        found = yield from script.expect(*markers)
+        found = yield from scanner.expect(*markers)
     except NotACall:
-        if (yield from script.look()):
+        if (yield from scanner.peek()):
             raise
-    script.drop()
+    scanner.drop_pending()
     return found
 
 
 # Hermes, Qwen ---------------------------------------------------------------------------------------------------------
 
 
-def _read_hermes(script: Script) -> Reading[None]:
+def _parse_hermes(scanner: Scanner) -> Parse[None]:
     """Text, and ``<tool_call>{…}</tool_call>`` any number of times."""
 
-    def call(script: Script) -> Reading[None]:
-        yield from script.space()
-        yield from _object(script)
-        yield from _close(script, "</tool_call>")
+    def call(scanner: Scanner) -> Parse[None]:
+        yield from scanner.skip_space()
+        yield from _call_object(scanner)
+        yield from _close(scanner, "</tool_call>")
 
-    while (yield from script.text_until("<tool_call>")):
-        yield from _attempt(script, call)
+    while (yield from scanner.text_until("<tool_call>")):
+        yield from _try_parse(scanner, call)
 
 
-def _write_hermes(calls: Sequence[Written]) -> str:
+def _write_hermes(calls: Sequence[RawCall]) -> str:
     return "\n".join(f"<tool_call>\n{_as_object(call)}\n</tool_call>" for call in calls)
 
 
 # Llama 3.x ------------------------------------------------------------------------------------------------------------
 
 
-def _read_llama(script: Script) -> Reading[None]:
+def _parse_llama(scanner: Scanner) -> Parse[None]:
     """``{…}; {…}`` or ``[f(a=1), g()]`` alone; after ``<|python_tag|>`` also ``f.call(a=1)``, and text before it."""
-    yield from script.space()
-    if (yield from script.look()) in {"{", "["}:
-        yield from _attempt(script, _llama_calls)
-    while (yield from script.text_until("<|python_tag|>")):
-        yield from _attempt(script, _llama_calls)
+    yield from scanner.skip_space()
+    if (yield from scanner.peek()) in {"{", "["}:
+        yield from _try_parse(scanner, _llama_calls)
+    while (yield from scanner.text_until("<|python_tag|>")):
+        yield from _try_parse(scanner, _llama_calls)
 
 
-def _llama_calls(script: Script) -> Reading[None]:
-    yield from script.space()
-    if (yield from script.look()) == "[":
-        yield from script.take()
-        yield from _python_call(script)
-        while (yield from _close(script, ",", "]")) == ",":
-            yield from script.space()
-            yield from _python_call(script)
+def _llama_calls(scanner: Scanner) -> Parse[None]:
+    yield from scanner.skip_space()
+    if (yield from scanner.peek()) == "[":
+        yield from scanner.take()
+        yield from _python_call(scanner)
+        while (yield from _close(scanner, ",", "]")) == ",":
+            yield from scanner.skip_space()
+            yield from _python_call(scanner)
         return
     while True:
-        yield from script.space()
-        yield from (_object if (yield from script.look()) == "{" else _python_call)(script)
-        yield from script.space()
-        if (yield from script.look()) != ";":
+        yield from scanner.skip_space()
+        yield from (_call_object if (yield from scanner.peek()) == "{" else _python_call)(scanner)
+        yield from scanner.skip_space()
+        if (yield from scanner.peek()) != ";":
             return
-        yield from script.take()
+        yield from scanner.take()
 
 
-def _python_call(script: Script) -> Reading[None]:
+def _python_call(scanner: Scanner) -> Parse[None]:
     """``name(key=value, …)`` or ``name.call(…)``, of literals."""
-    name = yield from script.word()
-    yield from script.expect("(")
+    name = yield from scanner.word()
+    yield from scanner.expect("(")
     arguments: dict[str, Any] = {}
-    yield from script.space()
-    while (yield from script.look()) != ")":
-        key = yield from script.word()
-        yield from script.space()
-        yield from script.expect("=")
-        arguments[key] = yield from _literal(script)
-        yield from script.space()
-        if (yield from script.look()) != ")":
-            yield from script.expect(",")
-            yield from script.space()
-    yield from script.take()
-    script.call(name.removesuffix(".call"), json.dumps(arguments, ensure_ascii=False))
+    yield from scanner.skip_space()
+    while (yield from scanner.peek()) != ")":
+        key = yield from scanner.word()
+        yield from scanner.skip_space()
+        yield from scanner.expect("=")
+        arguments[key] = yield from _literal(scanner)
+        yield from scanner.skip_space()
+        if (yield from scanner.peek()) != ")":
+            yield from scanner.expect(",")
+            yield from scanner.skip_space()
+    yield from scanner.take()
+    scanner.start_call(name.removesuffix(".call"), json.dumps(arguments, ensure_ascii=False))
 
 
-def _literal(script: Script, depth: int = 0) -> Reading[Any]:
-    """A value as Python writes it."""
-    yield from script.space()
-    char = yield from script.look()
+def _literal(scanner: Scanner, depth: int = 0) -> Parse[Any]:
+    """Parse a Python literal."""
+    yield from scanner.skip_space()
+    char = yield from scanner.peek()
     if depth == _MAX_DEPTH or not char:
         raise NotACall
     if char in "\"'":
-        return (yield from _quoted(script, char))
+        return (yield from _quoted(scanner, char))
     if char in "[{":
-        return (yield from _container(script, depth))
-    word = yield from script.word()
-    if word not in _WORDS and not _NUMBER.fullmatch(word):
+        return (yield from _container(scanner, depth))
+    word = yield from scanner.word()
+    if word not in _CONSTANTS and not _NUMBER.fullmatch(word):
         raise NotACall
-    return _WORDS[word] if word in _WORDS else json.loads(word)
+    return _CONSTANTS[word] if word in _CONSTANTS else json.loads(word)
 
 
-_WORDS = {"True": True, "False": False, "None": None, "true": True, "false": False, "null": None}
+_CONSTANTS = {"True": True, "False": False, "None": None, "true": True, "false": False, "null": None}
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?(e-?[0-9]+)?")
 
 
-def _quoted(script: Script, quote: str) -> Reading[str]:
-    """A string as Python writes it, read as JSON would have it."""
-    yield from script.take()
-    written = ""
-    while (char := (yield from script.take())) != quote:
-        if not char or len(written) > MAX_TEXT_CHARS:
+def _quoted(scanner: Scanner, quote: str) -> Parse[str]:
+    """Parse a Python string literal, using JSON's escape rules."""
+    yield from scanner.take()
+    raw = ""
+    while (char := (yield from scanner.take())) != quote:
+        if not char or len(raw) > MAX_TEXT_CHARS:
             raise NotACall
         if char == "\\":
-            char += yield from script.take()
-        written += {"\\'": "'", '"': '\\"'}.get(char) or (json.dumps(char)[1:-1] if char < " " else char)
-    return text_of(f'"{written}"')
+            char += yield from scanner.take()
+        raw += {"\\'": "'", '"': '\\"'}.get(char) or (json.dumps(char)[1:-1] if char < " " else char)
+    return decode_json_string(f'"{raw}"')
 
 
-def _container(script: Script, depth: int) -> Reading[Any]:
+def _container(scanner: Scanner, depth: int) -> Parse[Any]:
     items: list[Any] = []
-    keyed = (yield from script.take()) == "{"
-    end = "}" if keyed else "]"
-    yield from script.space()
-    while (yield from script.look()) != end:
-        item = yield from _literal(script, depth + 1)
-        if keyed:
-            yield from script.space()
-            yield from script.expect(":")
-            item = (str(item), (yield from _literal(script, depth + 1)))
+    is_dict = (yield from scanner.take()) == "{"
+    end = "}" if is_dict else "]"
+    yield from scanner.skip_space()
+    while (yield from scanner.peek()) != end:
+        item = yield from _literal(scanner, depth + 1)
+        if is_dict:
+            yield from scanner.skip_space()
+            yield from scanner.expect(":")
+            item = (str(item), (yield from _literal(scanner, depth + 1)))
         items.append(item)
-        yield from script.space()
-        if (yield from script.look()) != end:
-            yield from script.expect(",")
-            yield from script.space()
-    yield from script.take()
-    return dict(items) if keyed else items
+        yield from scanner.skip_space()
+        if (yield from scanner.peek()) != end:
+            yield from scanner.expect(",")
+            yield from scanner.skip_space()
+    yield from scanner.take()
+    return dict(items) if is_dict else items
 
 
-def _write_llama(calls: Sequence[Written]) -> str:
+def _write_llama(calls: Sequence[RawCall]) -> str:
     return "; ".join(_as_object(call, "parameters") for call in calls)
 
 
 # Mistral --------------------------------------------------------------------------------------------------------------
 
 
-def _read_mistral(script: Script) -> Reading[None]:
+def _parse_mistral(scanner: Scanner) -> Parse[None]:
     """Text, then ``[TOOL_CALLS][{…}, …]``, or ``[TOOL_CALLS]name[ARGS]{…}`` for each call; with ids in newer ones."""
 
-    def calls(script: Script) -> Reading[None]:
-        yield from script.space()
-        if (yield from script.look()) == "[":
-            yield from _list(script)
+    def calls(scanner: Scanner) -> Parse[None]:
+        yield from scanner.skip_space()
+        if (yield from scanner.peek()) == "[":
+            yield from _call_array(scanner)
             return
-        name = yield from script.word()
-        yield from script.space()
-        if (yield from script.look()) == "[" and (yield from script.expect("[CALL_ID]", "[ARGS]")) == "[CALL_ID]":
-            yield from script.word()
-            yield from script.expect("[ARGS]")
-        yield from script.space()
-        yield from script.arguments(name)
+        name = yield from scanner.word()
+        yield from scanner.skip_space()
+        if (yield from scanner.peek()) == "[" and (yield from scanner.expect("[CALL_ID]", "[ARGS]")) == "[CALL_ID]":
+            yield from scanner.word()
+            yield from scanner.expect("[ARGS]")
+        yield from scanner.skip_space()
+        yield from scanner.arguments(name)
 
-    while (yield from script.text_until("[TOOL_CALLS]")):
-        yield from _attempt(script, calls)
+    while (yield from scanner.text_until("[TOOL_CALLS]")):
+        yield from _try_parse(scanner, calls)
 
 
-def _write_mistral(calls: Sequence[Written]) -> str:
+def _write_mistral(calls: Sequence[RawCall]) -> str:
     return "[TOOL_CALLS]" + _write_json(calls)
 
 
@@ -293,79 +294,79 @@ _CALLS, _CALLS_END = "<｜tool▁calls▁begin｜>", "<｜tool▁calls▁end｜>
 _CALL, _SEPARATOR, _CALL_END = "<｜tool▁call▁begin｜>", "<｜tool▁sep｜>", "<｜tool▁call▁end｜>"
 
 
-def _read_deepseek(script: Script) -> Reading[None]:
+def _parse_deepseek(scanner: Scanner) -> Parse[None]:
     """Text, then calls between markers: ``name|{…}`` from V3.1 on, ``function|name`` and fenced JSON before."""
 
-    def call(script: Script) -> Reading[None]:
-        name = yield from script.word()
-        yield from script.expect(_SEPARATOR)
-        yield from script.space()
-        if (yield from script.look()) == "{":
-            yield from script.arguments(name)
+    def call(scanner: Scanner) -> Parse[None]:
+        name = yield from scanner.word()
+        yield from scanner.expect(_SEPARATOR)
+        yield from scanner.skip_space()
+        if (yield from scanner.peek()) == "{":
+            yield from scanner.arguments(name)
         else:
-            name = yield from script.word()
-            yield from script.space()
-            yield from script.expect("```json")
-            yield from script.space()
-            yield from script.arguments(name)
-            yield from _close(script, "```")
-        yield from _close(script, _CALL_END)
+            name = yield from scanner.word()
+            yield from scanner.skip_space()
+            yield from scanner.expect("```json")
+            yield from scanner.skip_space()
+            yield from scanner.arguments(name)
+            yield from _close(scanner, "```")
+        yield from _close(scanner, _CALL_END)
 
-    def calls(script: Script) -> Reading[None]:
-        yield from script.space()
-        yield from script.expect(_CALL)
-        yield from call(script)
-        while (yield from _close(script, _CALL, _CALLS_END)) == _CALL:
-            yield from call(script)
+    def calls(scanner: Scanner) -> Parse[None]:
+        yield from scanner.skip_space()
+        yield from scanner.expect(_CALL)
+        yield from call(scanner)
+        while (yield from _close(scanner, _CALL, _CALLS_END)) == _CALL:
+            yield from call(scanner)
 
-    while (yield from script.text_until(_CALLS)):
-        yield from _attempt(script, calls)
-
-
-def _write_deepseek(calls: Sequence[Written]) -> str:
-    written = (f"{_CALL}{name}{_SEPARATOR}{arguments}{_CALL_END}" for name, arguments in calls)
-    return _CALLS + "".join(written) + _CALLS_END
+    while (yield from scanner.text_until(_CALLS)):
+        yield from _try_parse(scanner, calls)
 
 
-# Ours: for models without a way of their own, and for calls that are held to a schema ---------------------------------
+def _write_deepseek(calls: Sequence[RawCall]) -> str:
+    raw = (f"{_CALL}{name}{_SEPARATOR}{arguments}{_CALL_END}" for name, arguments in calls)
+    return _CALLS + "".join(raw) + _CALLS_END
 
 
-def _read_json(script: Script) -> Reading[None]:
-    """``[{…}, …]`` from the beginning, or text."""
-    yield from script.space()
-    if (yield from script.look()) == "[":
-        yield from _attempt(script, _list)
+# Generic JSON: for models without a native format, and for grammar-constrained calls ----------------------------------
 
 
-def _write_json(calls: Sequence[Written]) -> str:
+def _parse_json(scanner: Scanner) -> Parse[None]:
+    """Parse ``[{…}, …]`` at the start of the output; anything else is text."""
+    yield from scanner.skip_space()
+    if (yield from scanner.peek()) == "[":
+        yield from _try_parse(scanner, _call_array)
+
+
+def _write_json(calls: Sequence[RawCall]) -> str:
     return f"[{', '.join(map(_as_object, calls))}]"
 
 
-def _as_object(call: Written, key: str = "arguments") -> str:
+def _as_object(call: RawCall, key: str = "arguments") -> str:
     name, arguments = call
     return f'{{"name": "{name}", "{key}": {arguments}}}'
 
 
 JSON = "json"
 FORMATS: Mapping[str, Format] = {
-    "deepseek": Format(_read_deepseek, _write_deepseek, (frozenset({_CALLS}),)),
-    "hermes": Format(_read_hermes, _write_hermes, (frozenset({"<tool_call>", "arguments"}),)),
+    "deepseek": Format(_parse_deepseek, _write_deepseek, (frozenset({_CALLS}),)),
+    "hermes": Format(_parse_hermes, _write_hermes, (frozenset({"<tool_call>", "arguments"}),)),
     "llama": Format(
-        _read_llama,
+        _parse_llama,
         _write_llama,
         (frozenset({"<|python_tag|>"}), frozenset({"Environment: ipython", '"parameters": '})),
     ),
-    "mistral": Format(_read_mistral, _write_mistral, (frozenset({"[TOOL_CALLS]"}),)),
-    JSON: Format(_read_json, _write_json),
+    "mistral": Format(_parse_mistral, _write_mistral, (frozenset({"[TOOL_CALLS]"}),)),
+    JSON: Format(_parse_json, _write_json),
 }
-_OTHERS = ("<function=", "<arg_key>")  # signs of formats that look like Hermes' from afar
+_UNSUPPORTED_MARKERS = ("<function=", "<arg_key>")  # markers of unsupported formats that resemble Hermes
 
 
-def format_of(template: str) -> str:
-    """The name of the format that a chat template's model writes; ours, if it is none of these."""
-    if any(sign in template for sign in _OTHERS):
+def detect_format(template: str) -> str:
+    """Return the name of the tool-call format a chat template uses, falling back to generic JSON."""
+    if any(marker in template for marker in _UNSUPPORTED_MARKERS):
         return JSON
-    for name, form in FORMATS.items():
-        if any(all(sign in template for sign in signs) for signs in form.signs):
+    for name, tool_format in FORMATS.items():
+        if any(all(marker in template for marker in signatures) for signatures in tool_format.signatures):
             return name
     return JSON

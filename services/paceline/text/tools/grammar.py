@@ -1,8 +1,8 @@
-"""Calls as a grammar, so that their arguments can't but fit the schemas of their tools.
+"""Grammars that constrain tool-call arguments to the tools' JSON schemas.
 
-Grammars are Lark's, as llguidance reads it: a schema stands in it whole, so its own references hold. Calls are written
-in our own way (``formats.JSON``), with one way to space them: a model that may break lines wherever it likes may go on
-doing so, and what has one form only is drafted for nothing.
+The syntax is llguidance's Lark dialect. Each schema is embedded whole, so its internal references resolve. Calls use
+the generic ``formats.JSON`` format with fixed whitespace: a model that may emit arbitrary whitespace can loop on it,
+and forced tokens are drafted for free.
 """
 
 from __future__ import annotations
@@ -11,40 +11,35 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-MAX_CALLS = 16  # in one answer that is held to a grammar; a small model might go on for ever
+MAX_CALLS = 16  # per constrained output; a small model might otherwise never stop
 SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-# What is neither the beginning of calls nor on its way there.
+# Any text that does not start like a list of calls.
 _ANY_TEXT = r"/(.|\n)*/ & ~/\[\{\"name\"(.|\n)*/"
 
 
-def call_grammar(schemas: Mapping[str, Mapping[str, Any]], *, most: int = MAX_CALLS) -> str:
-    """A grammar of one call or several.
-
-    Args:
-        schemas: of arguments, by the names of tools.
-        most: calls there may be.
-    """
-    return "\n".join(["start: calls", *_rules(schemas, most)])
+def call_grammar(schemas: Mapping[str, Mapping[str, Any]], *, max_calls: int = MAX_CALLS) -> str:
+    """Return a grammar for 1 to ``max_calls`` calls. ``schemas`` maps tool names to argument schemas."""
+    return "\n".join(["start: calls", *_rules(schemas, max_calls)])
 
 
-def call_or_text_grammar(schemas: Mapping[str, Mapping[str, Any]], *, most: int = MAX_CALLS) -> str:
-    """A grammar of calls, or any text that doesn't begin like them."""
-    return "\n".join(["start: TEXT | calls", f"TEXT: {_ANY_TEXT}", *_rules(schemas, most)])
+def call_or_text_grammar(schemas: Mapping[str, Mapping[str, Any]], *, max_calls: int = MAX_CALLS) -> str:
+    """Return a grammar for calls, or for any text that does not start like a call."""
+    return "\n".join(["start: TEXT | calls", f"TEXT: {_ANY_TEXT}", *_rules(schemas, max_calls)])
 
 
-def call_or_value_grammar(schemas: Mapping[str, Mapping[str, Any]], schema: str, *, most: int = MAX_CALLS) -> str:
-    """A grammar of calls, or of a value that fits a JSON schema."""
-    return "\n".join(["start: value | calls", f"value: %json {schema}", *_rules(schemas, most)])
+def call_or_value_grammar(schemas: Mapping[str, Mapping[str, Any]], schema: str, *, max_calls: int = MAX_CALLS) -> str:
+    """Return a grammar for calls, or for a value that matches a JSON schema."""
+    return "\n".join(["start: value | calls", f"value: %json {schema}", *_rules(schemas, max_calls)])
 
 
-def _rules(schemas: Mapping[str, Mapping[str, Any]], most: int) -> Sequence[str]:
-    # A call's beginning is one literal: where text may come too, the longer match counts.
-    more = f' (", {{\\"name\\": " call){{0,{most - 1}}}' if most > 1 else ""
+def _rules(schemas: Mapping[str, Mapping[str, Any]], max_calls: int) -> Sequence[str]:
+    # The start of a call is a single literal, so that it wins the longest match against free text.
+    more = f' (", {{\\"name\\": " call){{0,{max_calls - 1}}}' if max_calls > 1 else ""
     rules = [f'calls: "[{{\\"name\\": " call{more} "]"', "call: " + " | ".join(f"call{i}" for i in range(len(schemas)))]
     for number, (name, schema) in enumerate(schemas.items()):
-        # A function has no use for arguments it doesn't name, which a schema allows unless it says otherwise.
+        # JSON Schema allows undeclared properties by default, but a function cannot use them.
         closed = {"additionalProperties": False} if "properties" in schema and "allOf" not in schema else {}
-        spaced = json.dumps({"x-guidance": SPACING, **closed, **schema, "type": "object"}, ensure_ascii=False)
+        schema_json = json.dumps({"x-guidance": SPACING, **closed, **schema, "type": "object"}, ensure_ascii=False)
         rules += [f'call{number}: "\\"{name}\\", \\"arguments\\": " arguments{number} "}}"']
-        rules += [f"arguments{number}: %json {spaced}"]
+        rules += [f"arguments{number}: %json {schema_json}"]
     return rules

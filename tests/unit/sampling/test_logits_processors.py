@@ -13,8 +13,8 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from paceline.nouns.params import SamplingParams
-from paceline.sampling.sampler import NOTHING, Row, probabilities, sample, shaped
-from paceline.sampling.shaping import Shaping, shaping_of
+from paceline.sampling.logits_processors import LogitsProcessor, make_logits_processor
+from paceline.sampling.sampler import NO_TOKEN, Row, probabilities, processed_logits, sample
 from torch import Tensor
 
 from tests.unit.sampling.shaping_reference import shaped_slowly
@@ -56,7 +56,7 @@ def test_every_row_is_the_reference_however_its_tokens_came(
     logits = _logits(seed)
     expected = shaped_slowly(logits.tolist(), params, prompt, output, eos=EOS)
     cut = min(cut, len(output))
-    shaping = shaping_of(params, prompt + output[:cut], prompt_len=len(prompt), vocab_size=VOCAB, eos=[EOS])
+    shaping = make_logits_processor(params, prompt + output[:cut], prompt_len=len(prompt), vocab_size=VOCAB, eos=[EOS])
     if shaping is None:
         assert np.array_equal(expected, logits.numpy())
         return
@@ -68,7 +68,9 @@ def test_every_row_is_the_reference_however_its_tokens_came(
 
 
 def test_rows_are_one_for_each_prefix_of_the_drafts() -> None:
-    shaping = shaping_of(SamplingParams(presence_penalty=1.0), [1, 2], prompt_len=2, vocab_size=VOCAB, eos=[EOS])
+    shaping = make_logits_processor(
+        SamplingParams(presence_penalty=1.0), [1, 2], prompt_len=2, vocab_size=VOCAB, eos=[EOS]
+    )
     assert shaping is not None
     rows = [row.apply(torch.zeros(VOCAB)) for row in shaping.rows([5, 6, 5])]
     assert [sorted(torch.nonzero(row).flatten().tolist()) for row in rows] == [[], [5], [5, 6], [5, 6]]
@@ -76,12 +78,12 @@ def test_rows_are_one_for_each_prefix_of_the_drafts() -> None:
 
 def test_without_such_options_there_is_nothing_to_pay() -> None:
     plain = SamplingParams(temperature=0.5, top_k=3, top_p=0.9, min_p=0.1, stop=("x",), stop_token_ids=(4,))
-    assert shaping_of(plain, [1], prompt_len=1, vocab_size=VOCAB, eos=[EOS]) is None
+    assert make_logits_processor(plain, [1], prompt_len=1, vocab_size=VOCAB, eos=[EOS]) is None
 
 
 def test_the_prompt_counts_for_repetition_and_bad_words_alone() -> None:
     given_ = {"repetition_penalty": 2.0, "presence_penalty": 1.0, "frequency_penalty": 1.0, "bad_words": ((3, 4),)}
-    shaping = shaping_of(SamplingParams(**given_), [2, 3], prompt_len=2, vocab_size=VOCAB, eos=[EOS])  # type: ignore[arg-type]
+    shaping = make_logits_processor(SamplingParams(**given_), [2, 3], prompt_len=2, vocab_size=VOCAB, eos=[EOS])  # type: ignore[arg-type]
     assert shaping is not None
     out = shaping.row().apply(torch.ones(VOCAB)).tolist()
     assert (out[2], out[4], out[5]) == (0.5, -math.inf, 1.0)
@@ -92,7 +94,7 @@ def test_ids_outside_the_vocabulary_concern_nobody() -> None:
     params = SamplingParams(
         logit_bias=((90, 5.0),), bad_words=((90,), (1, 90)), stop_token_ids=(90,), min_tokens=3, repetition_penalty=1.5
     )
-    shaping = shaping_of(params, [1, 90], prompt_len=1, vocab_size=VOCAB, eos=[EOS])
+    shaping = make_logits_processor(params, [1, 90], prompt_len=1, vocab_size=VOCAB, eos=[EOS])
     assert shaping is not None
     out = shaping.row((90,)).apply(torch.ones(VOCAB))
     assert out[1] == pytest.approx(1 / 1.5)
@@ -111,7 +113,7 @@ class Alternating:
             return None
         return torch.arange(VOCAB) == 1 + len(text) % 2
 
-    def fitting(self, drafts: Sequence[int]) -> int:
+    def num_valid_tokens(self, drafts: Sequence[int]) -> int:
         return sum(self.allowed(drafts[: count + 1]) is not None for count in range(len(drafts)))
 
     def forced(self, following: Sequence[int]) -> tuple[int, ...]:
@@ -124,7 +126,7 @@ class Alternating:
 def test_a_grammar_masks_and_is_told_what_was_committed() -> None:
     params = SamplingParams()
     grammar = Alternating()
-    shaping = shaping_of(params, [9], prompt_len=1, vocab_size=VOCAB, eos=[EOS], grammar=grammar)
+    shaping = make_logits_processor(params, [9], prompt_len=1, vocab_size=VOCAB, eos=[EOS], grammar=grammar)
     assert shaping is not None
     rows = [Row(params, i, 0, row) for i, row in enumerate(shaping.rows([1, 2, 7, 7]))]
     assert sample(_logits(1).expand(5, -1), rows).tolist()[:3] == [1, 2, 1]
@@ -136,17 +138,17 @@ def test_a_grammar_masks_and_is_told_what_was_committed() -> None:
 def test_contradicting_options_leave_nothing_and_the_neighbours_alone() -> None:
     """min_tokens forbids the only token a grammar allows."""
     params = SamplingParams(min_tokens=1, stop_token_ids=(1,), temperature=0)
-    shaping = shaping_of(params, [9], prompt_len=1, vocab_size=VOCAB, eos=[EOS], grammar=Alternating())
+    shaping = make_logits_processor(params, [9], prompt_len=1, vocab_size=VOCAB, eos=[EOS], grammar=Alternating())
     assert shaping is not None
     logits = torch.stack([_logits(i) for i in range(3)])
     free = Row(SamplingParams(seed=5), 0)
     drawn = sample(logits, [free, Row(params, 0, 0, shaping.row()), free]).tolist()
-    assert drawn[1] == NOTHING
+    assert drawn[1] == NO_TOKEN
     assert [drawn[0], drawn[2]] == sample(logits[[0, 2]], [free, free]).tolist()
 
 
 def test_broken_logits_are_not_taken_for_a_dead_end() -> None:
-    shaping = shaping_of(SamplingParams(min_tokens=1), [9], prompt_len=1, vocab_size=VOCAB, eos=[EOS])
+    shaping = make_logits_processor(SamplingParams(min_tokens=1), [9], prompt_len=1, vocab_size=VOCAB, eos=[EOS])
     assert shaping is not None
     with pytest.raises(FloatingPointError, match="model is broken"):
         sample(torch.full((1, VOCAB), -math.inf), [Row(SamplingParams(), 0, 0, shaping.row())])
@@ -160,7 +162,7 @@ def test_a_shaped_row_does_not_depend_on_its_neighbours(dtype: torch.dtype, cuts
     described = []
     for i in range(12):
         params = SamplingParams(seed=i, repetition_penalty=1.4, frequency_penalty=0.3, **cuts)  # type: ignore[arg-type]
-        shaping = Shaping(params, range(i, 2000 + i), prompt_len=1000, vocab_size=wide, ends=())
+        shaping = LogitsProcessor(params, range(i, 2000 + i), prompt_len=1000, vocab_size=wide, ends=())
         described.append(Row(params, i, 0, shaping.row(range(40 * i)) if i % 3 else None))
     together = sample(logits, described).tolist()
     assert together == [int(sample(logits[i : i + 1], [row])[0]) for i, row in enumerate(described)]
@@ -169,12 +171,12 @@ def test_a_shaped_row_does_not_depend_on_its_neighbours(dtype: torch.dtype, cuts
 def test_sampled_tokens_follow_the_shaped_distribution() -> None:
     """Frequencies over positions against ``probabilities``; 5 sigma."""
     params = SamplingParams(seed=3, logit_bias=((2, 1.0),), bad_words=((0,),), repetition_penalty=1.7, top_k=5)
-    shaping = shaping_of(params, [3], prompt_len=1, vocab_size=8, eos=[7])
+    shaping = make_logits_processor(params, [3], prompt_len=1, vocab_size=8, eos=[7])
     assert shaping is not None
     draws, logits = 20_000, _logits(4, 8)
     rows = [Row(params, position, 0, shaping.row()) for position in range(draws)]
     counts = torch.bincount(sample(logits.expand(draws, -1), rows), minlength=8)
-    exact = probabilities(shaped(logits, rows[0]), params)
+    exact = probabilities(processed_logits(logits, rows[0]), params)
     assert exact[0] == 0
     sigma = torch.sqrt(draws * exact * (1 - exact))
     assert bool(((counts - draws * exact).abs() <= 5 * sigma).all()), (counts, draws * exact)

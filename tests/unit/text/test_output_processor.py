@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import Finish, FinishReason
 from paceline.nouns.params import SamplingParams
-from paceline.text.answer import Answer, resume
 from paceline.text.codec import TextCodec
+from paceline.text.output_processor import OutputProcessor, resume
 
 from tests.unit.text.tokenizers_kit import KINDS
 from tests.unit.verifier.verifier_kit import EOS, Words, opening
@@ -20,13 +20,13 @@ from tests.unit.verifier.verifier_kit import EOS, Words, opening
 LENGTH, STOP = FinishReason.LENGTH, FinishReason.STOP
 
 
-def start(context_length: int = 64, **changes: Any) -> Answer:
+def start(context_length: int = 64, **changes: Any) -> OutputProcessor:
     source = opening(**changes)
     prompt, committed = source.tokens[: source.prompt_len], source.tokens[source.prompt_len :]
     return resume(source.sampling, prompt, committed, context_length=context_length, eos=(EOS,), detokenizer=Words)
 
 
-def write(answer: Answer, *tokens: int) -> str:
+def write(answer: OutputProcessor, *tokens: int) -> str:
     return "".join(answer.push(token) for token in tokens)
 
 
@@ -81,7 +81,7 @@ def test_nothing_is_pushed_after_the_end() -> None:
 
 
 def test_committed_tokens_after_the_end_are_refused() -> None:
-    with pytest.raises(InvalidRequest, match="tokens: expected nothing after the answer's end"):
+    with pytest.raises(InvalidRequest, match="tokens: expected no tokens after the end of the output"):
         start(committed=(0, 1, 2), max_tokens=2)
 
 
@@ -105,7 +105,7 @@ def test_a_long_answer_is_resumed_by_reading_its_last_tokens() -> None:
             fed.append(token)
             return super().feed(token)
 
-    def resumed(*committed: int) -> Answer:
+    def resumed(*committed: int) -> OutputProcessor:
         params = SamplingParams(max_tokens=100_002, stop=("b" * 256,))
         return resume(params, (1,), committed, context_length=10**6, eos=(EOS,), detokenizer=Noting)
 
@@ -113,7 +113,7 @@ def test_a_long_answer_is_resumed_by_reading_its_last_tokens() -> None:
     assert (answer.committed, answer.remaining, answer.finish) == (100_001, 1, None)
     assert len(fed) <= 4 * (256 + 2)
     for beyond in ([0] * 100_003, [EOS, *[0] * 100_000]):
-        with pytest.raises(InvalidRequest, match=r"tokens: expected nothing after the answer's end, got '100"):
+        with pytest.raises(InvalidRequest, match=r"tokens: expected no tokens after the end of the output, got '100"):
             resumed(*beyond)
 
 
@@ -132,7 +132,7 @@ def test_the_last_tokens_are_enough(name: str, prompt: list[int], drawn: list[in
     prompt, drawn = ([few[token % len(few)] for token in tokens] for tokens in (prompt, drawn))
     min_tokens = data.draw(st.integers(0, 2))
     params = SamplingParams(max_tokens=len(drawn), stop=tuple(data.draw(STOPS)), min_tokens=min_tokens)
-    whole = Answer(params, limit=len(drawn), eos=(end,), detokenizer=codec.detokenizer(prompt))
+    whole = OutputProcessor(params, max_tokens=len(drawn), eos=(end,), detokenizer=codec.detokenizer(prompt))
     texts = [whole.push(token) for token in drawn if whole.finish is None]
     cut = data.draw(st.integers(0, len(texts)))
     made = codec.detokenizer
@@ -146,7 +146,9 @@ def codec(request: pytest.FixtureRequest) -> TextCodec:
     return CODECS[request.param]
 
 
-def answered(codec: TextCodec, prompt: Sequence[int], tokens: Sequence[int], **options: Any) -> tuple[str, Answer]:
+def answered(
+    codec: TextCodec, prompt: Sequence[int], tokens: Sequence[int], **options: Any
+) -> tuple[str, OutputProcessor]:
     """An answer's text, taken over by somebody else after each token, with what each of them gave out."""
     params = SamplingParams(max_tokens=len(tokens), **options)
     text = ""

@@ -1,0 +1,309 @@
+"""Output processing: incremental detokenization, stop strings and finish reasons.
+
+The result depends only on the prompt and the committed tokens, so replaying them after a failover gives the same text
+and finish reason as processing them round by round.
+"""
+
+from __future__ import annotations
+
+import re
+from codecs import utf_8_decode
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+
+from tokenizers import Tokenizer, pre_tokenizers
+
+from paceline.nouns.errors import InvalidRequest
+from paceline.nouns.messages import Finish, FinishReason
+from paceline.nouns.params import SamplingParams
+from paceline.runtime.apart import panics_as_errors
+
+# Detokenization works on bytes, because byte-level and byte-fallback tokenizers split characters anywhere. This way a
+# complete character is recognised at once, a literal U+FFFD is an ordinary character, and invalid bytes become U+FFFD
+# by Unicode's "maximal subparts" rule regardless of token boundaries.
+
+
+REPLACEMENT = "\ufffd"  # replaces invalid UTF-8
+_PROMPT_TAIL_TOKENS = 4  # prompt tokens that can affect the output text: a character has at most 4 bytes
+_FALLBACK = re.compile(r"<0x([0-9A-Fa-f]{2})>")
+# CPython's incremental decoder buffers these two bytes as an incomplete character, though nothing can complete them.
+_SURROGATE_PREFIX = re.compile(rb"\xed[\xa0-\xbf]")
+
+
+def _byte_symbols() -> Mapping[str, int]:
+    """Map the byte-level alphabet to bytes: printable bytes stand for themselves, the others start at U+0100."""
+    printable = {ord(symbol) for symbol in pre_tokenizers.ByteLevel.alphabet() if ord(symbol) < 256}
+    others = [byte for byte in range(256) if byte not in printable]
+    return {chr(byte): byte for byte in printable} | {chr(256 + i): byte for i, byte in enumerate(others)}
+
+
+BYTE_SYMBOLS = _byte_symbols()
+
+
+def _bytes_of(name: str) -> bytes:
+    """Return the bytes of a byte-fallback or byte-level token, or b"" for any other token."""
+    if fallback := _FALLBACK.fullmatch(name):
+        return bytes.fromhex(fallback[1])
+    return bytes(map(BYTE_SYMBOLS.__getitem__, name)) if BYTE_SYMBOLS.keys() >= set(name) else b""
+
+
+class TokenBytes:
+    """Maps a token to the bytes it appends to a text."""
+
+    def __init__(self, tokenizer: Tokenizer) -> None:
+        self._tokenizer = tokenizer
+        self.special = {i: token.content for i, token in tokenizer.get_added_tokens_decoder().items() if token.special}
+        # Decoders treat the first token specially, so after a partial character this token stands in as context.
+        plain_tokens = (token for token in range(tokenizer.get_vocab_size()) if self._is_plain(self._decode([token])))
+        self._anchor = list(islice(plain_tokens, 1))
+
+    def is_text(self, token: int) -> bool:
+        """Return whether the token is in the vocabulary and not special."""
+        return token not in self.special and self._tokenizer.id_to_token(token) is not None
+
+    def added(self, token: int, context: list[int]) -> tuple[bytes, list[int]]:
+        """Return the bytes a text token appends after ``context`` (initially empty), and the next context."""
+        preceding, text = self._decode(context), self._decode([*context, token])
+        text = text[len(preceding) :]
+        if REPLACEMENT not in text:
+            return text.encode(), [token]
+        return _bytes_of(self._tokenizer.id_to_token(token) or "") or text.encode(), self._anchor
+
+    def _decode(self, tokens: Sequence[int]) -> str:
+        with panics_as_errors():
+            return str(self._tokenizer.decode(tokens, skip_special_tokens=True))
+
+    @staticmethod
+    def _is_plain(text: str) -> bool:
+        return bool(text.strip()) and REPLACEMENT not in text
+
+
+class Detokenizer:
+    """An incremental detokenizer that emits text as soon as it can no longer change.
+
+    A character that starts in the prompt belongs to the output only if the output completes it. The text of a token
+    that ends inside a character is emitted with the token that completes the character.
+
+    Args:
+        special: Emit the text of special tokens instead of skipping them.
+    """
+
+    __slots__ = ("_context", "_held", "_partial", "_partial_from_prompt", "_special", "_token_bytes")
+
+    def __init__(self, token_bytes: TokenBytes, prompt: Sequence[int] = (), *, special: bool = False) -> None:
+        self._token_bytes = token_bytes
+        self._special = special
+        self._context: list[int] = []  # determines the next token's leading whitespace
+        self._partial = b""  # bytes of an incomplete character
+        self._held = ""  # text of the token that started that character
+        self._partial_from_prompt = False
+        for token in reversed(list(islice(filter(token_bytes.is_text, reversed(prompt)), _PROMPT_TAIL_TOKENS))):
+            self.feed(token)
+        self._held = ""
+        self._partial_from_prompt = bool(self._partial)
+
+    def is_text(self, token: int) -> bool:
+        """Return whether the token adds at least one byte of text."""
+        return self._token_bytes.is_text(token)
+
+    def feed(self, token: int) -> str:
+        """Append a token and return the text that became final, which is empty while a character is incomplete."""
+        if not self._token_bytes.is_text(token):
+            return self._token_bytes.special.get(token, "") if self._special else ""
+        added, self._context = self._token_bytes.added(token, self._context)
+        text = self._decode(added)
+        if not self._partial:
+            text, self._held = self._held + text, ""
+        elif text:  # one character ended or was cut short, and another started
+            text, self._held = self._held, text
+        return text
+
+    def read(self, token: int) -> str:
+        """Return a token's text at this position without appending it: its own, a character it completes, or ""."""
+        if not self._token_bytes.is_text(token):
+            return self._token_bytes.special.get(token, "")
+        added, _ = self._token_bytes.added(token, self._context)
+        for held, data in (("", added), (self._held, self._partial + added)):
+            try:
+                return held + data.decode()
+            except UnicodeDecodeError:
+                continue
+        text = added.decode(errors="replace")
+        return "" if text.endswith(REPLACEMENT) else text
+
+    def flush(self) -> str:
+        """Return the remaining text at the end of the output. An incomplete character becomes U+FFFD."""
+        text = self._held + (REPLACEMENT if self._partial and not self._partial_from_prompt else "")
+        self._held = ""
+        self._partial = b""
+        return text
+
+    def _decode(self, added: bytes) -> str:
+        data = self._partial + added
+        text, num_consumed = utf_8_decode(data, "replace", _SURROGATE_PREFIX.fullmatch(data[-2:]) is not None)
+        self._partial = data[num_consumed:]
+        if self._partial_from_prompt and num_consumed:
+            self._partial_from_prompt = False
+            if text[0] == REPLACEMENT and not data.startswith(REPLACEMENT.encode()):
+                return text[1:]
+        return text
+
+
+class StopMatcher:
+    """Finds the first stop string in streamed text and emits the text before it.
+
+    The text ends at the first character that completes a stop string; if it completes several, the longest wins. The
+    result does not depend on how the text is chunked.
+
+    Invariant: ``held`` is the longest suffix of the text so far that is a proper prefix of a stop string, so emitted
+    text is never part of one.
+    """
+
+    __slots__ = ("_held", "_longest", "_stops", "stopped_by")
+
+    def __init__(self, stops: Sequence[str]) -> None:
+        assert all(stops), f"an empty stop string would end every output immediately: {stops!r}"
+        # Longest first: of the stop strings that end at the same character, the first one found counts.
+        self._stops = sorted(set(stops), key=lambda stop: (-len(stop), stop))
+        self._longest = max(map(len, stops), default=0)
+        self._held = ""
+        self.stopped_by: str | None = None
+
+    @property
+    def held(self) -> str:
+        """Text held back because it may start a stop string."""
+        return self._held
+
+    def feed(self, text: str) -> str:
+        """Append text and return the part now known to precede any stop string. Sets ``stopped_by`` on a match."""
+        assert self.stopped_by is None, f"text after the stop string {self.stopped_by!r}"
+        if not self._stops:
+            return text
+        text = self._held + text
+        found = self._first_match(text)
+        if found is not None:
+            end, self.stopped_by = found
+            self._held = ""
+            return text[: end - len(self.stopped_by)]
+        num_held = self._partial_match_len(text)
+        self._held = text[len(text) - num_held :]
+        return text[: len(text) - num_held]
+
+    def flush(self) -> str:
+        """Return the held text when the output ends without a stop string."""
+        held, self._held = self._held, ""
+        return held
+
+    def _first_match(self, text: str) -> tuple[int, str] | None:
+        ends = [(text.find(stop) + len(stop), stop) for stop in self._stops if stop in text]
+        return min(ends, key=lambda found: found[0], default=None)
+
+    def _partial_match_len(self, text: str) -> int:
+        """Length of the longest suffix that is a proper prefix of a stop string."""
+        for length in range(min(self._longest - 1, len(text)), 0, -1):
+            suffix = text[-length:]
+            if any(stop.startswith(suffix) for stop in self._stops):
+                return length
+        return 0
+
+
+class OutputProcessor:
+    """Detokenizes one output and decides when it finishes. No token may be pushed after that.
+
+    A stop token (EOS or one from the request) is committed but has no text. The token that completes a stop string is
+    committed, and the text is cut before the stop string. Any other finish flushes the held text.
+
+    Args:
+        max_tokens: The maximum output length.
+        eos: The model's EOS token ids.
+        committed: The number of tokens already committed; see ``resume``.
+    """
+
+    __slots__ = ("_detokenizer", "_matcher", "_max_tokens", "_stop_tokens", "committed", "finish")
+
+    def __init__(
+        self,
+        params: SamplingParams,
+        *,
+        max_tokens: int,
+        eos: Sequence[int],
+        detokenizer: Detokenizer,
+        committed: int = 0,
+    ) -> None:
+        assert max_tokens >= 1, max_tokens
+        self._stop_tokens = params.ends(eos)
+        self._max_tokens = max_tokens
+        self._detokenizer = detokenizer
+        self._matcher = StopMatcher(params.stop)
+        self.committed = committed
+        self.finish: Finish | None = None
+
+    @property
+    def remaining(self) -> int:
+        """The number of tokens that may still be committed."""
+        return 0 if self.finish else self._max_tokens - self.committed
+
+    def push(self, token: int) -> str:
+        """Commit a token and return the text that became final. Sets ``finish`` if the output ends here."""
+        assert self.finish is None, f"token {token} after the end: {self.finish}"
+        self.committed += 1
+        text = ""
+        if token in self._stop_tokens:
+            self.finish = Finish(FinishReason.STOP, stop_token_id=token)
+        else:
+            text = self._detokenizer.feed(token)
+            if self.committed == self._max_tokens:
+                self.finish = Finish(FinishReason.LENGTH)
+        if self.finish is not None:
+            text += self._detokenizer.flush()
+        text = self._matcher.feed(text)
+        if self._matcher.stopped_by is not None:
+            self.finish = Finish(FinishReason.STOP, stop_string=self._matcher.stopped_by)
+        return text if self.finish is None else text + self._matcher.flush()
+
+
+# Resuming replays only the last tokens, because later output depends only on the last few characters:
+#
+# - StopMatcher holds back fewer characters than the longest stop string has.
+# - Detokenizer holds back an incomplete character, and the one before it if both are in the same token.
+# - The first replayed character may be split and decode differently.
+#
+# The longest stop string plus two characters is therefore enough. A character has at most 4 bytes, and every text token
+# adds at least one. Given that no earlier token finished the output, the last token decides whether it has finished.
+
+
+def resume(
+    params: SamplingParams,
+    prompt: Sequence[int],
+    committed: Sequence[int],
+    *,
+    context_length: int,
+    eos: Sequence[int],
+    detokenizer: Callable[[Sequence[int]], Detokenizer],
+) -> OutputProcessor:
+    """Create an output processor positioned after ``committed``, which is empty for a new request.
+
+    Args:
+        detokenizer: Creates a detokenizer for the text after the given tokens.
+
+    Raises:
+        InvalidRequest: The committed tokens continue past the end of the output. A stop string before the replayed
+            tokens is not detected.
+    """
+    max_tokens = min(params.max_tokens, context_length - len(prompt))
+    num_replayed = 4 * (max(map(len, params.stop), default=0) + 2)
+    is_text = detokenizer(()).is_text
+    text_indices = (index for index in range(len(committed) - 1, -1, -1) if is_text(committed[index]))
+    begin = next(islice(text_indices, num_replayed - 1, None), 0)
+    preceding = committed[:begin]
+    processor = OutputProcessor(
+        params, max_tokens=max_tokens, eos=eos, detokenizer=detokenizer([*prompt, *preceding]), committed=begin
+    )
+    past_end = len(committed) > max_tokens or not params.ends(eos).isdisjoint(preceding)
+    for token in committed[begin:]:
+        if past_end or processor.finish is not None:
+            raise InvalidRequest(
+                "tokens", expected="no tokens after the end of the output", got=f"{len(committed)} committed tokens"
+            )
+        processor.push(token)
+    return processor
