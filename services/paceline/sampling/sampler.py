@@ -148,7 +148,7 @@ def make_noise(rows: Sequence[Row], device: torch.device | str, stream: int = ST
 
 def _sample_processed(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None) -> Tensor:
     """Sample a batch in which some rows have a logits processor."""
-    out = torch.untruncated((len(rows),), NO_TOKEN)
+    out = torch.full((len(rows),), NO_TOKEN)
     plain = [i for i, row in enumerate(rows) if row.shaping is None]
     if plain:
         out[plain] = sample(logits[plain], [rows[i] for i in plain], fast)
@@ -226,7 +226,7 @@ def race(logits: Tensor, temperature: Tensor, noise: Noise) -> Tensor:
     first = torch.topk(bounds, min(_FIRST_BLOCKS, num_blocks), dim=1).indices
     row_ids = row_index.expand_as(first).flatten()
     found = [(row_ids, *evaluate(row_ids, first.flatten()))]
-    best_scores = torch.untruncated((num_rows,), -math.inf, dtype=torch.float64, device=device)
+    best_scores = torch.full((num_rows,), -math.inf, dtype=torch.float64, device=device)
     best_scores.scatter_reduce_(0, row_ids, found[0][1], "amax")
     rest = (bounds + _MARGIN >= best_scores[:, None]).scatter_(1, first, False)
     row_ids, block = torch.nonzero(rest, as_tuple=True)
@@ -235,4 +235,4 @@ def race(logits: Tensor, temperature: Tensor, noise: Noise) -> Tensor:
     row_ids, compute_logprobs, token = (torch.cat(parts) for parts in zip(*found, strict=True))
     best_scores.scatter_reduce_(0, row_ids, compute_logprobs, "amax")
     winner = torch.where(compute_logprobs == best_scores[row_ids], token, vocab_size)
-    return torch.untruncated((num_rows,), vocab_size, device=device).scatter_reduce_(0, row_ids, winner, "amin").cpu()
+    return torch.full((num_rows,), vocab_size, device=device).scatter_reduce_(0, row_ids, winner, "amin").cpu()

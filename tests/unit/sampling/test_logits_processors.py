@@ -1,4 +1,4 @@
-"""Every option that changes logits, against an obvious one-token-at-a-time reference; verify lengths; edges."""
+"""Logits processors against a token-by-token reference, across verify lengths and edge cases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paceline.sampling.logits_processors import LogitsProcessor, make_logits_pro
 from paceline.sampling.sampler import NO_TOKEN, Row, probabilities, processed_logits, sample
 from torch import Tensor
 
-from tests.unit.sampling.shaping_reference import shaped_slowly
+from tests.unit.sampling.logits_processors_reference import shaped_slowly
 
 VOCAB = 24
 EOS = 23
@@ -48,7 +48,7 @@ texts = st.lists(st.integers(0, 5), max_size=9)
 @settings(max_examples=200)
 @given(options, st.lists(st.integers(0, 5), min_size=1, max_size=6), texts, st.integers(0, 9), st.integers(0, 99))
 @example({"presence_penalty": 0.7, "frequency_penalty": -0.5}, [0], [0], 0, 13)  # 0.7 must not be rounded by itself
-def test_every_row_is_the_reference_however_its_tokens_came(
+def test_rows_match_the_reference_for_committed_and_draft_tokens(
     given_: dict[str, Any], prompt: list[int], output: list[int], cut: int, seed: int
 ) -> None:
     """Known at the start, committed later, or drafts of a row: the same bits."""
@@ -76,7 +76,7 @@ def test_rows_are_one_for_each_prefix_of_the_drafts() -> None:
     assert [sorted(torch.nonzero(row).flatten().tolist()) for row in rows] == [[], [5], [5, 6], [5, 6]]
 
 
-def test_without_such_options_there_is_nothing_to_pay() -> None:
+def test_no_processor_without_relevant_parameters() -> None:
     plain = SamplingParams(temperature=0.5, top_k=3, top_p=0.9, min_p=0.1, stop=("x",), stop_token_ids=(4,))
     assert make_logits_processor(plain, [1], prompt_len=1, vocab_size=VOCAB, eos=[EOS]) is None
 
@@ -89,7 +89,7 @@ def test_the_prompt_counts_for_repetition_and_bad_words_alone() -> None:
     assert (out[2], out[4], out[5]) == (0.5, -math.inf, 1.0)
 
 
-def test_ids_outside_the_vocabulary_concern_nobody() -> None:
+def test_ids_outside_the_vocabulary_are_ignored() -> None:
     """A drafter's vocabulary may be narrower than its target's."""
     params = SamplingParams(
         logit_bias=((90, 5.0),), bad_words=((90,), (1, 90)), stop_token_ids=(90,), min_tokens=3, repetition_penalty=1.5
@@ -123,7 +123,7 @@ class Alternating:
         self.committed += tokens
 
 
-def test_a_grammar_masks_and_is_told_what_was_committed() -> None:
+def test_grammar_masks_logits_and_receives_commits() -> None:
     params = SamplingParams()
     grammar = Alternating()
     shaping = make_logits_processor(params, [9], prompt_len=1, vocab_size=VOCAB, eos=[EOS], grammar=grammar)
@@ -135,7 +135,7 @@ def test_a_grammar_masks_and_is_told_what_was_committed() -> None:
     assert grammar.committed == [1]
 
 
-def test_contradicting_options_leave_nothing_and_the_neighbours_alone() -> None:
+def test_fully_masked_row_does_not_affect_the_batch() -> None:
     """min_tokens forbids the only token a grammar allows."""
     params = SamplingParams(min_tokens=1, stop_token_ids=(1,), temperature=0)
     shaping = make_logits_processor(params, [9], prompt_len=1, vocab_size=VOCAB, eos=[EOS], grammar=Alternating())
@@ -156,7 +156,7 @@ def test_broken_logits_are_not_taken_for_a_dead_end() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("cuts", [{}, {"top_p": 0.8}, {"temperature": 0.0}])
-def test_a_shaped_row_does_not_depend_on_its_neighbours(dtype: torch.dtype, cuts: dict[str, float]) -> None:
+def test_processed_rows_are_batch_invariant(dtype: torch.dtype, cuts: dict[str, float]) -> None:
     wide = 5000
     logits = torch.stack([_logits(i, wide) for i in range(12)]).to(dtype)
     described = []
@@ -168,7 +168,7 @@ def test_a_shaped_row_does_not_depend_on_its_neighbours(dtype: torch.dtype, cuts
     assert together == [int(sample(logits[i : i + 1], [row])[0]) for i, row in enumerate(described)]
 
 
-def test_sampled_tokens_follow_the_shaped_distribution() -> None:
+def test_samples_follow_the_processed_distribution() -> None:
     """Frequencies over positions against ``probabilities``; 5 sigma."""
     params = SamplingParams(seed=3, logit_bias=((2, 1.0),), bad_words=((0,),), repetition_penalty=1.7, top_k=5)
     shaping = make_logits_processor(params, [3], prompt_len=1, vocab_size=8, eos=[7])

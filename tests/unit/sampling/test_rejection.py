@@ -1,4 +1,4 @@
-"""Rejection mode's draws against slow, obvious ones; the law of what they commit; and relaxed acceptance."""
+"""Rejection sampling against a reference, its output distribution, and relaxed acceptance."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def _slow_judge(logits: Tensor, row: Row, draft: Draft) -> int:
 
 @settings(max_examples=60)
 @given(st.lists(rows, min_size=1, max_size=6), st.sampled_from([5, 300]), st.integers(0, 5))
-def test_drafts_and_decisions_are_the_slow_ones(described: list[Row], vocabulary: int, seed: int) -> None:
+def test_drafts_and_decisions_match_the_reference(described: list[Row], vocabulary: int, seed: int) -> None:
     count = len(described)
     proposed = draw(_logits(count, vocabulary, seed), [replace(row, proposes=True) for row in described])
     drafts = []
@@ -77,7 +77,7 @@ def test_drafts_and_decisions_are_the_slow_ones(described: list[Row], vocabulary
     assert judged.tokens == [_slow_judge(*case) for case in cases]
 
 
-def test_a_row_does_not_depend_on_its_neighbours() -> None:
+def test_rows_are_batch_invariant() -> None:
     """Sampled, drafted and judged rows in one step, shaped or not, together and alone."""
     logits = _logits(40, 2000, 1)
     described = []
@@ -110,7 +110,7 @@ def test_what_is_drawn_from_is_what_is_sent(chosen: SamplingParams, vocabulary: 
     assert torch.allclose(torch.tensor(normalised(sent), dtype=torch.float64), kept / kept.sum(), atol=1e-6)
 
 
-def test_a_wide_distribution_is_cut_to_its_likeliest_tokens() -> None:
+def test_wide_distribution_is_truncated_to_its_top_tokens() -> None:
     logits = torch.arange(500.0)[None] / 100
     sent = serialised(logits[0], Row(SamplingParams(), 0))
     assert sent.ids == tuple(range(499, 499 - MAX_SUPPORT, -1))
@@ -180,7 +180,7 @@ def test_a_row_without_a_draft_is_the_targets_own_sample() -> None:
     assert draw(logits, ours).tokens == sample(logits, [Row(SamplingParams(seed=5), at) for at in range(50)]).tolist()
 
 
-def test_where_the_options_leave_nothing_nothing_is_drafted_or_accepted() -> None:
+def test_fully_masked_rows_neither_draft_nor_accept() -> None:
     options = SamplingParams(bad_words=((0,), (1,)), verification_mode=REJECTION)
     shaping = make_logits_processor(options, [0], prompt_len=1, vocab_size=2, eos=())
     assert shaping is not None

@@ -1,4 +1,4 @@
-"""The sampler against a slow, obvious one; its independence of neighbours; its edges."""
+"""The sampler against a reference implementation, its batch invariance, and edge cases."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ rows = st.builds(Row, params, st.integers(0, 2**31), st.integers(0, 1000))
 
 @settings(max_examples=60)
 @given(st.lists(rows, min_size=1, max_size=6), st.sampled_from([3, 128, 700]), st.sampled_from([0.0, 1.0, 6.0]))
-def test_sample_is_the_slow_sampler(described: list[Row], vocabulary: int, scale: float) -> None:
+def test_sample_matches_the_reference(described: list[Row], vocabulary: int, scale: float) -> None:
     logits = _logits(len(described), vocabulary, scale, vocabulary)
     expected = [_slow(logits[i], row) for i, row in enumerate(described)]
     assert sample(logits, described).tolist() == expected
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_row_does_not_depend_on_its_neighbours(dtype: torch.dtype) -> None:
+def test_rows_are_batch_invariant(dtype: torch.dtype) -> None:
     logits = _logits(40, 5000, 2.0, 1, dtype)
     described = [Row(SamplingParams(seed=i, top_p=0.9 if i % 2 else 1.0), position=i) for i in range(40)]
     together = sample(logits, described).tolist()
@@ -107,7 +107,7 @@ LADDER = torch.log(torch.tensor([0.4, 0.3, 0.2, 0.1]))
         ({"top_k": 5, "top_p": 0.72, "min_p": 0.4}, [0, 1, 2]),  # top-k keeps all there are
     ],
 )
-def test_survivors_of_a_known_distribution(options: dict[str, float], kept: list[int]) -> None:
+def test_candidates_of_a_known_distribution(options: dict[str, float], kept: list[int]) -> None:
     chosen = SamplingParams(**options)  # type: ignore[arg-type]
     assert candidate_tokens(LADDER, chosen).tolist() == kept
     exact = probabilities(LADDER, chosen)
@@ -136,7 +136,7 @@ def _cut_one_by_one(logits: Tensor, order: str, params: SamplingParams) -> int:
     return len(left)
 
 
-def test_top_k_cuts_before_top_p_and_min_p_cuts_last() -> None:
+def test_truncation_order_is_top_k_top_p_min_p() -> None:
     """Against each cut made on its own, with any set of options; some of these tell every other order apart."""
     others = {" ".join(each) for each in permutations(("top_k", "top_p", "min_p"))} - {"top_k top_p min_p"}
     told = set[str]()

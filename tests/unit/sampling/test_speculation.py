@@ -59,7 +59,7 @@ def test_a_wrong_parameter_is_named(field: str, value: Any) -> None:
         ("seed", 0, 2**64 - 1),
     ],
 )
-def test_a_refusal_tells_both_bounds(field: str, low: float, high: float) -> None:
+def test_range_error_reports_both_bounds(field: str, low: float, high: float) -> None:
     told = [str(bound).replace(str(2**31), "2^31").replace(str(2**64 - 1), "2^64 - 1") for bound in (low, high)]
     for value in (low - 1, 2 * high + 1, math.nan):
         with pytest.raises(InvalidRequest) as caught:
@@ -97,7 +97,7 @@ def test_a_digest_does_not_depend_on_how_tokens_arrived(tokens: list[int], data:
     assert digest.value == PrefixDigest(tokens).value
 
 
-def test_digests_tell_prefixes_apart() -> None:
+def test_digests_distinguish_prefixes() -> None:
     values = [PrefixDigest(tokens).value for tokens in ([], [0], [0, 0], [1], [256], [1, 0])]
     assert len(set(values)) == len(values)
 

@@ -1,4 +1,4 @@
-"""Text that comes token by token: whole characters, of the answer alone, the same however it was cut."""
+"""Incremental detokenization: whole characters, no prompt text, independent of token boundaries."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def fed(detokenizer: Detokenizer, tokens: list[int]) -> list[str]:
 
 @kinds
 @given(prompt=TOKENS, answer=TOKENS)
-def test_pieces_are_what_the_answer_adds_to_the_prompt(name: str, prompt: list[int], answer: list[int]) -> None:
+def test_deltas_are_the_text_appended_to_the_prompt(name: str, prompt: list[int], answer: list[int]) -> None:
     kind, codec = KINDS[name], CODECS[name]
     prompt, answer = ([token % codec.vocab_size for token in tokens] for tokens in (prompt, answer))
     detokenizer = codec.detokenizer(prompt)
@@ -81,7 +81,7 @@ def test_all_short_sequences_of_utf8_boundary_bytes(name: str) -> None:
 
 @kinds
 @given(tokens=TOKENS)
-def test_a_text_that_is_text_is_the_tokenizers_own(name: str, tokens: list[int]) -> None:
+def test_valid_text_matches_the_tokenizers_decode(name: str, tokens: list[int]) -> None:
     kind, codec = KINDS[name], CODECS[name]
     tokens = [token % codec.vocab_size for token in tokens]
     theirs = kind.tokenizer.decode(tokens)
@@ -90,7 +90,7 @@ def test_a_text_that_is_text_is_the_tokenizers_own(name: str, tokens: list[int])
 
 @writing_bytes
 @pytest.mark.parametrize("text", ["x \ufffd\ufffd\ufffd", "é", "x", "\ufffd"])
-def test_nothing_of_the_prompt_is_in_the_answer(codec: TextCodec, text: str) -> None:
+def test_output_contains_no_prompt_text(codec: TextCodec, text: str) -> None:
     prompt, more = codec.encode(text, special=False), codec.encode("hihi\ufffd", special=False)[-5:]
     assert codec.decode(more, prompt=prompt).endswith("hi\ufffd")
     assert codec.decode(more, prompt=prompt).count("\ufffd") == 1
@@ -107,7 +107,7 @@ def test_a_character_begun_in_the_prompt(codec: TextCodec) -> None:
 
 
 @writing_bytes
-def test_a_character_comes_when_it_is_whole_and_half_of_one_at_the_end(codec: TextCodec) -> None:
+def test_partial_characters_wait_until_complete_or_flushed(codec: TextCodec) -> None:
     tokens = codec.encode("h🚴‍♀️é", special=False)
     detokenizer = codec.detokenizer(tokens)
     pieces = fed(detokenizer, tokens)
@@ -134,7 +134,7 @@ def test_special_tokens_have_no_text_and_spacing_ignores_them(name: str) -> None
     assert codec.detokenizer(special=True).feed(special) == "</s>"
 
 
-def test_what_a_token_reads_like_in_its_place() -> None:
+def test_token_text_depends_on_its_position() -> None:
     """As vLLM tells it: a character's last token reads as all of it, those before it as nothing."""
     codec = CODECS["byte-level"]
     reader, read = codec.detokenizer(special=True), []

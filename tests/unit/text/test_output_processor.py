@@ -1,4 +1,4 @@
-"""Text and end of an answer: the same whether built round by round or resumed."""
+"""Output text and finish reason are the same whether built round by round or resumed."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def write(answer: OutputProcessor, *tokens: int) -> str:
     return "".join(answer.push(token) for token in tokens)
 
 
-def test_max_tokens_ends_an_answer() -> None:
+def test_max_tokens_finishes_the_output() -> None:
     answer = start(max_tokens=2)
     assert (answer.remaining, write(answer, 0, 1)) == (2, "ab")
     assert (answer.finish, answer.remaining) == (Finish(LENGTH), 0)
 
 
-def test_the_context_ends_an_answer() -> None:
+def test_context_length_finishes_the_output() -> None:
     answer = start(context_length=5, max_tokens=100)
     write(answer, 0, 1)
     assert answer.finish == Finish(LENGTH)
@@ -67,7 +67,7 @@ def test_text_that_may_begin_a_stop_string_waits() -> None:
 
 
 @pytest.mark.parametrize(("last", "finish"), [(0, Finish(LENGTH)), (EOS, Finish(STOP, stop_token_id=EOS))])
-def test_text_held_back_is_given_out_at_any_other_end(last: int, finish: Finish) -> None:
+def test_held_text_is_flushed_on_any_other_finish(last: int, finish: Finish) -> None:
     answer = start(stop=("bcd", "az"), max_tokens=2, ignore_eos=False)
     assert write(answer, 9, last) == "bc" + ("a" if last == 0 else "")
     assert answer.finish == finish
@@ -86,7 +86,7 @@ def test_committed_tokens_after_the_end_are_refused() -> None:
 
 
 @given(st.lists(st.integers(0, EOS), max_size=12), st.integers(0, 12))
-def test_a_resumed_answer_goes_on_as_if_nothing_had_happened(tokens: list[int], cut: int) -> None:
+def test_resumed_output_matches_uninterrupted_output(tokens: list[int], cut: int) -> None:
     options: dict[str, Any] = {"stop": ("bcd", "ab c"), "max_tokens": 10, "ignore_eos": False}
     whole = start(**options)
     texts = [whole.push(token) for token in tokens if whole.finish is None]
@@ -97,7 +97,7 @@ def test_a_resumed_answer_goes_on_as_if_nothing_had_happened(tokens: list[int], 
     assert (resumed.finish, resumed.committed) == (whole.finish, whole.committed)
 
 
-def test_a_long_answer_is_resumed_by_reading_its_last_tokens() -> None:
+def test_resume_replays_only_the_last_tokens() -> None:
     fed: list[int] = []
 
     class Noting(Words):
@@ -161,7 +161,7 @@ def answered(
     return text, answer
 
 
-def test_what_stands_in_the_prompt_ends_no_answer(codec: TextCodec) -> None:
+def test_prompt_content_does_not_finish_the_output(codec: TextCodec) -> None:
     """U+FFFD at its end, half a character, or the stop string itself."""
     letters = codec.encode("!!!", special=False)[-3:]
     half = codec.encode("é", special=False)[:-1]
@@ -170,7 +170,7 @@ def test_what_stands_in_the_prompt_ends_no_answer(codec: TextCodec) -> None:
         assert (text, answer.finish) == ("!!!", Finish(LENGTH))
 
 
-def test_an_answer_keeps_its_end(codec: TextCodec) -> None:
+def test_finish_reason_is_preserved(codec: TextCodec) -> None:
     """Real U+FFFD; half a character that no more tokens complete; and a stop string found as late as that."""
     end = codec.vocab_size - 1
     real, half = (codec.encode(text, special=False) for text in ("!\ufffd", "!é"))

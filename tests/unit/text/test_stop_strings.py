@@ -1,4 +1,4 @@
-"""Stop strings: the matcher against a search of the whole text, in every cut."""
+"""The stop string matcher against a search of the whole text, under every chunking."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ stop_lists = st.lists(st.text("abc", min_size=1, max_size=4), max_size=4)
 
 
 @given(st.lists(words, max_size=8), stop_lists)
-def test_every_cut_gives_what_the_whole_text_gives(pieces: list[str], stops: list[str]) -> None:
+def test_result_is_independent_of_chunking(pieces: list[str], stops: list[str]) -> None:
     matcher = StopMatcher(stops)
     assert (feed_all(matcher, pieces), matcher.stopped_by) == naive("".join(pieces), stops)
 
 
 @given(st.lists(words, max_size=8), stop_lists)
-def test_what_is_held_is_the_least_that_has_to_be(pieces: list[str], stops: list[str]) -> None:
+def test_held_text_is_minimal(pieces: list[str], stops: list[str]) -> None:
     matcher, text = StopMatcher(stops), ""
     for piece in pieces:
         matcher.feed(piece)
@@ -51,7 +51,7 @@ def test_what_is_held_is_the_least_that_has_to_be(pieces: list[str], stops: list
         assert matcher.held == held
 
 
-def test_a_stop_string_inside_a_longer_one_ends_the_answer_first() -> None:
+def test_stop_string_inside_a_longer_one_matches_first() -> None:
     matcher = StopMatcher(["abcd", "bc"])
     assert matcher.feed("xabcd") == "xa"
     assert matcher.stopped_by == "bc"
@@ -64,7 +64,7 @@ def test_the_longest_of_those_that_end_together_counts() -> None:
     assert matcher.stopped_by == "abc"
 
 
-def test_text_after_the_stop_string_is_never_given_out() -> None:
+def test_text_after_the_stop_string_is_never_emitted() -> None:
     matcher = StopMatcher(["\n\n"])
     assert matcher.feed("one\n") == "one"
     assert matcher.feed("\ntwo") == ""

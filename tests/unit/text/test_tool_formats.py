@@ -1,4 +1,4 @@
-"""Calls of tools are read right from what each family writes, however the text is cut into pieces."""
+"""Tool-call parsers handle each model family's output under every chunking."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def meant(calls: Sequence[tuple[str, str]], output: Output) -> list[tuple[str, o
 
 
 @pytest.mark.parametrize("family", FORMATS)
-def test_every_output_is_read_right_in_every_split(family: str) -> None:
+def test_every_output_parses_under_every_chunking(family: str) -> None:
     texts = set()
     for output in outputs(family):
         text = output.text
@@ -53,7 +53,7 @@ def test_every_output_is_read_right_in_every_split(family: str) -> None:
     assert len(texts) > 0.8 * COUNT, "outputs are of many kinds"
 
 
-def test_arguments_are_told_as_they_come() -> None:
+def test_arguments_are_streamed() -> None:
     reader = ToolCallParser("hermes", NAMES)
     assert reader.feed('Hm.\n<tool_call>\n{"name": "get_weather", ') == [ParsedText("Hm.")]
     assert reader.feed('"arguments": {"ci') == [ParsedCall(0, "get_weather"), ParsedArguments(0, '{"ci')]
@@ -62,7 +62,7 @@ def test_arguments_are_told_as_they_come() -> None:
     assert reader.finish() == []
 
 
-def test_common_slips_are_read_as_they_were_meant() -> None:
+def test_common_model_mistakes_are_tolerated() -> None:
     for written, arguments in (
         ('{"name": "get_weather", "arguments": "{\\"a\\": 1}"}', '{"a": 1}'),  # an object within a string
         ('{"name": "get_weather", "arguments": {"a": "x\ny"}}', '{"a": "x\\ny"}'),  # a line broken in a string
@@ -73,7 +73,7 @@ def test_common_slips_are_read_as_they_were_meant() -> None:
         assert read("hermes", [f"<tool_call>{written}</tool_call>"]) == ("", [("get_weather", arguments)])
 
 
-def test_what_is_held_back_has_a_limit() -> None:
+def test_buffering_is_bounded() -> None:
     reader = ToolCallParser("llama", NAMES)
     text = '{"story": "' + "x" * (2 * MAX_TEXT_CHARS)
     said = "".join(delta.text for delta in reader.feed(text) if isinstance(delta, ParsedText))
@@ -94,7 +94,7 @@ def test_what_is_held_back_has_a_limit() -> None:
         ("{{ message.content }}", "json"),
     ],
 )
-def test_a_template_tells_its_family(template: str, family: str) -> None:
+def test_format_is_detected_from_the_template(template: str, family: str) -> None:
     assert detect_format(template) == family
 
 

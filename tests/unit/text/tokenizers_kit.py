@@ -1,4 +1,4 @@
-"""Small tokenizers of every kind that large models have, and what their tokens say, told without them."""
+"""Small tokenizers of each common kind, with an independent reference for their tokens' bytes."""
 
 from __future__ import annotations
 

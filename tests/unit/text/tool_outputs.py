@@ -1,4 +1,4 @@
-"""What models of each family write when they call tools, in the forms their makers document, and how it goes wrong."""
+"""Tool-call outputs of each model family, in the documented forms and with common mistakes."""
 
 from __future__ import annotations
 

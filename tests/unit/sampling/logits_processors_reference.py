@@ -1,4 +1,4 @@
-"""What options do to logits, one token at a time: what the shaping of whole rows is tested against."""
+"""A token-by-token reference implementation of the logits processors."""
 
 from __future__ import annotations
 
