@@ -16,8 +16,6 @@ from paceline.nouns.messages import TokenSource
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """The tokens to commit and the source of each."""
-
     tokens: tuple[int, ...]
     sources: tuple[TokenSource, ...]
     accepted: int

@@ -25,11 +25,9 @@ class SampledTokens:
 
     @classmethod
     def plain(cls, tokens: list[int]) -> SampledTokens:
-        """Wrap tokens that have no metadata."""
         return cls(tokens, [None] * len(tokens), [False] * len(tokens))
 
     def put(self, rows: Sequence[int], part: SampledTokens) -> None:
-        """Copy the results of a sub-batch into the given rows."""
         for index, row in enumerate(rows):
             self.tokens[row] = part.tokens[index]
             self.distributions[row] = part.distributions[index]
@@ -60,7 +58,6 @@ def draw(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None = None) -
 
 
 def _draw_strict(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None) -> SampledTokens:
-    """``draw`` without relaxed acceptance."""
     handlers = [_handler_for(row) for row in rows]
     if not any(handlers):  # the usual case, without a copy of the logits
         return SampledTokens.plain(sample(logits, rows, fast).tolist())

@@ -124,7 +124,6 @@ class LogitsProcessor:
         self._append(tokens[prompt_len:])
 
     def commit(self, tokens: Sequence[int]) -> None:
-        """Advance past newly committed tokens."""
         self._append(tokens)
         if self._grammar is not None:
             self._grammar.commit(tokens)
@@ -138,7 +137,6 @@ class LogitsProcessor:
         return () if self._grammar is None else self._grammar.forced(following)
 
     def row(self, following: Sequence[int] = ()) -> RowLogitsProcessor:
-        """Return the processor for the position after the committed tokens and ``following``."""
         return RowLogitsProcessor(self, tuple(following))
 
     def rows(self, drafts: Sequence[int]) -> tuple[RowLogitsProcessor, ...]:
@@ -187,7 +185,6 @@ class LogitsProcessor:
             out.masked_fill_(~allowed.to(out.device), -math.inf)
 
     def _bad_word_endings(self, before: tuple[int, ...]) -> list[int]:
-        """Return the tokens that would complete a bad word."""
         return [word[-1] for word in self._bad_words if before[-(len(word) - 1) :] == word[:-1]]
 
     def _penalise(self, out: Tensor, following: Sequence[int]) -> None:
@@ -210,8 +207,6 @@ class LogitsProcessor:
 
 @dataclass(frozen=True, slots=True)
 class RowLogitsProcessor:
-    """A session's logits processor, bound to one position."""
-
     processor: LogitsProcessor
     following: tuple[int, ...]  # uncommitted tokens before this position
 

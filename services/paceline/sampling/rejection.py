@@ -43,7 +43,6 @@ def accepts(p: Number, q: Number, u: Number) -> bool:
 
 
 def normalised(distribution: SparseDistribution) -> list[float]:
-    """Return the draft probabilities in the order of ``ids``, normalised to sum to 1."""
     total = math.fsum(distribution.probabilities)
     return [weight / total for weight in distribution.probabilities]
 

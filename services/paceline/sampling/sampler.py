@@ -42,7 +42,6 @@ class Row:
 
     @property
     def truncated(self) -> bool:
-        """Whether top-k, top-p or min-p is enabled."""
         return truncates(self.params)
 
 
@@ -147,7 +146,6 @@ def make_noise(rows: Sequence[Row], device: torch.device | str, stream: int = ST
 
 
 def _sample_processed(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None) -> Tensor:
-    """Sample a batch in which some rows have a logits processor."""
     out = torch.full((len(rows),), NO_TOKEN)
     plain = [i for i, row in enumerate(rows) if row.shaping is None]
     if plain:

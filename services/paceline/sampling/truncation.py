@@ -17,7 +17,6 @@ from paceline.nouns.params import SamplingParams
 
 
 def truncates(params: SamplingParams) -> bool:
-    """Return whether top-k, top-p or min-p is enabled."""
     return params.top_k > 0 or params.top_p < 1 or params.min_p > 0
 
 

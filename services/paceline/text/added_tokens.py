@@ -66,14 +66,12 @@ def _named_special_tokens(config: Entries, legacy: Entries, tokenizer: Tokenizer
 
 
 def _unnamed_special_tokens(config: Entries, legacy: Entries) -> list[AddedToken]:
-    """Return the special tokens that have no template variable."""
     groups = ("extra_special_tokens", "additional_special_tokens")
     found = [entries.get(group) for entries in (config, legacy) for group in groups]
     return [_token(entry) for group in found if isinstance(group, list) for entry in group]
 
 
 def _tokens_with_ids(config: Entries, added: Entries, tokenizer: Tokenizer, special: Entries) -> list[AddedToken]:
-    """Return the tokens that have an explicit id, sorted by id."""
     by_id = config.get("added_tokens_decoder")
     if by_id is None:
         by_id = {token_id: {"content": text, "special": text in special} for text, token_id in added.items()}

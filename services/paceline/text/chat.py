@@ -28,7 +28,6 @@ _REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")  # synonymous k
 
 
 def to_template_message(role: str, content: Content) -> Message:
-    """Convert a message to the format that chat templates expect."""
     if isinstance(content, ToolCalls):
         calls = [
             {"id": call.call_id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}

@@ -14,8 +14,6 @@ from paceline.text.codec import TextCodec
 
 @dataclass(frozen=True, slots=True)
 class RequestTexts:
-    """The inputs of a request that need tokenizing."""
-
     prompt: str | None = None
     messages: tuple[tuple[str, Content], ...] | None = None  # (role, content)
     words: tuple[str, ...] = ()  # each is encoded separately, without special tokens
@@ -45,8 +43,6 @@ NO_TEXTS = RequestTexts()
 
 @dataclass(frozen=True, slots=True)
 class EncodedTexts:
-    """The token ids of a ``RequestTexts``."""
-
     prompt: tuple[int, ...] = ()
     words: tuple[tuple[int, ...], ...] = ()
 
@@ -80,7 +76,6 @@ def require_text_fits(codec: TextCodec, text: str, context_length: int) -> None:
 
 
 def require_prompt_fits(num_tokens: int, context_length: int) -> None:
-    """Raise InvalidRequest if the prompt is empty or leaves no room for an output token."""
     if not 0 < num_tokens < context_length:
         raise _length_error(num_tokens, context_length)
 

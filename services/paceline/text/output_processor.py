@@ -171,7 +171,6 @@ class StopMatcher:
 
     @property
     def held(self) -> str:
-        """Text held back because it may start a stop string."""
         return self._held
 
     def feed(self, text: str) -> str:
@@ -240,7 +239,6 @@ class OutputProcessor:
 
     @property
     def remaining(self) -> int:
-        """The number of tokens that may still be committed."""
         return 0 if self.finish else self._max_tokens - self.committed
 
     def push(self, token: int) -> str:

@@ -138,7 +138,6 @@ class TextPool:
         process.terminate()
 
     def close(self) -> None:
-        """Kill all worker processes, including busy ones."""
         self._closed = True
         self._threads.shutdown(wait=False, cancel_futures=True)
         for process in tuple(self._processes):
@@ -201,7 +200,6 @@ def _encode_at_second(_second: int, codec: TextCodec, texts: RequestTexts, conte
 
 
 def _unwrap(ok: bool, result: Any) -> Any:
-    """Return a worker's result, or raise the error it reported."""
     if ok:
         return result
     unsupported, field, expected, got, hint = result

@@ -60,7 +60,6 @@ class CompiledTemplate:
         self._template = environment.from_string(tree)
 
     def run(self, /, **values: Any) -> str:
-        """Render the template. Exceptions from its expressions propagate."""
         return "".join(_limited(self._template.generate(values | {_STEPS: count(1)}), "the rendered text"))
 
 
@@ -131,7 +130,6 @@ class _Environment(ImmutableSandboxedEnvironment):
 
 
 def _checked(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a filter so that it fails before producing an oversized result."""
     injected = hasattr(function, "jinja_pass_arg")
 
     @wraps(function)
@@ -145,7 +143,6 @@ def _checked(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
 
 @jinja2.pass_context
 def _count_step(context: Context, _: None) -> None:
-    """Count one loop iteration or call against ``MAX_STEPS``."""
     if next(context.parent[_STEPS]) > MAX_STEPS:
         _fail(f"the template takes more than {MAX_STEPS} steps")
 
@@ -178,7 +175,6 @@ def _check_size(size: int, label: str, max_size: int = MAX_SIZE) -> None:
 
 
 def _limited(pieces: Iterable[str], label: str) -> Iterator[str]:
-    """Yield the pieces of a text, failing once their total size exceeds the limit."""
     size = 0
     for piece in pieces:
         size += len(piece)
@@ -187,7 +183,6 @@ def _limited(pieces: Iterable[str], label: str) -> Iterator[str]:
 
 
 def _bounded(value: Any) -> Any:
-    """Return the value, failing if it exceeds the size limit."""
     _check_size(_deep_size(value), "a value")
     return value
 
@@ -206,7 +201,6 @@ def _check_call(name: str, subject: Any, arguments: Sequence[Any]) -> None:
 
 
 def _check_operator(operator: str, left: Any, right: Any) -> None:
-    """Reject a ``*``, ``**`` or ``%`` whose result would be too large."""
     if operator == "%":
         if isinstance(left, str):
             _check_call("format", left, right if isinstance(right, tuple) else (right,))

@@ -63,7 +63,6 @@ def _replace_factor(step: dict[str, Any]) -> int | None:
 
 
 def _steps(part: Any, sequence_key: str) -> list[dict[str, Any]]:
-    """Return the steps of a normaliser or pre-tokenizer as a flat list."""
     if part is None:
         return []
     step = json.loads(part.__getstate__())

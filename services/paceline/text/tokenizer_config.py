@@ -37,7 +37,6 @@ def chat_templates(files: Mapping[str, bytes]) -> dict[str, str]:
 
 
 def malformed_file_error(name: str, expected: str, error: Exception) -> InvalidRequest:
-    """Build the error for a malformed file."""
     return InvalidRequest(name, expected=expected, got=short_message(error), hint="download the model's files again")
 
 

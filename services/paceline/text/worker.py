@@ -31,7 +31,6 @@ class Jobs:
         self._codecs: dict[int, TextCodec] = {}
 
     def load_codec(self, codec_id: int, names: Sequence[str]) -> None:
-        """Receive a codec's files and register it under ``codec_id``."""
         self._codecs[codec_id] = TextCodec({name: self._connection.recv_bytes() for name in names})
 
     def encode(self, codec_id: int, texts: Mapping[str, Any], context_length: int) -> list[Any]:
@@ -55,7 +54,6 @@ class Jobs:
 
 
 def _content(value: Any) -> Content:
-    """Rebuild a message's content from its JSON form."""
     if isinstance(value, str):
         return value
     if isinstance(value, list):

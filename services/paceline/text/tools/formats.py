@@ -111,7 +111,6 @@ def _call_object(scanner: Scanner) -> Parse[None]:
 
 
 def _call_array(scanner: Scanner) -> Parse[None]:
-    """Parse a JSON array of call objects."""
     yield from scanner.expect("[")
     while True:
         yield from scanner.skip_space()
@@ -205,7 +204,6 @@ def _python_call(scanner: Scanner) -> Parse[None]:
 
 
 def _literal(scanner: Scanner, depth: int = 0) -> Parse[Any]:
-    """Parse a Python literal."""
     yield from scanner.skip_space()
     char = yield from scanner.peek()
     if depth == _MAX_DEPTH or not char:

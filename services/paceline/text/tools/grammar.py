@@ -23,12 +23,10 @@ def call_grammar(schemas: Mapping[str, Mapping[str, Any]], *, max_calls: int = M
 
 
 def call_or_text_grammar(schemas: Mapping[str, Mapping[str, Any]], *, max_calls: int = MAX_CALLS) -> str:
-    """Return a grammar for calls, or for any text that does not start like a call."""
     return "\n".join(["start: TEXT | calls", f"TEXT: {_ANY_TEXT}", *_rules(schemas, max_calls)])
 
 
 def call_or_value_grammar(schemas: Mapping[str, Mapping[str, Any]], schema: str, *, max_calls: int = MAX_CALLS) -> str:
-    """Return a grammar for calls, or for a value that matches a JSON schema."""
     return "\n".join(["start: value | calls", f"value: %json {schema}", *_rules(schemas, max_calls)])
 
 

@@ -95,7 +95,6 @@ class ToolPrompt:
 
     @cached_property
     def _renders_parallel_calls(self) -> bool:
-        """Whether the template renders several calls in one message."""
         return self._style is not None and self._renders_calls(
             self._style, [{**_PROBE_CALL, "id": "probe4567"}, _PROBE_CALL]
         )
@@ -116,7 +115,6 @@ class ToolPrompt:
             return ""
 
     def _with_section(self, messages: Sequence[Message], section: str) -> Sequence[Message]:
-        """Prepend the tool section, as a system message if the template supports one."""
         first, *rest = messages
         if first["role"] != "system" and self._renders_system:
             return [{"role": "system", "content": section}, *messages]
@@ -132,7 +130,6 @@ def _with_tool_name(message: Message, names: Mapping[str, str]) -> Message:
 
 
 def _styled(message: Message, as_text: bool, with_content: bool, *, short_ids: bool) -> Message:
-    """Convert a message's calls and ids to the form the template accepts."""
     styled = dict(message)
     if short_ids and "tool_call_id" in message:
         styled["tool_call_id"] = _short_id(message["tool_call_id"])
@@ -150,7 +147,6 @@ def _call(call: Mapping[str, Any], as_text: bool, short_ids: bool) -> Mapping[st
 
 
 def _parse_arguments(arguments: str) -> Any:
-    """Parse the arguments, or return them unchanged if they are not valid JSON."""
     try:
         return json.loads(arguments)
     except (ValueError, RecursionError):

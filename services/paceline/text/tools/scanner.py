@@ -24,8 +24,6 @@ _SPACE = " \t\r\n"
 
 @dataclass(frozen=True, slots=True)
 class ParsedText:
-    """A delta of ordinary text."""
-
     text: str
 
 
@@ -98,7 +96,6 @@ class Scanner:
         return taken
 
     def word(self) -> Parse[str]:
-        """Consume an unquoted name."""
         word = ""
         while (char := (yield from self.peek())) and NAME.fullmatch(char) and len(word) < MAX_NAME_CHARS:
             word += yield from self.take()
@@ -107,7 +104,6 @@ class Scanner:
     # JSON values
 
     def string(self) -> Parse[str]:
-        """Consume and decode a JSON string."""
         return decode_json_string((yield from self.value()))
 
     def name(self) -> Parse[str]:
@@ -155,12 +151,10 @@ class Scanner:
         return not prefix or any(marker.startswith(prefix) for marker in markers)
 
     def emit_pending(self) -> None:
-        """Emit the pending input as text."""
         self._emit(None, self._pending)
         self._pending = ""
 
     def drop_pending(self) -> None:
-        """Discard the pending input, which belongs to a call."""
         self._pending = ""
 
     def start_call(self, name: str, arguments: str = "") -> None:
@@ -194,7 +188,6 @@ class Scanner:
             self._pieces.append(json.dumps(char)[1:-1] if char < " " and extent.in_string else char)
 
     def drain(self) -> list[Delta]:
-        """Return and clear the deltas produced since the last call."""
         text = "".join(self._pieces)
         latest: list[Delta] = (
             [ParsedText(text) if self._current_call is None else ParsedArguments(self._current_call, text)]
@@ -244,7 +237,6 @@ class _JsonExtent:
 
 
 def decode_json_string(raw: str) -> str:
-    """Decode a JSON string, or raise NotACall."""
     try:
         text = json.loads(raw)
     except (ValueError, RecursionError):
