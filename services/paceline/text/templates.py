@@ -206,7 +206,7 @@ def _check_operator(operator: str, left: Any, right: Any) -> None:
             _check_call("format", left, right if isinstance(right, tuple) else (right,))
     elif isinstance(left, int) and isinstance(right, int):
         bits = left.bit_length() * right if operator == "**" else left.bit_length() + right.bit_length()
-        _check_size(bits if abs(left) > 1 else 0, "an integer's bit length", MAX_BITS)
+        _check_size(bits if abs(left) > 1 else 0, "the bit length of an integer", MAX_BITS)
     else:
         value, times = (right, left) if isinstance(left, int) else (left, right)
         _check_size(_deep_size(value) * times if value and isinstance(times, int) else 0, "a value")
