@@ -1,4 +1,4 @@
-"""Rejection mode's draws against slow, obvious ones; the law of what they commit; and relaxed acceptance."""
+"""Rejection sampling against a reference, its output distribution, and relaxed acceptance."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from paceline.nouns import wire
 from paceline.nouns.messages import MAX_SUPPORT, Draft, SparseDistribution
 from paceline.nouns.params import SamplingParams, VerificationMode
-from paceline.sampling.drawing import Drawn, draw
+from paceline.sampling.batch_sampler import SampledTokens, draw
+from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.noise import STREAM_ACCEPT, STREAM_DRAFT, STREAM_RECOVERY, STREAM_TARGET, Noise
 from paceline.sampling.rejection import normalised, serialised
-from paceline.sampling.sampler import NOTHING, Row, probabilities, sample
-from paceline.sampling.shaping import shaping_of
+from paceline.sampling.sampler import NO_TOKEN, Row, probabilities, sample
 from scipy import stats
 from torch import Tensor
 
@@ -63,7 +63,7 @@ def _slow_judge(logits: Tensor, row: Row, draft: Draft) -> int:
 
 @settings(max_examples=60)
 @given(st.lists(rows, min_size=1, max_size=6), st.sampled_from([5, 300]), st.integers(0, 5))
-def test_drafts_and_decisions_are_the_slow_ones(described: list[Row], vocabulary: int, seed: int) -> None:
+def test_drafts_and_decisions_match_the_reference(described: list[Row], vocabulary: int, seed: int) -> None:
     count = len(described)
     proposed = draw(_logits(count, vocabulary, seed), [replace(row, proposes=True) for row in described])
     drafts = []
@@ -77,7 +77,7 @@ def test_drafts_and_decisions_are_the_slow_ones(described: list[Row], vocabulary
     assert judged.tokens == [_slow_judge(*case) for case in cases]
 
 
-def test_a_row_does_not_depend_on_its_neighbours() -> None:
+def test_rows_are_batch_invariant() -> None:
     """Sampled, drafted and judged rows in one step, shaped or not, together and alone."""
     logits = _logits(40, 2000, 1)
     described = []
@@ -86,7 +86,7 @@ def test_a_row_does_not_depend_on_its_neighbours() -> None:
         options = SamplingParams(seed=i, top_p=top_p, presence_penalty=penalty, verification_mode=REJECTION)
         sent = SparseDistribution((7, 11 + i, 5000), (0.5, 0.25, 0.25))
         draft = Draft(sent.ids[i % 3], sent) if i % 4 == 0 else None
-        shaping = shaping_of(options, [1, 2, 7], prompt_len=1, vocab_size=2000, eos=())
+        shaping = make_logits_processor(options, [1, 2, 7], prompt_len=1, vocab_size=2000, eos=())
         described.append(Row(options, i, 0, shaping.row() if shaping else None, draft, i % 4 == 1))
     together = draw(logits, described)
     alone = [draw(logits[i : i + 1], [row]) for i, row in enumerate(described)]
@@ -110,7 +110,7 @@ def test_what_is_drawn_from_is_what_is_sent(chosen: SamplingParams, vocabulary: 
     assert torch.allclose(torch.tensor(normalised(sent), dtype=torch.float64), kept / kept.sum(), atol=1e-6)
 
 
-def test_a_wide_distribution_is_cut_to_its_likeliest_tokens() -> None:
+def test_wide_distribution_is_truncated_to_its_top_tokens() -> None:
     logits = torch.arange(500.0)[None] / 100
     sent = serialised(logits[0], Row(SamplingParams(), 0))
     assert sent.ids == tuple(range(499, 499 - MAX_SUPPORT, -1))
@@ -171,7 +171,7 @@ def test_a_greedy_row_is_the_argmax_whatever_was_drafted() -> None:
     drawn = draw(
         torch.tensor([[0.0, 1.0, 2.0]] * 2), [Row(greedy, 0, draft=Draft(1, sent)), Row(greedy, 0, proposes=True)]
     )
-    assert drawn == Drawn.plain([2, 2])
+    assert drawn == SampledTokens.plain([2, 2])
 
 
 def test_a_row_without_a_draft_is_the_targets_own_sample() -> None:
@@ -180,13 +180,13 @@ def test_a_row_without_a_draft_is_the_targets_own_sample() -> None:
     assert draw(logits, ours).tokens == sample(logits, [Row(SamplingParams(seed=5), at) for at in range(50)]).tolist()
 
 
-def test_where_the_options_leave_nothing_nothing_is_drafted_or_accepted() -> None:
+def test_fully_masked_rows_neither_draft_nor_accept() -> None:
     options = SamplingParams(bad_words=((0,), (1,)), verification_mode=REJECTION)
-    shaping = shaping_of(options, [0], prompt_len=1, vocab_size=2, eos=())
+    shaping = make_logits_processor(options, [0], prompt_len=1, vocab_size=2, eos=())
     assert shaping is not None
     sent = SparseDistribution((1,), (1.0,))
     dead = [Row(options, 0, 0, shaping.row(), Draft(1, sent)), Row(options, 0, 0, shaping.row(), proposes=True)]
-    assert draw(torch.zeros(2, 2), dead).tokens == [NOTHING, NOTHING]
+    assert draw(torch.zeros(2, 2), dead).tokens == [NO_TOKEN, NO_TOKEN]
 
 
 @pytest.mark.parametrize("poison", [math.nan, math.inf])
@@ -226,10 +226,10 @@ def test_relaxed_acceptance_keeps_drafts_that_are_likely_enough(options: dict[st
             assert drawn.tokens == [draft] * 100
             assert drawn.relaxed == [token != draft for token in own]
         else:
-            assert drawn == Drawn.plain(own)
+            assert drawn == SampledTokens.plain(own)
 
 
 def test_the_own_sample_under_relaxed_acceptance_is_drawn_as_any_other() -> None:
     """By the kernels where there are some: else a draft beside it could change its last bits."""
     row = Row(SamplingParams(relaxed_acceptance=1.0), 0, draft=Draft(3))
-    assert draw(LADDER[None], [row], lambda logits, rows: torch.tensor([2])) == Drawn.plain([2])
+    assert draw(LADDER[None], [row], lambda logits, rows: torch.tensor([2])) == SampledTokens.plain([2])

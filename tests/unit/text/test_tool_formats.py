@@ -1,4 +1,4 @@
-"""Calls of tools are read right from what each family writes, however the text is cut into pieces."""
+"""Tool-call parsers handle each model family's output under every chunking."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from typing import get_args
 
 import pytest
 from paceline.runtime.config import RouterConfig
-from paceline.text.tools.formats import FORMATS, CallReader, format_of
-from paceline.text.tools.reading import MAX_TEXT_CHARS, Argued, Called, Delta, Said
+from paceline.text.tools.formats import FORMATS, ToolCallParser, detect_format
+from paceline.text.tools.scanner import MAX_TEXT_CHARS, Delta, ParsedArguments, ParsedCall, ParsedText
 
 from tests.unit.text.tool_outputs import COUNT, NAMES, Output, outputs
 
 
 def read(family: str, pieces: Iterable[str]) -> tuple[str, list[tuple[str, str]]]:
     """The text and the calls of an answer that comes in pieces."""
-    reader = CallReader(family, NAMES)
+    reader = ToolCallParser(family, NAMES)
     deltas: list[Delta] = [delta for piece in pieces for delta in reader.feed(piece)] + reader.finish()
     said, calls = "", list[tuple[str, str]]()
     for delta in deltas:
-        if isinstance(delta, Said):
+        if isinstance(delta, ParsedText):
             said += delta.text
-        elif isinstance(delta, Called):
+        elif isinstance(delta, ParsedCall):
             assert delta.index == len(calls)
             calls.append((delta.name, ""))
         else:
-            assert isinstance(delta, Argued)
+            assert isinstance(delta, ParsedArguments)
             assert delta.index == len(calls) - 1, "arguments come after their call's beginning, and before the next"
             calls[-1] = (calls[-1][0], calls[-1][1] + delta.text)
     return said, calls
@@ -39,7 +39,7 @@ def meant(calls: Sequence[tuple[str, str]], output: Output) -> list[tuple[str, o
 
 
 @pytest.mark.parametrize("family", FORMATS)
-def test_every_output_is_read_right_in_every_split(family: str) -> None:
+def test_every_output_parses_under_every_chunking(family: str) -> None:
     texts = set()
     for output in outputs(family):
         text = output.text
@@ -53,16 +53,16 @@ def test_every_output_is_read_right_in_every_split(family: str) -> None:
     assert len(texts) > 0.8 * COUNT, "outputs are of many kinds"
 
 
-def test_arguments_are_told_as_they_come() -> None:
-    reader = CallReader("hermes", NAMES)
-    assert reader.feed('Hm.\n<tool_call>\n{"name": "get_weather", ') == [Said("Hm.")]
-    assert reader.feed('"arguments": {"ci') == [Called(0, "get_weather"), Argued(0, '{"ci')]
-    assert reader.feed('ty": "Os') == [Argued(0, 'ty": "Os')]
-    assert reader.feed('lo"}}\n</tool_call>') == [Argued(0, 'lo"}')]
+def test_arguments_are_streamed() -> None:
+    reader = ToolCallParser("hermes", NAMES)
+    assert reader.feed('Hm.\n<tool_call>\n{"name": "get_weather", ') == [ParsedText("Hm.")]
+    assert reader.feed('"arguments": {"ci') == [ParsedCall(0, "get_weather"), ParsedArguments(0, '{"ci')]
+    assert reader.feed('ty": "Os') == [ParsedArguments(0, 'ty": "Os')]
+    assert reader.feed('lo"}}\n</tool_call>') == [ParsedArguments(0, 'lo"}')]
     assert reader.finish() == []
 
 
-def test_common_slips_are_read_as_they_were_meant() -> None:
+def test_common_model_mistakes_are_tolerated() -> None:
     for written, arguments in (
         ('{"name": "get_weather", "arguments": "{\\"a\\": 1}"}', '{"a": 1}'),  # an object within a string
         ('{"name": "get_weather", "arguments": {"a": "x\ny"}}', '{"a": "x\\ny"}'),  # a line broken in a string
@@ -73,10 +73,10 @@ def test_common_slips_are_read_as_they_were_meant() -> None:
         assert read("hermes", [f"<tool_call>{written}</tool_call>"]) == ("", [("get_weather", arguments)])
 
 
-def test_what_is_held_back_has_a_limit() -> None:
-    reader = CallReader("llama", NAMES)
+def test_buffering_is_bounded() -> None:
+    reader = ToolCallParser("llama", NAMES)
     text = '{"story": "' + "x" * (2 * MAX_TEXT_CHARS)
-    said = "".join(delta.text for delta in reader.feed(text) if isinstance(delta, Said))
+    said = "".join(delta.text for delta in reader.feed(text) if isinstance(delta, ParsedText))
     assert said == text
     assert read("llama", ["[" * 5000]) == ("[" * 5000, [])
     assert read("llama", ["[get_weather(a=" + "[" * 5000])[1] == []
@@ -94,8 +94,8 @@ def test_what_is_held_back_has_a_limit() -> None:
         ("{{ message.content }}", "json"),
     ],
 )
-def test_a_template_tells_its_family(template: str, family: str) -> None:
-    assert format_of(template) == family
+def test_format_is_detected_from_the_template(template: str, family: str) -> None:
+    assert detect_format(template) == family
 
 
 def test_every_format_can_be_configured() -> None:
