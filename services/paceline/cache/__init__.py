@@ -1,1 +1,1 @@
-"""The tiers below an engine's own KV pages: host memory, Redis, files."""
+"""The prefix cache tiers below an engine's KV pages: host memory, Redis and files."""

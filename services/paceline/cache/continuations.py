@@ -1,6 +1,6 @@
-"""What draft workers tell each other of answers: a record of some hundred bytes.
+"""The record, a few hundred bytes long, in which draft workers share completions.
 
-It holds neither the tenant, who decides to whom it may be told, nor the prompt, but for its last tokens and digests.
+It omits the tenant, which scopes who may read it, and holds only digests and the last tokens of the prompt.
 """
 
 from __future__ import annotations
@@ -15,71 +15,75 @@ from typing import NamedTuple
 SCHEMA = 1
 DIGEST_BYTES = 8
 NOISE_BYTES = 12
-TAIL_TOKENS = 32  # of a prompt that a record holds
-FIRST_CONTEXT = 32  # tokens of the shortest beginning that is looked for
+TAIL_TOKENS = 32  # trailing prompt tokens stored in a record
+MIN_CONTEXT_TOKENS = 32  # length in tokens of the shortest prompt prefix that is looked up
 
-_HEADER = struct.Struct("<BBBBI")  # schema, contexts, bytes of noise, bytes of a token, tokens of the prompt's end
+_HEADER = struct.Struct("<BBBBI")  # schema, digest count, noise bytes, bytes per token, prompt tail length
 
 
-class Whose(NamedTuple):
-    """Who may be told of an answer, and who can read it."""
+class ContinuationScope(NamedTuple):
+    """The tenant that may see a completion, and the tokenizer that its token ids belong to."""
 
     tenant: str
-    tokenizer: str  # its fingerprint: what token ids mean
+    tokenizer: str  # fingerprint
 
-    def key_of(self, context: bytes) -> bytes:
-        """What an answer to that context is found by: 32 bytes, which tell nothing of it."""
+    def make_key(self, context: bytes) -> bytes:
+        """Return the 32-byte lookup key for a context digest. The key reveals nothing about the context."""
         return hashlib.sha256(repr((SCHEMA, *self, context)).encode()).digest()
 
 
 @dataclass(frozen=True, slots=True)
 class Continuation:
-    """An answer, and how to find it again. Invariant: 0 < start < len(tokens)."""
+    """A completion and the digests it is found by. Invariant: 0 < start < len(tokens)."""
 
-    contexts: tuple[bytes, ...]  # see ``contexts_of``
-    tokens: array[int]  # uint32: the prompt's last ones, then the answer
-    start: int  # where in them the answer begins
-    noise: bytes = b""  # see ``noise_of``
+    contexts: tuple[bytes, ...]  # see ``make_context_digests``
+    tokens: array[int]  # uint32: the prompt's tail, then the completion
+    start: int  # index of the completion's first token
+    noise: bytes = b""  # see ``pack_noise_id``
 
     def pack(self) -> bytes:
-        """As it travels: two bytes a token where the vocabulary allows."""
-        small = max(self.tokens) < 1 << 16
-        tokens = array("H", self.tokens) if small else self.tokens
+        """Serialise the record, with two bytes per token if the ids fit."""
+        fits_uint16 = max(self.tokens) < 1 << 16
+        tokens = array("H", self.tokens) if fits_uint16 else self.tokens
         header = _HEADER.pack(SCHEMA, len(self.contexts), len(self.noise), tokens.itemsize, self.start)
         return b"".join((header, *self.contexts, self.noise, tokens.tobytes()))
 
     @classmethod
     def unpack(cls, data: bytes) -> Continuation | None:
-        """None if these bytes are none of ours."""
+        """Parse a record, or return None if it is malformed or has another schema."""
         if len(data) < _HEADER.size:
             return None
-        schema, count, noise_bytes, width, start = _HEADER.unpack_from(data)
-        noise_at = _HEADER.size + count * DIGEST_BYTES
-        tokens_at = noise_at + noise_bytes
-        known = schema == SCHEMA and noise_bytes in {0, NOISE_BYTES} and width in {2, 4}
-        if not known or (len(data) - tokens_at) % width or not 0 < start < (len(data) - tokens_at) // width:
+        schema, num_contexts, noise_bytes, width, start = _HEADER.unpack_from(data)
+        noise_offset = _HEADER.size + num_contexts * DIGEST_BYTES
+        tokens_offset = noise_offset + noise_bytes
+        supported = schema == SCHEMA and noise_bytes in {0, NOISE_BYTES} and width in {2, 4}
+        if not supported or (len(data) - tokens_offset) % width or not 0 < start < (len(data) - tokens_offset) // width:
             return None
-        contexts = tuple(data[at : at + DIGEST_BYTES] for at in range(_HEADER.size, noise_at, DIGEST_BYTES))
-        tokens = array("H" if width == 2 else "I", data[tokens_at:])
-        return cls(contexts, array("I", tokens), start, data[noise_at:tokens_at])
+        contexts = tuple(
+            data[offset : offset + DIGEST_BYTES] for offset in range(_HEADER.size, noise_offset, DIGEST_BYTES)
+        )
+        tokens = array("H" if width == 2 else "I", data[tokens_offset:])
+        return cls(contexts, array("I", tokens), start, data[noise_offset:tokens_offset])
 
 
-def contexts_of(prompt: Sequence[int]) -> tuple[bytes, ...]:
-    """Digests of a prompt and of what it begins with, the longest first: beginnings of 32, 48, 64, 96, 128, … tokens
-    that are at least half of it, for chats share their first tokens whatever is asked."""
-    words, running, at = array("I", prompt).tobytes(), hashlib.blake2b(digest_size=DIGEST_BYTES), 0
-    found: list[bytes] = []
-    length = FIRST_CONTEXT
+def make_context_digests(prompt: Sequence[int]) -> tuple[bytes, ...]:
+    """Return digests of the prompt and of its prefixes of 32, 48, 64, 96, 128, … tokens, longest first.
+
+    Prefixes shorter than half the prompt are omitted, because unrelated chats share their first tokens.
+    """
+    token_bytes, hasher, offset = array("I", prompt).tobytes(), hashlib.blake2b(digest_size=DIGEST_BYTES), 0
+    digests: list[bytes] = []
+    length = MIN_CONTEXT_TOKENS
     while length < len(prompt):
-        running.update(words[4 * at : 4 * length])
+        hasher.update(token_bytes[4 * offset : 4 * length])
         if 2 * length >= len(prompt):
-            found.append(running.digest())
+            digests.append(hasher.digest())
         # A power of two is followed by one and a half times itself, and that by the next power.
-        at, length = length, length * 3 // 2 if length & (length - 1) == 0 else length * 4 // 3
-    running.update(words[4 * at :])
-    return (running.digest(), *reversed(found))
+        offset, length = length, length * 3 // 2 if length & (length - 1) == 0 else length * 4 // 3
+    hasher.update(token_bytes[4 * offset :])
+    return (hasher.digest(), *reversed(digests))
 
 
-def noise_of(seed: int, choice: int) -> bytes:
-    """What tells answers apart that were drawn with different noise; a greedy one was drawn with none: empty."""
+def pack_noise_id(seed: int, choice: int) -> bytes:
+    """Identify the sampling noise of a completion. Greedy completions use an empty id instead."""
     return struct.pack("<QI", seed, choice)

@@ -1,15 +1,15 @@
-"""Who stays in a tier of limited size, and who goes first.
+"""The eviction policy of a size-limited cache tier.
 
-Blocks form trees: one is of use only with all blocks before it. So using one uses those before it too, a block always
-stands in line ahead of those that follow it, and whoever is last in line has nobody behind it and can go alone.
+Blocks form trees, and a block is useful only with all its ancestors. Using a block therefore also uses its ancestors,
+and a parent always ranks ahead of its children, so the eviction candidate is always a leaf.
 
-There are two lines. *Newcomers* were used once, and go first. Who is used again is a *regular*. Regulars may fill nine
-tenths of the room; beyond that, the one used longest ago is a newcomer again. Who went is remembered for a while, and
-comes back as a regular, however short its stay was. So prompts that nobody repeats push out each other, however many
-they are, and never a regular; and what is asked for seldom, but again, gets its place with the second time.
+Blocks start in the *probation* list, which is evicted first, and move to the *protected* list on reuse. When protected
+blocks exceed their share of the budget, the least recently used returns to probation. Evicted keys stay in a *ghost*
+list for a while and are readmitted as protected. So one-off prompts evict only each other, and a rarely repeated prompt
+is protected from its second use.
 
-That is a segmented LRU (Karedla and others, 1994) with the memory of 2Q (Johnson and Shasha, 1994), for trees. Nothing
-here depends on a clock or on chance.
+This is a segmented LRU (Karedla et al., 1994) with the ghost list of 2Q (Johnson and Shasha, 1994), adapted to trees.
+It is deterministic and uses no clock.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-REGULARS = 0.9
-"""The part of the budget that regulars may fill; the rest is a newcomer's time to be used again, as in 2Q."""
-REMEMBERED = 16
-"""Those who went are remembered until they took up so many times the budget: a key each, some 200 bytes."""
+PROTECTED_FRACTION = 0.9
+"""The share of the budget for protected blocks. The rest gives new blocks time to be reused, as in 2Q."""
+GHOST_BUDGET_FACTOR = 16
+"""The ghost list covers evicted blocks totalling this multiple of the budget, at about 200 bytes per key."""
 
 
 class EvictionPolicy:
-    """Blocks of a tier by key, each with its size in bytes: never more than the budget, none without the one before it.
+    """Tracks block keys and sizes within ``budget`` bytes, never holding a block without its parent.
 
-    It holds no contents. Its user keeps them, and lets go of those whose keys it is told.
+    The caller stores the contents and frees those whose keys are returned as evicted.
     """
 
     def __init__(self, budget: int) -> None:
-        """With room for ``budget`` bytes."""
         self.budget = budget
         self._blocks: dict[bytes, _Block] = {}
-        self._regulars, self._newcomers = _Line(), _Line()
-        self._gone: OrderedDict[bytes, int] = OrderedDict()  # their sizes, who went longest ago first
-        self._gone_size = 0
-        self._uses = 0
+        self._protected = _LruList()
+        self._probation = _LruList()
+        self._ghosts: OrderedDict[bytes, int] = OrderedDict()  # sizes by key, oldest eviction first
+        self._ghost_bytes = 0
+        self._use_count = 0
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._blocks
@@ -47,85 +47,85 @@ class EvictionPolicy:
 
     @property
     def size(self) -> int:
-        """Bytes of all blocks."""
-        return self._regulars.size + self._newcomers.size
+        """The total size of all blocks in bytes."""
+        return self._protected.size + self._probation.size
 
     def use(self, keys: Iterable[bytes]) -> None:
-        """Somebody used these blocks, and with them all that come before. Unknown keys are ignored."""
-        self._uses += 1
+        """Mark blocks and their ancestors as used. Unknown keys are ignored."""
+        self._use_count += 1
         for key in keys:
             block, path = self._blocks.get(key), []
-            while block is not None and block.used != self._uses:
-                block.used = self._uses
+            while block is not None and block.last_use != self._use_count:
+                block.last_use = self._use_count
                 path.append(block)
                 block = block.parent
             for block in reversed(path):
-                self._put(block, self._regulars)
-        self._limit_regulars()
+                self._move(block, self._protected)
+        self._demote_excess()
 
     def admit(self, key: bytes, size: int, parent: bytes | None) -> list[bytes]:
-        """Take a block in, which counts as its first use; the keys of all that go for it.
+        """Insert a block, which counts as its first use, and return the evicted keys.
 
-        Its own is among them if there is no place for it, or none for the block before it, ``parent``. One that is here
-        already stays as it was.
+        They include ``key`` itself if the block does not fit or its parent is absent. A block already present is left
+        unchanged.
         """
         if key in self._blocks:
             return []
         if size > self.budget:
             return [key]
-        known = self._recall(key)
-        before = None if parent is None else self._blocks.get(parent)
-        if before is None and parent is not None:
-            self._remember(key, size)  # the next time, the one before may be here
+        was_ghost = self._pop_ghost(key)
+        parent_block = None if parent is None else self._blocks.get(parent)
+        if parent_block is None and parent is not None:
+            self._add_ghost(key, size)  # its parent may be present next time
             return [key]
-        block = self._blocks[key] = _Block(key, size, before)
-        if before is not None:
-            before.children[key] = block
-        regular = known and (before is None or before.line is self._regulars)
-        self._put(block, self._regulars if regular else self._newcomers)
-        self._limit_regulars()
-        gone = []
+        block = self._blocks[key] = _Block(key, size, parent_block)
+        if parent_block is not None:
+            parent_block.children[key] = block
+        protect = was_ghost and (parent_block is None or parent_block.lru is self._protected)
+        self._move(block, self._protected if protect else self._probation)
+        self._demote_excess()
+        evicted = []
         while self.size > self.budget:
-            gone.append(self._let_go(self._newcomers.last))
-        return gone
+            evicted.append(self._evict(self._probation.last))
+        return evicted
 
     def remove(self, key: bytes) -> list[bytes]:
-        """Let a block go, and with it all that follow it; their keys, none if it isn't here."""
-        found = [self._blocks[key]] if key in self._blocks else []
-        for block in found:
-            found.extend(block.children.values())
-        return [self._let_go(block) for block in reversed(found)]
+        """Remove a block and its descendants, and return their keys (none if it is absent)."""
+        subtree = [self._blocks[key]] if key in self._blocks else []
+        for block in subtree:
+            subtree.extend(block.children.values())
+        return [self._evict(block) for block in reversed(subtree)]
 
-    def _put(self, block: _Block, line: _Line) -> None:
-        """Move a block to a line: right behind the one before it, or to the front if that one isn't there."""
-        if block.line is not None:
-            block.line.take(block)
-        line.put(block, behind=block.parent if block.parent is not None and block.parent.line is line else None)
+    def _move(self, block: _Block, lru: _LruList) -> None:
+        """Move a block into a list: directly behind its parent if that is in the list, otherwise to the front."""
+        if block.lru is not None:
+            block.lru.unlink(block)
+        lru.insert(block, behind=block.parent if block.parent is not None and block.parent.lru is lru else None)
 
-    def _limit_regulars(self) -> None:
-        while self._regulars.size > REGULARS * self.budget:
-            self._put(self._regulars.last, self._newcomers)
+    def _demote_excess(self) -> None:
+        while self._protected.size > PROTECTED_FRACTION * self.budget:
+            self._move(self._protected.last, self._probation)
 
-    def _let_go(self, block: _Block) -> bytes:
-        assert not block.children, "those that follow a block go before it"
-        assert block.line is not None
-        block.line.take(block)
+    def _evict(self, block: _Block) -> bytes:
+        assert not block.children, "children must be evicted before their parent"
+        assert block.lru is not None
+        block.lru.unlink(block)
         if block.parent is not None:
             del block.parent.children[block.key]
         del self._blocks[block.key]
-        self._remember(block.key, block.size)
+        self._add_ghost(block.key, block.size)
         return block.key
 
-    def _remember(self, key: bytes, size: int) -> None:
-        self._gone[key] = size
-        self._gone_size += size
-        while self._gone_size > REMEMBERED * self.budget:
-            self._gone_size -= self._gone.popitem(last=False)[1]
+    def _add_ghost(self, key: bytes, size: int) -> None:
+        self._ghosts[key] = size
+        self._ghost_bytes += size
+        while self._ghost_bytes > GHOST_BUDGET_FACTOR * self.budget:
+            self._ghost_bytes -= self._ghosts.popitem(last=False)[1]
 
-    def _recall(self, key: bytes) -> bool:
-        """Whether a block was here lately, which is forgotten."""
-        size = self._gone.pop(key, None)
-        self._gone_size -= size or 0
+    def _pop_ghost(self, key: bytes) -> bool:
+        """Remove a key from the ghost list and return whether it was there."""
+        size = self._ghosts.pop(key, None)
+        self._ghost_bytes -= size or 0
         return size is not None
 
 
@@ -135,40 +135,39 @@ class _Block:
     size: int
     parent: _Block | None
     children: dict[bytes, _Block] = field(default_factory=dict)
-    used: int = 0  # the number of its last use
-    line: _Line | None = None
+    last_use: int = 0  # sequence number of the last use
+    lru: _LruList | None = None
     ahead: _Block | None = None
     behind: _Block | None = None
 
 
-class _Line:
-    """Blocks in the order of their last use, the latest first; a ring that begins and ends with a block of no size."""
+class _LruList:
+    """A circular doubly linked list with a sentinel, most recently used block first."""
 
     def __init__(self) -> None:
         self.size = 0
-        self._end = _Block(b"", 0, None)
-        self._end.ahead = self._end.behind = self._end
+        self._sentinel = _Block(b"", 0, None)
+        self._sentinel.ahead = self._sentinel.behind = self._sentinel
 
     @property
     def last(self) -> _Block:
-        """Who goes first. There must be one."""
-        assert self._end.ahead is not None
-        assert self._end.ahead is not self._end
-        return self._end.ahead
+        """The least recently used block. The list must not be empty."""
+        assert self._sentinel.ahead is not None
+        assert self._sentinel.ahead is not self._sentinel
+        return self._sentinel.ahead
 
-    def put(self, block: _Block, *, behind: _Block | None) -> None:
-        """Behind a block of this line, or to the front."""
-        ahead = behind or self._end
+    def insert(self, block: _Block, *, behind: _Block | None) -> None:
+        """Insert a block after ``behind``, or at the front if that is None."""
+        ahead = behind or self._sentinel
         after = ahead.behind
         assert after is not None
-        block.line, block.ahead, block.behind = self, ahead, after
+        block.lru, block.ahead, block.behind = self, ahead, after
         ahead.behind = after.ahead = block
         self.size += block.size
 
-    def take(self, block: _Block) -> None:
-        """Out of the line."""
+    def unlink(self, block: _Block) -> None:
         assert block.ahead is not None
         assert block.behind is not None
         block.ahead.behind, block.behind.ahead = block.behind, block.ahead
-        block.line = block.ahead = block.behind = None
+        block.lru = block.ahead = block.behind = None
         self.size -= block.size

@@ -1,21 +1,19 @@
-"""What it takes to keep computed prefixes, before a byte is written."""
+"""Capacity estimates for a prefix cache on disk."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 INDEX_ENTRY_BYTES = 128
-INDEX_SOURCE = f"{INDEX_ENTRY_BYTES} bytes a block, Redis's own included: at most what its MEMORY USAGE tells"
+INDEX_SOURCE = f"{INDEX_ENTRY_BYTES} bytes per block including Redis overhead, an upper bound on MEMORY USAGE"
 
-RECOVERY_RECORD_S = 75 * (4 << 20) / 1e12
-RECOVERY_SOURCE = (
-    "75 s per TB of records of 4 MiB (python -m bench.segments, a shared disk), for each of which one page is read"
-)
+RECOVERY_RECORD_S = 14 * (4 << 20) / 1e12  # from bench/results/segments-amd-epyc-25-1-1.txt
+RECOVERY_SOURCE = "14 s per TB of 4 MiB records, reading one page per record (python -m bench.segments)"
 
 
 @dataclass(frozen=True, slots=True)
 class CachePlan:
-    """KV state of so many tokens, spread evenly over folders of so many nodes."""
+    """The KV cache for ``tokens`` tokens, spread evenly over one folder per node."""
 
     token_bytes: int
     block_tokens: int
@@ -28,7 +26,7 @@ class CachePlan:
 
     @property
     def blocks(self) -> int:
-        """Of all nodes; each is a record."""
+        """The number of blocks, and so of records, across all nodes."""
         return -(-self.tokens // self.block_tokens)
 
     @property
@@ -37,12 +35,12 @@ class CachePlan:
 
     @property
     def node_bytes(self) -> int:
-        """Of one node's folder."""
+        """The size of one node's folder."""
         return -(-self.blocks // self.nodes) * self.block_bytes
 
     @property
     def index_bytes(self) -> int:
-        """Of Redis's memory, at most, for where all blocks lie."""
+        """An upper bound on the Redis memory that the index needs."""
         return self.blocks * INDEX_ENTRY_BYTES
 
     @property
@@ -51,9 +49,9 @@ class CachePlan:
 
     @property
     def recovery_s(self) -> float:
-        """Until a node that starts has found all that its folder holds; what it found is served meanwhile."""
+        """The time a starting node needs to scan its folder. Records already scanned are served meanwhile."""
         return self.blocks / self.nodes * RECOVERY_RECORD_S
 
     def bandwidth(self, tokens_per_s: float) -> float:
-        """Bytes per second at which blocks are read as fast as they are computed: what is slower is not read."""
+        """Return the break-even read rate in bytes per second. A slower tier is skipped in favour of prefill."""
         return tokens_per_s * self.token_bytes

@@ -1,6 +1,6 @@
-"""Memory for records that come in, used again.
+"""Reusable buffers for incoming records.
 
-Memory that was never touched before costs the system more work than the reading from a disk or socket it is for.
+Faulting in fresh memory costs more than the disk or socket read that fills it.
 """
 
 from __future__ import annotations
@@ -9,46 +9,48 @@ import ctypes
 import threading
 
 PAGE_BYTES = 4096
-_COUNT = 64  # buffers looked after, at most: each is asked in its turn whether it is free
+_MAX_BUFFERS = 64  # bounds the linear search for a free buffer
 
 
 class BufferPool:
-    """Buffers that are used again as soon as nobody has a view of them any more. For any thread.
+    """A thread-safe pool that reuses a buffer once no view of it remains.
 
-    Args:
-        idle_bytes: memory that is looked after, at most. What is taken beyond that is new, and goes with its last view.
+    It retains at most ``idle_bytes``. Buffers beyond that are freed with their last view.
     """
 
     def __init__(self, idle_bytes: int) -> None:
-        self._idle_bytes, self._lock = idle_bytes, threading.Lock()
+        self._idle_bytes = idle_bytes
+        self._lock = threading.Lock()
         self._buffers: list[bytearray] = []
 
     def take(self, size: int) -> memoryview:
-        """So many writable bytes with anything in them, at the beginning of a page of memory."""
-        need = size + PAGE_BYTES
+        """Return ``size`` writable, page-aligned bytes with arbitrary contents."""
+        needed = size + PAGE_BYTES
         with self._lock:
-            buffer = next((known for known in self._buffers if need <= len(known) <= 2 * need and _free(known)), None)
+            buffer = next(
+                (pooled for pooled in self._buffers if needed <= len(pooled) <= 2 * needed and _is_free(pooled)), None
+            )
             if buffer is None:
-                buffer = bytearray(need + 1)
-                buffer.pop()  # from here on it can grow by one, as _free has it do, without moving
-                self._look_after(buffer)
+                buffer = bytearray(needed + 1)
+                buffer.pop()  # leaves spare capacity, so that _is_free never reallocates
+                self._retain(buffer)
             start = -ctypes.addressof(ctypes.c_char.from_buffer(buffer)) % PAGE_BYTES
             return memoryview(buffer)[start : start + size]
 
-    def _look_after(self, buffer: bytearray) -> None:
-        """In place of free ones of other sizes, if need be."""
+    def _retain(self, buffer: bytearray) -> None:
+        """Add a buffer to the pool, displacing free ones if the pool is over its limits."""
         self._buffers.append(buffer)
-        for known in self._buffers[:-1]:
-            if len(self._buffers) <= _COUNT and sum(map(len, self._buffers)) <= self._idle_bytes:
+        for pooled in self._buffers[:-1]:
+            if len(self._buffers) <= _MAX_BUFFERS and sum(map(len, self._buffers)) <= self._idle_bytes:
                 return
-            if _free(known):
-                self._buffers = [other for other in self._buffers if other is not known]
-        if len(self._buffers) > _COUNT or sum(map(len, self._buffers)) > self._idle_bytes:
+            if _is_free(pooled):
+                self._buffers = [other for other in self._buffers if other is not pooled]
+        if len(self._buffers) > _MAX_BUFFERS or sum(map(len, self._buffers)) > self._idle_bytes:
             self._buffers.pop()
 
 
-def _free(buffer: bytearray) -> bool:
-    """Whether nobody has a view of it: else Python forbids it to grow."""
+def _is_free(buffer: bytearray) -> bool:
+    """Return whether no view of the buffer exists. Python refuses to resize it otherwise."""
     try:
         buffer.append(0)
     except BufferError:

@@ -1,4 +1,4 @@
-"""What a tier is to those who move blocks: records under keys, each of which it may lose at any time."""
+"""Interfaces of the remote cache tiers: key-value stores that may lose any record at any time."""
 
 from __future__ import annotations
 
@@ -12,73 +12,73 @@ from paceline.nouns.workers import CacheTier
 
 
 class Store(Protocol):
-    """A tier that is read and written over a wire or a disk.
+    """A cache tier behind a network or a disk.
 
-    Nothing here raises or waits for ever: what fails or takes too long is a miss, or a record not kept; the store
-    counts and tells it. Records come back as they were given, or damaged: ``blocks.unseal`` tells.
+    Methods never raise or wait indefinitely. A failure or timeout becomes a miss or a rejected write, which the store
+    counts and logs. Fetched records may be corrupt: verify them with ``blocks.unseal``.
     """
 
-    async def leading(self, keys: Sequence[bytes]) -> int:
-        """How many of the first keys it seems to hold, up to the first it doesn't; they may be gone when read."""
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
+        """Return how many leading keys appear to be present. They may be evicted before they are fetched."""
         ...
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        """Whole records, in the order of their keys; None for a miss."""
+        """Return the records in key order, with None for a miss."""
         ...
 
     async def keep(self, key: bytes, record: Record, parent: bytes | None) -> bool:
-        """Take a record in; whether it did.
+        """Store a record and return whether it was accepted.
 
-        ``parent`` is the key of the block before it, without which nobody will ask for this one. The record's buffers
-        may be used again once this returns.
+        ``parent`` is the key of the preceding block, without which this one is useless. The record's buffers may be
+        reused once this returns.
         """
         ...
 
     async def drop(self, keys: Sequence[bytes]) -> None:
-        """Forget records, damaged ones most of all."""
+        """Remove records, typically corrupt ones."""
         ...
 
     def state(self) -> CacheTier:
-        """Where it is, and why it isn't used if so. Has a store that wasn't used yet find that out meanwhile."""
+        """Report the tier's location and any error. An unused store starts connecting in the background."""
         ...
 
     async def close(self) -> None:
-        """Let go of connections, files and threads."""
+        """Release connections, files and threads."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """Where a record lies in a folder of segments: what an index says of it, in 32 bytes."""
+class RecordLocation:
+    """A record's location in a segment folder, stored in the index as 32 bytes."""
 
-    folder: int  # an id of 64 bits that the folder was given when it was made
+    folder: int  # 64-bit id assigned when the folder was created
     segment: int
     offset: int  # in bytes
     length: int  # of the record, header included
 
-    _FORM: ClassVar = struct.Struct("<QIQQ4x")
+    _FORMAT: ClassVar = struct.Struct("<QIQQ4x")
 
     def pack(self) -> bytes:
-        """As an index keeps it."""
-        return self._FORM.pack(self.folder, self.segment, self.offset, self.length)
+        """Serialise the location for the index."""
+        return self._FORMAT.pack(self.folder, self.segment, self.offset, self.length)
 
     @classmethod
-    def unpack(cls, data: bytes) -> Place | None:
-        """None if these bytes are none of ours."""
-        return cls(*cls._FORM.unpack(data)) if len(data) == cls._FORM.size else None
+    def unpack(cls, data: bytes) -> RecordLocation | None:
+        """Parse a location, or return None if the data has the wrong size."""
+        return cls(*cls._FORMAT.unpack(data)) if len(data) == cls._FORMAT.size else None
 
 
 class Index(Protocol):
-    """Where records lie, shared by many processes. Entries are hints; as with a store, nothing raises."""
+    """A shared map from keys to record locations. Entries are hints, and methods never raise."""
 
-    async def find(self, keys: Sequence[bytes]) -> list[Place | None]:
-        """In the order of the keys, by one concurrent round trip per shard."""
+    async def find(self, keys: Sequence[bytes]) -> list[RecordLocation | None]:
+        """Return the locations in key order, using one concurrent round trip per shard."""
         ...
 
-    async def note(self, places: dict[bytes, Place]) -> None:
-        """Tell everybody."""
+    async def note(self, locations: dict[bytes, RecordLocation]) -> None:
+        """Publish locations."""
         ...
 
     async def forget(self, keys: Sequence[bytes]) -> None:
-        """Take back what was told."""
+        """Remove published locations."""
         ...

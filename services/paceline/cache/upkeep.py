@@ -1,4 +1,4 @@
-"""What people do with a folder of segments by hand, while others use it or not: list, verify, collect."""
+"""Maintenance of a segment folder: list, verify and collect garbage. Safe while the folder is in use."""
 
 from __future__ import annotations
 
@@ -7,111 +7,109 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.cache.blocks import Damaged, unseal
+from paceline.cache.blocks import CorruptRecordError, unseal
 from paceline.cache.folder import ABOUT_FILE, MIN_SEGMENTS, Folder, Frame
-from paceline.cache.store import Place
+from paceline.cache.store import RecordLocation
 from paceline.nouns.errors import InvalidRequest
 
-ANY_BUDGET = 1 << 62
+UNLIMITED_BYTES = 1 << 62
 
-Show = Callable[[str, int, int], object]
-"""Is told what is being done, how much of it is done, and of how much."""
+ProgressCallback = Callable[[str, int, int], object]
+"""A progress callback, called with the activity, the units done and the total."""
 
 
-def _nobody(what: str, done: int, total: int) -> None:
-    """Watches."""
+def _no_progress(activity: str, done: int, total: int) -> None:
+    """Do nothing."""
 
 
 @dataclass(slots=True)
-class Held:
-    """Of a folder, or a part of it."""
+class FolderUsage:
+    """Totals for a folder or a part of it."""
 
     records: int = 0
     size: int = 0  # bytes
     used: int = 0  # records that were read since they were written
-    oldest: float | None = None  # since when it is kept, in seconds since the epoch; None if there is no record
+    oldest: float | None = None  # earliest retention start as a Unix time; None without records
 
-    def add(self, place: Place, frame: Frame) -> None:
-        """One more record."""
+    def add(self, location: RecordLocation, frame: Frame) -> None:
+        """Count one record."""
         self.records += 1
-        self.size += place.length
+        self.size += location.length
         self.used += frame.used
         self.oldest = frame.since if self.oldest is None else min(self.oldest, frame.since)
 
 
-def entries(path: Path, show: Show = _nobody) -> Iterator[tuple[Place, Frame]]:
-    """Every record that would be served, the oldest segment first. They have been found when this returns.
+def entries(path: Path, show: ProgressCallback = _no_progress) -> Iterator[tuple[RecordLocation, Frame]]:
+    """Scan the folder, then return an iterator over its live records, oldest segment first.
 
-    Raises InvalidRequest if there is no such folder, OSError if it can't be read.
+    Raises InvalidRequest if ``path`` is not a segment folder, or OSError if it cannot be read.
     """
-    folder = _opened(path, show)
+    folder = _open_scanned(path, show)
 
-    def found() -> Iterator[tuple[Place, Frame]]:
+    def iterate() -> Iterator[tuple[RecordLocation, Frame]]:
         try:
             yield from folder.frames()
         finally:
             folder.close()
 
-    return found()
+    return iterate()
 
 
-def verify(path: Path, show: Show = _nobody) -> Iterator[tuple[Place, Frame, bool]]:
-    """Read every record, and say whether it is whole; those that aren't are dropped.
-
-    Raises InvalidRequest if there is no such folder, OSError if it can't be read.
-    """
-    folder = _opened(path, show)
+def verify(path: Path, show: ProgressCallback = _no_progress) -> Iterator[tuple[RecordLocation, Frame, bool]]:
+    """Yield every record with whether it is intact, dropping corrupt ones. Raises like ``entries``."""
+    folder = _open_scanned(path, show)
     try:
         total = len(folder.places)
-        for number, (place, frame) in enumerate(folder.frames()):
+        for number, (location, frame) in enumerate(folder.frames()):
             show("reading", number, total)
-            record = folder.read(frame.key, place)
+            record = folder.read(frame.key, location)
             if record is None:
-                continue  # it went meanwhile
+                continue  # evicted since the scan
             try:
                 unseal(frame.key, record)
-            except Damaged:
-                folder.drop(frame.key, place)
-                yield place, frame, False
+            except CorruptRecordError:
+                folder.drop(frame.key, location)
+                yield location, frame, False
             else:
-                yield place, frame, True
+                yield location, frame, True
     finally:
         folder.close()
 
 
 def collect(
-    path: Path, *, budget_bytes: int = ANY_BUDGET, ttl_s: float = math.inf, show: Show = _nobody
-) -> tuple[Held, Held]:
-    """Remove what is expired or over a budget, whole segments at a time; what there was, and what is left.
+    path: Path, *, budget_bytes: int = UNLIMITED_BYTES, ttl_s: float = math.inf, show: ProgressCallback = _no_progress
+) -> tuple[FolderUsage, FolderUsage]:
+    """Remove whole segments that are expired or over the budget, and return the usage before and after.
 
-    Raises InvalidRequest if there is no such folder or its segments are too large for the budget, OSError if it can't
-    be read.
+    Raises like ``entries``, and InvalidRequest if the budget is too small for the folder's segment size.
     """
-    folder = _opened(path, show)
-    before = _held(folder)
-    least = MIN_SEGMENTS * folder.segment_bytes
-    if budget_bytes < least:
-        raise InvalidRequest("budget_bytes", expected=f"{least} or more for this folder", got=budget_bytes)
-    folder = _opened(path, show, budget_bytes, ttl_s)
-    folder.look()  # now that it knows how old they are
-    return before, _held(folder)
+    folder = _open_scanned(path, show)
+    before = _usage(folder)
+    min_budget_bytes = MIN_SEGMENTS * folder.segment_bytes
+    if budget_bytes < min_budget_bytes:
+        raise InvalidRequest("budget_bytes", expected=f"{min_budget_bytes} or more for this folder", got=budget_bytes)
+    folder = _open_scanned(path, show, budget_bytes, ttl_s)
+    folder.look()  # evicts, now that the records' ages are known
+    return before, _usage(folder)
 
 
-def _held(folder: Folder) -> Held:
-    """What a folder holds, which is closed then."""
-    held = Held()
+def _usage(folder: Folder) -> FolderUsage:
+    """Total a folder's records and close it."""
+    usage = FolderUsage()
     try:
-        for place, frame in folder.frames():
-            held.add(place, frame)
+        for location, frame in folder.frames():
+            usage.add(location, frame)
     finally:
         folder.close()
-    return held
+    return usage
 
 
-def _opened(path: Path, show: Show, budget_bytes: int = ANY_BUDGET, ttl_s: float = math.inf) -> Folder:
-    """A folder that was looked through."""
+def _open_scanned(
+    path: Path, show: ProgressCallback, budget_bytes: int = UNLIMITED_BYTES, ttl_s: float = math.inf
+) -> Folder:
+    """Open a folder and scan all of it."""
     if not (path / ABOUT_FILE).exists():
-        hint = f"there is no {ABOUT_FILE} in it"
+        hint = f"it contains no {ABOUT_FILE}"
         raise InvalidRequest("folder", expected="a folder of cache segments", got=str(path), hint=hint)
     folder = Folder(path, budget_bytes=budget_bytes, ttl_s=ttl_s)
     more, total = folder.look(), folder.unseen + 1

@@ -1,1 +1,1 @@
-"""Where routers find workers: a static list, heartbeats in Redis, or the EndpointSlices of Kubernetes."""
+"""Worker discovery for routers: a static list, heartbeats in Redis, or Kubernetes EndpointSlices."""

@@ -1,11 +1,9 @@
-"""Workers as Kubernetes knows them: the endpoints of their Services, listed and then watched.
+"""Discovers workers by listing and then watching the EndpointSlices of their Kubernetes Services.
 
-    list ──▶ watch from the version seen last ──┬─ ended, lost, refused ──▶ a pause, and watch again
-      ▲                                         │
-      └────── 410 Gone: that version is too old ┘
+A watch that ends or fails resumes from the last resource version after a backoff. 410 Gone triggers a new list.
 
-A slice has its Service's labels, of which one says the side. A pod that is deleted is *terminating* there before its
-preStop hook has run: so routers give it no new sessions, and by SIGTERM fewer are left to move.
+A slice carries its Service's labels, one of which gives the worker's side. A deleted pod shows as *terminating* before
+its preStop hook runs, so routers stop assigning it sessions and fewer remain to migrate at SIGTERM.
 """
 
 from __future__ import annotations
@@ -25,49 +23,52 @@ log = logging.getLogger(__name__)
 
 SIDE_LABEL = "app.kubernetes.io/component"
 PORT_NAME = "grpc"
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 2.0
+FIRST_PAUSE_S = 0.1
+MAX_PAUSE_S = 2.0
 _SIDES = {side.value: side for side in Side}
 
 
 async def members(
     selector: str, sleep: Callable[[float], Awaitable[object]] = asyncio.sleep
 ) -> AsyncGenerator[frozenset[Member], None]:
-    """A router's source: the endpoints of the Services that a label selector finds in its namespace."""
+    """Yield the endpoints of the Services that match a label selector in the router's namespace."""
     slices: dict[str, frozenset[Member]] = {}
-    version, pause_s, complain = "", FIRST_PAUSE_S, Complaints(log)
+    version = ""
+    pause_s = FIRST_PAUSE_S
+    warn = Complaints(log)
     while True:
         try:
             async with connected() as kube:
                 if not version:
-                    found = await kube.call("GET", "endpointslices", labelSelector=selector)
-                    slices = {each["metadata"]["name"]: frozenset(_members_of(each)) for each in found["items"]}
-                    version = found["metadata"]["resourceVersion"]
+                    resource = await kube.call("GET", "endpointslices", labelSelector=selector)
+                    slices = {item["metadata"]["name"]: frozenset(_slice_members(item)) for item in resource["items"]}
+                    version = resource["metadata"]["resourceVersion"]
                     yield frozenset().union(*slices.values())
                 async with aclosing(kube.watch("endpointslices", version, labelSelector=selector)) as events:
-                    async for kind, each in events:
-                        version, pause_s = each["metadata"]["resourceVersion"], FIRST_PAUSE_S
+                    async for kind, item in events:
+                        version, pause_s = item["metadata"]["resourceVersion"], FIRST_PAUSE_S
                         if kind == "DELETED":
-                            slices.pop(each["metadata"]["name"], None)
+                            slices.pop(item["metadata"]["name"], None)
                         elif kind != "BOOKMARK":
-                            slices[each["metadata"]["name"]] = frozenset(_members_of(each))
+                            slices[item["metadata"]["name"]] = frozenset(_slice_members(item))
                         yield frozenset().union(*slices.values())
         except KubeError as error:
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
             if error.status in {HTTPStatus.GONE, HTTPStatus.GATEWAY_TIMEOUT}:  # too old; too new for a restored etcd
                 version = ""
             else:
-                complain(f"registry ({error.status or 'no answer'}): %s; the workers known so far stay", error)
+                warn(f"registry ({error.status or 'no response'}): %s; keeping the current worker list", error)
         await sleep(pause_s)
 
 
-def _members_of(found: Object) -> Iterator[Member]:
-    """Endpoints that are ready, or terminating. One that is neither is loading its model, or has failed."""
-    side = _SIDES.get(found["metadata"].get("labels", {}).get(SIDE_LABEL))
-    port = next((each.get("port") for each in found.get("ports") or () if each.get("name") == PORT_NAME), None)
+def _slice_members(resource: Object) -> Iterator[Member]:
+    """Yield the ready or terminating endpoints. The others are loading a model or have failed."""
+    side = _SIDES.get(resource["metadata"].get("labels", {}).get(SIDE_LABEL))
+    port = next((item.get("port") for item in resource.get("ports") or () if item.get("name") == PORT_NAME), None)
     if side is None or port is None:
         return
-    for endpoint in found.get("endpoints") or ():
+    for endpoint in resource.get("endpoints") or ():
         conditions = endpoint.get("conditions", {})
         draining = bool(conditions.get("terminating"))
-        if draining or conditions.get("ready") is not False:  # unknown counts as ready, says the API
+        if draining or conditions.get("ready") is not False:  # the API treats unknown as ready
             yield Member(side, authority(endpoint["addresses"][0], port), draining)

@@ -1,6 +1,6 @@
-"""The Kubernetes API, as plain JSON. The ``kubernetes`` client finds the server, and keeps credentials fresh.
+"""A plain JSON client for the Kubernetes API. The ``kubernetes`` package finds the server and refreshes credentials.
 
-Its typed models aren't used: they refuse what servers do send, such as a slice whose endpoints are null.
+Its typed models are avoided because they reject valid responses, such as a slice with null endpoints.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kubernetes.aio import client, config
 from paceline.nouns.errors import Unavailable
 
 TIMEOUT_S = 10.0
-WATCH_S = 60  # a watch is begun anew after this: on a connection that died unnoticed nothing would ever come
+WATCH_TIMEOUT_S = 60  # watches are restarted, because a silently dead connection would block forever
 MAX_EVENT_BYTES = 8 << 20
 _NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 _GROUPS = {
@@ -33,7 +33,7 @@ Object = dict[str, Any]
 
 
 class KubeError(Unavailable):
-    """The API server refused, with an HTTP status, or did not answer: 0."""
+    """A failed API request. ``status`` is the HTTP status, or 0 if there was no response."""
 
     def __init__(self, status: int, message: str) -> None:
         self.status = status
@@ -42,26 +42,27 @@ class KubeError(Unavailable):
 
 
 class Kube:
-    """One namespace. Paths begin with a resource, as ``deployments/NAME/scale``. Everything raises KubeError."""
+    """A client for one namespace. Paths start with a resource, as in ``deployments/NAME/scale``. Raises KubeError."""
 
     def __init__(self, api: Any, namespace: str) -> None:
-        self._api, self.namespace = api, namespace
+        self._api = api
+        self.namespace = namespace
 
     async def call(self, method: str, path: str, body: Object | None = None, **query: str) -> Object:
-        """What the server answers, within TIMEOUT_S."""
+        """Send a request and return the JSON response within TIMEOUT_S."""
         async with self._response(method, path, body, query, TIMEOUT_S) as response:
             return dict(json.loads(await response.read()))
 
     async def watch(self, path: str, version: str, **query: str) -> AsyncGenerator[tuple[str, Object], None]:
-        """Kinds of events after a resource version, and their objects, until the server ends the watch."""
+        """Yield the type and object of each event after a resource version, until the server ends the watch."""
         query |= {"watch": "true", "allowWatchBookmarks": "true"}
-        query |= {"resourceVersion": version, "timeoutSeconds": str(WATCH_S)}
-        async with self._response("GET", path, None, query, WATCH_S + TIMEOUT_S) as response:
+        query |= {"resourceVersion": version, "timeoutSeconds": str(WATCH_TIMEOUT_S)}
+        async with self._response("GET", path, None, query, WATCH_TIMEOUT_S + TIMEOUT_S) as response:
             rest = b""
-            async for chunk in response.content.iter_any():  # a slice's line is longer than aiohttp would read
+            async for chunk in response.content.iter_any():  # an event can exceed aiohttp's line limit
                 *lines, rest = (rest + chunk).split(b"\n")
                 if len(rest) > MAX_EVENT_BYTES:
-                    raise KubeError(0, f"an event of more than {MAX_EVENT_BYTES} bytes")
+                    raise KubeError(0, f"a watch event exceeds {MAX_EVENT_BYTES} bytes")
                 for event in map(json.loads, filter(None, lines)):
                     if event["type"] == "ERROR":
                         raise KubeError(event["object"]["code"], event["object"]["message"])
@@ -76,24 +77,24 @@ class Kube:
             request = await self._api.param_serialize(
                 method, url, query_params=list(query.items()), body=body, auth_settings=["BearerToken"]
             )
-            answer = await self._api.call_api(*request, _request_timeout=aiohttp.ClientTimeout(total=timeout_s))
-            async with answer.response as response:
+            result = await self._api.call_api(*request, _request_timeout=aiohttp.ClientTimeout(total=timeout_s))
+            async with result.response as response:
                 if not response.ok:
-                    said = await response.json() if response.content_type == "application/json" else {}
-                    raise KubeError(response.status, said.get("message") or f"{method} {url}: {response.status}")
+                    error_body = await response.json() if response.content_type == "application/json" else {}
+                    raise KubeError(response.status, error_body.get("message") or f"{method} {url}: {response.status}")
                 yield response
         except (aiohttp.ClientError, client.ApiException, OSError, ValueError) as error:
-            raise KubeError(0, f"{method} {url}: {str(error) or 'no answer in time'}") from error
+            raise KubeError(0, f"{method} {url}: {str(error) or 'timed out'}") from error
 
 
 @asynccontextmanager
 async def connected() -> AsyncIterator[Kube]:
-    """As the pod's ServiceAccount, in its namespace; or as ``$KUBECONFIG`` says. Raises KubeError without either."""
+    """Connect with ``$KUBECONFIG`` or the pod's ServiceAccount. Raises KubeError if neither is available."""
     settings = client.Configuration()
     try:
         if "KUBERNETES_SERVICE_HOST" in os.environ and "KUBECONFIG" not in os.environ:
             config.load_incluster_config(settings)
-            namespace = _NAMESPACE_FILE.read_text(encoding="utf-8").strip()  # noqa: ASYNC240  # it lies in memory
+            namespace = _NAMESPACE_FILE.read_text(encoding="utf-8").strip()  # noqa: ASYNC240  # on tmpfs
         else:
             loader = await config.load_kube_config(
                 os.environ.get("KUBECONFIG"), client_configuration=settings, persist_config=False

@@ -1,7 +1,7 @@
-"""``python -m paceline.registry.rollout``: wait until workers are rolled out. New routers do, before they start.
+"""``python -m paceline.registry.rollout`` waits for the workers' rollout. New routers run it before starting.
 
-Whoever sits in the streams should outlive the workers: old routers move sessions from old workers to new ones, which
-no client notices, and only then are replaced themselves.
+Routers hold the client streams, so they are replaced last: the old routers first migrate sessions from old workers to
+new ones, unnoticed by clients.
 """
 
 from __future__ import annotations
@@ -16,40 +16,41 @@ POLL_S = 1.0
 
 
 def rolling(deployment: Object) -> bool:
-    """Whether pods of an older template are left. That enough pods are available says nothing: they may be these."""
+    """Return whether pods of an older template remain. Availability is no guide, since it counts old pods."""
     status = deployment.get("status", {})
     unseen = status.get("observedGeneration", 0) < deployment["metadata"]["generation"]
     return bool(unseen or status.get("updatedReplicas", 0) < status.get("replicas", 0))
 
 
 async def rolled_out(kube: Kube, selector: str) -> None:
-    """Returns when no Deployment that the selector finds is rolling. Raises KubeError."""
-    told: list[str] = []
+    """Wait until no Deployment that matches the selector is rolling out. Raises KubeError."""
+    reported: list[str] = []
     while True:
-        found = await kube.call("GET", "deployments", labelSelector=selector)
-        names = [each["metadata"]["name"] for each in found["items"] if rolling(each)]
+        deployments = await kube.call("GET", "deployments", labelSelector=selector)
+        names = [item["metadata"]["name"] for item in deployments["items"] if rolling(item)]
         if not names:
             return
-        if names != told:
-            command.tell("rollout", f"waiting for {', '.join(told := names)}")
+        if names != reported:
+            command.tell("rollout", f"waiting for {', '.join(reported := names)}")
         await asyncio.sleep(POLL_S)
 
 
 async def wait(selector: str, timeout_s: float) -> None:
-    """Never fails: a router that starts too early is better than none."""
+    """Wait for the rollout, but never fail: a router that starts early is better than none."""
     try:
         async with asyncio.timeout(timeout_s), connected() as kube:
             await rolled_out(kube, selector)
     except (KubeError, TimeoutError) as error:
-        command.tell("rollout", f"{str(error) or f'not complete after {timeout_s:g} s'}; going on")
+        command.tell("rollout", f"{str(error) or f'not complete after {timeout_s:g} s'}; continuing")
 
 
 def parser() -> command.Parser:
-    """Of its command line."""
-    made = command.Parser(prog="python -m paceline.registry.rollout", description="Wait until workers are rolled out.")
-    made.add_argument("--selector", required=True, help="labels of their Deployments")
-    made.add_argument("--timeout", type=float, default=600.0, metavar="SECONDS", help="go on after so long")
-    return made
+    result = command.Parser(
+        prog="python -m paceline.registry.rollout", description="Wait until workers are rolled out."
+    )
+    result.add_argument("--selector", required=True, help="label selector of the workers' Deployments")
+    result.add_argument("--timeout", type=float, default=600.0, metavar="SECONDS", help="stop waiting after this long")
+    return result
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

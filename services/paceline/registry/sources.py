@@ -1,6 +1,6 @@
-"""The seam of registries: each is a stream of whole lists. What a router makes of them is ``rounds.membership``.
+"""Selects the configured registry. Each registry is a stream of complete worker lists for ``rounds.membership``.
 
-A source that can't reach what it reads says so in the log and yields nothing meanwhile: the last list goes on.
+A registry whose backend is unreachable logs the error and yields nothing, so the last list stays in effect.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from paceline.runtime.trust import Trust
 
 
 async def members(config: RouterConfig, trust: Trust) -> AsyncGenerator[frozenset[Member], None]:
-    """The workers that a configuration names, at once; then with those of its registry, whenever that has news."""
+    """Yield the static workers immediately, then their union with the registry's workers on every update."""
     pools = (Side.VERIFIER, config.verifiers), (Side.DRAFT, config.drafts)
     static = frozenset(Member(side, address) for side, addresses in pools for address in addresses)
     yield static
     registry = config.registry
     if registry.redis:
         source = heartbeats.members(registry, trust)
-    elif registry.selector:  # only now, and in a thread: its client takes a second to import
+    elif registry.selector:  # imported lazily in a thread, because the Kubernetes client takes a second to load
         slices = await asyncio.to_thread(importlib.import_module, "paceline.registry.endpoint_slices")
         source = slices.members(registry.selector)
     else:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.cache.eviction import REGULARS, REMEMBERED, EvictionPolicy
+from paceline.cache.eviction import GHOST_BUDGET_FACTOR, PROTECTED_FRACTION, EvictionPolicy
 
 BUDGET = 20
 PROMPTS = st.lists(st.sampled_from("ab"), min_size=1, max_size=6).map("".join)
@@ -82,7 +82,7 @@ class Obvious:
         line.insert(index, key)
 
     def limit(self) -> None:
-        while sum(self.sizes[key] for key in self.regulars) > REGULARS * self.budget:
+        while sum(self.sizes[key] for key in self.regulars) > PROTECTED_FRACTION * self.budget:
             self.place(self.regulars[-1], self.newcomers, 0)
 
     def let_go(self, key: bytes) -> None:
@@ -93,7 +93,7 @@ class Obvious:
 
     def remember(self, key: bytes, size: int) -> None:
         self.gone.append((key, size))
-        while sum(size for _, size in self.gone) > REMEMBERED * self.budget:
+        while sum(size for _, size in self.gone) > GHOST_BUDGET_FACTOR * self.budget:
             del self.gone[0]
 
 
@@ -135,7 +135,7 @@ def test_no_scan_flushes_what_was_used_again(hot: list[str], length: int) -> Non
     policy = EvictionPolicy(BUDGET * 2)
     for prompt in (*hot, *hot):
         ask(policy, blocks(prompt))
-    for keys in one_offs(2 * REMEMBERED * BUDGET // length, length):
+    for keys in one_offs(2 * GHOST_BUDGET_FACTOR * BUDGET // length, length):
         ask(policy, keys)
     assert all(key in policy for prompt in hot for key in blocks(prompt))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.cache.memory import Memory
+from paceline.cache.memory import MemoryTier
 
 BUDGET, QUOTA = 60, 35
 STEPS = st.lists(
@@ -24,32 +24,32 @@ def content(key: bytes) -> bytes:
 @settings(deadline=None)
 @given(STEPS)
 def test_what_is_here_is_whole_and_within_bounds(steps: list[tuple[str, str, str]]) -> None:
-    memory = Memory(BUDGET, quota=lambda owner: QUOTA if owner == "ann" else None)
+    memory = MemoryTier(BUDGET, quota=lambda owner: QUOTA if owner == "ann" else None)
     seen = set()
     for what, owner, prompt in steps:
         chain = [f"{owner[0]}{prompt[:end]}".encode() for end in range(1, len(prompt) + 1)]
         if what == "keep":
             for parent, key in zip((None, *chain), chain, strict=False):
                 there = memory.keep(key, (key, memoryview(key * 2)), parent, owner=owner)
-                assert there == (memory.leading([key]) == 1)
+                assert there == (memory.match_prefix([key]) == 1)
         elif what == "fetch":
             found = memory.fetch(chain)
-            assert found == [content(key) if memory.leading([key]) else None for key in chain]
-            assert None not in found[: memory.leading(chain)]
+            assert found == [content(key) if memory.match_prefix([key]) else None for key in chain]
+            assert None not in found[: memory.match_prefix(chain)]
         else:
             memory.drop(chain[-1:])
-            assert memory.leading(chain) < len(chain)
+            assert memory.match_prefix(chain) < len(chain)
         seen.update(chain)
-        here = [key for key in seen if memory.leading([key])]
+        here = [key for key in seen if memory.match_prefix([key])]
         assert memory.size == sum(map(len, map(content, here))) <= BUDGET
-        assert all(len(key) == 2 or memory.leading([key[:-1]]) for key in here)
+        assert all(len(key) == 2 or memory.match_prefix([key[:-1]]) for key in here)
         for name, account in memory.owners.items():
             assert account.bytes == sum(len(content(key)) for key in here if key.startswith(name[:1].encode()))
             assert account.bytes <= (QUOTA if name == "ann" else BUDGET)
 
 
 def test_a_record_is_copied_unless_it_is_one_bytes() -> None:
-    memory, buffer, whole = Memory(100), bytearray(b"state"), b"taken over"
+    memory, buffer, whole = MemoryTier(100), bytearray(b"state"), b"taken over"
     assert memory.keep(b"1", (b"head", memoryview(buffer)), None)
     assert memory.keep(b"2", (whole,), b"1")
     buffer[:] = b"other"
@@ -59,7 +59,7 @@ def test_a_record_is_copied_unless_it_is_one_bytes() -> None:
 
 
 def test_it_counts_what_became_of_records_and_whose_they_are() -> None:
-    memory = Memory(100, quota=lambda _: 50)
+    memory = MemoryTier(100, quota=lambda _: 50)
     assert [memory.keep(bytes([n]), (bytes(20),), None, owner="ann") for n in range(3)] == [True] * 3
     assert not memory.keep(b"child", (bytes(20),), b"unknown", owner="ann")
     assert memory.keep(b"b", (bytes(20),), None, owner="bob")
@@ -71,7 +71,7 @@ def test_it_counts_what_became_of_records_and_whose_they_are() -> None:
 
 
 def test_who_is_over_its_quota_makes_room_among_its_own_and_whoever_asked_is_told() -> None:
-    memory, gone = Memory(100, quota=lambda owner: 40 if owner == "ann" else None), []
+    memory, gone = MemoryTier(100, quota=lambda owner: 40 if owner == "ann" else None), []
     memory.evicted = lambda key, record, parent: gone.append((key, len(record), parent))
     assert memory.keep(b"b1", (bytes(20),), None, owner="bob")
     for number, parent in ((1, None), (2, b"a1"), (3, None)):
@@ -79,4 +79,4 @@ def test_who_is_over_its_quota_makes_room_among_its_own_and_whoever_asked_is_tol
     assert gone == [(b"a2", 20, b"a1")]
     memory.drop([b"a1"])
     assert len(gone) == 1, "what is dropped doesn't make room"
-    assert memory.leading([b"b1"]) == 1
+    assert memory.match_prefix([b"b1"]) == 1

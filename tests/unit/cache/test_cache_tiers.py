@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
-from paceline.cache.blocks import Buffer, Record, key_of, layout_of, seal
-from paceline.cache.memory import Memory
-from paceline.cache.tiers import RETRY_S, ChainedKey, Found, Speed, Tiers, Write
+from paceline.cache.blocks import Buffer, Record, make_key, make_layout_digest, seal
+from paceline.cache.memory import MemoryTier
+from paceline.cache.tiers import RETRY_S, ChainedKey, LatencyModel, PrefixMatch, TieredCache, WritePolicy
 from paceline.nouns.workers import CacheTier
 
 from tests.waiting import FOREVER_S, until
 
-LAYOUT = layout_of("tests")
+LAYOUT = make_layout_digest("tests")
 PAYLOADS = [bytes([number]) * 100 for number in range(6)]
-KEYS = [key_of(bytes([number]) * 32, LAYOUT) for number in range(6)]
+KEYS = [make_key(bytes([number]) * 32, LAYOUT) for number in range(6)]
 LINKS = [ChainedKey(key, before) for key, before in zip(KEYS, [None, *KEYS], strict=False)]
 RECORDS = [b"".join(seal(key, [payload])) for key, payload in zip(KEYS, PAYLOADS, strict=True)]
 SIZE = sum(map(len, RECORDS))
@@ -29,7 +29,7 @@ class Shelf:
         self.takes_s = 0.0
         self.asked = 0
 
-    async def leading(self, keys: Sequence[bytes]) -> int:
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
         self.asked += 1
         return next((count for count, key in enumerate(keys) if key not in self.records), len(keys))
 
@@ -77,8 +77,10 @@ class Slow(Shelf):
 
 
 @asynccontextmanager
-async def tiers(write: Write = Write.SELECTIVE, *, budget: int = 1 << 20, **stores: Shelf) -> AsyncIterator[Tiers]:
-    made = Tiers(Memory(budget), stores, write=write)
+async def tiers(
+    write: WritePolicy = WritePolicy.SELECTIVE, *, budget: int = 1 << 20, **stores: Shelf
+) -> AsyncIterator[TieredCache]:
+    made = TieredCache(MemoryTier(budget), stores, write=write)
     writing = asyncio.create_task(made.run())
     try:
         yield made
@@ -88,12 +90,12 @@ async def tiers(write: Write = Write.SELECTIVE, *, budget: int = 1 << 20, **stor
             await writing
 
 
-async def read(made: Tiers, computing_s: float = 60.0) -> list[bytes]:
+async def read(made: TieredCache, computing_s: float = 60.0) -> list[bytes]:
     found = await made.find(LINKS, size=SIZE, computing_s=computing_s)
     return [] if found is None else await payloads(made, found)
 
 
-async def payloads(made: Tiers, found: Found) -> list[bytes]:
+async def payloads(made: TieredCache, found: PrefixMatch) -> list[bytes]:
     return [bytes(state) async for some in made.read(found, "tenant") for state, *_ in some if state is not None]
 
 
@@ -103,13 +105,13 @@ async def test_the_store_that_has_most_is_read_and_then_memory_has_it() -> None:
         assert await read(made) == PAYLOADS[:5]
         many.records.clear()
         assert await read(made) == PAYLOADS[:5]
-        assert made.memory.leading(KEYS) == 5
+        assert made.memory.match_prefix(KEYS) == 5
 
 
 async def test_nothing_is_read_that_is_computed_sooner() -> None:
     slow = Shelf(6)
     async with tiers(slow=slow) as made:
-        made.tiers[0].speed.answered(10.0)
+        made.tiers[0].speed.record_lookup(10.0)
         assert await read(made, computing_s=0.001) == []
         assert made.tiers[0].counts.declined == 6
 
@@ -127,7 +129,7 @@ async def test_what_takes_longer_than_computing_is_given_up() -> None:
 async def test_a_store_that_turns_out_slow_costs_one_block_and_is_left_alone() -> None:
     clock = Clock()
     slow = Slow(clock, record_s=2.0)
-    made = Tiers(Memory(1), {"slow": slow}, clock=clock)
+    made = TieredCache(MemoryTier(1), {"slow": slow}, clock=clock)
     assert await read(made, computing_s=6.0) == PAYLOADS[:1], "what came is of use"
     assert await read(made, computing_s=6.0) == []
     assert slow.read == [1]
@@ -137,7 +139,7 @@ async def test_a_store_that_turns_out_slow_costs_one_block_and_is_left_alone() -
 async def test_a_slow_store_is_measured_again_while_nobody_waits_and_used_once_it_is_fast() -> None:
     clock = Clock()
     slow = Slow(clock, record_s=2.0)
-    made = Tiers(Memory(1), {"slow": slow}, clock=clock)
+    made = TieredCache(MemoryTier(1), {"slow": slow}, clock=clock)
     await read(made, computing_s=6.0)
     for measured in (2, 3):
         clock.now += RETRY_S
@@ -158,10 +160,10 @@ async def test_a_slow_store_is_measured_again_while_nobody_waits_and_used_once_i
 async def test_another_store_goes_on_where_one_is_slow_or_has_lost_something() -> None:
     clock = Clock()
     slow, fast, forgetful = Slow(clock, record_s=2.0), Slow(clock, record_s=0.01), Slow(clock, record_s=0.0)
-    made = Tiers(Memory(1), {"slow": slow, "fast": fast}, clock=clock)
+    made = TieredCache(MemoryTier(1), {"slow": slow, "fast": fast}, clock=clock)
     assert await read(made, computing_s=6.0) == PAYLOADS
     assert (slow.read, fast.read) == ([1], [2, 3])
-    made = Tiers(Memory(1), {"forgetful": forgetful, "fast": fast}, clock=clock)
+    made = TieredCache(MemoryTier(1), {"forgetful": forgetful, "fast": fast}, clock=clock)
     found = await made.find(LINKS, size=SIZE, computing_s=6.0)
     assert found is not None
     del forgetful.records[KEYS[2]]
@@ -169,17 +171,17 @@ async def test_another_store_goes_on_where_one_is_slow_or_has_lost_something() -
 
 
 def test_one_late_batch_makes_no_slow_store_of_a_fast_one() -> None:
-    speed = Speed()
-    speed.took(100, 1.0)
-    speed.took(100, 2.0)
+    speed = LatencyModel()
+    speed.record_fetch(100, 1.0)
+    speed.record_fetch(100, 2.0)
     assert speed.seconds(100) < 2.0
-    speed.took(100, 1.0)
+    speed.record_fetch(100, 1.0)
     assert speed.seconds(100) < 1.1, "good news counts in full"
 
 
 async def test_a_damaged_block_ends_what_is_read_and_is_replaced() -> None:
     shelf = Shelf(6)
-    async with tiers(Write.THROUGH, shelf=shelf) as made:
+    async with tiers(WritePolicy.THROUGH, shelf=shelf) as made:
         assert await read(made) == PAYLOADS
         made.memory.drop(KEYS[:1])
         shelf.records[KEYS[3]] = RECORDS[3][:-1] + b"?"
@@ -192,7 +194,7 @@ async def test_a_damaged_block_ends_what_is_read_and_is_replaced() -> None:
 async def test_a_store_is_not_taken_for_slow_because_a_record_was_cut_off() -> None:
     shelf = Slow(Clock(), record_s=0.001)
     shelf.records[KEYS[0]] = RECORDS[0][:2]
-    made = Tiers(Memory(1), {"shelf": shelf}, clock=shelf.clock)
+    made = TieredCache(MemoryTier(1), {"shelf": shelf}, clock=shelf.clock)
     assert await read(made) == []
     assert made.tiers[0].speed.seconds(SIZE) < 0.001, "two bytes in a millisecond are no measure"
     shelf.records[KEYS[0]] = RECORDS[0]
@@ -211,8 +213,11 @@ async def test_no_store_waits_for_another_and_nobody_for_any() -> None:
             raise RuntimeError("a bug")
 
     shelf, room = Shelf(), 2 * len(RECORDS[0])
-    made = Tiers(
-        Memory(1 << 20), {"stuck": Stuck(), "broken": Broken(), "shelf": shelf}, write=Write.THROUGH, waiting_bytes=room
+    made = TieredCache(
+        MemoryTier(1 << 20),
+        {"stuck": Stuck(), "broken": Broken(), "shelf": shelf},
+        write=WritePolicy.THROUGH,
+        waiting_bytes=room,
     )
     writing = asyncio.create_task(made.run())
     for count, (link, record) in enumerate(zip(LINKS, RECORDS, strict=True), 1):
@@ -226,7 +231,7 @@ async def test_no_store_waits_for_another_and_nobody_for_any() -> None:
 
 
 async def test_stores_get_what_is_used_again_or_everything() -> None:
-    for write, at_once in ((Write.THROUGH, 2), (Write.SELECTIVE, 0)):
+    for write, at_once in ((WritePolicy.THROUGH, 2), (WritePolicy.SELECTIVE, 0)):
         shelf = Shelf()
         async with tiers(write, shelf=shelf) as made:
             for link, record in zip(LINKS[:2], RECORDS, strict=False):
@@ -238,7 +243,7 @@ async def test_stores_get_what_is_used_again_or_everything() -> None:
 
 async def test_stores_get_everything_whether_memory_has_room_or_not() -> None:
     shelf = Shelf()
-    async with tiers(Write.THROUGH, budget=1, shelf=shelf) as made:
+    async with tiers(WritePolicy.THROUGH, budget=1, shelf=shelf) as made:
         for link, record in zip(LINKS, RECORDS, strict=True):
             made.keep(link, record, "tenant")
         await until(lambda: list(shelf.records) == KEYS)
@@ -246,7 +251,7 @@ async def test_stores_get_everything_whether_memory_has_room_or_not() -> None:
 
 async def test_what_a_store_lost_is_written_to_it_again() -> None:
     shelf = Shelf()
-    async with tiers(Write.THROUGH, shelf=shelf) as made:
+    async with tiers(WritePolicy.THROUGH, shelf=shelf) as made:
         for _ in range(2):
             made.keep(LINKS[0], RECORDS[0], "tenant")
             await until(lambda: shelf.records)
@@ -266,13 +271,13 @@ async def test_being_read_from_memory_is_a_second_use() -> None:
 
 async def test_writing_back_waits_until_memory_has_no_room() -> None:
     shelf = Shelf()
-    async with tiers(Write.BACK, budget=2 * len(RECORDS[0]), shelf=shelf) as made:
+    async with tiers(WritePolicy.BACK, budget=2 * len(RECORDS[0]), shelf=shelf) as made:
         for link, record in zip(LINKS[:2], RECORDS, strict=False):
             made.keep(link, record, "tenant")
         made.used(LINKS[:2], "tenant")
         assert await read(made) == PAYLOADS[:2]
         assert not shelf.records
-        other = key_of(b"another prefix", LAYOUT)
+        other = make_key(b"another prefix", LAYOUT)
         made.keep(ChainedKey(other, None), b"".join(seal(other, [PAYLOADS[0]])), "tenant")
         await until(lambda: list(shelf.records) == KEYS[1:2], "its end to be written")
         assert await read(made) == PAYLOADS[:2], "its beginning is in memory, its end in the store"
@@ -280,9 +285,9 @@ async def test_writing_back_waits_until_memory_has_no_room() -> None:
 
 async def test_what_lies_beside_a_block_may_be_missing() -> None:
     shelf = Shelf(3)
-    beside = key_of(KEYS[1], LAYOUT, "features")
+    beside = make_key(KEYS[1], LAYOUT, "features")
     shelf.records[beside] = b"".join(seal(beside, [b"features"]))
-    links = [link._replace(beside=(key_of(link.key, LAYOUT, "features"),)) for link in LINKS]
+    links = [link._replace(companions=(make_key(link.key, LAYOUT, "features"),)) for link in LINKS]
     async with tiers(shelf=shelf) as made:
         for _ in range(2):  # from the store, then from memory
             found = await made.find(links, size=SIZE, computing_s=60.0)
@@ -317,6 +322,6 @@ async def test_what_memory_lost_meanwhile_ends_what_is_read() -> None:
         for link, record in zip(LINKS, RECORDS, strict=True):
             made.keep(link, record, "tenant")
         found = await made.find(LINKS, size=SIZE, computing_s=1.0)
-        assert isinstance(found, Found)
+        assert isinstance(found, PrefixMatch)
         made.memory.drop([KEYS[2]])
         assert await payloads(made, found) == PAYLOADS[:2]

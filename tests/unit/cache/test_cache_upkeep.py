@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 from paceline.cache import upkeep
-from paceline.cache.blocks import key_of, seal
+from paceline.cache.blocks import make_key, seal
 from paceline.cache.folder import SUFFIX, Folder
 from paceline.nouns.errors import InvalidRequest
 
 BUDGET = 1 << 20
-KEYS = [key_of(bytes([number]) * 32, b"layout") for number in range(40)]
+KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(40)]
 
 
 @pytest.fixture

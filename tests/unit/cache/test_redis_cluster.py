@@ -11,8 +11,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 
 import pytest
 from paceline.cache.blocks import seal, unseal
-from paceline.cache.redis.server import Server
-from paceline.cache.redis.store import RECORD, SHOWN_BYTES, RedisStore
+from paceline.cache.redis_store import RedisStore
+from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX
+from paceline.redis_client.local_server import LocalRedisServer
 from redis import Redis
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
@@ -36,7 +37,7 @@ async def test_a_cluster_is_asked_once_per_shard_and_outlives_a_master() -> None
         for key in keys[:50]:
             assert await store.keep(key, seal(key, [b"state"]), None)
         before = shards.counts.round_trips
-        assert await store.leading(keys) == 50
+        assert await store.match_prefix(keys) == 50
         assert shards.counts.round_trips == before + MASTERS
 
         # A slot that moves costs one miss.
@@ -60,7 +61,7 @@ async def test_a_cluster_is_asked_once_per_shard_and_outlives_a_master() -> None
             await master.stop()
 
             async def all_back() -> bool:
-                return await store.leading(keys[:50]) == 50
+                return await store.match_prefix(keys[:50]) == 50
 
             await until(lambda: misses, "somebody to notice")
             await until(all_back)
@@ -85,7 +86,7 @@ async def ask_for_all(store: RedisStore, keys: list[bytes], misses: list[int]) -
 
 
 def slot(key: bytes) -> int:
-    return key_slot(RECORD + key[:SHOWN_BYTES])
+    return key_slot(RECORD_PREFIX + key[:KEY_DIGEST_BYTES])
 
 
 def share(number: int) -> int:
@@ -93,24 +94,24 @@ def share(number: int) -> int:
     return number * MASTERS // REDIS_CLUSTER_HASH_SLOTS
 
 
-def ask(server: Server, *words: object) -> str:
+def ask(server: LocalRedisServer, *words: object) -> str:
     with closing(Redis.from_url(server.url, protocol=2, decode_responses=True)) as client:
         return str(client.execute_command(*words))
 
 
-def written(server: Server) -> str:
+def written(server: LocalRedisServer) -> str:
     """How far into its master's writes it is."""
     return ask(server, "INFO", "replication").split("'master_repl_offset': ")[1].split(",")[0]
 
 
-def hand_over(servers: list[Server], number: int, source: int, target: int) -> None:
+def hand_over(servers: list[LocalRedisServer], number: int, source: int, target: int) -> None:
     name = ask(servers[target], "CLUSTER MYID")
     for server in (servers[target], servers[source]):
         ask(server, "CLUSTER", "SETSLOT", number, "NODE", name)
 
 
 @asynccontextmanager
-async def cluster() -> AsyncIterator[tuple[list[Server], list[int]]]:
+async def cluster() -> AsyncIterator[tuple[list[LocalRedisServer], list[int]]]:
     """Its servers, first the masters, then a replica of each in the same order, and their ports."""
     settings = {
         "bind": "127.0.0.1", "cluster-enabled": "yes", "cluster-require-full-coverage": "no",

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.cache.redis.server import Server, find_program
 from paceline.nouns.errors import Unavailable
+from paceline.redis_client.local_server import LocalRedisServer, find_program
 
 from tests.redis_servers import program, reaching, serving, tell
 from tests.waiting import bounded, until
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.e2e
 
 OWNER = """
 import asyncio
-from paceline.cache.redis.server import Server
+from paceline.redis_client.local_server import Server
 
 async def main():
     server = await Server.start(max_bytes=1 << 24)
@@ -59,7 +59,7 @@ async def test_nothing_is_left_when_its_owner_is_killed() -> None:
 async def test_a_server_that_does_not_start_says_why() -> None:
     program()
     with pytest.raises(Unavailable, match="no-such-option"):
-        await Server.start(max_bytes=1 << 24, options=("--no-such-option", "1"))
+        await LocalRedisServer.start(max_bytes=1 << 24, options=("--no-such-option", "1"))
 
 
 def test_without_a_server_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

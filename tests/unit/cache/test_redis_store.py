@@ -10,10 +10,11 @@ from collections.abc import Sequence
 
 import psutil
 import pytest
-from paceline.cache.blocks import Buffer, Damaged, Record, seal, unseal
-from paceline.cache.redis.shards import Shards
-from paceline.cache.redis.store import PLACE, RedisIndex, RedisStore
-from paceline.cache.store import Place
+from paceline.cache.blocks import Buffer, CorruptRecordError, Record, seal, unseal
+from paceline.cache.redis_store import RedisIndex, RedisStore
+from paceline.cache.store import RecordLocation
+from paceline.redis_client.client import RedisClient
+from paceline.redis_client.keyspace import LOCATION_PREFIX
 
 from tests.redis_servers import reaching, serving, tell
 from tests.waiting import bounded, longer_and_longer, until
@@ -21,7 +22,7 @@ from tests.waiting import bounded, longer_and_longer, until
 pytestmark = pytest.mark.e2e
 
 KEYS = [bytes([number]) * 31 + b"{" for number in range(8)]
-PLACES = {key: Place(7, 1, 4096 * number, 100) for number, key in enumerate(KEYS)}
+PLACES = {key: RecordLocation(7, 1, 4096 * number, 100) for number, key in enumerate(KEYS)}
 BUDGET_S = 0.05
 
 
@@ -31,7 +32,7 @@ class Reference:
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}
 
-    async def leading(self, keys: Sequence[bytes]) -> int:
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
         return next((place for place, key in enumerate(keys) if key not in self.records), len(keys))
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
@@ -50,13 +51,13 @@ def record(key: bytes, size: int = 1000) -> Record:
     return seal(key, [os.urandom(size), memoryview(b"and more")])
 
 
-async def pid(shards: Shards) -> int:
+async def pid(shards: RedisClient) -> int:
     info = await tell(shards, "INFO", "server")
     assert isinstance(info, bytes)
     return int(dict(line.split(b":", 1) for line in info.splitlines() if b":" in line)[b"process_id"])
 
 
-async def keys_of(shards: Shards, prefix: bytes) -> list[str]:
+async def keys_of(shards: RedisClient, prefix: bytes) -> list[str]:
     found = await tell(shards, "KEYS", f"{prefix.decode()}*")
     assert isinstance(found, list)
     return [bytes(each).decode() for each in found if isinstance(each, bytes)]
@@ -77,7 +78,7 @@ async def test_it_does_what_a_dictionary_does() -> None:
                     await store.drop(some)
                     await reference.drop(some)
                 case 2:
-                    assert await store.leading(some) == await reference.leading(some)
+                    assert await store.match_prefix(some) == await reference.match_prefix(some)
                 case 3:
                     assert await store.fetch(some) == await reference.fetch(some)
         assert shards.counts.failed == shards.counts.refused == shards.counts.skipped == 0
@@ -89,8 +90,8 @@ async def test_places_are_found_without_records_and_cost_little() -> None:
         await index.note(PLACES)
         await index.forget(KEYS[:1])
         assert await index.find([*KEYS, b"?" * 32]) == [None, *(PLACES[key] for key in KEYS[1:]), None]
-        assert await RedisStore(shards).leading(KEYS) == 0
-        (name,) = await keys_of(shards, PLACE + KEYS[1][:8])
+        assert await RedisStore(shards).match_prefix(KEYS) == 0
+        (name,) = await keys_of(shards, LOCATION_PREFIX + KEYS[1][:8])
         taken = await tell(shards, "MEMORY", "USAGE", name)
         assert isinstance(taken, int)
         assert taken <= 128
@@ -102,9 +103,9 @@ async def test_a_prefix_of_512_blocks_is_looked_up_in_one_round_trip() -> None:
         store, index = RedisStore(shards), RedisIndex(shards)
         for key in (*keys[:3], keys[4]):
             await store.keep(key, record(key), None)
-        await index.note({key: Place(1, 2, 3, 4) for key in keys[:300]})
+        await index.note({key: RecordLocation(1, 2, 3, 4) for key in keys[:300]})
         before = shards.counts.round_trips
-        assert await store.leading(keys) == 3
+        assert await store.match_prefix(keys) == 3
         assert shards.counts.round_trips == before + 1
         assert sum(place is not None for place in await index.find(keys)) == 300
         assert shards.counts.round_trips == before + 2
@@ -116,7 +117,7 @@ async def test_what_has_its_time_goes_by_itself() -> None:
         assert await store.keep(KEYS[0], record(KEYS[0]), None)
 
         async def gone() -> bool:
-            return await store.leading(KEYS[:1]) == 0
+            return await store.match_prefix(KEYS[:1]) == 0
 
         await until(gone)
 
@@ -132,7 +133,7 @@ async def test_damage_is_passed_on_for_whoever_unseals_it() -> None:
             await store.keep(key, (damaged,), None)
             (found,) = await store.fetch([key])
             assert found is not None
-            with pytest.raises(Damaged):
+            with pytest.raises(CorruptRecordError):
                 unseal(key, found)
 
 
@@ -144,7 +145,7 @@ async def test_a_server_that_is_flushed_or_closes_connections_costs_only_what_it
         await tell(others, "CLIENT", "KILL", "TYPE", "normal")
         assert await store.fetch(KEYS[:1]) == [None]
         assert await store.keep(KEYS[0], record(KEYS[0]), None)
-        assert await store.leading(KEYS) == 1
+        assert await store.match_prefix(KEYS) == 1
         assert shards.counts.failed == 0
 
 
@@ -181,13 +182,13 @@ async def test_a_paused_server_is_left_alone_until_it_goes_on() -> None:
             assert await bounded(store.fetch(KEYS[:1])) == [None]
             asked = shards.counts.round_trips
             assert not await bounded(store.keep(KEYS[1], record(KEYS[1], 4 << 20), None))
-            assert await bounded(store.leading(KEYS)) == 0
+            assert await bounded(store.match_prefix(KEYS)) == 0
             assert shards.counts.round_trips == asked
         finally:
             process.resume()
 
         async def back() -> bool:
-            return await store.leading(KEYS) == 1
+            return await store.match_prefix(KEYS) == 1
 
         await until(back)
 

@@ -129,4 +129,4 @@ async def test_old_pods_that_are_available_are_no_complete_rollout(it: Watching,
 async def test_a_rollout_that_never_ends_keeps_no_router_away(it: Watching, capsys: pytest.CaptureFixture[str]) -> None:
     it.api.put("deployments", deployment(2, 3, 1))
     await rollout.wait("a=b", 0.05)
-    assert "not complete after 0.05 s; going on" in capsys.readouterr().err
+    assert "not complete after 0.05 s; continuing" in capsys.readouterr().err

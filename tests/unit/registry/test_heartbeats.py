@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns.workers import Member, Side
-from paceline.registry.heartbeats import Roster, announce
+from paceline.registry.heartbeats import HeartbeatRegistry, announce
 from paceline.router.metrics import RouterMetrics
 from paceline.runtime.config import DraftConfig, RedisRegistry, RouterRegistry
 from paceline.runtime.trust import OPEN, Trust
@@ -22,7 +22,7 @@ from tests.waiting import FOREVER_S, until
 ONE = Member(Side.DRAFT, "pod:7")
 
 
-async def lists(roster: Roster, *members: Member) -> None:
+async def lists(roster: HeartbeatRegistry, *members: Member) -> None:
     async def listed() -> bool:
         return await roster.read() == frozenset(members)
 
@@ -32,7 +32,7 @@ async def lists(roster: Roster, *members: Member) -> None:
 async def test_a_worker_says_that_it_is_there_that_it_drains_and_that_it_has_gone() -> None:
     async with serving() as server, reaching(server.url) as shards, served(NgramDrafter()) as worker:
         config = DraftConfig(advertise_host="pod", registry=RedisRegistry(redis=server.url))
-        roster = Roster(shards, "default", OPEN)
+        roster = HeartbeatRegistry(shards, "default", OPEN)
         beating = asyncio.create_task(announce(config, OPEN, Side.DRAFT, worker.service, 7))
         await lists(roster, ONE)
         assert [left async for left in worker.service.drain()] == [0]
@@ -44,18 +44,18 @@ async def test_a_worker_says_that_it_is_there_that_it_drains_and_that_it_has_gon
 
 async def test_of_a_worker_that_died_nothing_is_left() -> None:
     async with serving() as server, reaching(server.url) as shards:
-        roster = Roster(shards, "a", OPEN)
+        roster = HeartbeatRegistry(shards, "a", OPEN)
         await roster.put(ONE, {}, ttl_s=0.01)
         await lists(roster)
         assert await tell(shards, "DBSIZE") == 0
 
 
-async def test_entries_of_strangers_and_other_clusters_count_for_nothing(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unsigned_entries_and_those_of_other_clusters_are_ignored(caplog: pytest.LogCaptureFixture) -> None:
     trust = Trust("the-token-of-a-cluster")
     async with serving() as server, reaching(server.url) as shards:
-        await Roster(shards, "a", OPEN).put(Member(Side.DRAFT, "thief:1"), {}, FOREVER_S)
-        await Roster(shards, "b", trust).put(Member(Side.DRAFT, "neighbour:1"), {}, FOREVER_S)
-        roster = Roster(shards, "a", trust)
+        await HeartbeatRegistry(shards, "a", OPEN).put(Member(Side.DRAFT, "thief:1"), {}, FOREVER_S)
+        await HeartbeatRegistry(shards, "b", trust).put(Member(Side.DRAFT, "neighbour:1"), {}, FOREVER_S)
+        roster = HeartbeatRegistry(shards, "a", trust)
         await roster.put(Member(Side.DRAFT, "newer:1"), {"side": "prefill"}, FOREVER_S)
         await roster.put(ONE, {}, FOREVER_S)
         assert await roster.read() == frozenset({ONE})
@@ -66,7 +66,7 @@ async def test_a_redis_that_is_gone_is_no_empty_list() -> None:
     async with serving() as server, reaching(server.url) as shards:
         server.kill_now()
         await server.ended()
-        assert await Roster(shards, "a", OPEN).read() is None
+        assert await HeartbeatRegistry(shards, "a", OPEN).read() is None
 
 
 async def test_a_router_pairs_with_who_joins_and_forgets_only_who_is_neither_listed_nor_reached() -> None:
@@ -76,7 +76,7 @@ async def test_a_router_pairs_with_who_joins_and_forgets_only_who_is_neither_lis
         reaching(server.url) as shards,
         cluster([ScriptedVerifier()], registry=RouterRegistry(redis=server.url)) as router,
     ):
-        metrics, roster = RouterMetrics(Book(), "none"), Roster(shards, "default", OPEN)
+        metrics, roster = RouterMetrics(Book(), "none"), HeartbeatRegistry(shards, "default", OPEN)
         metrics.watch(router)
         for address in (await draft.start(), "127.0.0.1:1"):
             await roster.put(Member(Side.DRAFT, address), {}, FOREVER_S)

@@ -8,24 +8,24 @@ import ipaddress
 import re
 import ssl
 import time
-from asyncio import Server, StreamReader, StreamWriter, open_unix_connection, start_server, start_unix_server
+from asyncio import LocalRedisServer, StreamReader, StreamWriter, open_unix_connection, start_server, start_unix_server
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
 from paceline.cache.blocks import seal
-from paceline.cache.redis.address import Address, Refused
-from paceline.cache.redis.look import check_version, look, warnings
-from paceline.cache.redis.shards import Shards
-from paceline.cache.redis.store import RedisIndex, RedisStore
+from paceline.cache.redis_store import RedisIndex, RedisStore
 from paceline.nouns.errors import InvalidRequest
+from paceline.redis_client.address import Address, ServerRejectedError
+from paceline.redis_client.client import RedisClient
+from paceline.redis_client.discovery import check_version, discover, warnings
 
 from tests.redis_servers import reaching, serving
 from tests.waiting import bounded, longer_and_longer
 
 KEY = b"k" * 32
-RECORD = seal(KEY, [bytes(2_000_000)])
+RECORD_PREFIX = seal(KEY, [bytes(2_000_000)])
 Serve = Callable[[StreamReader, StreamWriter], Awaitable[None]]
 GOOD = {"redis_version": "7.2.4", "maxmemory": "1000000", "maxmemory_policy": "allkeys-lfu"}
 
@@ -33,26 +33,26 @@ GOOD = {"redis_version": "7.2.4", "maxmemory": "1000000", "maxmemory_policy": "a
 @pytest.mark.parametrize(
     "url", ["", "http://there", "redis://there:port", "redis://there:99999", "redis://there?colour=red", "rediss:there"]
 )
-async def test_a_wrong_url_is_told_and_leaves_misses(url: str, caplog: pytest.LogCaptureFixture) -> None:
-    shards = Shards(url)
+async def test_a_wrong_url_is_logged_and_leaves_misses(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    shards = RedisClient(url)
     assert not await shards.start()
     assert "expected redis://USER:PASSWORD@HOST:PORT" in caplog.text
     assert await RedisStore(shards).fetch([KEY]) == [None]
-    assert not await RedisStore(shards).keep(KEY, RECORD, None)
+    assert not await RedisStore(shards).keep(KEY, RECORD_PREFIX, None)
     await shards.close()
 
 
 def test_a_password_is_never_told() -> None:
     address = Address.parse("redis://me:secret@there:1/2")
     assert str(address) == "there:1"
-    assert str(address.beside("", 7)) == "there:7"
-    with pytest.raises(InvalidRequest) as told:
+    assert str(address.peer("", 7)) == "there:7"
+    with pytest.raises(InvalidRequest) as expected:
         Address.parse("redis://me:secret@there:port")
-    assert "secret" not in str(told.value)
+    assert "secret" not in str(expected.value)
 
 
 def test_versions_that_are_too_old_are_refused() -> None:
-    with pytest.raises(Refused, match=r"expected Redis 6\.2 or later, or Valkey, got 6\.0\.16"):
+    with pytest.raises(ServerRejectedError, match=r"expected Redis 6\.2 or later, or Valkey, got 6\.0\.16"):
         check_version({"redis_version": "6.0.16"})
     for version in ("6.2.0", "7.0.15", "8.2.3", "10.0"):
         check_version({"redis_version": version})
@@ -75,13 +75,13 @@ def test_versions_that_are_too_old_are_refused() -> None:
         ({"cluster_enabled": "1"}, {"cluster-require-full-coverage": "yes"}, "set cluster-require-full-coverage to no"),
     ],
 )
-def test_what_will_hurt_is_told_once(change: dict[str, str], settings: dict[str, str], told: str) -> None:
-    said = list(warnings(GOOD | change, settings, private=True))
-    assert len(said) == bool(told)
-    assert told in "".join(said)
+def test_a_bad_setting_is_logged_once(change: dict[str, str], settings: dict[str, str], expected: str) -> None:
+    messages = list(warnings(GOOD | change, settings, private=True))
+    assert len(messages) == bool(expected)
+    assert expected in "".join(messages)
 
 
-def test_a_server_open_to_strangers_is_told() -> None:
+def test_a_server_without_a_password_is_logged() -> None:
     assert "set a password" in "".join(warnings(GOOD, {}, private=False))
     assert not Address.parse("redis://10.0.0.1").private
     assert Address.parse("redis://:secret@10.0.0.1").private
@@ -89,9 +89,9 @@ def test_a_server_open_to_strangers_is_told() -> None:
 
 
 @pytest.mark.e2e
-async def test_nobody_there_is_told_and_a_miss(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
+async def test_a_missing_server_is_logged_and_a_miss(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
     async with reaching(f"unix://{tmp_path}/nothing") as shards:
-        assert "going on without" in caplog.text
+        assert "continuing without Redis" in caplog.text
         assert await RedisIndex(shards).find([KEY]) == [None]
 
 
@@ -100,11 +100,11 @@ async def test_a_server_with_a_password_says_so(caplog: pytest.LogCaptureFixture
     async with serving("--requirepass", "secret") as server:
         async with reaching(server.url) as shards:
             assert "expected user and password in its URL" in caplog.text
-            assert not await RedisStore(shards).keep(KEY, RECORD, None)
+            assert not await RedisStore(shards).keep(KEY, RECORD_PREFIX, None)
         async with reaching(server.url.replace("://", "://:wrong@")) as shards:
             assert "expected user and password in its URL, got 'invalid username" in caplog.text
         async with reaching(server.url.replace("://", "://:secret@")) as shards:
-            assert await RedisStore(shards).keep(KEY, RECORD, None)
+            assert await RedisStore(shards).keep(KEY, RECORD_PREFIX, None)
 
 
 @pytest.mark.e2e
@@ -114,9 +114,9 @@ async def test_a_user_needs_no_more_rights_than_for_keys_of_ours(caplog: pytest.
         serving("--user", "cacher", *rights) as server,
         reaching(server.url.replace("://", "://cacher:pass@")) as shards,
     ):
-        assert "doesn't tell how it is set up" in caplog.text
-        assert await RedisStore(shards).keep(KEY, RECORD, None)
-        assert await RedisStore(shards).leading([KEY]) == 1
+        assert "cannot read the server's configuration" in caplog.text
+        assert await RedisStore(shards).keep(KEY, RECORD_PREFIX, None)
+        assert await RedisStore(shards).match_prefix([KEY]) == 1
 
 
 @pytest.mark.e2e
@@ -126,11 +126,11 @@ async def test_values_go_over_tls(tmp_path: Path) -> None:
         url = f"rediss://127.0.0.1:{port}?ssl_ca_certs={certificate}"
         async with reaching(url) as shards:
             store = RedisStore(shards)
-            assert await store.keep(KEY, RECORD, None)
-            assert await store.leading([KEY]) == 1
-            assert await store.fetch([KEY, b"?" * 32]) == [b"".join(RECORD), None]
+            assert await store.keep(KEY, RECORD_PREFIX, None)
+            assert await store.match_prefix([KEY]) == 1
+            assert await store.fetch([KEY, b"?" * 32]) == [b"".join(RECORD_PREFIX), None]
         async with reaching(f"rediss://127.0.0.1:{port}") as strangers:
-            assert not await RedisStore(strangers).keep(KEY, RECORD, None)
+            assert not await RedisStore(strangers).keep(KEY, RECORD_PREFIX, None)
 
 
 @pytest.mark.parametrize(
@@ -150,10 +150,10 @@ async def test_something_else_than_redis_is_a_miss(answer: bytes, tmp_path: Path
         assert shards.counts.failed == 1
 
 
-async def test_a_stranger_is_a_miss(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_peer_that_is_not_redis_is_a_miss(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with answering(tmp_path / "s", b"HTTP/1.1 400 Bad Request\r\n", always=True) as url, reaching(url) as shards:
         assert await bounded(RedisStore(shards).fetch([KEY])) == [None]
-        assert "going on without" in caplog.text
+        assert "continuing without Redis" in caplog.text
 
 
 async def test_the_rest_of_a_late_answer_is_nobodys(tmp_path: Path) -> None:
@@ -169,7 +169,7 @@ async def test_who_says_nothing_keeps_nobody_from_asking_others(tmp_path: Path) 
         addresses = [Address.parse(silent), Address.parse(other)]
         for seconds in longer_and_longer():
             with suppress(OSError):
-                view = await asyncio.to_thread(look, addresses, time.monotonic() + seconds)
+                view = await asyncio.to_thread(discover, addresses, time.monotonic() + seconds)
                 assert view.server == addresses[1]
                 return
     pytest.fail("nobody was asked")
@@ -209,7 +209,9 @@ async def tls_before(url: str, certificate: Path) -> AsyncIterator[int]:
 
 
 @asynccontextmanager
-async def listening(serve: Serve, start: Callable[[Serve], Awaitable[Server]]) -> AsyncIterator[Server]:
+async def listening(
+    serve: Serve, start: Callable[[Serve], Awaitable[LocalRedisServer]]
+) -> AsyncIterator[LocalRedisServer]:
     """A server whose connections are at an end when it is."""
     served = []
 

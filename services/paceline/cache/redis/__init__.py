@@ -1,1 +1,0 @@
-"""Redis as a tier: one server, a Cluster, or one started for this machine."""

@@ -1,0 +1,64 @@
+"""The Redis cache tier and the shared index of record locations.
+
+Each record is self-describing and has its own key, so Redis may evict any of them independently.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import takewhile
+
+from paceline.cache.blocks import Buffer, Record
+from paceline.cache.store import RecordLocation
+from paceline.nouns.workers import CacheTier
+from paceline.redis_client.client import Lane, RedisClient
+from paceline.redis_client.keyspace import LOCATION_PREFIX, RECORD_PREFIX, Keyspace
+
+
+class RedisStore:
+    """A ``Store`` in Redis. Each call has one time budget, so fetch only a few records at a time.
+
+    Without ``ttl_s``, records stay until Redis evicts them.
+    """
+
+    def __init__(self, client: RedisClient, *, ttl_s: float | None = None) -> None:
+        self._client = client
+        self._records = Keyspace(client, RECORD_PREFIX, ttl_s)
+
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
+        return sum(1 for _ in takewhile(lambda reply: reply == 1, await self._records.execute(b"EXISTS", keys)))
+
+    async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
+        return list(await asyncio.gather(*map(self._records.read, keys)))
+
+    async def keep(self, key: bytes, record: Record, parent: bytes | None) -> bool:
+        return await self._records.write({key: record}, Lane.WRITE)
+
+    async def drop(self, keys: Sequence[bytes]) -> None:
+        await self._records.execute(b"UNLINK", keys)
+
+    def state(self) -> CacheTier:
+        return self._client.state()
+
+    async def close(self) -> None:
+        """Close the client. Its other users get misses from then on."""
+        await self._client.close()
+
+
+class RedisIndex:
+    """An ``Index`` in Redis. Without ``ttl_s``, locations stay until Redis evicts them."""
+
+    def __init__(self, client: RedisClient, *, ttl_s: float | None = None) -> None:
+        self._locations = Keyspace(client, LOCATION_PREFIX, ttl_s)
+
+    async def find(self, keys: Sequence[bytes]) -> list[RecordLocation | None]:
+        return [
+            None if value is None else RecordLocation.unpack(bytes(value)) for value in await self._locations.get(keys)
+        ]
+
+    async def note(self, locations: dict[bytes, RecordLocation]) -> None:
+        await self._locations.write({key: (location.pack(),) for key, location in locations.items()}, Lane.SMALL)
+
+    async def forget(self, keys: Sequence[bytes]) -> None:
+        await self._locations.execute(b"UNLINK", keys)
