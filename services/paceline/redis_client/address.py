@@ -43,7 +43,7 @@ class Address:
             raise InvalidRequest(field, expected=URL_FORMS, got=url.partition("://")[0], hint=str(error)) from error
         return address
 
-    def beside(self, host: str, port: int) -> Address:
+    def peer(self, host: str, port: int) -> Address:
         """Return the address of another node of the same Cluster, with the same credentials and TLS options."""
         options = {name: value for name, value in self._options.items() if name != "path"}
         connection_class = (

@@ -119,7 +119,7 @@ class RedisClient:
         self._pause_s = FIRST_PAUSE_S
         self._seeds: list[Address] = []  # empty when closed
         self._location = ""
-        self._error = "connecting"
+        self._error = "discovery in progress"
         try:
             self._seeds.append(Address.parse(url, purpose))
             self._location = str(self._seeds[0])

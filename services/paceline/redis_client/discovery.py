@@ -120,7 +120,7 @@ def warnings(info: Mapping[str, str], settings: Mapping[str, str], *, private: b
         yield "the server has no memory limit and can exhaust the host's memory: set maxmemory"
     policy = info.get("maxmemory_policy", "")
     if info and not policy.startswith("allkeys-"):
-        yield f"writes fail once the server is full, because maxmemory-policy is {policy or 'unknown'}: set it to allkeys-lfu"
+        yield f"maxmemory-policy is {policy or 'unknown'}, so writes fail when memory is full: set it to allkeys-lfu"
     if settings.get("lazyfree-lazy-eviction") == "no":
         yield "evicting large values blocks all clients: set lazyfree-lazy-eviction to yes"
     limit = _replica_limit(settings.get("client-output-buffer-limit", ""))

@@ -122,9 +122,9 @@ def find_program() -> str:
     """Return the path of a recent enough server. Raises Unavailable with installation advice."""
     outdated = []
     for program in _programs():
-        result = subprocess.run(
+        result = subprocess.run(  # noqa: S603
             [program, "--version"], capture_output=True, text=True, timeout=START_TIMEOUT_S, check=False
-        )  # noqa: S603
+        )
         text = result.stdout.strip()
         version = re.search(r"v=(\d+)\.(\d+)", text)
         if version and (int(version[1]), int(version[2])) >= MIN_VERSION:
