@@ -59,7 +59,6 @@ class RecordLocation:
     _FORMAT: ClassVar = struct.Struct("<QIQQ4x")
 
     def pack(self) -> bytes:
-        """Serialise the location for the index."""
         return self._FORMAT.pack(self.folder, self.segment, self.offset, self.length)
 
     @classmethod

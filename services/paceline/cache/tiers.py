@@ -248,8 +248,6 @@ class PrefixMatch:
 
 
 class TenantUsage(NamedTuple):
-    """A tenant's use of the cache."""
-
     bytes: int  # in memory
     hits: int  # blocks that did not need computing
 

@@ -32,7 +32,6 @@ class FolderUsage:
     oldest: float | None = None  # earliest retention start as a Unix time; None without records
 
     def add(self, location: RecordLocation, frame: Frame) -> None:
-        """Count one record."""
         self.records += 1
         self.size += location.length
         self.used += frame.used
@@ -107,7 +106,6 @@ def _usage(folder: Folder) -> FolderUsage:
 def _open_scanned(
     path: Path, show: ProgressCallback, budget_bytes: int = UNLIMITED_BYTES, ttl_s: float = math.inf
 ) -> Folder:
-    """Open a folder and scan all of it."""
     if not (path / ABOUT_FILE).exists():
         hint = f"it contains no {ABOUT_FILE}"
         raise InvalidRequest("folder", expected="a folder of cache segments", got=str(path), hint=hint)

@@ -22,13 +22,10 @@ class ServerRejectedError(OSError):
 
 
 def authentication_error(reason: str) -> ServerRejectedError:
-    """Build the error for a server that rejected the credentials."""
     return ServerRejectedError(f"expected user and password in its URL, got {reason.rstrip('.')!r}: {URL_FORMS}")
 
 
 class Address:
-    """A server's address, as a redis-py connection class and its options."""
-
     def __init__(self, connection_class: type[AbstractConnection], options: dict[str, Any]) -> None:
         self._connection_class, self._options = connection_class, options
 

@@ -47,7 +47,7 @@ class Lane(Enum):
 
 @dataclass(slots=True)
 class ShardCounts:
-    """Cumulative counters for metrics."""
+    """Cumulative counters."""
 
     round_trips: int = 0
     failed: int = 0  # round trips that failed or timed out
@@ -87,7 +87,6 @@ class Shard:
         return replies
 
     def close(self) -> None:
-        """Close the idle connections."""
         with contextlib.suppress(IndexError):
             while True:
                 self._idle.pop().close()

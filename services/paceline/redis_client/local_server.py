@@ -85,7 +85,6 @@ class LocalRedisServer:
             raise Unavailable(f"{self._command[0]}: failed to start:\n{text}") from error
 
     async def ended(self) -> None:
-        """Wait until the server has exited."""
         if self._supervisor is not None:
             await self._supervisor.wait()
 

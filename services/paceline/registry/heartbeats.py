@@ -54,7 +54,6 @@ class HeartbeatRegistry:
         await self._execute(b"SADD", self._set_key, key)
 
     async def remove(self, address: str) -> None:
-        """Deregister a worker."""
         await self._execute(b"UNLINK", self._key(address))
 
     async def read(self) -> frozenset[Member] | None:

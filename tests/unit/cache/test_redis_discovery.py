@@ -8,7 +8,7 @@ import ipaddress
 import re
 import ssl
 import time
-from asyncio import LocalRedisServer, StreamReader, StreamWriter, open_unix_connection, start_server, start_unix_server
+from asyncio import Server, StreamReader, StreamWriter, open_unix_connection, start_server, start_unix_server
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -209,9 +209,7 @@ async def tls_before(url: str, certificate: Path) -> AsyncIterator[int]:
 
 
 @asynccontextmanager
-async def listening(
-    serve: Serve, start: Callable[[Serve], Awaitable[LocalRedisServer]]
-) -> AsyncIterator[LocalRedisServer]:
+async def listening(serve: Serve, start: Callable[[Serve], Awaitable[Server]]) -> AsyncIterator[Server]:
     """A server whose connections are at an end when it is."""
     served = []
 
