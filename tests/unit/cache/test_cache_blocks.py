@@ -1,4 +1,4 @@
-"""Records of blocks: what was sealed comes back, and nothing else does."""
+"""Sealing and verifying block records."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_payload_comes_back_whole(parts: list[bytes]) -> None:
 
 
 @given(st.data())
-def test_whatever_is_changed_or_missing_is_noticed(data: st.DataObject) -> None:
+def test_any_corruption_or_truncation_is_detected(data: st.DataObject) -> None:
     record = bytearray(b"".join(seal(KEY, [b"some bytes of state"])))
     if data.draw(st.booleans()):
         record[data.draw(st.integers(0, len(record) - 1))] ^= 1 << data.draw(st.integers(0, 7))
@@ -51,7 +51,7 @@ def test_whatever_is_changed_or_missing_is_noticed(data: st.DataObject) -> None:
         unseal(KEY, bytes(record))
 
 
-def test_a_record_in_anothers_place_is_not_taken_for_it() -> None:
+def test_a_record_under_another_key_is_rejected() -> None:
     """LMCache #4385: sessions that came back were given another request's state."""
     other = make_key(b"d" * 32, LAYOUT)
     with pytest.raises(CorruptRecordError, match="expected the record of"):
@@ -82,7 +82,7 @@ def test_keys_are_the_same_in_every_process() -> None:
     assert len(told.pop().strip()) == 2 * 32
 
 
-def test_a_place_fits_an_index_entry() -> None:
+def test_a_location_fits_an_index_entry() -> None:
     place = RecordLocation(folder=2**64 - 1, segment=7, offset=2**40, length=4 << 20)
     assert len(place.pack()) == 32
     assert RecordLocation.unpack(place.pack()) == place

@@ -1,4 +1,4 @@
-"""Who goes first: never above the budget, never a block without the one before it, and no scan takes what is in use."""
+"""The eviction policy: budget, parent invariant and scan resistance."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_it_does_what_the_rules_say_and_holds_its_promises(steps: list[tuple[str, str, int]]) -> None:
+def test_the_policy_matches_the_reference_and_keeps_its_invariants(steps: list[tuple[str, str, int]]) -> None:
     policy, obvious = EvictionPolicy(BUDGET), Obvious(BUDGET)
     for what, prompt, size in steps:
         keys = blocks(prompt)
@@ -140,7 +140,7 @@ def test_no_scan_flushes_what_was_used_again(hot: list[str], length: int) -> Non
     assert all(key in policy for prompt in hot for key in blocks(prompt))
 
 
-def test_what_is_asked_for_seldom_gets_its_place_with_the_second_time() -> None:
+def test_a_rare_block_is_protected_from_its_second_use() -> None:
     policy = EvictionPolicy(BUDGET)
     first, *scan = one_offs(30, 5)
     ask(policy, first)
@@ -173,7 +173,7 @@ def test_a_part_of_a_chain_holds_all_before_it() -> None:
 
 
 @pytest.mark.parametrize(("size", "parent"), [(BUDGET + 1, None), (1, b"unknown")])
-def test_who_has_no_place_harms_nobody(size: int, parent: bytes | None) -> None:
+def test_a_rejected_block_evicts_nothing(size: int, parent: bytes | None) -> None:
     policy = EvictionPolicy(BUDGET)
     ask(policy, blocks("aaaa"), 5)
     assert policy.admit(b"new", size, parent) == [b"new"]

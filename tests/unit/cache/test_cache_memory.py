@@ -1,4 +1,4 @@
-"""Records in memory: what was kept comes back whole, within the budget and everybody's quota."""
+"""The memory tier: integrity, budget and quotas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def content(key: bytes) -> bytes:
 
 @settings(deadline=None)
 @given(STEPS)
-def test_what_is_here_is_whole_and_within_bounds(steps: list[tuple[str, str, str]]) -> None:
+def test_stored_records_are_intact_and_within_limits(steps: list[tuple[str, str, str]]) -> None:
     memory = MemoryTier(BUDGET, quota=lambda owner: QUOTA if owner == "ann" else None)
     seen = set()
     for what, owner, prompt in steps:
@@ -58,7 +58,7 @@ def test_a_record_is_copied_unless_it_is_one_bytes() -> None:
     assert second is whole
 
 
-def test_it_counts_what_became_of_records_and_whose_they_are() -> None:
+def test_records_are_counted_by_outcome_and_owner() -> None:
     memory = MemoryTier(100, quota=lambda _: 50)
     assert [memory.keep(bytes([n]), (bytes(20),), None, owner="ann") for n in range(3)] == [True] * 3
     assert not memory.keep(b"child", (bytes(20),), b"unknown", owner="ann")
@@ -70,7 +70,7 @@ def test_it_counts_what_became_of_records_and_whose_they_are() -> None:
     assert {name: owner.bytes for name, owner in memory.owners.items()} == {"ann": 40, "bob": 20}
 
 
-def test_who_is_over_its_quota_makes_room_among_its_own_and_whoever_asked_is_told() -> None:
+def test_an_owner_over_quota_evicts_its_own_records_and_the_callback_runs() -> None:
     memory, gone = MemoryTier(100, quota=lambda owner: 40 if owner == "ann" else None), []
     memory.evicted = lambda key, record, parent: gone.append((key, len(record), parent))
     assert memory.keep(b"b1", (bytes(20),), None, owner="bob")

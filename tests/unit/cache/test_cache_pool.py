@@ -1,4 +1,4 @@
-"""Buffers are used again, and never while somebody looks into them."""
+"""Buffers are reused, but never while a view exists."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_a_buffer_is_used_again_once_its_last_view_is_gone() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(1, 4 * SIZE), st.integers(0, 9)), max_size=40))
-def test_nobody_writes_into_anothers_buffer(takes: list[tuple[int, int]]) -> None:
+def test_buffers_in_use_are_never_shared(takes: list[tuple[int, int]]) -> None:
     pool = BufferPool(4 * SIZE)
     held: dict[int, tuple[memoryview, bytes]] = {}
     for number, (size, place) in enumerate(takes):

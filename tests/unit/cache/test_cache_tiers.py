@@ -1,4 +1,4 @@
-"""Tiers as one: what is read where, what is written when, and when nothing is read at all."""
+"""The tiered cache: store selection, write policies and the choice to recompute."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def payloads(made: TieredCache, found: PrefixMatch) -> list[bytes]:
     return [bytes(state) async for some in made.read(found, "tenant") for state, *_ in some if state is not None]
 
 
-async def test_the_store_that_has_most_is_read_and_then_memory_has_it() -> None:
+async def test_the_longest_match_is_read_and_promoted_to_memory() -> None:
     few, many = Shelf(2), Shelf(5)
     async with tiers(few=few, many=many) as made:
         assert await read(made) == PAYLOADS[:5]
@@ -108,7 +108,7 @@ async def test_the_store_that_has_most_is_read_and_then_memory_has_it() -> None:
         assert made.memory.match_prefix(KEYS) == 5
 
 
-async def test_nothing_is_read_that_is_computed_sooner() -> None:
+async def test_blocks_that_are_faster_to_recompute_are_not_read() -> None:
     slow = Shelf(6)
     async with tiers(slow=slow) as made:
         made.tiers[0].speed.record_lookup(10.0)
@@ -116,7 +116,7 @@ async def test_nothing_is_read_that_is_computed_sooner() -> None:
         assert made.tiers[0].counts.declined == 6
 
 
-async def test_what_takes_longer_than_computing_is_given_up() -> None:
+async def test_a_fetch_slower_than_recomputing_is_abandoned() -> None:
     stuck = Shelf(6)
     stuck.takes_s = FOREVER_S
     async with tiers(stuck=stuck) as made:
@@ -136,7 +136,7 @@ async def test_a_store_that_turns_out_slow_costs_one_block_and_is_left_alone() -
     assert made.tiers[0].counts.declined == 5 + 6
 
 
-async def test_a_slow_store_is_measured_again_while_nobody_waits_and_used_once_it_is_fast() -> None:
+async def test_a_slow_store_is_probed_in_the_background_and_used_once_fast() -> None:
     clock = Clock()
     slow = Slow(clock, record_s=2.0)
     made = TieredCache(MemoryTier(1), {"slow": slow}, clock=clock)
@@ -202,7 +202,7 @@ async def test_a_store_is_not_taken_for_slow_because_a_record_was_cut_off() -> N
     assert made.tiers[0].speed.seconds(SIZE) > 0.001
 
 
-async def test_no_store_waits_for_another_and_nobody_for_any() -> None:
+async def test_writes_block_neither_other_stores_nor_callers() -> None:
     class Stuck(Shelf):
         async def keep(self, key: bytes, record: Record, parent: bytes | None) -> bool:
             await asyncio.sleep(FOREVER_S)
@@ -283,7 +283,7 @@ async def test_writing_back_waits_until_memory_has_no_room() -> None:
         assert await read(made) == PAYLOADS[:2], "its beginning is in memory, its end in the store"
 
 
-async def test_what_lies_beside_a_block_may_be_missing() -> None:
+async def test_companion_records_are_optional() -> None:
     shelf = Shelf(3)
     beside = make_key(KEYS[1], LAYOUT, "features")
     shelf.records[beside] = b"".join(seal(beside, [b"features"]))
@@ -298,7 +298,7 @@ async def test_what_lies_beside_a_block_may_be_missing() -> None:
             shelf.records.clear()
 
 
-async def test_it_tells_what_became_of_records_and_what_a_tenant_has_of_them() -> None:
+async def test_counters_and_tenant_usage_are_reported() -> None:
     async with tiers(shelf=Shelf(4)) as made:
         made.keep(ChainedKey(KEYS[5], None), RECORDS[5], "other")
         assert await read(made) == PAYLOADS[:4]
@@ -311,13 +311,13 @@ async def test_it_tells_what_became_of_records_and_what_a_tenant_has_of_them() -
         assert made.tenants() == {"other": (size, 0), "tenant": (4 * size, 5)}
 
 
-async def test_stores_are_asked_before_anybody_needs_them() -> None:
+async def test_stores_are_warmed_up_before_first_use() -> None:
     shelf = Shelf()
     async with tiers(shelf=shelf):
         await until(lambda: shelf.asked == 1, "a question")
 
 
-async def test_what_memory_lost_meanwhile_ends_what_is_read() -> None:
+async def test_a_block_evicted_after_lookup_ends_the_read() -> None:
     async with tiers() as made:
         for link, record in zip(LINKS, RECORDS, strict=True):
             made.keep(link, record, "tenant")

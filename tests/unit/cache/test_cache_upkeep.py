@@ -1,4 +1,4 @@
-"""Folders of segments, looked after by hand."""
+"""Maintenance of segment folders."""
 
 from __future__ import annotations
 

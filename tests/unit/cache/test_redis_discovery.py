@@ -1,4 +1,4 @@
-"""Whom a URL leads to: strangers, strict servers, old ones, servers set up badly; each is told with what to do."""
+"""Discovery against old, locked, misconfigured and non-Redis servers."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_a_wrong_url_is_logged_and_leaves_misses(url: str, caplog: pytest.
     await shards.close()
 
 
-def test_a_password_is_never_told() -> None:
+def test_a_password_is_never_shown() -> None:
     address = Address.parse("redis://me:secret@there:1/2")
     assert str(address) == "there:1"
     assert str(address.peer("", 7)) == "there:7"
@@ -60,7 +60,7 @@ def test_versions_that_are_too_old_are_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "settings", "told"),
+    ("change", "settings", "expected"),
     [
         ({}, {}, ""),
         ({"maxmemory": "0"}, {}, "set maxmemory"),
@@ -156,7 +156,7 @@ async def test_a_peer_that_is_not_redis_is_a_miss(tmp_path: Path, caplog: pytest
         assert "continuing without Redis" in caplog.text
 
 
-async def test_the_rest_of_a_late_answer_is_nobodys(tmp_path: Path) -> None:
+async def test_the_rest_of_a_late_reply_is_discarded(tmp_path: Path) -> None:
     """A connection on which half an answer came is closed: whoever asks next would get the other half."""
     async with answering(tmp_path / "s", b"$6\r\nabc") as url, reaching(url, budget_s=0.1) as shards:
         assert await bounded(RedisStore(shards).fetch([KEY])) == [None]
@@ -164,7 +164,7 @@ async def test_the_rest_of_a_late_answer_is_nobodys(tmp_path: Path) -> None:
         assert not any(shard._idle for shard in shards._shards.values())
 
 
-async def test_who_says_nothing_keeps_nobody_from_asking_others(tmp_path: Path) -> None:
+async def test_a_silent_server_does_not_block_discovery(tmp_path: Path) -> None:
     async with answering(tmp_path / "a", b"", always=True) as silent, answering(tmp_path / "b", b"") as other:
         addresses = [Address.parse(silent), Address.parse(other)]
         for seconds in longer_and_longer():

@@ -1,4 +1,4 @@
-"""The server a cluster starts for itself: the machine's or the wheel's, and never left behind."""
+"""The local Redis server starts, and never outlives its owner."""
 
 from __future__ import annotations
 

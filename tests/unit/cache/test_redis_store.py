@@ -1,4 +1,4 @@
-"""Redis as a tier, on a real server: it keeps what it's given, and whatever befalls it is a miss and nothing else."""
+"""The Redis tier on a real server: every failure is only a miss."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def test_it_does_what_a_dictionary_does() -> None:
         assert shards.counts.failed == shards.counts.refused == shards.counts.skipped == 0
 
 
-async def test_places_are_found_without_records_and_cost_little() -> None:
+async def test_locations_are_found_without_records_and_are_small() -> None:
     async with serving() as server, reaching(server.url) as shards:
         index = RedisIndex(shards)
         await index.note(PLACES)
@@ -111,7 +111,7 @@ async def test_a_prefix_of_512_blocks_is_looked_up_in_one_round_trip() -> None:
         assert shards.counts.round_trips == before + 2
 
 
-async def test_what_has_its_time_goes_by_itself() -> None:
+async def test_entries_expire_after_their_ttl() -> None:
     async with serving() as server, reaching(server.url) as shards:
         store = RedisStore(shards, ttl_s=0.001)
         assert await store.keep(KEYS[0], record(KEYS[0]), None)
@@ -122,7 +122,7 @@ async def test_what_has_its_time_goes_by_itself() -> None:
         await until(gone)
 
 
-async def test_damage_is_passed_on_for_whoever_unseals_it() -> None:
+async def test_corrupt_records_are_returned_and_fail_unsealing() -> None:
     async with serving() as server, reaching(server.url) as shards:
         store = RedisStore(shards)
         for key in KEYS[:2]:

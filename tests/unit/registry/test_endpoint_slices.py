@@ -1,4 +1,4 @@
-"""Workers found through Kubernetes, whatever becomes of its API server."""
+"""Worker discovery through Kubernetes, including API server failures."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def test_while_the_server_is_away_for_a_minute_the_last_list_stands(it: Wa
     await it.sees("verifier b:1")
 
 
-async def test_a_missing_role_is_told_once_and_mended_without_a_restart(
+async def test_a_missing_role_is_logged_once_and_needs_no_restart(
     it: Watching, caplog: pytest.LogCaptureFixture
 ) -> None:
     it.api.denied = {"endpointslices"}

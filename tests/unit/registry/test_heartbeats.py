@@ -29,7 +29,7 @@ async def lists(roster: HeartbeatRegistry, *members: Member) -> None:
     await until(listed, str(members))
 
 
-async def test_a_worker_says_that_it_is_there_that_it_drains_and_that_it_has_gone() -> None:
+async def test_heartbeats_report_joining_draining_and_exit() -> None:
     async with serving() as server, reaching(server.url) as shards, served(NgramDrafter()) as worker:
         config = DraftConfig(advertise_host="pod", registry=RedisRegistry(redis=server.url))
         roster = HeartbeatRegistry(shards, "default", OPEN)
@@ -42,7 +42,7 @@ async def test_a_worker_says_that_it_is_there_that_it_drains_and_that_it_has_gon
         await lists(roster)
 
 
-async def test_of_a_worker_that_died_nothing_is_left() -> None:
+async def test_a_dead_workers_entry_expires() -> None:
     async with serving() as server, reaching(server.url) as shards:
         roster = HeartbeatRegistry(shards, "a", OPEN)
         await roster.put(ONE, {}, ttl_s=0.01)
