@@ -17,10 +17,10 @@ pytestmark = pytest.mark.e2e
 
 OWNER = """
 import asyncio
-from paceline.redis_client.local_server import Server
+from paceline.redis_client.local_server import LocalRedisServer
 
 async def main():
-    server = await Server.start(max_bytes=1 << 24)
+    server = await LocalRedisServer.start(max_bytes=1 << 24)
     print(server.url, flush=True)
     await asyncio.sleep(1e6)
 
