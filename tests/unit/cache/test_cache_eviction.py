@@ -1,4 +1,4 @@
-"""Who goes first: never above the budget, never a block without the one before it, and no scan takes what is in use."""
+"""The eviction policy: budget, parent invariant and scan resistance."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.cache.eviction import REGULARS, REMEMBERED, EvictionPolicy
+from paceline.cache.eviction import GHOST_BUDGET_FACTOR, PROTECTED_FRACTION, EvictionPolicy
 
 BUDGET = 20
 PROMPTS = st.lists(st.sampled_from("ab"), min_size=1, max_size=6).map("".join)
@@ -82,7 +82,7 @@ class Obvious:
         line.insert(index, key)
 
     def limit(self) -> None:
-        while sum(self.sizes[key] for key in self.regulars) > REGULARS * self.budget:
+        while sum(self.sizes[key] for key in self.regulars) > PROTECTED_FRACTION * self.budget:
             self.place(self.regulars[-1], self.newcomers, 0)
 
     def let_go(self, key: bytes) -> None:
@@ -93,7 +93,7 @@ class Obvious:
 
     def remember(self, key: bytes, size: int) -> None:
         self.gone.append((key, size))
-        while sum(size for _, size in self.gone) > REMEMBERED * self.budget:
+        while sum(size for _, size in self.gone) > GHOST_BUDGET_FACTOR * self.budget:
             del self.gone[0]
 
 
@@ -108,7 +108,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_it_does_what_the_rules_say_and_holds_its_promises(steps: list[tuple[str, str, int]]) -> None:
+def test_the_policy_matches_the_reference_and_keeps_its_invariants(steps: list[tuple[str, str, int]]) -> None:
     policy, obvious = EvictionPolicy(BUDGET), Obvious(BUDGET)
     for what, prompt, size in steps:
         keys = blocks(prompt)
@@ -135,12 +135,12 @@ def test_no_scan_flushes_what_was_used_again(hot: list[str], length: int) -> Non
     policy = EvictionPolicy(BUDGET * 2)
     for prompt in (*hot, *hot):
         ask(policy, blocks(prompt))
-    for keys in one_offs(2 * REMEMBERED * BUDGET // length, length):
+    for keys in one_offs(2 * GHOST_BUDGET_FACTOR * BUDGET // length, length):
         ask(policy, keys)
     assert all(key in policy for prompt in hot for key in blocks(prompt))
 
 
-def test_what_is_asked_for_seldom_gets_its_place_with_the_second_time() -> None:
+def test_a_rare_block_is_protected_from_its_second_use() -> None:
     policy = EvictionPolicy(BUDGET)
     first, *scan = one_offs(30, 5)
     ask(policy, first)
@@ -173,7 +173,7 @@ def test_a_part_of_a_chain_holds_all_before_it() -> None:
 
 
 @pytest.mark.parametrize(("size", "parent"), [(BUDGET + 1, None), (1, b"unknown")])
-def test_who_has_no_place_harms_nobody(size: int, parent: bytes | None) -> None:
+def test_a_rejected_block_evicts_nothing(size: int, parent: bytes | None) -> None:
     policy = EvictionPolicy(BUDGET)
     ask(policy, blocks("aaaa"), 5)
     assert policy.admit(b"new", size, parent) == [b"new"]

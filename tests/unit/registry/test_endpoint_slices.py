@@ -1,4 +1,4 @@
-"""Workers found through Kubernetes, whatever becomes of its API server."""
+"""Worker discovery through Kubernetes, including API server failures."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def test_while_the_server_is_away_for_a_minute_the_last_list_stands(it: Wa
     await it.sees("verifier b:1")
 
 
-async def test_a_missing_role_is_told_once_and_mended_without_a_restart(
+async def test_a_missing_role_is_logged_once_and_needs_no_restart(
     it: Watching, caplog: pytest.LogCaptureFixture
 ) -> None:
     it.api.denied = {"endpointslices"}
@@ -129,4 +129,4 @@ async def test_old_pods_that_are_available_are_no_complete_rollout(it: Watching,
 async def test_a_rollout_that_never_ends_keeps_no_router_away(it: Watching, capsys: pytest.CaptureFixture[str]) -> None:
     it.api.put("deployments", deployment(2, 3, 1))
     await rollout.wait("a=b", 0.05)
-    assert "not complete after 0.05 s; going on" in capsys.readouterr().err
+    assert "not complete after 0.05 s; continuing" in capsys.readouterr().err
