@@ -1,1 +1,1 @@
-"""The nouns that services share, their errors, and the one mapping to protobuf (``wire``). Pure but for the latter."""
+"""Types and errors shared by all services. Only ``wire``, their protobuf mapping, depends on protobuf."""

@@ -1,15 +1,15 @@
 """The errors of Paceline.
 
 PacelineError
-├── InvalidRequest      a field is wrong: names it, what was expected, what came, what to do
-│   └── Unsupported     a field is right but not offered yet: refused by name, never ignored
-├── Unauthenticated     no API key, or one nobody knows
+├── InvalidRequest      an invalid field: gives its name, the expected and actual values, and a hint
+│   └── Unsupported     a valid field that is not implemented: rejected by name, never ignored
+├── Unauthenticated     a missing or unknown API key
 ├── NotFound            no such model, session or request
 ├── StaleLease          the session is held under a newer lease epoch
-├── Overloaded          a bounded queue is full: says when to come back
+├── Overloaded          a bounded queue is full: carries a retry delay
 ├── DeadlineExceeded    the caller's deadline passed
-└── Unavailable         nobody can serve this now; retrying may help
-    └── Leaving         this process is about to end: others can go on at once
+└── Unavailable         no worker can serve this now; retrying may help
+    └── Leaving         this process is shutting down: retry elsewhere immediately
 
 Anything else is a bug. ``paceline.runtime.status`` maps each to one gRPC code and one HTTP status.
 """
@@ -25,18 +25,18 @@ QUOTED_ITEMS = 8
 
 class _Quote(reprlib.Repr):
     def repr_int(self, x: int, level: int) -> str:
-        """Python itself refuses to write the longest out."""
+        """Summarise huge integers, which Python refuses to convert to text."""
         return super().repr_int(x, level) if x.bit_length() <= QUOTED_CHARS else f"an int of {x.bit_length()} bits"
 
 
 _QUOTE = _Quote()
-_QUOTE.maxlevel = 1  # what is inside of what is inside reads "[...]"
+_QUOTE.maxlevel = 1  # nested containers print as "[...]"
 _QUOTE.maxstring = _QUOTE.maxother = QUOTED_CHARS
 _QUOTE.maxlist = _QUOTE.maxtuple = _QUOTE.maxdict = _QUOTE.maxset = _QUOTE.maxfrozenset = QUOTED_ITEMS
 
 
 def quoted(value: object) -> str:
-    """A value as errors quote it: as it is if it's short, for what callers send is not sent back by the megabyte."""
+    """Format a value for an error message, abbreviated so that large inputs are not echoed back."""
     if isinstance(value, Collection) and not isinstance(value, str | bytes) and len(value) > QUOTED_ITEMS:
         return f"a {type(value).__name__} of {len(value)}"
     return _QUOTE.repr(value)
@@ -91,23 +91,23 @@ class Overloaded(PacelineError):
 
 
 class DeadlineExceeded(PacelineError):
-    """The caller's deadline passed before the answer was complete."""
+    """The caller's deadline passed before the response was complete."""
 
 
 class Unavailable(PacelineError):
-    """Nobody can serve the request now."""
+    """No worker can serve the request now."""
 
     retry_after_s = 0.5
 
 
 class Leaving(Unavailable):
-    """This process is about to end; others can go on with the request at once."""
+    """This process is shutting down; the request can be retried elsewhere immediately."""
 
     retry_after_s = 0.0
 
 
-def failed_alone(output_len: int, workers: int) -> InvalidRequest:
-    """The error for a request whose steps fail where those of others don't."""
+def isolated_failure_error(output_len: int, workers: int) -> InvalidRequest:
+    """Build the error for a request whose steps fail even when it runs alone."""
     return InvalidRequest(
         "request",
         expected="one the model can go on with",
@@ -117,7 +117,7 @@ def failed_alone(output_len: int, workers: int) -> InvalidRequest:
 
 
 def dead_end(output_len: int) -> InvalidRequest:
-    """The error for options that leave no token to go on with."""
+    """Build the error for sampling options that mask out every token."""
     return InvalidRequest(
         "sampling",
         expected="options that leave a token to go on with",

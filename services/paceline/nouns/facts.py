@@ -1,6 +1,6 @@
-"""What is told of answers, rounds, drafters' runs and steps to whoever wants to know: spans, metrics, audits.
+"""Records of requests, rounds, drafter runs and steps, from which spans, metrics and audit entries are built.
 
-An observer is a function of a fact. It is called on an event loop, between rounds: it must neither block nor raise.
+Observers receive them on the event loop between rounds, so they must neither block nor raise.
 """
 
 from __future__ import annotations
@@ -9,39 +9,39 @@ from dataclasses import dataclass, field
 
 from paceline.nouns.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
 from paceline.nouns.messages import NO_TRACE, StepReport, Trace
-from paceline.nouns.often import noun
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.requests import NO_WAITS, Committed, Completed, Request, ToolCall, Waits
+from paceline.nouns.static_frozen import static_frozen_dataclass
 
 
 @dataclass(slots=True)
-class AnswerFact:
-    """One request: filled in as it gets on, told once it is over."""
+class RequestFact:
+    """One request, filled in as it progresses and reported when it ends."""
 
-    model: str = ""  # empty until one was found for it
-    admitted_s: float | None = None  # how long it waited for its place; None if it never had one
+    model: str = ""  # empty until the model is resolved
+    admitted_s: float | None = None  # time queued for admission; None if never admitted
     prompt_tokens: int = 0
     lasted_s: float = 0.0
     outcome: Completed | BaseException | None = None
     request: Request = field(default_factory=Request)
-    trace: Trace = NO_TRACE  # of its span
+    trace: Trace = NO_TRACE  # the request's span
     # Once it has a session:
     session_id: str = ""
     prompt: tuple[int, ...] = ()
     sampling: SamplingParams | None = None
     calls: tuple[ToolCall, ...] = ()
-    drifted: bool = False  # it had drafts of a drafter that a guardrail had fired on
+    drifted: bool = False  # used a drafter on which a guardrail had fired
 
     @property
     def failed(self) -> bool:
-        """Whether it ended with an error other than a refusal, or than having to go on elsewhere."""
-        theirs = InvalidRequest | NotFound | Overloaded | StaleLease | Leaving
-        return isinstance(self.outcome, Exception) and not isinstance(self.outcome, theirs)
+        """Whether it ended in a server-side failure, as opposed to a rejection or a handover."""
+        not_failures = InvalidRequest | NotFound | Overloaded | StaleLease | Leaving
+        return isinstance(self.outcome, Exception) and not isinstance(self.outcome, not_failures)
 
 
 @dataclass(frozen=True, slots=True)
 class Pairing:
-    """Who a round was with, when it began."""
+    """The verifier and drafter assigned to a round when it began."""
 
     model: str = ""
     fingerprint: str = ""
@@ -56,12 +56,12 @@ class Pairing:
 UNPAIRED = Pairing()
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class RoundFact:
     """One round of a session, once it is over."""
 
     session_id: str
-    trace: Trace  # of the round's own span, to which the workers' belong
+    trace: Trace  # the round's span, parent of the workers' spans
     round_id: int
     committed: Committed | None  # None: it had no verdict
     lasted_s: float = 0.0
@@ -69,8 +69,8 @@ class RoundFact:
     waits: Waits = NO_WAITS
     draft_worker: str = ""
     verifier: str = ""
-    chosen_for: int = 0  # tokens of the session that it had probably computed; 0: it was the least busy
-    since_s: float = 0.0  # since the round before it was committed or, for an answer's first one, the request arrived
+    chosen_for: int = 0  # tokens the verifier was expected to have cached; 0 if chosen as least loaded
+    since_s: float = 0.0  # since the previous commit or, in the first round, since the request arrived
     pairing: Pairing = UNPAIRED
 
 
@@ -78,10 +78,10 @@ class RoundFact:
 class DraftPart:
     """One session's part in a drafter's run."""
 
-    trace: Trace  # of the round
+    trace: Trace  # the round's span
     session_id: str
     round_id: int
-    asked: int  # K
+    asked: int  # draft tokens requested (K)
     drafted: int
 
 
@@ -99,9 +99,9 @@ class DraftRun:
 
 @dataclass(frozen=True, slots=True)
 class StepPart:
-    """One round's part in one step. A round that is catching up rides in several steps; the last one has ``tokens``."""
+    """One round's share of a step. A round that needs prefill spans several steps; only the last has ``tokens``."""
 
-    trace: Trace  # of the round
+    trace: Trace  # the round's span
     session_id: str
     request_id: str
     tenant: str
@@ -110,7 +110,7 @@ class StepPart:
     verify_len: int = 0
     accepted: int = 0
     tokens: tuple[int, ...] = ()  # committed
-    reused: int = 0  # tokens of the session that were in the KV state when it was opened
+    reused: int = 0  # tokens already in the KV cache when the session was opened
 
 
 @dataclass(frozen=True, slots=True)

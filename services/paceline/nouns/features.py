@@ -1,8 +1,8 @@
-"""The nouns of the feature stream, verifier ──FeatureChunk──▶ draft worker ──FeatureWant──▶ verifier.
+"""Types of the feature stream: verifier ──FeatureChunk──▶ draft worker ──FeatureWant──▶ verifier.
 
-A session's context features are sent in order of position. Where to begin, and where to go on after anything was lost,
-the draft worker says: a verifier that doesn't know makes an offer, a chunk without rows. Lost and late features cost
-drafts, never a token.
+A session's context features are sent in position order. The draft worker chooses where to start, and where to resume
+after a loss. A verifier that does not know the position sends an offer: a chunk with no rows. Lost or late features
+reduce drafting but never change the output.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Feed:
-    """Where a session's features go: its lease on a draft worker, and what that worker's drafter reads."""
+    """The destination of a session's features: its draft worker lease and the projector that the drafter needs."""
 
     address: str
     incarnation: str
@@ -31,7 +31,7 @@ class FeatureChunk:
     position: int = 0
     count: int = 0  # 0 is an offer
     data: bytes = b""  # rows back to back, little-endian
-    dtype: str = ""  # of a number
+    dtype: str = ""  # element type
 
     def __post_init__(self) -> None:
         assert bool(self.count) == bool(self.data), (self.count, len(self.data))
@@ -44,7 +44,7 @@ class FeatureChunk:
 
 @dataclass(frozen=True, slots=True)
 class FeatureWant:
-    """Go on with a session at this position; or don't, if it is refused."""
+    """Asks the verifier to continue a session's features from ``position``, or to stop if ``refused``."""
 
     session_id: str
     lease_epoch: int

@@ -1,4 +1,4 @@
-"""The nouns of a round. ``paceline.nouns.wire`` translates them to and from protobuf.
+"""The messages of a round. ``paceline.nouns.wire`` translates them to and from protobuf.
 
 A round is draft → verify → commit for one session:
 
@@ -16,11 +16,11 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from paceline.nouns.features import Feed
-from paceline.nouns.often import noun
 from paceline.nouns.params import SamplingParams
+from paceline.nouns.static_frozen import static_frozen_dataclass
 
 PROTOCOL_VERSION = "1"
-SAMPLER_VERSION = "3"  # here rather than beside the sampler: who negotiates it needn't load torch
+SAMPLER_VERSION = "3"  # defined here so that negotiating it does not import torch
 MAX_SUPPORT = 64  # tokens of a draft distribution
 DIGEST_BYTES = 8
 
@@ -49,8 +49,8 @@ class ResyncReason(IntEnum):
     OTHER_INCARNATION = 3
     PREFIX_MISMATCH = 4
     OLD_ROUND = 5
-    DEAD_END = 6  # the options leave no token to go on with, on any worker
-    FAILED = 7  # the session's own step failed there, by itself
+    DEAD_END = 6  # the sampling options allow no next token, on any worker
+    FAILED = 7  # the session's step failed even when run alone
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +65,10 @@ NO_TRACE = Trace()
 
 
 class PrefixDigest:
-    """By which two processes notice that they disagree about a session: BLAKE2b-64 over its tokens as little-endian
-    uint32, extended as tokens are committed.
+    """An incremental digest with which two processes detect that their copies of a session differ.
 
-    Extending is O(new tokens); the value does not depend on how the tokens were cut into calls.
+    It is BLAKE2b-64 over the tokens as little-endian uint32. Extending is O(new tokens), and the value does not depend
+    on how the tokens were split across calls.
     """
 
     __slots__ = ("_hash", "_value")
@@ -94,7 +94,7 @@ class PrefixDigest:
         return self._value
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class Fence:
     """Identifies one round of one session and fences it against the past."""
 
@@ -121,12 +121,12 @@ class Resync:
 
     reason: ResyncReason
     known_len: int = 0
-    cause: Exception | None = field(default=None, compare=False)  # for the worker's log; it doesn't travel
+    cause: Exception | None = field(default=None, compare=False)  # for the worker's log; not serialised
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class Timing:
-    """Where a worker's time went on one answer, in microseconds."""
+    """A worker's time on one task, in microseconds."""
 
     queue_us: int = 0
     step_us: int = 0
@@ -135,7 +135,7 @@ class Timing:
 
 @dataclass(frozen=True, slots=True)
 class SessionOpen:
-    """A session as a worker needs it to take it over at any point of its life."""
+    """The state that a worker needs to take over a session at any point."""
 
     session_id: str
     lease_epoch: int
@@ -153,7 +153,7 @@ class SessionOpen:
     tokenizer_fingerprint: str = ""  # of the target: what token ids mean
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class DraftTask:
     """Asks a draft worker for at most ``max_draft_tokens`` tokens after ``fence.base_len``."""
 
@@ -161,18 +161,18 @@ class DraftTask:
     appended: tuple[int, ...]  # committed tokens from append_from up to base_len
     append_from: int
     max_draft_tokens: int
-    deadline_us: int = 0  # of no use after this long from arrival; 0 = no limit
-    token_us: int = 0  # time in which a token is committed; 0 = not known
-    row_us: int = 0  # what each token that is verified adds to a step
+    deadline_us: int = 0  # time budget from arrival; 0 = no limit
+    token_us: int = 0  # time per committed token; 0 = unknown
+    row_us: int = 0  # step time added by each verified token
     trace: Trace = NO_TRACE
     rows_us: tuple[int, ...] = ()  # row_us for each successive draft token; the last one repeats
 
 
 @dataclass(frozen=True, slots=True)
 class SparseDistribution:
-    """What a draft token was drawn from: probabilities (float32 values) of distinct tokens.
+    """The distribution that a draft token was sampled from: float32 probabilities of distinct tokens.
 
-    It is the serialised form that is drawn from, so its sum is 1 by definition, whatever rounding made of it.
+    Sampling uses this serialised form, so it counts as normalised regardless of rounding.
     """
 
     ids: tuple[int, ...]
@@ -194,7 +194,7 @@ class TokenLogprobs:
     """The target's log probabilities at one position, before temperature and every option."""
 
     logprob: float  # of the token itself
-    rank: int  # its place in the order of likelihood; 1 is the likeliest
+    rank: int  # 1 is the most likely token
     top_ids: tuple[int, ...] = ()  # likeliest first
     top_logprobs: tuple[float, ...] = ()
 
@@ -202,7 +202,7 @@ class TokenLogprobs:
         assert len(self.top_ids) == len(self.top_logprobs), self
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class Proposal:
     """Draft tokens for the positions after the fence's base_len."""
 
@@ -218,41 +218,43 @@ class Proposal:
 
     def prefix(self, length: int) -> Proposal:
         """The proposal cut to its first tokens."""
-        tokens, confidence, distributions = self.tokens[:length], self.confidence[:length], self.distributions[:length]
+        tokens = self.tokens[:length]
+        confidence = self.confidence[:length]
+        distributions = self.distributions[:length]
         return Proposal(tokens, self.drafter, self.proposer_model_id, confidence, distributions)
 
 
 EMPTY_PROPOSAL = Proposal(())
 
-GRAMMAR = "grammar"  # drafts what a grammar forces; it goes by this name as a proposer, too
+GRAMMAR = "grammar"  # drafter and proposer name for tokens that a grammar forces
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class DraftResult:
-    """A draft worker's answer to one task."""
+    """A draft worker's response to one task."""
 
     fence: Fence
     outcome: Proposal | Resync
     timing: Timing = Timing()
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class VerifyTask:
     """Asks a target to verify a proposal (possibly empty) and commit at least one token."""
 
     fence: Fence
     proposal: Proposal = EMPTY_PROPOSAL
     trace: Trace = NO_TRACE
-    feed: Feed | None = None  # where the session's context features go, if somebody needs them
-    features_later: bool = False  # no draft is asked for after this round: until one is, they can wait
+    feed: Feed | None = None  # destination of the context features, if the drafter needs them
+    features_later: bool = False  # no draft request follows this round, so features can be deferred
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class Verdict:
     """What one round committed.
 
     Invariant: sources reads ACCEPTED* then at most one of CORRECTED | BONUS | TARGET_ONLY, which is missing only
-    when a stop or the length limit ended the answer inside the accepted run, or the options leave no token after it.
+    when a stop or the length limit ended the output inside the accepted run, or the options leave no token after it.
     """
 
     tokens: tuple[int, ...]
@@ -265,8 +267,8 @@ class Verdict:
     logprobs: tuple[TokenLogprobs, ...] = ()  # one for each committed token, if asked for
     prompt_logprobs: tuple[TokenLogprobs, ...] = ()  # of the prompt from its second token on, with the first output
     lossy: bool = False  # relaxed acceptance committed a draft token that is not the target's own sample
-    drafter: str = ""  # who drafted what was verified, if the verifier did it itself; empty: the proposal tells
-    cached: int = 0  # tokens of the prompt that had been computed before, with the first output
+    drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
+    cached: int = 0  # prompt tokens served from the prefix cache; set with the first output
 
     def __post_init__(self) -> None:
         assert len(self.tokens) == len(self.sources), (self.tokens, self.sources)
@@ -275,18 +277,18 @@ class Verdict:
         assert self.sources[:-1].count(TokenSource.ACCEPTED) == len(self.sources[:-1]), self.sources
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class VerifyResult:
-    """A target's answer to one task."""
+    """A verifier's response to one task."""
 
     fence: Fence
     outcome: Verdict | Resync
     timing: Timing = Timing()
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class StepReport:
-    """The step a batch of answers rode in."""
+    """The step that produced a batch of results."""
 
     step_id: int = 0
     sessions: int = 0
@@ -294,12 +296,12 @@ class StepReport:
     duration_us: int = 0
     waiting: int = 0  # sessions that wait for KV space
     preemptions: int = 0  # since the verifier started
-    recomputed_tokens: int = 0  # for them, likewise
+    recomputed_tokens: int = 0  # due to preemption, since the verifier started
 
 
 @dataclass(slots=True)
 class RoundStats:
-    """Totals over one answer, in the words of DESIGN.md section 2. Only rounds whose verdict arrived count."""
+    """Totals of one request, in the words of DESIGN.md section 2. Only rounds whose verdict arrived count."""
 
     rounds: int = 0
     drafted: int = 0
@@ -308,8 +310,8 @@ class RoundStats:
     per_round_accepted: list[int] = field(default_factory=list)  # parallel to per_round_verified
     by_source: dict[TokenSource, int] = field(default_factory=lambda: dict.fromkeys(TokenSource, 0))
     speculative_commits: int = 0  # tokens committed by rounds with verify length >= 1
-    lossy: bool = False  # some round was, see Verdict
-    cached: int = 0  # tokens of the prompt that had been computed before
+    lossy: bool = False  # true if any verdict was lossy
+    cached: int = 0  # prompt tokens served from the prefix cache
 
     def add(self, verdict: Verdict, drafted: int, missed: bool) -> None:
         """Count one round: ``drafted`` tokens were proposed, or the draft was asked for and ``missed``."""

@@ -1,4 +1,4 @@
-"""Protobuf ↔ nouns. The only place that knows both.
+"""Conversions between protobuf messages and the shared types.
 
 ``from_*`` functions raise InvalidRequest naming the field when a message breaks a noun's invariant. What travels in
 every round is translated in few steps: a message is written ``into`` its place in a batch, field by field, since
@@ -51,7 +51,7 @@ EnumT = TypeVar("EnumT", bound=IntEnum)
 SUM_TOLERANCE = 1e-3
 _SOURCES = {int(source): source for source in TokenSource}
 
-# Options that are one optional value on the wire and here.
+# Sampling options that are a single optional value in both forms.
 SAMPLING_FIELDS = (
     "temperature",
     "top_k",
@@ -69,7 +69,7 @@ SAMPLING_FIELDS = (
     "relaxed_acceptance",
 )
 
-# Of a verdict, what is one plain value on the wire and here. Python finds interned names without comparing them.
+# Verdict fields that are plain values in both forms. The names are interned for faster lookup.
 _VERDICT_FIELDS = tuple(
     sys.intern(field.name)
     for field in verifier.Verdict.DESCRIPTOR.fields
@@ -78,7 +78,7 @@ _VERDICT_FIELDS = tuple(
 
 
 def member(kind: type[EnumT], value: int, field: str) -> EnumT:
-    """The member of an enumeration a field stands for. Raises InvalidRequest."""
+    """Convert a field's value to an enum member. Raises InvalidRequest."""
     try:
         return kind(value)
     except ValueError as error:
@@ -86,9 +86,9 @@ def member(kind: type[EnumT], value: int, field: str) -> EnumT:
         raise InvalidRequest(field, expected=expected, got=value) from error
 
 
-def require(holds: bool, field: str, expected: str, got: object) -> None:
-    """Raises InvalidRequest unless it holds."""
-    if not holds:
+def require(condition: bool, field: str, expected: str, got: object) -> None:
+    """Raise InvalidRequest unless the condition holds."""
+    if not condition:
         raise InvalidRequest(field, expected=expected, got=got)
 
 
@@ -105,7 +105,7 @@ def to_sampling(params: SamplingParams) -> common.SamplingOptions:
 
 
 def from_sampling(message: common.SamplingOptions) -> SamplingParams:
-    """Fields that are unset keep SamplingParams' defaults; resolving them otherwise is the caller's business."""
+    """Convert sampling options. Unset fields keep the SamplingParams defaults."""
     given = {name: getattr(message, name) for name in SAMPLING_FIELDS if message.HasField(name)}
     mode = message.verification_mode
     return SamplingParams(
@@ -120,7 +120,7 @@ def from_sampling(message: common.SamplingOptions) -> SamplingParams:
 
 
 def biases_of(biases: Mapping[int, float]) -> tuple[tuple[int, float], ...]:
-    """In the order of token ids: protobuf's maps have none."""
+    """Sort logit biases by token id, because protobuf maps are unordered."""
     return tuple(sorted(biases.items()))
 
 
@@ -140,7 +140,7 @@ def to_distributions(distributions: Sequence[SparseDistribution]) -> list[common
 def from_distributions(
     messages: Sequence[common.SparseDistribution], tokens: Sequence[int]
 ) -> tuple[SparseDistribution, ...]:
-    """One for each token, or none at all."""
+    """Convert draft distributions, of which there must be one per token or none."""
     if not messages:
         return ()
     require(len(messages) == len(tokens), "distributions", f"{len(tokens)}, one per token, or none", len(messages))
@@ -148,7 +148,8 @@ def from_distributions(
 
 
 def _distribution(message: common.SparseDistribution, token: int) -> SparseDistribution:
-    ids, probabilities = tuple(message.ids), tuple(message.probabilities)
+    ids = tuple(message.ids)
+    probabilities = tuple(message.probabilities)
     count = len(ids)
     require(0 < count <= MAX_SUPPORT, "distributions.ids", f"1 to {MAX_SUPPORT} tokens", count)
     require(len(set(ids)) == count, "distributions.ids", "each token once", ids)
@@ -202,7 +203,8 @@ def to_fence(fence: Fence, into: common.Fence | None = None) -> common.Fence:
 
 
 def from_fence(message: common.Fence) -> Fence:
-    session_id, digest = message.session_id, message.prefix_digest
+    session_id = message.session_id
+    digest = message.prefix_digest
     if not session_id:
         raise InvalidRequest("fence.session_id", expected="a session id", got="")
     if len(digest) != DIGEST_BYTES:
@@ -309,7 +311,8 @@ def from_draft_task(message: draft.DraftTask) -> DraftTask:
 
 
 def to_draft_result(result: DraftResult) -> draft.DraftResult:
-    message, outcome = draft.DraftResult(), result.outcome
+    message = draft.DraftResult()
+    outcome = result.outcome
     to_fence(result.fence, message.fence)
     to_timing(result.timing, message.timing)
     if isinstance(outcome, Resync):
@@ -333,7 +336,8 @@ def from_draft_result(message: draft.DraftResult) -> DraftResult:
 
 
 def _proposal(message: draft.DraftProposal) -> Proposal:
-    tokens, confidence = tuple(message.tokens[:]), tuple(message.confidence[:])
+    tokens = tuple(message.tokens[:])
+    confidence = tuple(message.confidence[:])
     if confidence and len(confidence) != len(tokens):
         expected = f"{len(tokens)} values, one per token, or none"
         raise InvalidRequest("proposal.confidence", expected=expected, got=len(confidence))
@@ -352,7 +356,8 @@ def to_verify_batch(router_id: str, tasks: Iterable[VerifyTask]) -> verifier.Ver
 
 
 def to_verify_task(task: VerifyTask, into: verifier.VerifyTask | None = None) -> verifier.VerifyTask:
-    message, proposal = into or verifier.VerifyTask(), task.proposal
+    message = into or verifier.VerifyTask()
+    proposal = task.proposal
     to_fence(task.fence, message.fence)
     message.draft_tokens.extend(proposal.tokens)
     message.drafter = proposal.drafter
@@ -397,7 +402,8 @@ def from_finish(message: common.Finish) -> Finish:
 
 
 def to_verify_result(result: VerifyResult) -> verifier.VerifyResult:
-    message, outcome = verifier.VerifyResult(), result.outcome
+    message = verifier.VerifyResult()
+    outcome = result.outcome
     to_fence(result.fence, message.fence)
     to_timing(result.timing, message.timing)
     if isinstance(outcome, Resync):
@@ -424,8 +430,12 @@ def from_verify_result(message: verifier.VerifyResult) -> VerifyResult:
 
 
 def _verdict(message: verifier.Verdict) -> Verdict:
-    tokens, sources = tuple(message.tokens[:]), tuple(map(_SOURCES.get, message.sources[:]))
-    count, most, accepted, logprobs = len(tokens), message.verify_len, message.accepted, message.logprobs
+    tokens = tuple(message.tokens[:])
+    sources = tuple(map(_SOURCES.get, message.sources[:]))
+    count = len(tokens)
+    most = message.verify_len
+    accepted = message.accepted
+    logprobs = message.logprobs
     if (
         None in sources
         or len(sources) != count
@@ -433,10 +443,10 @@ def _verdict(message: verifier.Verdict) -> Verdict:
         or accepted > most
         or len(logprobs) not in (0, count)
     ):
-        raise _broken(message)
+        raise _verdict_error(message)
     return Verdict(
         tokens=tokens,
-        sources=sources,  # type: ignore[arg-type]  # None was looked for
+        sources=sources,  # type: ignore[arg-type]  # None was excluded above
         finish=from_finish(message.finish) if message.HasField("finish") else None,
         logprobs=from_logprobs(logprobs),
         prompt_logprobs=from_logprobs(message.prompt_logprobs),
@@ -444,9 +454,10 @@ def _verdict(message: verifier.Verdict) -> Verdict:
     )
 
 
-def _broken(message: verifier.Verdict) -> InvalidRequest:
-    """What is wrong with a verdict that is none."""
-    count, sources = len(message.tokens), list(message.sources)
+def _verdict_error(message: verifier.Verdict) -> InvalidRequest:
+    """Build the error that describes a malformed verdict."""
+    count = len(message.tokens)
+    sources = list(message.sources)
     if len(sources) != count:
         return InvalidRequest("verdict.sources", expected=f"{count}, one per token", got=len(sources))
     if message.accepted > message.verify_len:

@@ -1,4 +1,4 @@
-"""What workers say of themselves, and which side of a session they are on."""
+"""Worker roles, and the capabilities that workers report."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ AUTO = "auto"  # the drafter that combines lookups and a model
 
 
 class Side(Enum):
-    """Which worker of a session is meant."""
+    """A worker's role in a session."""
 
     VERIFIER = "verifier"
     DRAFT = "draft"
@@ -28,7 +28,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class VerifierInfo:
-    """What a verifier said of itself."""
+    """A verifier's self-description."""
 
     incarnation: str
     model_id: str
@@ -38,23 +38,23 @@ class VerifierInfo:
     context_length: int
     tokenizer_fingerprint: str
     eos_token_ids: tuple[int, ...] = ()
-    max_sessions: int = 0  # 0 = not said
+    max_sessions: int = 0  # 0 if not reported
     max_draft_tokens: int = 0
-    kv_tokens: int = 0  # KV positions it has
+    kv_tokens: int = 0  # KV cache capacity
     sampler_version: str = ""
     cost_curve: tuple[tuple[int, float], ...] = ()  # (rows, seconds)
-    projectors: tuple[str, ...] = ()  # whose context features it keeps
+    projectors: tuple[str, ...] = ()  # projectors for which it keeps context features
     codec_fingerprint: str = ""  # of its tokenizer and chat template; empty if it offers none
     vocabulary: VocabularyDigest | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class CacheTier:
-    """A place beyond the engine in which a verifier keeps computed prefixes."""
+    """A prefix cache tier outside the engine."""
 
     name: str  # memory, redis or folder
-    place: str = ""  # where that is, without passwords
-    trouble: str = ""  # why it isn't used just now, for people; empty if it is
+    place: str = ""  # location, without passwords
+    trouble: str = ""  # human-readable reason why the tier is unavailable; empty if healthy
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ class DrafterInfo:
     name: str
     tokenizer_fingerprint: str = ""
     needs_features: bool = False
-    projector: str = ""  # that its features must come from
+    projector: str = ""  # the projector that its features must come from
     model_id: str = ""
     fingerprint: str = ""  # of its weights; lookups have none
     vocabulary: VocabularyDigest | None = None
@@ -78,7 +78,7 @@ class DrafterInfo:
         return self.vocabulary.mismatch(verifier.vocabulary)
 
     def fits(self, verifier: VerifierInfo) -> bool:
-        """Whether the target has all it needs."""
+        """Whether the target has a compatible tokenizer and provides the features that this drafter needs."""
         has_features = not self.needs_features or self.projector in verifier.projectors
         return has_features and not self.tokenizer_mismatch(verifier)
 
@@ -94,7 +94,7 @@ class UnusedDrafter:
 
 @dataclass(frozen=True, slots=True)
 class DraftInfo:
-    """What a draft worker said of itself."""
+    """A draft worker's self-description."""
 
     incarnation: str
     drafters: tuple[DrafterInfo, ...]
@@ -113,18 +113,24 @@ class DraftInfo:
         if self._sampler_differs(verifier):
             return None
         name = wanted or self.default_drafter
-        named = next((each for each in self.drafters if each.name == name), None)
+        named = next((drafter for drafter in self.drafters if drafter.name == name), None)
         if named is None or named.fits(verifier):
             return named
         if name == AUTO and self.fallback_drafter:
             return DrafterInfo(self.fallback_drafter, model_id="ngram")
         if name != AUTO and named.tokenizer_mismatch(verifier):
             return None
-        return next((each for each in self.drafters if not each.needs_features and each.fits(verifier)), None)
+        return next(
+            (drafter for drafter in self.drafters if not drafter.needs_features and drafter.fits(verifier)), None
+        )
 
     def unused(self, default: str, verifier: VerifierInfo) -> list[UnusedDrafter]:
         """The drafters that a target does not get by default; ``default`` is the router's, if it has one."""
-        reasons = {each.name: self._why_unused(each, default, verifier) for each in self.drafters if each.name != AUTO}
+        reasons = {
+            drafter.name: self._why_unused(drafter, default, verifier)
+            for drafter in self.drafters
+            if drafter.name != AUTO
+        }
         return [UnusedDrafter(name, verifier.model_id, reason) for name, reason in reasons.items() if reason]
 
     def _why_unused(self, drafter: DrafterInfo, default: str, verifier: VerifierInfo) -> str:

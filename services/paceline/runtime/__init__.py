@@ -1,6 +1,6 @@
-"""What every service process needs: configuration, the wire, text, status codes, servers, child processes."""
+"""Shared service infrastructure: gRPC and HTTP servers, authentication, status codes and process lifecycle."""
 
 import os
 
-# Read when gRPC is imported. Its core would write a line to standard error for every header that a stranger gets wrong.
+# gRPC reads this on import. By default its core logs a line for every malformed header that a client sends.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

@@ -1,13 +1,13 @@
-"""The admin port of a worker: HTTP for whoever runs it, which may be a kubelet or ``curl``.
+"""A worker's HTTP admin port, for operators and Kubernetes probes.
 
     GET  /healthz       200 while the process serves
-    GET  /readyz        200 while it takes sessions, 503 once it is leaving
-    GET  /metrics       what it does, for Prometheus
-    POST /admin/drain   has it leave, as `paceline drain` does; 200 when it is safe to stop, 504 if that takes longer
+    GET  /readyz        200 while it accepts sessions, 503 once it is draining
+    GET  /metrics       Prometheus metrics
+    POST /admin/drain   drains it, like `paceline drain`; 200 when it is safe to stop, 504 if that takes longer
                         than ?timeout=SECONDS
 
-What is below ``/admin`` wants the cluster's token, as ``authorization: Bearer TOKEN``. On loopback, too: pages in a
-browser can send requests there. Beyond loopback, metrics want that token or the metrics token.
+``/admin`` routes require the cluster token (``authorization: Bearer TOKEN``) even on loopback, which web pages in a
+browser can reach. On other addresses, metrics require the cluster token or the metrics token.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ GRACE_S = 1.0
 
 @asynccontextmanager
 async def serving(config: Worker, trust: Trust, service: WorkerService, pages: Pages) -> AsyncIterator[str]:
-    """Serves on the port that the configuration names and this process holds; its address."""
-    assert config.admin_port, "a port that is held has a number"
+    """Serve the admin API on the reserved port and yield its address."""
+    assert config.admin_port, "the admin port must be reserved first"
     bound = shared_socket(config.admin_host, config.admin_port)
     public = is_loopback(config.admin_host) or config.insecure
     app = admin_app(service, trust, config.leave_s, pages, metrics_token(config) or (None if public else ""))
-    server = HttpServer(app, bound, grace_s=GRACE_S, most=MAX_CONNECTIONS)
+    server = HttpServer(app, bound, grace_s=GRACE_S, max_connections=MAX_CONNECTIONS)
     await server.start()
     try:
         yield authority(config.admin_host, config.admin_port)
@@ -50,16 +50,17 @@ async def serving(config: Worker, trust: Trust, service: WorkerService, pages: P
 
 
 def admin_app(
-    service: WorkerService, trust: Trust, patience_s: float, pages: Pages, scraper: str | None = None
+    service: WorkerService, trust: Trust, drain_timeout_s: float, pages: Pages, scrape_token: str | None = None
 ) -> Starlette:
-    """
+    """Build the admin application.
+
     Args:
-        patience_s: of a drain that names no timeout.
-        scraper: a token that opens the pages as the cluster's does; None if they are open to all.
+        drain_timeout_s: Default timeout of a drain request.
+        scrape_token: Grants access to metrics, as the cluster token does. None makes metrics public.
     """
 
     async def metrics(request: Request) -> ASGIApp:
-        if scraper is not None and not is_token(bearer(request), scraper):
+        if scrape_token is not None and not is_token(bearer(request), scrape_token):
             trust.check(bearer(request))
         return Metrics(pages[request.url.path]())
 
@@ -73,15 +74,16 @@ def admin_app(
     async def drain(request: Request) -> ASGIApp:
         trust.check(bearer(request))
         timeout = request.query_params.get("timeout")
-        timeout_s, left = patience_s if timeout is None else _seconds(timeout), 0
+        timeout_s = drain_timeout_s if timeout is None else _parse_timeout(timeout)
+        num_sessions = 0
         try:
             async with asyncio.timeout(timeout_s):
                 async for sessions in service.drain():
-                    left = sessions
+                    num_sessions = sessions
         except TimeoutError:
-            hint = "the worker goes on leaving; ask again to wait longer"
-            raise DeadlineExceeded(f"sessions left after {timeout_s:g} s: {left}; {hint}") from None
-        return Json({"sessions": left})
+            hint = "the worker is still draining; repeat the request to wait longer"
+            raise DeadlineExceeded(f"sessions left after {timeout_s:g} s: {num_sessions}; {hint}") from None
+        return Json({"sessions": num_sessions})
 
     return application(
         ("GET", "/healthz", healthz),
@@ -91,7 +93,7 @@ def admin_app(
     )
 
 
-def _seconds(text: str) -> float:
+def _parse_timeout(text: str) -> float:
     try:
         seconds = float(text)
     except ValueError:

@@ -1,8 +1,8 @@
-"""A circuit breaker: whoever doesn't answer is left alone for a while, longer after each time.
+"""A circuit breaker with exponential backoff for unresponsive peers.
 
-closed ── a miss (see ``missed``), connection lost ──▶ open ── pause over ──▶ half-open: one asks
+closed ── a miss (see ``missed``), connection lost ──▶ open ── pause over ──▶ half-open: one probe
    ▲                                                    ▲                        │
-   └───────────────── answered in time ─────────────────┼────────────────────────┤
+   └───────────────── timely response ──────────────────┼────────────────────────┤
                                                         └──────── missed ────────┘
 """
 
@@ -15,7 +15,7 @@ MISS_LIMIT = 3
 
 
 class BreakerState(Enum):
-    """Whether questions are asked."""
+    """Closed allows all requests, open allows none, and half-open allows one probe."""
 
     CLOSED = "closed"
     OPEN = "open"
@@ -23,78 +23,82 @@ class BreakerState(Enum):
 
 
 class Breaker:
-    """Times are in the caller's clock, seconds.
+    """Tracks one peer. Times are seconds on the caller's clock.
 
     Args:
-        patience_s: how long a probe may take.
-        first_pause_s: how long it stays open at first; doubles with every failure in a row.
-        max_pause_s: the longest pause.
+        patience_s: Default timeout of a probe.
+        first_pause_s: Initial time in the open state; doubles with each consecutive failure.
+        max_pause_s: Upper bound on that time.
     """
 
     def __init__(self, *, patience_s: float, first_pause_s: float, max_pause_s: float) -> None:
         self.state = BreakerState.CLOSED
-        self.opened = 0  # how often, for the metrics
-        self._patience_s = patience_s
+        self.opened = 0  # number of times opened, for metrics
+        self._probe_timeout_s = patience_s
         self._first_pause_s = first_pause_s
         self._max_pause_s = max_pause_s
         self._failures = 0
         self._misses = 0
-        self._until = 0.0
-        self._heard = float("-inf")
-        self._probe: str | None = None
+        self._open_until = 0.0
+        self._last_heard_at = float("-inf")
+        self._probe_caller: str | None = None
         self._probe_deadline = 0.0
 
     @property
     def closed(self) -> bool:
-        """Whether answers are worth waiting for; a probe's may not be."""
+        """Whether responses are worth waiting for. A probe's response may not be."""
         return self.state is BreakerState.CLOSED
 
-    def allows(self, who: str, now: float, timeout_s: float | None = None) -> bool:
-        """Whether they may call now. Half-open admits one probe, which has ``timeout_s`` or the default to succeed."""
+    def allows(self, caller: str, now: float, timeout_s: float | None = None) -> bool:
+        """Whether the caller may send a request. Half-open admits one probe, which must succeed within its timeout."""
         if self.state is BreakerState.CLOSED:
             return True
-        if self.state is BreakerState.OPEN and now >= self._until:
-            self.state, self._probe = BreakerState.HALF_OPEN, None
+        if self.state is BreakerState.OPEN and now >= self._open_until:
+            self.state = BreakerState.HALF_OPEN
+            self._probe_caller = None
         if self.state is not BreakerState.HALF_OPEN:
             return False
-        if self._probe is None:
-            self._probe, self._probe_deadline = who, now + (timeout_s or self._patience_s)
+        if self._probe_caller is None:
+            self._probe_caller = caller
+            self._probe_deadline = now + (timeout_s or self._probe_timeout_s)
             return True
         if now > self._probe_deadline:
             self.fail(now)
         return False
 
     def heard(self, now: float) -> None:
-        """Something, in time or not, came from there."""
-        self._heard = now
+        """Record any message from the peer, timely or late."""
+        self._last_heard_at = now
 
     def answered(self) -> None:
-        """An answer came in time."""
-        self.state, self._probe = BreakerState.CLOSED, None
+        """Record a timely response and close the breaker."""
+        self.state = BreakerState.CLOSED
+        self._probe_caller = None
         self._failures = self._misses = 0
 
-    def missed(self, asked: float, now: float) -> bool:
-        """A question asked at ``asked`` was not answered in time; True if that opens the breaker.
+    def missed(self, sent_at: float, now: float) -> bool:
+        """Record that the request sent at ``sent_at`` timed out; return True if that opens the breaker.
 
-        Who said nothing at all since is taken for lost; who answers others is given more chances.
+        A peer that has been silent since then is considered lost. One that still responds gets ``MISS_LIMIT`` misses.
         """
         self._misses += 1
         if not self.closed:
-            return False  # asked before it opened
-        if self._heard < asked or self._misses >= MISS_LIMIT:
+            return False  # the request predates the opening
+        if self._last_heard_at < sent_at or self._misses >= MISS_LIMIT:
             self.fail(now)
             return True
         return False
 
-    def forget_probe(self, who: str) -> None:
-        """Whoever probes left before there was an answer; another may probe."""
-        if self._probe == who:
-            self._probe = None
+    def forget_probe(self, caller: str) -> None:
+        """Allow a new probe if this caller abandoned the current one."""
+        if self._probe_caller == caller:
+            self._probe_caller = None
 
     def fail(self, now: float) -> None:
-        """Open."""
-        self.state, self._probe = BreakerState.OPEN, None
+        """Open the breaker."""
+        self.state = BreakerState.OPEN
+        self._probe_caller = None
         self.opened += 1
         self._misses = 0
-        self._until = now + min(self._max_pause_s, self._first_pause_s * 2 ** min(self._failures, MAX_DOUBLINGS))
+        self._open_until = now + min(self._max_pause_s, self._first_pause_s * 2 ** min(self._failures, MAX_DOUBLINGS))
         self._failures += 1

@@ -1,4 +1,4 @@
-"""How a gRPC server takes calls: lets them in, gives them a place, reads them, answers, and tells errors."""
+"""gRPC call handling: authentication, concurrency limits, request decoding and error reporting."""
 
 from __future__ import annotations
 
@@ -13,48 +13,49 @@ import grpc
 from grpc_health.v1 import health
 
 from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Overloaded, PacelineError, Unauthenticated
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.status import RETRY_AFTER_KEY, status_of
 
 log = logging.getLogger(__name__)
 
 
 # Messages that cannot be decoded --------------------------------------------------------------------------------------
-# gRPC logs a traceback for each. Here they are complained of and stand for others: clients of ours read an empty
-# message instead, which is judged like any other.
+# gRPC logs a traceback for each one. We log with a rate limit and substitute a placeholder instead: our clients get
+# an empty message, which goes through normal validation.
 
 
 Decode = Callable[[bytes], Any]
 
 
 def readable(channel: grpc.aio.Channel) -> grpc.aio.Channel:
-    """The channel, for a stub that is to read an empty message where one cannot be decoded."""
-    return cast(grpc.aio.Channel, _Readable(channel))
+    """Wrap a channel so that its stubs return an empty message in place of an undecodable one."""
+    return cast(grpc.aio.Channel, _LenientChannel(channel))
 
 
-def lenient(decode: Decode, method: str, instead: Callable[[], Any], complain: Complaints) -> Decode:
-    """``decode``, and something instead of what it raises."""
+def _lenient_decoder(decode: Decode, method: str, fallback: Callable[[], Any], warn: RateLimitedLogger) -> Decode:
+    """Wrap ``decode`` to log a failure and return ``fallback()``."""
 
     def decoded(data: bytes) -> Any:
         try:
             return decode(data)
-        except Exception as error:  # noqa: BLE001  # protobuf's runtimes don't agree on one
-            complain("%s: %d bytes cannot be decoded: %r", method, len(data), error)
-            return instead()
+        except Exception as error:  # noqa: BLE001  # protobuf runtimes raise different exception types
+            warn("%s: %d bytes cannot be decoded: %r", method, len(data), error)
+            return fallback()
 
     return decoded
 
 
-class _Readable:
+class _LenientChannel:
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        self._channel, self._complain = channel, Complaints(log)
+        self._channel = channel
+        self._warn = RateLimitedLogger(log)
 
     def __getattr__(self, kind: str) -> Callable[..., Any]:
-        """``unary_unary`` and so on, of which a stub makes its methods."""
+        """Wrap ``unary_unary`` and the other factories from which a stub builds its methods."""
         make = getattr(self._channel, kind)
 
         def method(name: str, *, response_deserializer: Decode, **options: Any) -> Any:
-            decode = lenient(response_deserializer, name, lambda: response_deserializer(b""), self._complain)
+            decode = _lenient_decoder(response_deserializer, name, lambda: response_deserializer(b""), self._warn)
             return make(name, response_deserializer=decode, **options)
 
         return method
@@ -66,19 +67,19 @@ class _Readable:
 Context = grpc.aio.ServicerContext[Any, Any]
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 Continuation: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]]"
-Place = Callable[[Context], AbstractAsyncContextManager[None]]
+Slot = Callable[[Context], AbstractAsyncContextManager[None]]
 Metadata = Iterable[tuple[str, str | bytes]]
 
-MAX_DETAILS_CHARS = 600  # 12 bytes each once quoted, at most; a client drops a call whose trailers exceed 8 to 16 KiB
-REQUEST_TIMEOUT_S = 10.0  # from a call's beginning until its only message is here
-SLOW_READER_S = 60.0  # a client that reads nothing for this long is gone, over HTTP, too
-MAX_ASIDES = 64  # calls at once that are about the server itself: health, reflection
+MAX_DETAILS_CHARS = 600  # up to 12 bytes each when escaped; clients drop calls with trailers over 8 to 16 KiB
+REQUEST_TIMEOUT_S = 10.0  # from the start of a unary-request call until its message arrives
+SLOW_READER_S = 60.0  # a gRPC or HTTP client that reads nothing for this long is disconnected
+MAX_AUXILIARY_CALLS = 64  # concurrent health and reflection calls
 RETRY_AFTER_S = 1.0
 HEALTH_CHECK = f"/{health.SERVICE_NAME}/Check"
 
 
 async def abort(context: Context, error: Exception) -> None:
-    """End a call with the status of an error; a bug is logged with its traceback and told without it."""
+    """End a call with the error's status. Unexpected errors are logged, and their details are not sent."""
     status = status_of(error)
     if not isinstance(error, PacelineError):
         log.error("a bug: %r", error, exc_info=error)
@@ -90,58 +91,57 @@ async def abort(context: Context, error: Exception) -> None:
 
 
 @asynccontextmanager
-async def told(context: Context) -> AsyncIterator[None]:
-    """Whatever goes wrong inside is told to the caller as a status; bugs are logged, and told as INTERNAL."""
+async def abort_on_error(context: Context) -> AsyncIterator[None]:
+    """Abort the call with the matching status if the block raises."""
     try:
         yield
-    except Exception as error:  # noqa: BLE001  # abort logs what isn't an error of ours
+    except Exception as error:  # noqa: BLE001  # abort logs unexpected errors
         await abort(context, error)
 
 
 @asynccontextmanager
-async def writing(context: Context, limit_s: float) -> AsyncIterator[Callable[[Any], Awaitable[None]]]:
-    """``context.write``, for a block that ends with TimeoutError once a message has waited ``limit_s`` for its reader.
+async def writing(context: Context, timeout_s: float) -> AsyncIterator[Callable[[Any], Awaitable[None]]]:
+    """Yield a ``context.write`` wrapper; the block raises TimeoutError if a write stalls for ``timeout_s``.
 
-    One timer looks after all messages: to set and cancel one for each costs as much as to make the message.
+    All messages share one timer, because setting and cancelling one per message costs as much as building the message.
     """
     loop = asyncio.get_running_loop()
-    since: float | None = None  # the message under way has waited
+    write_started_at: float | None = None  # start of the pending write
     timer: asyncio.TimerHandle
 
     async def write(message: Any) -> None:
-        nonlocal since
-        since = loop.time()
+        nonlocal write_started_at
+        write_started_at = loop.time()
         await context.write(message)
-        since = None
+        write_started_at = None
 
-    def look() -> None:
+    def check_stall() -> None:
         nonlocal timer
-        waited_s = 0.0 if since is None else loop.time() - since
-        if waited_s >= limit_s:
+        waited_s = 0.0 if write_started_at is None else loop.time() - write_started_at
+        if waited_s >= timeout_s:
             timeout.reschedule(0)
         else:
-            timer = loop.call_later(limit_s - waited_s, look)
+            timer = loop.call_later(timeout_s - waited_s, check_stall)
 
     async with asyncio.timeout(None) as timeout:
-        timer = loop.call_later(limit_s, look)
+        timer = loop.call_later(timeout_s, check_stall)
         try:
             yield write
         finally:
             timer.cancel()
 
 
-class Gate(grpc.aio.ServerInterceptor):
-    """Refuses calls before anything of them is read. Health checks are for all, for those who watch processes.
+class AuthInterceptor(grpc.aio.ServerInterceptor):
+    """Rejects unauthenticated calls before reading them. Health checks are exempt, so that probes work.
 
     Args:
-        check: of a call's metadata; raises Unauthenticated.
+        check: Validates a call's metadata; raises Unauthenticated.
     """
 
     def __init__(self, check: Callable[[Metadata], object]) -> None:
         self._check = check
 
     async def intercept_service(self, continuation: Continuation, details: grpc.HandlerCallDetails) -> Handler | None:
-        """See grpc.aio."""
         if details.method != HEALTH_CHECK:
             try:
                 self._check(details.invocation_metadata or ())
@@ -157,106 +157,114 @@ def _refusal(error: Unauthenticated) -> Handler:
     return grpc.stream_stream_rpc_method_handler(refuse)
 
 
-class Calls(grpc.aio.ServerInterceptor):
-    """To be a server's innermost interceptor: whoever is refused before takes no place and has nothing read.
+class CallLimiter(grpc.aio.ServerInterceptor):
+    """Limits concurrent calls and decodes their requests.
 
-    A call has its place from its beginning, when nothing of its request need have come; gRPC itself would wait for that
-    without end. Calls about the server itself, health checks among them, may be anybody's: they have a few places of
-    their own, where the longest under way gives way to the next.
+    This must be the innermost interceptor, so that calls rejected by the others take no slot and are never read. A call
+    holds its slot from the start, even before its request arrives, which gRPC alone would wait for forever. Health and
+    reflection calls may be unauthenticated, so they have a small separate pool that evicts its oldest call.
 
-    A message that cannot be decoded costs those who sent it, and nobody beside them: a request is refused, streams go
-    on. (gRPC's own way is a traceback for each, and UNKNOWN.)
+    An undecodable message affects only its sender: a unary request is rejected and a stream continues. (gRPC's default
+    is a traceback and UNKNOWN.)
 
     Args:
-        services: that the calls are for. Their streams are told of a message that cannot be decoded by None; those of
-            others get an empty message.
-        most: calls at once; further ones are refused.
+        services: The application services. Their streams receive None for an undecodable message; streams of other
+            services receive an empty message.
+        max_calls: Concurrent calls above this limit are rejected.
     """
 
-    def __init__(self, services: Sequence[str], most: int, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
-        self._services, self._most, self._request_timeout_s = frozenset(services), most, request_timeout_s
-        self._under_way = 0
-        self._asides: dict[asyncio.Timeout, None] = {}  # the longest under way first
-        self._complain = Complaints(log)
+    def __init__(
+        self, services: Sequence[str], max_calls: int, *, request_timeout_s: float = REQUEST_TIMEOUT_S
+    ) -> None:
+        self._services = frozenset(services)
+        self._max_calls = max_calls
+        self._request_timeout_s = request_timeout_s
+        self._num_running = 0
+        self._auxiliary_calls: dict[asyncio.Timeout, None] = {}  # oldest first
+        self._warn = RateLimitedLogger(log)
 
     async def intercept_service(self, continuation: Continuation, details: grpc.HandlerCallDetails) -> Handler | None:
-        """See grpc.aio."""
         handler: Any = await continuation(details)
         if handler is None:
             return None
-        method, decode = str(details.method), handler.request_deserializer
-        ours = method.split("/")[1] in self._services
-        empty = None if ours or not handler.request_streaming else decode(b"")
-        # To gRPC all requests are streams: so it is here that they are read.
+        method = str(details.method)
+        decode = handler.request_deserializer
+        is_application_call = method.split("/")[1] in self._services
+        empty = None if is_application_call or not handler.request_streaming else decode(b"")
+        # Register every method as client-streaming, so that requests are read here rather than by gRPC.
         make, respond = (
             (grpc.stream_stream_rpc_method_handler, self._stream)
             if handler.response_streaming
-            else (grpc.stream_unary_rpc_method_handler, self._answer)
+            else (grpc.stream_unary_rpc_method_handler, self._unary)
         )
         return make(
-            respond(handler, self._place if ours else self._aside),
-            request_deserializer=lenient(decode, method, lambda: empty, self._complain),
+            respond(handler, self._slot if is_application_call else self._auxiliary_slot),
+            request_deserializer=_lenient_decoder(decode, method, lambda: empty, self._warn),
             response_serializer=handler.response_serializer,
         )
 
-    def _answer(self, handler: Any, place: Place) -> Callable[..., Any]:
+    def _unary(self, handler: Any, slot: Slot) -> Callable[..., Any]:
         behaviour = handler.stream_unary or handler.unary_unary
 
-        async def answer(requests: AsyncIterator[Any], context: Context) -> Any:
-            async with place(context):
+        async def unary(requests: AsyncIterator[Any], context: Context) -> Any:
+            async with slot(context):
                 return await behaviour(requests if handler.request_streaming else await self._request(context), context)
 
-        return answer
+        return unary
 
-    def _stream(self, handler: Any, place: Place) -> Callable[..., Any]:
+    def _stream(self, handler: Any, slot: Slot) -> Callable[..., Any]:
         behaviour = handler.stream_stream or handler.unary_stream
 
         async def stream(requests: AsyncIterator[Any], context: Context) -> None:
-            async with place(context):
-                answers = behaviour(requests if handler.request_streaming else await self._request(context), context)
-                if inspect.isawaitable(answers):  # it writes them itself
-                    await answers
+            async with slot(context):
+                responses = behaviour(requests if handler.request_streaming else await self._request(context), context)
+                if inspect.isawaitable(responses):  # the handler writes its own responses
+                    await responses
                     return
-                async with aclosing(answers):
-                    async for each in answers:
-                        await context.write(each)
+                async with aclosing(responses):
+                    async for response in responses:
+                        await context.write(response)
 
         return stream
 
     async def _request(self, context: Context) -> Any:
-        """The only message of a call, or the call's end."""
-        async with told(context):
+        """Read a unary request, or abort the call."""
+        async with abort_on_error(context):
             try:
                 async with asyncio.timeout(self._request_timeout_s):
                     request = await context.read()
             except TimeoutError:
-                raise DeadlineExceeded(f"no request came within {self._request_timeout_s:g} s") from None
+                raise DeadlineExceeded(f"no request received within {self._request_timeout_s:g} s") from None
             if request is None or request is grpc.aio.EOF:
                 raise InvalidRequest("message", expected="one that can be decoded", got="none, or other bytes")
             return request
 
     @asynccontextmanager
-    async def _place(self, context: Context) -> AsyncIterator[None]:
-        if self._under_way >= self._most:
-            await abort(context, Overloaded(f"{self._under_way} calls are under way", retry_after_s=RETRY_AFTER_S))
-        self._under_way += 1
+    async def _slot(self, context: Context) -> AsyncIterator[None]:
+        if self._num_running >= self._max_calls:
+            await abort(
+                context, Overloaded(f"{self._num_running} calls are already in progress", retry_after_s=RETRY_AFTER_S)
+            )
+        self._num_running += 1
         try:
             yield
         finally:
-            self._under_way -= 1
+            self._num_running -= 1
 
     @asynccontextmanager
-    async def _aside(self, context: Context) -> AsyncIterator[None]:
+    async def _auxiliary_slot(self, context: Context) -> AsyncIterator[None]:
         try:
-            async with asyncio.timeout(None) as place:
-                self._asides[place] = None
-                if len(self._asides) > MAX_ASIDES:
-                    longest = next(iter(self._asides))
-                    del self._asides[longest]
-                    longest.reschedule(0)
+            async with asyncio.timeout(None) as slot:
+                self._auxiliary_calls[slot] = None
+                if len(self._auxiliary_calls) > MAX_AUXILIARY_CALLS:
+                    oldest = next(iter(self._auxiliary_calls))
+                    del self._auxiliary_calls[oldest]
+                    oldest.reschedule(0)
                 try:
                     yield
                 finally:
-                    self._asides.pop(place, None)
+                    self._auxiliary_calls.pop(slot, None)
         except TimeoutError:
-            await abort(context, Overloaded("others ask about this server, too", retry_after_s=RETRY_AFTER_S))
+            await abort(
+                context, Overloaded("too many concurrent health and reflection calls", retry_after_s=RETRY_AFTER_S)
+            )

@@ -1,7 +1,7 @@
-"""A certificate, its key and the authorities it trusts, from files that somebody else renews.
+"""TLS certificates that are reloaded when their files are renewed.
 
-The files are looked at whenever a connection is made, which costs three ``stat``s unless they have changed. Connections
-that stand keep what they began with. Files that don't fit together, as in the middle of a renewal, change nothing.
+The files are checked on every new connection, which costs three ``stat`` calls if unchanged. Existing connections keep
+their certificate. Inconsistent files, as seen in the middle of a renewal, are ignored.
 """
 
 from __future__ import annotations
@@ -34,32 +34,34 @@ class _Loaded:
 
 
 class Certificates:
-    """Any thread may use them. With a ``ca_file``, servers take only clients whose certificate it vouches for.
+    """A thread-safe certificate, key and CA bundle. With a ``ca_file``, servers require client certificates.
 
     Args:
-        name: of the configuration's group, for errors.
+        name: The config section, for error messages.
 
     Raises:
-        InvalidRequest: the files can't be read, or don't fit together.
+        InvalidRequest: The files are unreadable or inconsistent.
     """
 
     def __init__(self, files: Tls, name: str) -> None:
-        self._files, self._name, self._lock = files, name, threading.Lock()
-        self._version = self._stamps()
+        self._files = files
+        self._name = name
+        self._lock = threading.Lock()
+        self._version = self._file_signatures()
         self._loaded = self._load()
 
     @classmethod
     def of(cls, files: Tls, name: str) -> Certificates | None:
-        """None if no file is named."""
+        """Load the configured files; None if TLS is not configured."""
         return cls(files, name) if files.cert_file or files.key_file or files.ca_file else None
 
     def channel(self) -> grpc.ChannelCredentials:
-        """For a channel that is made now."""
-        now = self._current()
-        return grpc.ssl_channel_credentials(now.authorities, now.key, now.chain)
+        """Return the current credentials for a new channel."""
+        loaded = self._current()
+        return grpc.ssl_channel_credentials(loaded.authorities, loaded.key, loaded.chain)
 
     def server(self) -> grpc.ServerCredentials:
-        """For one gRPC server, as long as it lives."""
+        """Return self-renewing credentials for one gRPC server."""
         served = self._current()
 
         def renewed() -> Any:
@@ -70,9 +72,9 @@ class Certificates:
         return grpc.dynamic_ssl_server_credentials(served.for_grpc(), renewed, served.authorities is not None)
 
     def https(self) -> ssl.SSLContext:
-        """For an HTTP server, as long as it lives."""
+        """Return a self-renewing context for an HTTP server."""
 
-        def renew(connection: ssl.SSLObject | ssl.SSLSocket, *_: object) -> None:  # called without a name, too
+        def renew(connection: ssl.SSLObject | ssl.SSLSocket, *_: object) -> None:  # also called without SNI
             connection.context = self._current().https
 
         context = self._current().https
@@ -81,25 +83,27 @@ class Certificates:
 
     def _current(self) -> _Loaded:
         with self._lock:
-            version = self._stamps()
+            version = self._file_signatures()
             if version != self._version:
                 self._version = version
                 try:
                     self._loaded = self._load()
-                    log.info("%s: renewed", self._name)
+                    log.info("%s: certificate reloaded", self._name)
                 except InvalidRequest as error:
-                    log.warning("the certificate stays as it was: %s", error)
+                    log.warning("cannot reload the certificate, keeping the previous one: %s", error)
             return self._loaded
 
-    def _stamps(self) -> tuple[tuple[int, ...], ...]:
-        return tuple(map(version_of, (self._files.cert_file, self._files.key_file, self._files.ca_file)))
+    def _file_signatures(self) -> tuple[tuple[int, ...], ...]:
+        return tuple(map(file_signature, (self._files.cert_file, self._files.key_file, self._files.ca_file)))
 
     def _load(self) -> _Loaded:
-        files, https = self._files, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        chain, key = self._read("cert_file"), self._read("key_file")
+        files = self._files
+        https = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        chain = self._read("cert_file")
+        key = self._read("key_file")
         authorities = self._read("ca_file") if files.ca_file else None
         try:
-            https.load_cert_chain(files.cert_file, files.key_file, password=str)  # else it would ask a terminal
+            https.load_cert_chain(files.cert_file, files.key_file, password=str)  # never prompt for a password
             if files.ca_file:
                 https.load_verify_locations(files.ca_file)
                 https.verify_mode = ssl.CERT_REQUIRED
@@ -108,16 +112,16 @@ class Certificates:
             raise InvalidRequest(self._name, expected=expected, got=files.cert_file, hint=str(error)) from error
         return _Loaded(chain, key, authorities, https)
 
-    def _read(self, which: str) -> bytes:
-        path = getattr(self._files, which)
+    def _read(self, key: str) -> bytes:
+        path = getattr(self._files, key)
         try:
             return Path(path).read_bytes()
         except OSError as error:
-            raise InvalidRequest(f"{self._name}.{which}", expected="a readable PEM file", got=path) from error
+            raise InvalidRequest(f"{self._name}.{key}", expected="a readable PEM file", got=path) from error
 
 
-def version_of(path: str) -> tuple[int, ...]:
-    """Another one whenever a file, its mode or its owner is; none while there is no file."""
+def file_signature(path: str) -> tuple[int, ...]:
+    """Return a value that changes with a file's content, mode or owner; empty if the file is missing."""
     try:
         stat = os.stat(path)
     except OSError:

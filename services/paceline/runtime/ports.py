@@ -1,11 +1,12 @@
-"""Ports held before anybody serves on them.
+"""Address helpers and port reservation.
 
-A service holds its port by a bound socket that does not listen, and listens beside it, with SO_REUSEPORT, when it can
-serve: so others know its address while it loads, and a taken port is an error at once. Whoever restarts a service holds
-its ports, too: another user who got one meanwhile would be sent what is meant for the service, secrets included.
-Replicas of a router listen on one port in the same way: the kernel spreads the connections, and those of a replica that
-died come back to the others. SO_REUSEPORT also shares a port, silently, with all else of this user that sets it, so
-whoever takes a port makes sure first that it is free.
+A service reserves its port with a bound, non-listening socket, and listens on a second SO_REUSEPORT socket once it is
+ready. Its address is therefore known while it loads, and a port conflict fails immediately. A supervisor also holds the
+ports across restarts; otherwise another user could take one and receive the service's traffic, including secrets.
+
+Router replicas share a port the same way: the kernel balances connections, and clients of a dead replica reconnect to
+the others. SO_REUSEPORT silently shares with any process of the same user, so reserving first checks that the port is
+free.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from paceline.nouns.errors import InvalidRequest
 
 
 def bracketed(host: str) -> str:
-    """A host as it stands before a colon and a port."""
+    """Put an IPv6 host in brackets."""
     return f"[{host}]" if ":" in host else host
 
 
@@ -43,32 +44,32 @@ def is_loopback(host: str) -> bool:
 
 
 def is_everywhere(host: str) -> bool:
-    """Whether an address stands for all of this machine's."""
+    """Whether the host is the wildcard address."""
     return host.strip("[]") in {"0.0.0.0", "::"}  # noqa: S104  # nothing is bound here
 
 
-def affordable(connections: int, *, share: int) -> int:
-    """So many connections, but no more than one in ``share`` of the files this process may have open."""
+def cap_by_open_files(connections: int, *, share: int) -> int:
+    """Cap a connection limit at 1/``share`` of the process's open-file limit."""
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return connections if files == resource.RLIM_INFINITY else min(connections, files // share)
 
 
 class Reservation:
-    """A port held, not listened on, from construction to ``close``.
+    """Holds a port, without listening on it, until ``close``.
 
     Args:
-        held: whoever started this process holds it already.
+        held: The parent process already holds the port.
 
     Raises:
-        InvalidRequest: naming the configuration's field, if the port is taken or the address is not ours.
+        InvalidRequest: The port is taken or the address is not local. The error names the config ``field``.
     """
 
     def __init__(self, field: str, host: str, port: int, *, held: bool = False) -> None:
         self.host = host
         try:
             if port and not held:
-                _bind(host, port, socket.SO_REUSEADDR).close()  # fails if anyone holds it, sharing or not
-            # Without SO_REUSEADDR: with it, another host's check above would pass over a socket that doesn't listen.
+                _bind(host, port, socket.SO_REUSEADDR).close()  # fails if the port is bound, even as shared
+            # No SO_REUSEADDR here: it would hide this non-listening socket from another process's check above.
             self._socket = _bind(host, port, socket.SO_REUSEPORT)
         except OSError as error:
             hint = f"{error.strerror or error}; choose another port, or 0 for a free one"
@@ -81,17 +82,17 @@ class Reservation:
         return authority(self.host, self.port)
 
     def close(self) -> None:
-        """Let others have the port."""
+        """Release the port."""
         self._socket.close()
 
 
 def require_free(field: str, host: str, port: int) -> None:
-    """Raise InvalidRequest if a port asked for is taken; 0 asks for any."""
+    """Raise InvalidRequest if the port is taken. Port 0 means any free port."""
     Reservation(field, host, port).close()
 
 
 def shared_socket(host: str, port: int) -> socket.socket:
-    """A socket bound to a reserved port, to listen on beside others. Raises OSError."""
+    """Bind a listener's socket to a reserved port. Raises OSError."""
     return _bind(host, port, socket.SO_REUSEPORT, socket.SO_REUSEADDR)
 
 

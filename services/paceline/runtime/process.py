@@ -1,5 +1,4 @@
-"""How a process and its parent keep in touch: a line when a worker holds its port, one of JSON when it serves, warnings
-before it, signals, and no life without a parent."""
+"""The protocol between a worker and its parent: address, ready and warning lines, signals, and exit with the parent."""
 
 from __future__ import annotations
 
@@ -15,14 +14,14 @@ from dataclasses import asdict, dataclass
 
 READY_PREFIX = "PACELINE-READY "
 ADDRESS_PREFIX = "PACELINE-ADDRESS "
-WARNING = "warning: "  # begins what a worker says that whoever started it should see
+WARNING = "warning: "  # marks log lines that the parent should show
 PARENT_POLL_S = 1.0
 _PR_SET_PDEATHSIG = 1
 
 
 @dataclass(frozen=True, slots=True)
 class ReadyLine:
-    """A worker that serves."""
+    """Announces that a worker is serving."""
 
     service: str  # draft, target or router
     address: str  # host:port
@@ -31,21 +30,21 @@ class ReadyLine:
     model_id: str
     http: str = ""  # host:port of a router's HTTP ingress
     admin: str = ""  # host:port of a worker's admin port, if it has one
-    pids: tuple[int, ...] = ()  # a router's replicas, which serve behind the pid above
+    pids: tuple[int, ...] = ()  # router replicas, supervised by `pid`
 
     @property
     def ports(self) -> tuple[str, ...]:
-        """The settings by which it comes back where others look for it."""
+        """Config overrides that restart the worker on the same ports."""
         router = {"grpc_port": self.address, "http_port": self.http}
-        places = router if self.http else {"port": self.address, "admin_port": self.admin}
-        return tuple(f"{name}={place.rpartition(':')[2]}" for name, place in places.items() if place)
+        addresses = router if self.http else {"port": self.address, "admin_port": self.admin}
+        return tuple(f"{name}={address.rpartition(':')[2]}" for name, address in addresses.items() if address)
 
     def line(self) -> str:
         return READY_PREFIX + json.dumps(asdict(self))
 
 
 def announce_address(address: str) -> None:
-    """Print where this process will serve, as soon as it holds the port."""
+    """Print the address line, as soon as the port is reserved."""
     _print(ADDRESS_PREFIX + address)
 
 
@@ -69,7 +68,7 @@ def announce(
 
 
 def parse_ready(line: str) -> ReadyLine | None:
-    """The Ready of a ready line; None for any other line, such as one another thread's output ran into."""
+    """Parse a ready line; None for any other line, including one garbled by another thread's output."""
     if not line.startswith(READY_PREFIX):
         return None
     try:
@@ -80,9 +79,9 @@ def parse_ready(line: str) -> ReadyLine | None:
 
 
 def parse_warning(line: str) -> str | None:
-    """The warning in a line of a worker's log, which names the worker first; None for any other line."""
-    speaker, mark, words = line.partition(f": {WARNING}")
-    return words if mark and speaker.startswith("paceline ") else None
+    """Extract the warning from a worker's log line, which starts with its name; None for any other line."""
+    source, mark, message = line.partition(f": {WARNING}")
+    return message if mark and source.startswith("paceline ") else None
 
 
 def _print(line: str) -> None:
@@ -90,17 +89,21 @@ def _print(line: str) -> None:
     sys.stdout.flush()
 
 
-def obeyed(*numbers: int) -> tuple[int, ...]:
-    """Of some signals, those that stop this process: all but those it was started to ignore, as nohup does with SIGHUP
-    and a shell with SIGINT for a job in its background. SIGTERM always does: nobody sends it by accident."""
-    return tuple(each for each in numbers if each == signal.SIGTERM or signal.getsignal(each) is not signal.SIG_IGN)
+def handled_signals(*numbers: int) -> tuple[int, ...]:
+    """Filter out the signals that this process was started with ignored.
+
+    nohup ignores SIGHUP, and shells ignore SIGINT for background jobs. SIGTERM is always kept, as it is deliberate.
+    """
+    return tuple(
+        number for number in numbers if number == signal.SIGTERM or signal.getsignal(number) is not signal.SIG_IGN
+    )
 
 
 def follow_parent(parent_pid: int) -> None:
-    """End this process, at once, when its parent ends.
+    """Exit immediately when the parent process exits.
 
-    Linux does it by itself, but not if the parent died before this was called or only its starting thread did; a
-    daemon thread that looks once a second covers the rest, and other systems.
+    PR_SET_PDEATHSIG does this on Linux, but not if the parent died before this call or only its starting thread did. A
+    daemon thread that polls once a second covers those cases and other systems.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)

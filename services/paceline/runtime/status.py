@@ -1,4 +1,4 @@
-"""Each error of ours ↔ one gRPC status code and one HTTP status. Whatever else escapes is a bug: INTERNAL."""
+"""Maps Paceline errors to and from gRPC and HTTP statuses. Any other exception is a bug and maps to INTERNAL."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ _RETRY_AFTER = re.compile(r"(.*); retry after ([0-9.]+(?:e[+-]?[0-9]+)?) s", re.
 
 
 class Status(NamedTuple):
-    """How an error is told to a caller."""
+    """The status with which an error is reported."""
 
     code: grpc.StatusCode
     http: int
     kind: str  # the `type` of an OpenAI-style error body
 
 
-_BUG = Status(grpc.StatusCode.INTERNAL, 500, "server_error")
+_INTERNAL = Status(grpc.StatusCode.INTERNAL, 500, "server_error")
 _STATUS: tuple[tuple[type[Exception], Status], ...] = (
     (errors.InvalidRequest, Status(grpc.StatusCode.INVALID_ARGUMENT, 400, "invalid_request_error")),
     (errors.Unauthenticated, Status(grpc.StatusCode.UNAUTHENTICATED, 401, "invalid_request_error")),
@@ -34,12 +34,12 @@ _STATUS: tuple[tuple[type[Exception], Status], ...] = (
 
 
 def status_of(error: Exception) -> Status:
-    """The status an error is told with."""
-    return next((status for kind, status in _STATUS if isinstance(error, kind)), _BUG)
+    """Return the status for an error."""
+    return next((status for kind, status in _STATUS if isinstance(error, kind)), _INTERNAL)
 
 
-class Told:
-    """What came, as another process has written it already."""
+class Preformatted:
+    """A value that another process has already formatted; its repr is that text."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -49,12 +49,12 @@ class Told:
 
 
 def error_from(code: grpc.StatusCode, details: str) -> errors.PacelineError:
-    """The error a worker meant by a gRPC status, with the same text; codes that are not ours count as Unavailable."""
+    """Rebuild the error behind a gRPC status, with the same text. Unknown codes become Unavailable."""
     if code is grpc.StatusCode.INVALID_ARGUMENT:
         return _invalid(details)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
-        told = _RETRY_AFTER.fullmatch(details)
-        message, seconds = told.groups() if told else (details, "1")  # gRPC's own limits name no time
+        match = _RETRY_AFTER.fullmatch(details)
+        message, seconds = match.groups() if match else (details, "1")  # gRPC's own limits give no delay
         return errors.Overloaded(message, retry_after_s=float(seconds))
     for kind, status in _STATUS:
         if status.code is code:
@@ -64,7 +64,7 @@ def error_from(code: grpc.StatusCode, details: str) -> errors.PacelineError:
 
 def _invalid(details: str) -> errors.InvalidRequest:
     field, found, rest = details.partition(": expected ")
-    expected, found_too, got = rest.partition(", got ")
-    if not (found and found_too):
-        return errors.InvalidRequest("request", expected="a valid one", got=Told(details))
-    return errors.InvalidRequest(field, expected=expected, got=Told(got))
+    expected, found_got, got = rest.partition(", got ")
+    if not (found and found_got):
+        return errors.InvalidRequest("request", expected="a valid one", got=Preformatted(details))
+    return errors.InvalidRequest(field, expected=expected, got=Preformatted(got))

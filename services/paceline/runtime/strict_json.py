@@ -1,5 +1,4 @@
-"""JSON as its standard has it, for what strangers send: Python's own reader also takes NaN, and the last of several
-values by one name."""
+"""Strict JSON parsing for untrusted input. Unlike ``json.loads``, it rejects NaN, Infinity and duplicate keys."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ _HINT_CHARS = 160
 
 
 def parse_json(content: bytes, field: str) -> Any:
-    """The value in some JSON. Raises InvalidRequest, naming the field, if it is none."""
+    """Parse JSON, raising InvalidRequest for ``field`` if it is invalid."""
     try:
         return json.loads(content, object_pairs_hook=_object, parse_constant=_refuse_constant)
     except (ValueError, RecursionError) as error:
@@ -24,9 +23,9 @@ def parse_json(content: bytes, field: str) -> Any:
 def _object(members: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(members)
     if len(value) != len(members):
-        raise ValueError("an object has two values by one name")
+        raise ValueError("an object has a duplicate key")
     return value
 
 
 def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no number in JSON")
+    raise ValueError(f"{name} is not a valid JSON number")

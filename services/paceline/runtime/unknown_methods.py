@@ -1,7 +1,7 @@
-"""Calls to methods that a server doesn't have, refused before grpcio reads their names.
+"""Rejects calls to unknown methods before grpcio decodes their names.
 
-grpcio (1.85) reads them in the loop that takes all calls, and a name that is not UTF-8 ends the loop, and with it the
-server: one packet of a stranger would do. All methods of ours are registered with gRPC, which calls to others are not.
+grpcio 1.85 decodes the name in its accept loop, so one packet with a non-UTF-8 name would stop the server. All our
+methods are registered with gRPC, so every unregistered call can be rejected.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from grpc._cython import cygrpc
 
 
 class _Server(cygrpc.AioServer):  # type: ignore[misc]  # it has no types
-    """What is overridden here is grpcio's own affair: a version without it is left as it is."""
+    """Overrides a private grpcio method; this has no effect on versions that lack it."""
 
     async def _request_call(self) -> Any:
-        """The next call to a method that isn't registered: none ever comes."""
+        """Reject every unregistered call, and never return."""
         while True:
             call = await super()._request_call()
             asyncio.ensure_future(_refuse(call)).add_done_callback(asyncio.Future.exception)
@@ -31,9 +31,9 @@ async def _refuse(call: Any) -> None:
 
 
 def server(**options: Any) -> grpc.aio.Server:
-    """As ``grpc.aio.server``, for methods that generated code registers."""
-    theirs, cygrpc.AioServer = cygrpc.AioServer, _Server
+    """Like ``grpc.aio.server``, but serves only methods registered by generated code."""
+    original, cygrpc.AioServer = cygrpc.AioServer, _Server
     try:
         return grpc.aio.server(**options)
     finally:
-        cygrpc.AioServer = theirs
+        cygrpc.AioServer = original

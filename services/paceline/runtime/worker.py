@@ -1,4 +1,4 @@
-"""What draft workers and target verifiers share: a service with round streams, runners and housekeeping; a process."""
+"""Code shared by draft workers and verifiers: round streams, the base service and the process lifecycle."""
 
 from __future__ import annotations
 
@@ -16,43 +16,40 @@ import grpc
 from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError
 from paceline.nouns.workers import Side
 from paceline.runtime import command, process
-from paceline.runtime.calls import Context, told
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.config import Worker, load
 from paceline.runtime.ports import Reservation, authority
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import WorkerServer, health_servers, stop_signals
 from paceline.runtime.trust import Trust, metrics_token
 from paceline.v1 import common_pb2 as common
 
 # Streams --------------------------------------------------------------------------------------------------------------
-# Calls that read and answer at the same time, such as the routers' rounds.
+# Bidirectional calls, such as a router's round stream.
 
 
-MAX_UNSENT = 1024  # messages; a router has at most one round per session under way, so it is not slow but stuck
+MAX_UNSENT = 1024  # messages; a router has at most one round in flight per session, so a full queue means it is stuck
 
 
 class ResponseStream(Protocol):
-    """What goes back to a caller; it ends some time after it was closed."""
+    """The response side of a call. It may deliver queued messages after ``close``."""
 
     def close(self) -> None: ...
 
 
 @asynccontextmanager
 async def reading(
-    requests: Coroutine[Any, Any, None], answers: ResponseStream, context: Context
+    requests: Coroutine[Any, Any, None], responses: ResponseStream, context: Context
 ) -> AsyncIterator[None]:
-    """A call's requests are read beside its answers, which the body sends until they end.
+    """Run the ``requests`` reader concurrently with the block, which sends the responses.
 
-    The answers are closed when there is nothing more to read, and nothing is read once the body has ended. What goes
-    wrong in either is told to the caller.
-
-    Args:
-        requests: reads and submits them all.
+    The responses are closed when the reader ends, and the reader is cancelled when the block ends. An error in either
+    aborts the call.
     """
     reader = asyncio.create_task(requests)
-    reader.add_done_callback(lambda _: answers.close())
+    reader.add_done_callback(lambda _: responses.close())
     try:
-        async with told(context):
+        async with abort_on_error(context):
             yield
             if reader.done() and not reader.cancelled():
                 reader.result()
@@ -62,23 +59,23 @@ async def reading(
 
 
 class RouterStream(ABC):
-    """The answers' way back to one router, as messages."""
+    """The queue of response messages for one router."""
 
     def __init__(self, max_unsent: int = MAX_UNSENT) -> None:
-        self.router_id = ""  # until the first message came
-        self.failure: Exception | None = None  # why the stream was ended, if not in good order
+        self.router_id = ""  # set by the first message
+        self.failure: Exception | None = None  # set if the stream ended abnormally
         self._unsent: asyncio.Queue[Any] = asyncio.Queue(max_unsent + 1)
         self._max_unsent = max_unsent
         self._closed = False
 
     def name(self, router_id: str) -> None:
-        """Raises InvalidRequest if the stream is another router's already, or the id is empty."""
+        """Bind the stream to a router. Raises InvalidRequest if the id is empty or differs from the bound one."""
         if not router_id or self.router_id not in ("", router_id):
             raise InvalidRequest("router_id", expected=self.router_id or "a router id", got=router_id)
         self.router_id = router_id
 
     def send(self, message: Any) -> None:
-        """Queue a message; ``_overflow`` is what becomes of a router that doesn't read its answers."""
+        """Queue a message, or call ``_overflow`` if the router has stopped reading."""
         if self._closed:
             return
         if self._unsent.qsize() >= self._max_unsent:
@@ -90,10 +87,10 @@ class RouterStream(ABC):
         """End the stream after what is queued."""
         if not self._closed:
             self._closed = True
-            self._unsent.put_nowait(None)  # the queue keeps a place for it
+            self._unsent.put_nowait(None)  # the queue has one spare slot for this sentinel
 
     async def __aiter__(self) -> AsyncIterator[Any]:
-        """Until closed, then raises ``failure`` if there is one."""
+        """Yield messages until closed, then raise ``failure`` if it is set."""
         while (message := await self._unsent.get()) is not None:
             yield message
         if self.failure is not None:
@@ -101,37 +98,34 @@ class RouterStream(ABC):
 
     @abstractmethod
     def _overflow(self, message: Any) -> None:
-        """There is no room for this message."""
+        """Handle a message that does not fit in the queue."""
 
 
 class Streams:
-    """All open streams.
+    """All open router streams. ``drain_notice`` is the message that announces draining."""
 
-    Args:
-        farewell: says that this worker is leaving.
-    """
-
-    def __init__(self, make: Callable[[], RouterStream], farewell: Any) -> None:
-        self._make, self._farewell = make, farewell
+    def __init__(self, make: Callable[[], RouterStream], drain_notice: Any) -> None:
+        self._make = make
+        self._drain_notice = drain_notice
         self._open: list[RouterStream] = []
-        self._leaving = False
+        self._draining = False
 
     def add(self) -> RouterStream:
         """Open a stream."""
         stream = self._make()
         self._open.append(stream)
-        if self._leaving:
-            stream.send(self._farewell)
+        if self._draining:
+            stream.send(self._drain_notice)
         return stream
 
     def leave(self) -> None:
-        """Tell every router, and those to come, that this worker is leaving."""
-        self._leaving = True
+        """Send the drain notice to all current and future streams."""
+        self._draining = True
         for stream in self._open:
-            stream.send(self._farewell)
+            stream.send(self._drain_notice)
 
     def remove(self, stream: RouterStream) -> bool:
-        """Forget a stream; whether its router has no other one left.
+        """Remove a stream and return whether it was its router's last.
 
         A router that reconnects may open its next stream before the end of the last one is noticed.
         """
@@ -148,7 +142,7 @@ class Streams:
         return iter(self._open)
 
     def latest(self, router_id: str) -> RouterStream | None:
-        """The stream that leads to a router; None if it is gone."""
+        """Return a router's newest stream, or None if it has disconnected."""
         return next((stream for stream in reversed(self._open) if stream.router_id == router_id), None)
 
 
@@ -156,13 +150,13 @@ class Streams:
 
 
 HOUSEKEEPING_S = 5.0
-LEFT_POLL_S = 0.05
-FORGOTTEN_S = 10.0  # a session of a leaving worker that nobody asks about for so long is nobody's
+DRAIN_POLL_S = 0.05
+DRAIN_SESSION_TTL_S = 10.0  # a draining worker expires sessions that are idle for this long
 RETRY_ELSEWHERE_S = 1.0
 
 
 class Core(Protocol):
-    """The sessions; touched by the event loop's thread only."""
+    """A worker's session state. Accessed only from the event loop thread."""
 
     incarnation: str
 
@@ -176,22 +170,22 @@ class Core(Protocol):
 
 
 class Runner(Protocol):
-    """Works beside the event loop's other tasks, until cancelled."""
+    """A background task that runs until cancelled."""
 
     async def run(self) -> None: ...
     def close(self) -> None: ...
 
 
 class WorkerService(ABC):
-    """Serves one core. The RPCs that are the same for all workers are here.
+    """Base gRPC service around a core, with the RPCs common to all workers.
 
-    ``failed`` is set when a runner or our own code cannot be relied on any more: the process should stop serving and
-    exit. ``leaving`` is set by the first ``drain``.
+    ``failed`` is set when a runner or housekeeping ends unexpectedly; the process should then exit. ``leaving`` is set
+    by the first ``drain``.
 
     Args:
-        name: for the log, which is the service's own.
-        description: the answer to Describe.
-        clock: monotonic seconds.
+        name: Used in logs and errors.
+        description: The response to Describe.
+        clock: Returns monotonic seconds.
     """
 
     def __init__(
@@ -206,17 +200,23 @@ class WorkerService(ABC):
         clock: Callable[[], float],
         housekeeping_s: float = HOUSEKEEPING_S,
     ) -> None:
-        self.failed, self.leaving = asyncio.Event(), asyncio.Event()
+        self.failed = asyncio.Event()
+        self.leaving = asyncio.Event()
         self.incarnation = core.incarnation
-        self._name, self._core, self.description, self._log = name, core, description, log
-        self._streams, self._runners = streams, runners
-        self._clock, self._housekeeping_s = clock, housekeeping_s
-        self._complain = Complaints(log)
+        self._name = name
+        self._core = core
+        self.description = description
+        self._log = log
+        self._streams = streams
+        self._runners = runners
+        self._clock = clock
+        self._housekeeping_s = housekeeping_s
+        self._complain = RateLimitedLogger(log)
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
     def sessions(self) -> int:
-        """That it holds."""
+        """The number of open sessions."""
         return self._core.sessions
 
     def start(self) -> None:
@@ -224,27 +224,26 @@ class WorkerService(ABC):
         work = [runner.run() for runner in self._runners]
         self._tasks = [asyncio.create_task(job) for job in (*work, self._housekeeping())]
         for task in self._tasks:
-            task.add_done_callback(self._ended)
+            task.add_done_callback(self._on_task_done)
 
     async def drain(self) -> AsyncIterator[int]:
-        """Leave: take no more sessions, and have routers open those there are elsewhere. Their rounds go on until then.
+        """Stop accepting sessions and ask routers to move the open ones, whose rounds continue until then.
 
-        There is no way back. Yields how many sessions are left, whenever that has changed, and ends with 0: it is safe
-        to stop then.
+        Draining is irreversible. Yields the session count whenever it changes, ending with 0, when it is safe to stop.
         """
         if not self.leaving.is_set():
             self.leaving.set()
             self._leave()
-            self._log.info("leaving; sessions left: %d", self._core.sessions)
-        left = self._core.sessions
-        yield left
-        while left:
-            await asyncio.sleep(LEFT_POLL_S)
-            # Its routers ask about their sessions now, or release them; what they don't know of any more would stay.
-            self._core.expire(self._clock(), FORGOTTEN_S)
-            if self._core.sessions != left:
-                left = self._core.sessions
-                yield left
+            self._log.info("draining; sessions left: %d", self._core.sessions)
+        num_sessions = self._core.sessions
+        yield num_sessions
+        while num_sessions:
+            await asyncio.sleep(DRAIN_POLL_S)
+            # Routers now use or release the sessions they know of. Expire the rest, which would block the drain.
+            self._core.expire(self._clock(), DRAIN_SESSION_TTL_S)
+            if self._core.sessions != num_sessions:
+                num_sessions = self._core.sessions
+                yield num_sessions
 
     async def stop(self) -> None:
         """End the streams, so that routers look for another worker, and stop working."""
@@ -255,7 +254,7 @@ class WorkerService(ABC):
         for runner in self._runners:
             runner.close()
 
-    # Names and signatures of the RPCs are the stubs'.
+    # RPC names and signatures follow the generated stubs.
     async def Describe(self, request: common.DescribeRequest, context: Context) -> Any:  # noqa: N802
         return self.description
 
@@ -267,8 +266,8 @@ class WorkerService(ABC):
     async def Drain(  # noqa: N802
         self, request: common.DrainRequest, context: Context
     ) -> AsyncIterator[common.DrainResponse]:
-        async for left in self.drain():
-            yield common.DrainResponse(sessions=left)
+        async for num_sessions in self.drain():
+            yield common.DrainResponse(sessions=num_sessions)
 
     async def Rounds(self, request_iterator: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:  # noqa: N802
         stream = self._streams.add()
@@ -281,38 +280,38 @@ class WorkerService(ABC):
                 self._gone(stream.router_id, self._core.drop_router(stream.router_id))
 
     def _leave(self) -> None:
-        """Have routers move their sessions."""
+        """Ask routers to move their sessions."""
         self._streams.leave()
 
-    def _require_staying(self) -> None:
-        """Raises Overloaded once this worker is leaving. Nothing may be awaited between this and opening a session."""
+    def _require_not_draining(self) -> None:
+        """Raise Overloaded if draining. Do not await between this check and opening a session."""
         if self.leaving.is_set():
-            raise Overloaded(f"{self._name} is leaving, and takes no more sessions", retry_after_s=RETRY_ELSEWHERE_S)
+            raise Overloaded(f"{self._name} is draining and accepts no new sessions", retry_after_s=RETRY_ELSEWHERE_S)
 
     @abstractmethod
     def _take(self, message: Any, stream: RouterStream) -> None:
-        """Submit the rounds of one message, all of them before the loop runs again; send what is answered at once."""
+        """Submit all rounds of a message without yielding to the event loop, and send any immediate results."""
 
     @abstractmethod
     def _changed(self) -> None:
-        """Sessions were opened or released."""
+        """Called after sessions were opened or released."""
 
     @abstractmethod
     def _gone(self, router_id: str, dropped: int) -> None:
-        """A router's last stream has ended, and so many of its sessions were released."""
+        """Called after a router's last stream ended and ``dropped`` of its sessions were released."""
 
     @abstractmethod
     def _wake(self) -> None:
-        """There is work for the runners."""
+        """Notify the runners of new work."""
 
     async def _read(self, requests: AsyncIterator[Any], stream: RouterStream) -> None:
         async for message in requests:
-            if message is None:  # see ``runtime.calls``
+            if message is None:  # undecodable; see ``runtime.calls``
                 continue
             try:
                 stream.name(message.router_id)
             except InvalidRequest as error:
-                self._complain("a message of nobody's, or of another's on a router's stream: %s", error)
+                self._complain("ignoring a message with a missing or mismatched router id: %s", error)
                 continue
             self._take(message, stream)
             self._wake()
@@ -326,7 +325,7 @@ class WorkerService(ABC):
             self._core.check_integrity()
             self._changed()
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             self._log.error("%s failed: %r", self._name, task.exception(), exc_info=task.exception())
             self.failed.set()
@@ -339,26 +338,26 @@ def run(service: str, description: str, kind: type[Worker], module: str, argumen
     """Run a worker until SIGTERM or SIGINT; returns the exit code.
 
     Args:
-        module: is imported once the worker holds its port, as it loads torch; its coroutine function ``serve`` takes
-            the configuration, the Reservation and a Progress, serves, and returns the exit code.
+        module: Imported only after the port is reserved, because it loads torch. Its coroutine function ``serve``
+            takes the config, the Reservation and a Progress, and returns the exit code.
     """
     options = command.begin(service, description, kind, arguments)
     progress = partial(command.tell, service)
     try:
         config = load(kind, options.config, options.overrides)
-        trust_of(config)  # what is wrong with it is told before anything is loaded
+        load_worker_trust(config)  # report credential errors before loading the model
         with ExitStack() as held:
             reserve = partial(Reservation, held=options.ports_held)
-            place = held.enter_context(closing(reserve("port", config.host, config.port)))
+            reservation = held.enter_context(closing(reserve("port", config.host, config.port)))
             if config.admin_port is not None:
                 admin = held.enter_context(closing(reserve("admin_port", config.admin_host, config.admin_port)))
                 config = config.model_copy(update={"admin_port": admin.port})
             if config.health_port is not None:
                 held.enter_context(closing(reserve("health_port", config.host, config.health_port)))
-            process.announce_address(place.address)
+            process.announce_address(reservation.address)
             with command.loading():
                 serve: Callable[..., Coroutine[Any, Any, int]] = importlib.import_module(module).serve
-            return asyncio.run(serve(config, place, progress))
+            return asyncio.run(serve(config, reservation, progress))
     except (PacelineError, OSError) as error:
         progress(str(error))
         return command.EXIT_USAGE
@@ -366,8 +365,8 @@ def run(service: str, description: str, kind: type[Worker], module: str, argumen
         return command.EXIT_FAILED
 
 
-def trust_of(config: Worker) -> Trust:
-    """Who may call a worker. Raises InvalidRequest if strangers could."""
+def load_worker_trust(config: Worker) -> Trust:
+    """Load a worker's credentials. Raises InvalidRequest if it would be exposed without authentication."""
     metrics_token(config)
     trust = Trust.of(config)
     trust.require("host", config.host)
@@ -376,13 +375,13 @@ def trust_of(config: Worker) -> Trust:
     return trust
 
 
-def server_at(
-    place: Reservation, trust: Trust, side: Side, service_name: str, add: Callable[[grpc.aio.Server], None]
+def create_worker_server(
+    reservation: Reservation, trust: Trust, side: Side, service_name: str, add: Callable[[grpc.aio.Server], None]
 ) -> WorkerServer:
-    """A worker's server, on the port it holds."""
+    """Create a worker's gRPC server on its reserved port."""
     return WorkerServer(
-        place.host,
-        place.port,
+        reservation.host,
+        reservation.port,
         services=(service_name,),
         add=add,
         reuse_port=True,
@@ -402,47 +401,48 @@ async def serve_until_stopped(
     pages: Mapping[str, Callable[[], str]],
     announce: Callable[[WorkerService, int], Coroutine[Any, Any, None]],
 ) -> int:
-    """Serve until stopped (0), or until the service has failed or the server has ended (1). Raises OSError: it cannot
-    listen.
+    """Serve until stopped (exit code 0) or until the service or server fails (1). Raises OSError if it cannot listen.
 
     Args:
-        name: of the service, for the ready line.
-        shut_down: the last thing done, in a thread.
-        pages: of metrics, by path, for the admin port.
-        announce: tells the registry, if there is one, of the service at a port until it is cancelled.
+        name: The service name in the ready line.
+        shut_down: Called last, in a thread.
+        pages: Metrics renderers by path, for the admin port.
+        announce: Advertises the service and port to the registry, if one is configured, until cancelled.
     """
     port = await server.start()
     service.start()
-    probed = health_servers(config.host, config.health_port)
+    probe_servers = health_servers(config.host, config.health_port)
     async with _admin_port(config, service, pages) as admin:
-        stopped = asyncio.create_task(_until_left(service, stop_signals(), config.leave_s))
-        for each in probed:
-            await each.start()
+        stopped = asyncio.create_task(_wait_for_shutdown(service, stop_signals(), config.leave_s))
+        for health_server in probe_servers:
+            await health_server.start()
         failures = [asyncio.create_task(failure) for failure in (service.failed.wait(), server.ended())]
         if config.registry.redis:
             failures.append(asyncio.create_task(announce(service, port)))
-        health = asyncio.create_task(_tell_leaving(service, [server, *probed]))
+        health = asyncio.create_task(_report_draining(service, [server, *probe_servers]))
         process.announce(name, authority(server.host, port), service.incarnation, model_id, admin=admin)
         await asyncio.wait((stopped, *failures), return_when=asyncio.FIRST_COMPLETED)
-        broken = any(failure.done() for failure in failures)
+        failed = any(failure.done() for failure in failures)
         for task in (stopped, health, *failures):
             task.cancel()
         await server.set_serving(False)
         await service.stop()
-        await asyncio.gather(asyncio.wait(failures), server.stop(), *(each.stop(0) for each in probed))
+        await asyncio.gather(
+            asyncio.wait(failures), server.stop(), *(health_server.stop(0) for health_server in probe_servers)
+        )
     await asyncio.to_thread(shut_down)
-    return command.EXIT_FAILED if broken else 0
+    return command.EXIT_FAILED if failed else 0
 
 
-async def _until_left(service: WorkerService, signals: asyncio.Semaphore, leave_s: float) -> None:
+async def _wait_for_shutdown(service: WorkerService, signals: asyncio.Semaphore, leave_s: float) -> None:
     """The first signal has the worker leave. Returns when it has no session left, in ``leave_s``, or at the second."""
     await signals.acquire()
 
-    async def left() -> None:
+    async def drained() -> None:
         async for _ in service.drain():
             pass
 
-    ends = [asyncio.create_task(end) for end in (left(), signals.acquire())]
+    ends = [asyncio.create_task(end) for end in (drained(), signals.acquire())]
     try:
         await asyncio.wait(ends, timeout=leave_s, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -450,8 +450,8 @@ async def _until_left(service: WorkerService, signals: asyncio.Semaphore, leave_
             end.cancel()
 
 
-async def _tell_leaving(service: WorkerService, servers: Sequence[WorkerServer]) -> None:
-    """Whoever had the worker leave: from then on health checks say that it doesn't serve."""
+async def _report_draining(service: WorkerService, servers: Sequence[WorkerServer]) -> None:
+    """Report NOT_SERVING to health checks once draining starts, whatever triggered it."""
     await service.leaving.wait()
     for server in servers:
         await server.set_serving(False)
@@ -460,9 +460,9 @@ async def _tell_leaving(service: WorkerService, servers: Sequence[WorkerServer])
 def _admin_port(
     config: Worker, service: WorkerService, pages: Mapping[str, Callable[[], str]]
 ) -> AbstractAsyncContextManager[str]:
-    """Serves the admin port, if one is wanted; its address."""
+    """Serve the admin port, if configured, and yield its address."""
     if config.admin_port is None:
         return nullcontext("")
-    admin = importlib.import_module("paceline.runtime.admin")  # only now: HTTP takes a while to import
+    admin = importlib.import_module("paceline.runtime.admin")  # lazy: the HTTP stack is slow to import
     serving: Callable[..., AbstractAsyncContextManager[str]] = admin.serving
-    return serving(config, trust_of(config), service, pages)
+    return serving(config, load_worker_trust(config), service, pages)

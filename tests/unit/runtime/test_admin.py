@@ -53,7 +53,7 @@ async def test_a_drain_that_takes_too_long_says_so_and_goes_on() -> None:
     async with administered(Trust(TOKEN)) as (worker, http):
         answer = await http.post("/admin/drain?timeout=0", headers=MEMBER)
         assert answer.status_code == 504
-        assert "sessions left after 0 s: 1; the worker goes on leaving" in answer.json()["error"]["message"]
+        assert "sessions left after 0 s: 1; the worker is still draining" in answer.json()["error"]["message"]
         worker.worker.release("s", 1)
         assert (await http.post("/admin/drain?timeout=0", headers=MEMBER)).status_code == 200
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from paceline.runtime.http.connections import Crowd, peer_of
+from paceline.runtime.http.connections import ConnectionTracker, peer_of
 from paceline.runtime.http.server import SPARE_CONNECTIONS, HttpServer
 from paceline.runtime.ports import shared_socket
 from starlette.datastructures import Headers
@@ -56,7 +56,7 @@ async def answer_to(request: bytes, connect: Connect) -> bytes:
 
 
 async def test_silent_connections_keep_nobody_out() -> None:
-    async with served(most=80) as connect:
+    async with served(max_connections=80) as connect:
         silent = [await connect() for _ in range(200)]
         assert b"200" in await answer_to(ASK, connect)
         assert await bounded(silent[0][0].read()) == b"", "the longest silent one gave way"
@@ -205,7 +205,7 @@ async def test_health_has_a_place_when_all_others_are_taken() -> None:
             await over.wait()
         await hello(scope, receive, send)
 
-    async with served(busy, most=SPARE_CONNECTIONS + 3) as connect:
+    async with served(busy, max_connections=SPARE_CONNECTIONS + 3) as connect:
         for _ in range(3):
             (await connect())[1].write(ASK)
         await until(lambda: asked == 3)
@@ -227,7 +227,7 @@ def connection_of(peer: str, closed: list[Any]) -> Any:
 
 def test_who_has_the_most_connections_gives_way() -> None:
     closed: list[Any] = []
-    crowd = Crowd(most=10, most_waiting=8)
+    crowd = ConnectionTracker(max_connections=10, max_waiting_per_peer=8)
     few, many = [[connection_of(peer, closed) for _ in range(count)] for peer, count in (("a", 3), ("b", 7))]
     for connection in (*few, *many):
         crowd.wait(connection)

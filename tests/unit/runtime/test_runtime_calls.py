@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.runtime.calls import HEALTH_CHECK, MAX_ASIDES, writing
+from paceline.runtime.calls import HEALTH_CHECK, MAX_AUXILIARY_CALLS, writing
 
 from tests.unit.runtime.test_runtime_server import NAME, describe, serving
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
@@ -30,8 +30,8 @@ def silent(channel: Any, method: str) -> Any:
 
 async def test_calls_that_say_nothing_keep_nobody_out() -> None:
     async with serving(max_calls=1) as (_, channel):
-        checks = [silent(channel, HEALTH_CHECK) for _ in range(2 * MAX_ASIDES)]
-        await until(lambda: sum(check.done() for check in checks) == MAX_ASIDES, "half of them to give way")
+        checks = [silent(channel, HEALTH_CHECK) for _ in range(2 * MAX_AUXILIARY_CALLS)]
+        await until(lambda: sum(check.done() for check in checks) == MAX_AUXILIARY_CALLS, "half of them to give way")
         assert (await describe(channel)).incarnation == "i"
         health = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=PATIENCE_S)
         assert health.status == health_pb2.HealthCheckResponse.SERVING

@@ -8,14 +8,17 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.runtime.process import obeyed
+from paceline.runtime.process import handled_signals
 
 from tests.signals import ignoring
 from tests.waiting import PATIENCE_S
 
 ROOT = Path(__file__).parents[3]
 STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-OBEYED = "import signal\nfrom paceline.runtime.process import obeyed\nprint([int(each) for each in obeyed({})])"
+HANDLED_SIGNALS_SCRIPT = (
+    "import signal\nfrom paceline.runtime.process import handled_signals\n"
+    "print([int(each) for each in handled_signals({})])"
+)
 RESTORED = """
 import subprocess, sys
 from tests.signals import restore_for_children
@@ -34,13 +37,16 @@ def said_with_ignored(number: signal.Signals, *arguments: str) -> str:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_a_signal_that_was_ignored_from_the_start_is_not_obeyed(number: signal.Signals) -> None:
-    assert obeyed(*STOPS) == STOPS
-    told = said_with_ignored(number, OBEYED.format(", ".join(str(each) for each in map(int, STOPS))))
+    assert handled_signals(*STOPS) == STOPS
+    told = said_with_ignored(number, HANDLED_SIGNALS_SCRIPT.format(", ".join(str(each) for each in map(int, STOPS))))
     assert told == f"{[int(each) for each in STOPS if each is not number]}\n"
 
 
 def test_sigterm_is_always_obeyed() -> None:
-    assert said_with_ignored(signal.SIGTERM, OBEYED.format(int(signal.SIGTERM))) == f"[{int(signal.SIGTERM)}]\n"
+    assert (
+        said_with_ignored(signal.SIGTERM, HANDLED_SIGNALS_SCRIPT.format(int(signal.SIGTERM)))
+        == f"[{int(signal.SIGTERM)}]\n"
+    )
 
 
 def test_children_can_be_interrupted_however_pytest_was_started() -> None:

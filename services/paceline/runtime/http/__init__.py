@@ -1,1 +1,1 @@
-"""HTTP as every service speaks it: a bounded server, applications made of handlers, errors in OpenAI's form."""
+"""Shared HTTP support: a server with connection limits, routing, and OpenAI-style errors."""

@@ -1,4 +1,4 @@
-"""Applications made of handlers, whose errors become bodies."""
+"""Builds Starlette applications from handlers and converts their exceptions to error responses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paceline.runtime.http.errors import Json, error_response
 
 Handler = Callable[[Request], Awaitable[ASGIApp]]
 Pages = Mapping[str, Callable[[], str]]
-"""Metrics by path: each is made when it is asked for."""
+"""Metrics renderers by path, called on each scrape."""
 NO_PAGES: Pages = {}
 
 
@@ -26,22 +26,22 @@ class Metrics(Response):
 
 
 def bearer(request: Request) -> str:
-    """The token that a request brings."""
+    """Return the request's bearer token, or an empty string."""
     return request.headers.get("authorization", "").removeprefix("Bearer ")
 
 
 def application(*handlers: tuple[str, str, Handler]) -> Starlette:
-    """Args: handlers: method, path, and who answers."""
+    """Build an application from (method, path, handler) routes."""
     app = Starlette(
         routes=[Route(path, _Endpoint(handler), methods=[method]) for method, path, handler in handlers],
         exception_handlers={HTTPException: _no_route},
     )
-    app.router.redirect_slashes = False  # it would send requests, keys included, to whatever their host header says
+    app.router.redirect_slashes = False  # a redirect would send API keys to whatever the Host header names
     return app
 
 
 class _Endpoint:
-    """A handler as an ASGI application; its errors become OpenAI's bodies."""
+    """Adapts a handler to ASGI and turns its exceptions into OpenAI-style error responses."""
 
     def __init__(self, handler: Handler) -> None:
         self._handler = handler
@@ -51,7 +51,7 @@ class _Endpoint:
             response = await self._handler(Request(scope, receive))
         except ClientDisconnect:
             return  # while sending the body
-        except Exception as error:  # noqa: BLE001 - told to the caller; a bug is logged
+        except Exception as error:  # noqa: BLE001 - reported to the caller; unexpected errors are logged
             response = error_response(error)
         await response(scope, receive, send)
 

@@ -1,9 +1,9 @@
-"""HTTP connections within bounds: what uvicorn leaves open to people who connect and say nothing, or listen to nothing.
+"""Connection limits and timeouts that uvicorn lacks, against clients that stop sending or reading.
 
-uvicorn bounds a head's size (by h11; httptools has no limit) and how long a connection rests between two requests.
-Here a head must be whole in time, and so must a body that nobody reads; what is written must be read in time; and where
-too many connections wait for a request to come, the longest waiting ones of whoever has the most are closed. So a
-newcomer always gets in, and is heard if it speaks before thousands of others come.
+uvicorn limits only the header size (with h11, not httptools) and the keep-alive time. This module adds deadlines for
+receiving headers and unread bodies, and for the client to read responses. When too many connections await a request, it
+closes the oldest of the peer with the most. A new client can therefore always connect, and is served if it sends its
+request before thousands of others connect.
 """
 
 from __future__ import annotations
@@ -21,50 +21,50 @@ from paceline.runtime.http.errors import error_response
 
 HEAD_TIMEOUT_S = 10.0
 MAX_HEAD_BYTES = 32 * 1024
-_NONSENSE = InvalidRequest("request", expected=f"HTTP/1.1, its head within {MAX_HEAD_BYTES} bytes", got="other bytes")
+_MALFORMED = InvalidRequest("request", expected=f"HTTP/1.1, its head within {MAX_HEAD_BYTES} bytes", got="other bytes")
 
 
-class Crowd:
-    """The connections of one server, by who is at their other end.
+class ConnectionTracker:
+    """Tracks a server's connections by peer, and evicts waiting ones when over a limit.
 
     Args:
-        most: connections at once.
-        most_waiting: of one peer, connections that wait for a request to be whole.
+        max_waiting_per_peer: Limit on one peer's connections that have not yet sent a complete request.
     """
 
-    def __init__(self, most: int, most_waiting: int) -> None:
-        self._most, self._most_waiting = most, most_waiting
-        self._waiting: dict[str, dict[Connection, None]] = {}  # by peer, the longest waiting first
-        self._answering: set[Connection] = set()
+    def __init__(self, max_connections: int, max_waiting_per_peer: int) -> None:
+        self._max_connections = max_connections
+        self._max_waiting_per_peer = max_waiting_per_peer
+        self._waiting: dict[str, dict[Connection, None]] = {}  # by peer, oldest first
+        self._active: set[Connection] = set()
 
     @property
     def answering(self) -> int:
-        """Requests that are whole and not answered yet."""
-        return len(self._answering)
+        """The number of complete requests that await a response."""
+        return len(self._active)
 
     def wait(self, connection: Connection) -> None:
-        """It waits for a request. May close another one."""
-        self._answering.discard(connection)
+        """Mark a connection as waiting for a request. May evict another one."""
+        self._active.discard(connection)
         self._waiting.setdefault(connection.peer, {})[connection] = None
-        if len(self._waiting[connection.peer]) > self._most_waiting:
-            self._close_one(connection.peer)
-        elif len(self._answering) + sum(map(len, self._waiting.values())) > self._most:
-            self._close_one(max(self._waiting, key=lambda peer: len(self._waiting[peer])))
+        if len(self._waiting[connection.peer]) > self._max_waiting_per_peer:
+            self._evict_oldest(connection.peer)
+        elif len(self._active) + sum(map(len, self._waiting.values())) > self._max_connections:
+            self._evict_oldest(max(self._waiting, key=lambda peer: len(self._waiting[peer])))
 
     def answer(self, connection: Connection) -> None:
-        """It has a whole request."""
+        """Mark a connection as having a complete request."""
         self._forget_waiting(connection)
-        self._answering.add(connection)
+        self._active.add(connection)
 
     def leave(self, connection: Connection) -> None:
-        """It is closed."""
-        self._answering.discard(connection)
+        """Forget a closed connection."""
+        self._active.discard(connection)
         self._forget_waiting(connection)
 
-    def _close_one(self, peer: str) -> None:
-        longest = next(iter(self._waiting[peer]))
-        self._forget_waiting(longest)
-        longest.transport.abort()
+    def _evict_oldest(self, peer: str) -> None:
+        oldest = next(iter(self._waiting[peer]))
+        self._forget_waiting(oldest)
+        oldest.transport.abort()
 
     def _forget_waiting(self, connection: Connection) -> None:
         others = self._waiting.get(connection.peer, {})
@@ -74,16 +74,16 @@ class Crowd:
 
 
 class Connection(H11Protocol):
-    """One connection. Its timers abort it: who is late is not waited for once more, to read why.
+    """An HTTP connection with deadlines. A missed one aborts it without a response, which could stall too.
 
     Args:
-        head_timeout_s: from the first byte that may come to the last of the head.
-        slow_reader_s: a client that reads nothing for this long is gone.
+        head_timeout_s: Time allowed to receive the complete request headers.
+        slow_reader_s: A client that reads nothing for this long is disconnected.
     """
 
     def __init__(
         self,
-        crowd: Crowd,
+        tracker: ConnectionTracker,
         *,
         head_timeout_s: float = HEAD_TIMEOUT_S,
         slow_reader_s: float = SLOW_READER_S,
@@ -91,83 +91,85 @@ class Connection(H11Protocol):
     ) -> None:
         super().__init__(**uvicorn)
         self.peer = ""
-        self._crowd, self._head_timeout_s, self._slow_reader_s = crowd, head_timeout_s, slow_reader_s
+        self._tracker = tracker
+        self._head_timeout_s = head_timeout_s
+        self._slow_reader_s = slow_reader_s
         self._deadlines: dict[str, asyncio.TimerHandle] = {}
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as uvicorn has it
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # matches uvicorn
         super().connection_made(transport)
         self.peer = peer_of(self.client[0] if self.client else "")
-        self._expect("sent", self._head_timeout_s)
-        self._crowd.wait(self)
+        self._set_deadline("sent", self._head_timeout_s)
+        self._tracker.wait(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for what in tuple(self._deadlines):
-            self._came(what)
-        self._crowd.leave(self)
+        for event in tuple(self._deadlines):
+            self._clear_deadline(event)
+        self._tracker.leave(self)
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
-        self._follow()
+        self._update_state()
 
     def send_400_response(self, msg: str) -> None:
-        """Nonsense ends the connection; where it came after a good head, that request has lost its client."""
+        """Reject malformed HTTP and close the connection. A request in progress sees a client disconnect."""
         if self.cycle is not None:
             self.cycle.disconnected = True
             self.cycle.message_event.set()
-        answer = error_response(_NONSENSE, {"connection": "close"})
-        head = h11.Response(status_code=answer.status_code, headers=answer.raw_headers, reason=b"Bad Request")
+        response = error_response(_MALFORMED, {"connection": "close"})
+        head = h11.Response(status_code=response.status_code, headers=response.raw_headers, reason=b"Bad Request")
         try:
-            for event in (head, h11.Data(data=bytes(answer.body)), h11.EndOfMessage()):
+            for event in (head, h11.Data(data=bytes(response.body)), h11.EndOfMessage()):
                 self.transport.write(self.conn.send(event))
             self.transport.close()
-        except h11.LocalProtocolError:  # an answer was begun already
+        except h11.LocalProtocolError:  # a response has already started
             self.transport.abort()
 
     def on_response_complete(self) -> None:
         super().on_response_complete()
         if self.transport.is_closing() and self.transport.get_write_buffer_size():
-            self._expect("read", self._slow_reader_s)
-        self._follow()
+            self._set_deadline("read", self._slow_reader_s)
+        self._update_state()
 
     def timeout_keep_alive_handler(self) -> None:
-        self.transport.abort()  # to close it would wait for what was not read
+        self.transport.abort()  # close() would wait for unread data
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._expect("read", self._slow_reader_s)
+        self._set_deadline("read", self._slow_reader_s)
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._came("read")
+        self._clear_deadline("read")
 
-    def _follow(self) -> None:
-        """Note what the connection waits for now."""
+    def _update_state(self) -> None:
+        """Update the tracker and deadlines from the connection's state."""
         if self.transport.is_closing():
             return
         answering = self.cycle is not None and not self.cycle.response_complete
         if answering and self.conn.their_state is not h11.SEND_BODY:
-            self._crowd.answer(self)
+            self._tracker.answer(self)
         else:
-            self._crowd.wait(self)
-        # Whoever reads a body has a deadline for it; what nobody reads must come to its end all the same.
+            self._tracker.wait(self)
+        # Handlers set their own deadline for reading a body. A body that no handler reads needs one too.
         if not answering and (self.conn.their_state is h11.SEND_BODY or self.conn.trailing_data[0]):
-            self._expect("sent", self._head_timeout_s)
+            self._set_deadline("sent", self._head_timeout_s)
         else:
-            self._came("sent")
+            self._clear_deadline("sent")
 
-    def _expect(self, what: str, within_s: float) -> None:
-        """Abort unless it comes in time. What is expected already keeps its deadline."""
-        if what not in self._deadlines:
-            self._deadlines[what] = self.loop.call_later(within_s, self.transport.abort)
+    def _set_deadline(self, event: str, timeout_s: float) -> None:
+        """Abort the connection unless the event occurs in time. An existing deadline is kept."""
+        if event not in self._deadlines:
+            self._deadlines[event] = self.loop.call_later(timeout_s, self.transport.abort)
 
-    def _came(self, what: str) -> None:
-        if what in self._deadlines:
-            self._deadlines.pop(what).cancel()
+    def _clear_deadline(self, event: str) -> None:
+        if event in self._deadlines:
+            self._deadlines.pop(event).cancel()
 
 
 def peer_of(address: str) -> str:
-    """Who is at an address: this machine has many of its own, and whoever has one of IPv6 has at least its /64."""
+    """Group addresses by client: all loopback addresses are one peer, and so is each IPv6 /64."""
     try:
         ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:

@@ -29,7 +29,7 @@ _CODES: tuple[tuple[type[Exception], str], ...] = (
 
 
 class BodyTooLarge(errors.InvalidRequest):
-    """More bytes than a request may have."""
+    """The request body exceeds the size limit."""
 
 
 def dump(value: object) -> bytes:
@@ -39,7 +39,7 @@ def dump(value: object) -> bytes:
 
 
 class Json(Response):
-    """A JSON answer."""
+    """A JSON response."""
 
     media_type = "application/json"
 
@@ -48,7 +48,7 @@ class Json(Response):
 
 
 def error_body(error: Exception) -> dict[str, Any]:
-    """The body that tells an error; a bug is logged with its traceback and told without it."""
+    """Build an error body. Unexpected errors are logged, and their details are not sent."""
     known = isinstance(error, errors.PacelineError)
     if not known:
         log.error("a bug: %r", error, exc_info=error)
@@ -64,11 +64,11 @@ def http_status(error: Exception) -> int:
 
 
 def error_response(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
-    """An error instead of an answer."""
-    told = dict(headers or {})
+    """Build an error response, with retry and authentication headers where they apply."""
+    all_headers = dict(headers or {})
     if isinstance(error, errors.PacelineError) and error.retry_after_s is not None:
-        told["retry-after"] = str(math.ceil(error.retry_after_s))  # whole seconds, says RFC 9110
-        told["retry-after-ms"] = str(math.ceil(error.retry_after_s * 1000))  # read by OpenAI's clients
+        all_headers["retry-after"] = str(math.ceil(error.retry_after_s))  # whole seconds, says RFC 9110
+        all_headers["retry-after-ms"] = str(math.ceil(error.retry_after_s * 1000))  # read by OpenAI's clients
     if isinstance(error, errors.Unauthenticated):
-        told["www-authenticate"] = "Bearer"
-    return Json(error_body(error), status_code=http_status(error), headers=told)
+        all_headers["www-authenticate"] = "Bearer"
+    return Json(error_body(error), status_code=http_status(error), headers=all_headers)

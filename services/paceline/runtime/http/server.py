@@ -1,4 +1,4 @@
-"""A uvicorn server on the loop it is started on: bounded, quiet, and without a hand on the process's signals."""
+"""A uvicorn server that runs on the caller's event loop, limits connections and leaves signal handling alone."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
-from paceline.runtime.http.connections import MAX_HEAD_BYTES, Connection, Crowd
+from paceline.runtime.http.connections import MAX_HEAD_BYTES, Connection, ConnectionTracker
 from paceline.runtime.http.errors import error_response
-from paceline.runtime.ports import affordable
+from paceline.runtime.ports import cap_by_open_files
 
-MAX_CONNECTIONS = 4096  # or half of the files this process may have open
-SPARE_CONNECTIONS = 64  # of them never answer anything but health checks
+MAX_CONNECTIONS = 4096  # capped at half of the open-file limit
+SPARE_CONNECTIONS = 64  # reserved for health checks
 HEALTH_PATHS = frozenset({"/healthz", "/readyz", "/health", "/ping", "/metrics"})
 KEEP_ALIVE_S = 75
 _STARTED_POLL_S = 0.01
@@ -35,7 +35,7 @@ class _Server(uvicorn.Server):
 
 
 def origin_form(scope: Scope) -> Scope:
-    """A request for ``http://host/path`` as one for the path. Its host header doesn't count then, says RFC 9112."""
+    """Rewrite an absolute-form target (``http://host/path``) to a path. Its host overrides Host (RFC 9112)."""
     url = _ABSOLUTE.fullmatch(scope["raw_path"])
     if url is None:
         return scope
@@ -45,13 +45,11 @@ def origin_form(scope: Scope) -> Scope:
 
 
 class HttpServer:
-    """Serves an application on a bound socket, which it closes.
+    """Serves an application on a bound socket, and closes the socket when stopped.
 
     Args:
-        grace_s: answers under way at ``stop`` get this long.
-        most: connections at once.
-        tls: for HTTPS.
-        deadlines: see Connection.
+        grace_s: Time that running requests get to finish after ``stop``.
+        deadlines: Passed to ``Connection``.
     """
 
     def __init__(
@@ -60,16 +58,18 @@ class HttpServer:
         bound: socket.socket,
         *,
         grace_s: float,
-        most: int = MAX_CONNECTIONS,
+        max_connections: int = MAX_CONNECTIONS,
         tls: ssl.SSLContext | None = None,
         **deadlines: float,
     ) -> None:
         self._socket = bound
-        most = affordable(most, share=2)
-        self._app, self._crowd, self._most_answering = app, Crowd(most, most // 4), most - SPARE_CONNECTIONS
-        connection: Any = partial(Connection, self._crowd, **deadlines)
+        max_connections = cap_by_open_files(max_connections, share=2)
+        self._app = app
+        self._tracker = ConnectionTracker(max_connections, max_connections // 4)
+        self._max_active = max_connections - SPARE_CONNECTIONS
+        connection: Any = partial(Connection, self._tracker, **deadlines)
         config = uvicorn.Config(
-            self._answer,
+            self._handle,
             interface="asgi3",
             http=connection,
             h11_max_incomplete_event_size=MAX_HEAD_BYTES,
@@ -77,35 +77,35 @@ class HttpServer:
             ws="none",
             access_log=False,
             log_config=None,
-            log_level="error",  # what strangers send wrongly is a warning each time
+            log_level="error",  # uvicorn warns about every malformed request
             server_header=False,
             proxy_headers=False,
             timeout_keep_alive=KEEP_ALIVE_S,
             timeout_graceful_shutdown=max(1, round(grace_s)),
         )
         config.load()
-        config.ssl = tls  # uvicorn's own would be of files read once
+        config.ssl = tls  # uvicorn's own context would never reload certificates
         self._server = _Server(config)
         self._task: asyncio.Task[None] | None = None
 
-    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         scope = origin_form(scope)
         refusal = self._refusal(scope)
         app = self._app if refusal is None else error_response(refusal, {"connection": "close"})
         await app(scope, receive, send)
 
     def _refusal(self, scope: Scope) -> PacelineError | None:
-        """Why a request is not even looked at."""
+        """Return the error with which to reject a request before routing, if any."""
         names = {name for name, _ in scope["headers"]}
         if b"transfer-encoding" in names and (b"content-length" in names or scope["http_version"] < "1.1"):
-            # A proxy before us may see its end elsewhere, and somebody else's request in what follows.
+            # Request smuggling: a proxy may disagree with us about where this request ends.
             return InvalidRequest("transfer-encoding", expected="it alone, and in HTTP/1.1", got="an ambiguous end")
-        if self._crowd.answering > self._most_answering and scope["path"] not in HEALTH_PATHS:
-            return Overloaded(f"{self._crowd.answering} requests are being answered", retry_after_s=1)
+        if self._tracker.answering > self._max_active and scope["path"] not in HEALTH_PATHS:
+            return Overloaded(f"{self._tracker.answering} requests are already in progress", retry_after_s=1)
         return None
 
     async def start(self) -> None:
-        """Listen; returns when connections are taken."""
+        """Start listening, and return once connections are accepted."""
         self._task = asyncio.create_task(self._server.serve([self._socket]), name="http server")
         while not self._server.started:
             if self._task.done():
@@ -119,9 +119,9 @@ class HttpServer:
         return self._task is not None and not self._task.done()
 
     async def stop(self) -> None:
-        """Take no more connections, and end those there are after the grace."""
+        """Stop accepting connections, and close open ones after the grace period."""
         for listener in self._server.servers if self._server.started else ():
-            listener.close()  # uvicorn itself would listen until it looks next
+            listener.close()  # uvicorn would keep listening until its next poll
         self._server.should_exit = True
         if self._task is not None:
             await self._task

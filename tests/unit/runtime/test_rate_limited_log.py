@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 import pytest
-from paceline.runtime.complaints import LONGEST_PAUSE_S, PAUSE_S, Complaints, ThrottleErrors
+from paceline.runtime.rate_limited_log import MAX_PAUSE_S, PAUSE_S, ErrorRateLimitFilter, RateLimitedLogger
 
 LOG = logging.getLogger("paceline.test")
 DAY_S = 86_400
@@ -13,22 +13,22 @@ DAY_S = 86_400
 
 def test_what_is_always_the_same_is_said_less_and_less_often(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
-    complain = Complaints(LOG, lambda: now)
+    complain = RateLimitedLogger(LOG, lambda: now)
     for second in range(DAY_S):
         now = float(second)
         complain("worker %s is away", "ab"[second % 2])
     messages = [record.getMessage() for record in caplog.records]
     assert messages[:2] == ["worker a is away", f"worker a is away (and {PAUSE_S - 1:.0f} more like it)"]
-    assert len(messages) < 10 + DAY_S / LONGEST_PAUSE_S
+    assert len(messages) < 10 + DAY_S / MAX_PAUSE_S
 
 
 def test_something_else_and_what_is_new_again_is_said_at_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     now = 0.0
-    complain = Complaints(LOG, lambda: now, level=logging.INFO)
+    complain = RateLimitedLogger(LOG, lambda: now, level=logging.INFO)
     for kind in ("away", "lost", "away"):
         complain(kind)
-    now = 2 * LONGEST_PAUSE_S
+    now = 2 * MAX_PAUSE_S
     complain("lost")
     now += PAUSE_S
     complain("lost")
@@ -45,7 +45,7 @@ def broken(text: str) -> None:
 
 def test_an_error_raised_again_and_again_is_told_with_pauses(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
-    throttle = ThrottleErrors(lambda: now)
+    throttle = ErrorRateLimitFilter(lambda: now)
     caplog.handler.addFilter(throttle)
     for second in (0.0, 1.0, 2.0, PAUSE_S):
         now = second

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.runtime.apart import apart
+from paceline.runtime.failure_isolation import isolate_failures
 
 
 class PanicException(BaseException):
@@ -35,7 +35,7 @@ def test_whoever_fails_stands_alone_and_the_others_are_served(
 
     served: list[int] = []
     failed: set[int] = set()
-    for items, found in apart(square, range(count)):
+    for items, found in isolate_failures(square, range(count)):
         if isinstance(found, Exception):
             failed |= set(items)
             served += [item * item for item in items]
@@ -51,4 +51,4 @@ def test_an_interruption_is_nobodys_failure() -> None:
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        apart(stop, [1, 2])
+        isolate_failures(stop, [1, 2])

@@ -1,0 +1,46 @@
+"""Failure isolation: convert Rust panics to exceptions, and find the failing items of a batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TypeVar
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+@contextmanager
+def panics_as_errors() -> Iterator[None]:
+    """Re-raise a panic from a Rust library as RuntimeError.
+
+    pyo3 panics do not derive from ``Exception``, so ordinary handlers miss them, and one bad text or grammar could stop
+    a service or leave a caller without a response.
+    """
+    try:
+        yield
+    except BaseException as error:
+        if type(error).__name__ != "PanicException":  # pyo3 makes a class for each library
+            raise
+        raise RuntimeError(f"Rust panic: {error!r}") from error
+
+
+def isolate_failures(run: Callable[[Sequence[T]], R], items: Sequence[T]) -> list[tuple[Sequence[T], R | Exception]]:
+    """Run all items as one batch; if it raises, bisect until each failing item is alone.
+
+    One failing item among n costs about 2 log n extra runs.
+
+    Args:
+        run: An item's result must not depend on the rest of the batch, or on whether it was run before.
+
+    Returns:
+        In input order, (items, result) for each successful batch and (one item, exception) for each failure.
+    """
+    try:
+        with panics_as_errors():
+            return [(items, run(items))]
+    except Exception as error:  # noqa: BLE001  # returned to the caller with the item that caused it
+        if len(items) <= 1:
+            return [(items, error)]
+    half = len(items) // 2
+    return [*isolate_failures(run, items[:half]), *isolate_failures(run, items[half:])]
