@@ -1,9 +1,8 @@
 """Conversions between protobuf messages and the shared types.
 
-``from_*`` functions raise InvalidRequest naming the field when a message breaks a noun's invariant. What travels in
-every round is translated in few steps: a message is written ``into`` its place in a batch, field by field, since
-protobuf's constructors copy their parts; repeated fields are read by slices, since it is three times slower to iterate
-over them; and what a check has to say is put into words only if it fails.
+``from_*`` functions raise InvalidRequest, naming the field, if a message breaks an invariant. Per-round messages are
+optimised: they are written field by field ``into`` their batch, because protobuf constructors copy their arguments;
+repeated fields are read by slicing, three times faster than iterating; error text is formatted only on failure.
 """
 
 from __future__ import annotations

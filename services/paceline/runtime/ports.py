@@ -82,7 +82,6 @@ class Reservation:
         return authority(self.host, self.port)
 
     def close(self) -> None:
-        """Release the port."""
         self._socket.close()
 
 

@@ -63,7 +63,6 @@ def announce(
     admin: str = "",
     pids: Sequence[int] = (),
 ) -> None:
-    """Print the ready line."""
     _print(ReadyLine(service, address, os.getpid(), incarnation, model_id, http, admin, tuple(pids)).line())
 
 

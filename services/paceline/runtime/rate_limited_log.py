@@ -13,7 +13,7 @@ MAX_TEMPLATES = 1024
 
 
 class _Backoff:
-    """Exponential backoff per message key. A key that stays quiet for the maximum pause starts over."""
+    """Exponential backoff per message template. One that stays quiet for the maximum pause starts over."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

@@ -34,7 +34,6 @@ _STATUS: tuple[tuple[type[Exception], Status], ...] = (
 
 
 def status_of(error: Exception) -> Status:
-    """Return the status for an error."""
     return next((status for kind, status in _STATUS if isinstance(error, kind)), _INTERNAL)
 
 

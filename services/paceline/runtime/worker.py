@@ -111,7 +111,6 @@ class Streams:
         self._draining = False
 
     def add(self) -> RouterStream:
-        """Open a stream."""
         stream = self._make()
         self._open.append(stream)
         if self._draining:

@@ -1,4 +1,4 @@
-"""The admin port of a worker: who may drain it, and when it answers."""
+"""A worker's admin port: authentication, metrics and draining."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def administered(trust: Trust) -> AsyncIterator[tuple[Cluster, httpx.Async
             yield worker, http
 
 
-async def test_a_drain_is_answered_when_the_last_session_has_gone() -> None:
+async def test_drain_returns_after_the_last_session_ends() -> None:
     async with administered(Trust(TOKEN)) as (worker, http):
         assert (await http.get("/readyz")).status_code == 200
         drain = asyncio.create_task(http.post("/admin/drain", headers=MEMBER))
@@ -43,13 +43,13 @@ async def test_a_drain_is_answered_when_the_last_session_has_gone() -> None:
         assert (answer.status_code, answer.json()) == (200, {"sessions": 0})
 
 
-async def test_metrics_are_told_to_whoever_asks() -> None:
+async def test_metrics_are_public_without_a_scrape_token() -> None:
     async with administered(Trust(TOKEN)) as (_, http):
         answer = await http.get("/metrics")
         assert (answer.text, answer.headers["content-type"]) == ("some 1\n", "text/plain; version=0.0.4; charset=utf-8")
 
 
-async def test_a_drain_that_takes_too_long_says_so_and_goes_on() -> None:
+async def test_drain_timeout_is_reported_and_draining_continues() -> None:
     async with administered(Trust(TOKEN)) as (worker, http):
         answer = await http.post("/admin/drain?timeout=0", headers=MEMBER)
         assert answer.status_code == 504
@@ -59,7 +59,7 @@ async def test_a_drain_that_takes_too_long_says_so_and_goes_on() -> None:
 
 
 @pytest.mark.parametrize("timeout", ["soon", "-1", "nan", "1e9", ""])
-async def test_a_timeout_that_is_none_is_refused(timeout: str) -> None:
+async def test_invalid_drain_timeout_is_rejected(timeout: str) -> None:
     async with administered(Trust(TOKEN)) as (worker, http):
         answer = await http.post("/admin/drain", params={"timeout": timeout}, headers=MEMBER)
         assert (answer.status_code, answer.json()["error"]["param"]) == (400, "timeout")
@@ -71,7 +71,7 @@ async def test_a_timeout_that_is_none_is_refused(timeout: str) -> None:
     [(Trust(TOKEN), {}), (Trust(TOKEN), {"authorization": f"Bearer {TOKEN}x"}), (OPEN, {}), (OPEN, MEMBER)],
     ids=["no token", "a wrong one", "a cluster without", "a cluster without, but a token"],
 )
-async def test_strangers_drain_nobody(trust: Trust, headers: dict[str, str]) -> None:
+async def test_drain_requires_the_cluster_token(trust: Trust, headers: dict[str, str]) -> None:
     async with administered(trust) as (worker, http):
         assert (await http.post("/admin/drain", headers=headers)).status_code == 401
         assert not worker.service.leaving.is_set()

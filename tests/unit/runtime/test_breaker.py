@@ -1,4 +1,4 @@
-"""Whom nobody asks for a while."""
+"""Circuit breaker state transitions."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ def breaker() -> Breaker:
     return Breaker(patience_s=0.1, first_pause_s=0.2, max_pause_s=1.0)
 
 
-def test_who_is_silent_for_a_whole_deadline_is_not_asked_again_until_the_pause_is_over() -> None:
+def test_silent_peer_opens_the_breaker_until_the_pause_ends() -> None:
     one = breaker()
-    assert one.missed(asked=1.0, now=1.1)
+    assert one.missed(sent_at=1.0, now=1.1)
     assert not one.allows("s", 1.2)
     assert one.allows("s", 1.3)
     assert one.state is BreakerState.HALF_OPEN
@@ -23,18 +23,18 @@ def test_who_is_silent_for_a_whole_deadline_is_not_asked_again_until_the_pause_i
     assert one.closed
 
 
-def test_who_answers_others_gets_three_chances() -> None:
+def test_responsive_peer_is_allowed_three_misses() -> None:
     one = breaker()
     one.heard(5.0)
-    assert [one.missed(asked=1.0, now=5.0) for _ in range(3)] == [False, False, True]
+    assert [one.missed(sent_at=1.0, now=5.0) for _ in range(3)] == [False, False, True]
     one.answered()
     one.heard(6.0)
-    assert not one.missed(asked=5.5, now=6.0)
+    assert not one.missed(sent_at=5.5, now=6.0)
 
 
-def test_probes_in_vain_double_the_pause_up_to_a_bound() -> None:
+def test_failed_probes_double_the_pause_up_to_the_limit() -> None:
     one = breaker()
-    one.missed(asked=0.0, now=0.1)
+    one.missed(sent_at=0.0, now=0.1)
     now, probes = 0.1, []
     while now < 8:
         now += 0.01
@@ -45,7 +45,7 @@ def test_probes_in_vain_double_the_pause_up_to_a_bound() -> None:
     assert gaps[-1] == pytest.approx(1.0 + 0.1, abs=0.05)
 
 
-def test_a_probe_that_leaves_makes_room_for_another() -> None:
+def test_abandoned_probe_allows_another() -> None:
     one = breaker()
     one.fail(0.0)
     assert one.allows("s", 0.3)
@@ -56,5 +56,5 @@ def test_a_probe_that_leaves_makes_room_for_another() -> None:
 def test_late_misses_of_an_open_breaker_change_nothing() -> None:
     one = breaker()
     one.fail(0.0)
-    assert not one.missed(asked=0.0, now=0.05)
+    assert not one.missed(sent_at=0.0, now=0.05)
     assert one.opened == 1

@@ -80,7 +80,7 @@ async def test_each_role_may_call_what_it_needs_and_no_more(tmp_path: Path) -> N
         await drain(address, trust_by("", str(tmp_path / "admin")), PATIENCE_S)
 
 
-async def test_strangers_get_nothing_and_a_worker_cannot_pass_for_another_kind(tmp_path: Path) -> None:
+async def test_unknown_certificates_and_wrong_roles_are_rejected(tmp_path: Path) -> None:
     async with draft_worker(OURS.role(tmp_path, "draft")) as address:
         assert not await allowed(OPEN, address)
         assert not await allowed(Trust(tls=THEIRS.role(tmp_path, "router", trusted=OURS.pem)), address)

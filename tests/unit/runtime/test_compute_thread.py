@@ -66,7 +66,7 @@ async def test_work_that_takes_too_long_is_given_up_and_ends_by_itself(thread: C
     assert await following
 
 
-async def test_nobody_is_told_of_work_whose_asker_was_cancelled(thread: ComputeThread) -> None:
+async def test_result_of_cancelled_work_is_dropped(thread: ComputeThread) -> None:
     release = threading.Event()
     asker = asyncio.create_task(thread.run(release.wait))
     await asyncio.sleep(0)
@@ -83,7 +83,7 @@ async def test_a_closed_thread_takes_no_work(thread: ComputeThread) -> None:
         await thread.run(int)
 
 
-def test_a_loop_that_is_gone_when_the_work_ends_is_not_told(thread: ComputeThread) -> None:
+def test_closed_loop_is_not_notified(thread: ComputeThread) -> None:
     release = threading.Event()
 
     async def ask() -> None:
@@ -96,7 +96,7 @@ def test_a_loop_that_is_gone_when_the_work_ends_is_not_told(thread: ComputeThrea
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-async def test_the_system_shows_its_name_and_its_teams(thread: ComputeThread) -> None:
+async def test_os_thread_name_is_set_and_inherited(thread: ComputeThread) -> None:
     def name() -> str:
         return Path(f"/proc/self/task/{threading.get_native_id()}/comm").read_text().strip()
 

@@ -20,7 +20,7 @@ def shown(module: str, **environment: str) -> str:
 
 
 @pytest.mark.parametrize("package", ["verifier", "draft", "training"])
-def test_a_process_that_computes_waits_briefly_and_says_so_before_torch_is_loaded(package: str) -> None:
+def test_spin_count_is_set_before_torch_loads(package: str) -> None:
     assert int(shown(f"paceline.{package}")) < 1000
     loaded = subprocess.run(
         [sys.executable, "-c", f"import paceline.{package}, sys; print('torch' in sys.modules)"],
@@ -31,6 +31,6 @@ def test_a_process_that_computes_waits_briefly_and_says_so_before_torch_is_loade
     assert loaded.stdout.strip() == "False"
 
 
-def test_what_somebody_has_set_stays() -> None:
+def test_existing_openmp_settings_are_kept() -> None:
     assert shown("paceline.verifier", GOMP_SPINCOUNT="77") == "77"
     assert shown("paceline.verifier", OMP_WAIT_POLICY="active") == "None"

@@ -1,4 +1,4 @@
-"""One that fails is found, and costs the others nothing but time."""
+"""Bisection isolates failing items without affecting the others."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ class PanicException(BaseException):
     kind=st.sampled_from([ValueError, PanicException]),
 )
 @settings(max_examples=60)
-def test_whoever_fails_stands_alone_and_the_others_are_served(
-    count: int, bad: set[int], kind: type[BaseException]
-) -> None:
+def test_failing_items_are_isolated_and_the_rest_succeed(count: int, bad: set[int], kind: type[BaseException]) -> None:
     runs = 0
 
     def square(items: Sequence[int]) -> list[int]:
@@ -46,7 +44,7 @@ def test_whoever_fails_stands_alone_and_the_others_are_served(
     assert runs <= 1 + 2 * len(failed) * math.ceil(math.log2(max(2, count)))
 
 
-def test_an_interruption_is_nobodys_failure() -> None:
+def test_interruption_propagates() -> None:
     def stop(items: Sequence[int]) -> None:
         raise KeyboardInterrupt
 

@@ -1,4 +1,4 @@
-"""People who connect and say nothing, or half of it, or listen to nothing: whoever comes after them is answered."""
+"""Clients that stop sending or reading do not block others."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_silent_connections_keep_nobody_out() -> None:
     ],
     ids=["nothing", "a byte", "half a head", "the next head", "half a body", "a chunk"],
 )
-async def test_what_never_becomes_whole_is_not_waited_for(begun: bytes) -> None:
+async def test_incomplete_request_times_out(begun: bytes) -> None:
     """However much of it still comes."""
     async with served(head_timeout_s=0.2) as connect:
         reader, writer = await connect()
@@ -141,7 +141,7 @@ BODY = b"\r\n2\r\n{}\r\n0\r\n\r\n"
     ],
     ids=["length, chunked", "chunked, length", "HTTP/1.0", "two lengths", "gzip", "no host", "TLS"],
 )
-async def test_where_an_end_is_in_doubt_nothing_after_it_is_read(request_: bytes) -> None:
+async def test_ambiguous_framing_closes_the_connection(request_: bytes) -> None:
     async with served() as connect:
         reader, writer = await connect()
         writer.write(request_ + ASK)
@@ -162,7 +162,7 @@ async def test_where_an_end_is_in_doubt_nothing_after_it_is_read(request_: bytes
         (b"/http://there/a", ("/http://there/a", "here")),
     ],
 )
-async def test_a_whole_url_is_asked_for_by_its_host(target: bytes, seen: tuple[str, str]) -> None:
+async def test_absolute_form_target_uses_its_own_host(target: bytes, seen: tuple[str, str]) -> None:
     asked: list[tuple[str, str | None]] = []
 
     async def note(scope: Scope, receive: Receive, send: Send) -> None:
@@ -174,7 +174,7 @@ async def test_a_whole_url_is_asked_for_by_its_host(target: bytes, seen: tuple[s
     assert asked == [seen]
 
 
-async def test_who_does_not_read_is_gone() -> None:
+async def test_slow_reader_is_disconnected() -> None:
     gone = asyncio.Event()
 
     async def endless(scope: Scope, receive: Receive, send: Send) -> None:
@@ -195,7 +195,7 @@ async def test_who_does_not_read_is_gone() -> None:
         await bounded(gone.wait())
 
 
-async def test_health_has_a_place_when_all_others_are_taken() -> None:
+async def test_health_checks_work_at_the_connection_limit() -> None:
     asked, over = 0, asyncio.Event()
 
     async def busy(scope: Scope, receive: Receive, send: Send) -> None:
@@ -225,7 +225,7 @@ def connection_of(peer: str, closed: list[Any]) -> Any:
     return Peer(peer, closed)
 
 
-def test_who_has_the_most_connections_gives_way() -> None:
+def test_peer_with_the_most_connections_is_evicted() -> None:
     closed: list[Any] = []
     crowd = ConnectionTracker(max_connections=10, max_waiting_per_peer=8)
     few, many = [[connection_of(peer, closed) for _ in range(count)] for peer, count in (("a", 3), ("b", 7))]

@@ -1,4 +1,4 @@
-"""Broken messages, on every stream and both ways: they cost themselves, a line in the log, and nothing else."""
+"""A malformed message on any stream is logged and affects nothing else."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ BROKEN_ROUNDS = {
 }
 
 
-async def test_a_target_goes_on_after_broken_rounds_and_bytes_that_are_no_message(
+async def test_verifier_survives_malformed_rounds(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     source = verifier_kit.opening()
@@ -75,7 +75,7 @@ async def test_a_target_goes_on_after_broken_rounds_and_bytes_that_are_no_messag
     assert sum("cannot be decoded" in line for line in caplog.messages) == 1
 
 
-async def test_a_draft_worker_goes_on_after_broken_questions_and_bytes_that_are_no_message(
+async def test_draft_worker_survives_malformed_requests(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     prompt = draft_service_kit.PROMPT
@@ -116,7 +116,7 @@ async def status(channel: Any, method: str) -> grpc.StatusCode:
     return code
 
 
-async def test_calls_that_are_no_message_are_refused_as_invalid_by_workers(caplog: pytest.LogCaptureFixture) -> None:
+async def test_workers_reject_undecodable_requests(caplog: pytest.LogCaptureFixture) -> None:
     async with verifier_service_kit.served() as served:
         for method in ("Describe", "Open", "Release", "FetchTokenizer", "DescribeCache"):
             found = await status(served.channel, f"/paceline.v1.VerifierService/{method}")
@@ -238,7 +238,7 @@ class Nameless(ScriptedVerifier):
         return common.OpenResponse()
 
 
-async def test_a_broken_answer_to_an_opening_is_heard_at_once() -> None:
+async def test_malformed_open_response_is_detected_immediately() -> None:
     nameless, good = Nameless(incarnation="t-1"), ScriptedVerifier(incarnation="t-2")
     async with cluster([nameless, good]) as router:
         answers = await asyncio.gather(*(collect(router, ask(5, seed)) for seed in range(4)))

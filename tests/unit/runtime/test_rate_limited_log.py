@@ -1,4 +1,4 @@
-"""What goes on for ever is no line a second in the log."""
+"""Repeated log messages are rate-limited."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LOG = logging.getLogger("paceline.test")
 DAY_S = 86_400
 
 
-def test_what_is_always_the_same_is_said_less_and_less_often(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_message_backs_off(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
     complain = RateLimitedLogger(LOG, lambda: now)
     for second in range(DAY_S):
@@ -22,7 +22,7 @@ def test_what_is_always_the_same_is_said_less_and_less_often(caplog: pytest.LogC
     assert len(messages) < 10 + DAY_S / MAX_PAUSE_S
 
 
-def test_something_else_and_what_is_new_again_is_said_at_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_new_or_long_quiet_message_is_logged_immediately(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     now = 0.0
     complain = RateLimitedLogger(LOG, lambda: now, level=logging.INFO)
@@ -43,7 +43,7 @@ def broken(text: str) -> None:
         LOG.exception("a bug: %s", text)
 
 
-def test_an_error_raised_again_and_again_is_told_with_pauses(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_error_is_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
     throttle = ErrorRateLimitFilter(lambda: now)
     caplog.handler.addFilter(throttle)

@@ -1,4 +1,4 @@
-"""Calls that are begun and never gone on with, or of methods that can't be: whoever comes after them is answered."""
+"""Stalled calls and unknown methods do not block other calls."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def silent(channel: Any, method: str) -> Any:
     return channel.stream_unary(method)(nothing(), timeout=FOREVER_S)
 
 
-async def test_calls_that_say_nothing_keep_nobody_out() -> None:
+async def test_silent_calls_do_not_block_others() -> None:
     async with serving(max_calls=1) as (_, channel):
         checks = [silent(channel, HEALTH_CHECK) for _ in range(2 * MAX_AUXILIARY_CALLS)]
         await until(lambda: sum(check.done() for check in checks) == MAX_AUXILIARY_CALLS, "half of them to give way")
@@ -53,7 +53,7 @@ async def test_a_call_that_ends_without_a_request_is_refused() -> None:
         assert await bounded(call.code()) is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_places_are_given_back_however_a_call_ends() -> None:
+async def test_slots_are_released_however_a_call_ends() -> None:
     arrived = 0
 
     async def wait(context: Any) -> None:
@@ -77,7 +77,7 @@ async def test_places_are_given_back_however_a_call_ends() -> None:
 
 
 @pytest.mark.parametrize("method", [b"/nobody/knows", b"/\xff", b"/paceline.v1.DraftService/\xff\xfe", b"no method"])
-async def test_a_method_that_is_none_is_refused_and_ends_nothing(method: Any) -> None:
+async def test_unknown_method_is_rejected_and_the_server_survives(method: Any) -> None:
     """Names that aren't UTF-8 end grpcio's own servers."""
     async with serving() as (_, channel):
         for _ in range(3):

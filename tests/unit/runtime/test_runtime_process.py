@@ -1,4 +1,4 @@
-"""The ready line is understood again, and nothing else is taken for one."""
+"""Ready lines round-trip, and other lines are not mistaken for them."""
 
 from __future__ import annotations
 

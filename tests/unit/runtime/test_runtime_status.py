@@ -1,4 +1,4 @@
-"""Every error of ours is told by one status and understood again, with the same text."""
+"""Every error round-trips through its status with the same text."""
 
 from __future__ import annotations
 

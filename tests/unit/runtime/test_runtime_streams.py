@@ -1,4 +1,4 @@
-"""A call that reads and answers at the same time: whichever of the two ends, however it ends, so does the other."""
+"""When either direction of a bidirectional call ends, so does the other."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def test_when_requests_end_what_is_queued_is_still_sent() -> None:
     assert (call.reading, call.context.code) == ("over", None)
 
 
-async def test_when_answers_end_requests_are_no_longer_read() -> None:
+async def test_reader_stops_when_responses_end() -> None:
     call = Call()
     call.requests.put_nowait("a")
     answers = call.answers()
@@ -92,7 +92,7 @@ async def test_a_request_that_is_refused_ends_the_call_by_name() -> None:
     assert call.context.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_answers_that_fail_end_the_call_by_name() -> None:
+async def test_response_failure_aborts_the_call_with_its_status() -> None:
     call = Call(max_unsent=2)
     for request in ("a", "b", "c"):
         call.requests.put_nowait(request)

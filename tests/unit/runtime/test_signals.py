@@ -1,4 +1,4 @@
-"""Ignored signals: processes that were told to ignore one do, and the tests' own children are not told to."""
+"""Inherited ignored signals stay ignored, and test children do not inherit any."""
 
 from __future__ import annotations
 

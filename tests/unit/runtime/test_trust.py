@@ -1,4 +1,4 @@
-"""Workers serve their own cluster: whoever lacks its token gets a health check and nothing else."""
+"""Callers without the cluster token can only check health."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def address() -> AsyncIterator[str]:
 
 
 @pytest.mark.parametrize("token", [None, "", TOKEN[:-1], TOKEN.upper(), f"{TOKEN}x"])
-async def test_strangers_are_refused_whatever_they_call(address: str, token: str | None) -> None:
+async def test_unauthenticated_calls_are_rejected(address: str, token: str | None) -> None:
     metadata = () if token is None else ((TOKEN_KEY, token),)
     async with OPEN.channel(address) as channel:
         for method in CLOSED:
@@ -90,7 +90,7 @@ def test_a_token_comes_from_a_file_or_the_environment(tmp_path: Path, monkeypatc
         (None, 0, "expected a readable file"),
     ],
 )
-def test_a_file_that_keeps_no_secret_is_refused(tmp_path: Path, text: str | None, mode: int, message: str) -> None:
+def test_insecure_or_invalid_token_file_is_rejected(tmp_path: Path, text: str | None, mode: int, message: str) -> None:
     path = tmp_path / "token"
     if text is not None:
         path.write_text(text)
@@ -101,7 +101,7 @@ def test_a_file_that_keeps_no_secret_is_refused(tmp_path: Path, text: str | None
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.1", "[::]", "example.org", ""])
-async def test_without_a_token_nobody_beyond_this_machine_is_called(host: str) -> None:
+async def test_remote_calls_require_credentials(host: str) -> None:
     with pytest.raises(InvalidRequest, match="cluster_token_file: expected a file with the cluster's token"):
         async with OPEN.channel(f"{host}:1"):
             pytest.fail("a stranger was called")

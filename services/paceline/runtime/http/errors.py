@@ -39,8 +39,6 @@ def dump(value: object) -> bytes:
 
 
 class Json(Response):
-    """A JSON response."""
-
     media_type = "application/json"
 
     def render(self, content: Any) -> bytes:
@@ -59,7 +57,6 @@ def error_body(error: Exception) -> dict[str, Any]:
 
 
 def http_status(error: Exception) -> int:
-    """The HTTP status of an error."""
     return 413 if isinstance(error, BodyTooLarge) else status_of(error).http
 
 
