@@ -29,7 +29,7 @@ repos:
         entry: .venv/bin/python -m documentation.generated --check
         language: system
         pass_filenames: false
-        files: ^(docs/|bench/results/|services/paceline/runtime/config\.py)
+        files: ^(docs/|bench/results/|services/paceline/config/)
       - id: protos
         name: protos
         entry: bash -c '(cd proto && ../.venv/bin/buf lint) && .venv/bin/python -m bench.stub_drift'

@@ -27,18 +27,19 @@ from typing import Any
 
 import grpc
 import psutil
-from paceline.audit.chain import files_of, lines_of, verify
-from paceline.audit.reading import answers
+from paceline.audit.chain import list_log_files, read_log_lines, verify
+from paceline.audit.reading import read_responses
 from paceline.audit.writer import AuditWriter
 from paceline.cli.provenance.replay import replay
+from paceline.config.common import Telemetry
+from paceline.config.router import AuditConfig, RouterConfig
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.facts import AnswerFact, RoundFact
+from paceline.nouns.facts import RequestFact, RoundFact
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.requests import Request, SamplingRequest
 from paceline.router.auditing import Auditor
 from paceline.router.router import Router
-from paceline.runtime.config import AuditConfig, RouterConfig, Telemetry
 from paceline.telemetry.provider import BATCH_SPANS, QUEUE_SPANS, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline_client import AsyncClient, Client, Generation, Speculation
@@ -64,13 +65,13 @@ async def log(folder: Path) -> bool:
     Loop(64, observers=(facts.append,)).run(4)
     assert facts[-1].committed is not None
     committed = replace(facts[-1].committed, confidence=(0.9, 0.8, 0.7, 0.6))
-    auditor = Auditor(AuditWriter(AuditConfig(folder=str(folder), on_trouble="block"), {}), dict, blocks=True)
+    auditor = Auditor(AuditWriter(AuditConfig(folder=str(folder), on_write_error="block"), {}), dict, blocks=True)
     numbers, tokens = itertools.count(), 0
 
     async def client() -> None:
         nonlocal tokens
         while tokens < TOKENS:
-            fact = AnswerFact(session_id=f"s-{next(numbers):024}", prompt=tuple(range(200)), sampling=SamplingParams())
+            fact = RequestFact(session_id=f"s-{next(numbers):024}", prompt=tuple(range(200)), sampling=SamplingParams())
             told = replace(facts[-1], session_id=fact.session_id, committed=committed)
             auditor.began(fact, None)
             for _ in range(80):
@@ -88,8 +89,8 @@ async def log(folder: Path) -> bool:
 
 
 def tampered(folder: Path) -> dict[str, bool]:
-    bars, path = {"as written:": not findings(folder)}, list(files_of(folder).values())[-1]
-    lines = list(lines_of(path))
+    bars, path = {"as written:": not findings(folder)}, list(list_log_files(folder).values())[-1]
+    lines = list(read_log_lines(path))
     at = len(lines) // 2
     for name, words, rest in (
         ("a flipped byte", f"record {at + 1} was changed", [lines[at].replace(b"kind", b"kine"), *lines[at + 1 :]]),
@@ -121,7 +122,7 @@ async def cost(folder: Path) -> bool:
         print(f"the router's share of CPU: {sum(router_on) / sum(cpu_on):.1%} and {sum(router_off) / sum(cpu_off):.1%}")
         met = stats.at_most("CPU time per token, with / without", stats.ratio(cpu_on, cpu_off), COST)
         with Client(clusters[1][1]["grpc"]) as client:
-            same = [replay(client, each)[0] for each in answers(folder, lambda _: True)]
+            same = [replay(client, each)[0] for each in read_responses(folder, lambda _: True)]
     return (
         stats.bars({f"replayed on the other cluster, identical: {sum(same)} of {len(same)}": sum(same) == 50}) and met
     )
@@ -166,13 +167,15 @@ async def kill(folder: Path) -> bool:
                 await ask(50)
                 replica(addresses["grpc"]).kill()
                 await asking
-    recorded = {each.request["request_id"]: {t.index: t.id for t in each.tokens()} for each in answers(folder, bool)}
+    recorded = {
+        each.request["request_id"]: {t.index: t.id for t in each.tokens()} for each in read_responses(folder, bool)
+    }
     tokens = [recorded[each.started.request_id].get(t.index) == t.id for each in got for t in each.tokens]
     resumes, marked = sum(each.resumes for each in got), sum(each.unaudited for each in got)
     complete = bool(tokens) and all(tokens)
     return stats.bars({
         f"tokens with their record: {sum(tokens)} of {len(tokens)}; {resumes} resumes, {marked} marked": complete,
-        f"{len(files_of(folder))} files as written:": not findings(folder) and resumes > 0,
+        f"{len(list_log_files(folder))} files as written:": not findings(folder) and resumes > 0,
     })  # fmt: skip
 
 

@@ -26,8 +26,8 @@ from opentelemetry.trace import NoOpTracer
 from paceline.autoscaler.scraping import Pages
 from paceline.autoscaler.service import Autoscaler
 from paceline.autoscaler.settings import AutoscalerConfig
-from paceline.cache.redis.server import Server
 from paceline.local.child import Child, ChildState, ProcessSpec
+from paceline.redis_client.local_server import LocalRedisServer
 from paceline.registry.kube import connected
 from paceline_client import AsyncClient
 
@@ -144,7 +144,10 @@ async def timeline(launcher: Launcher, scaler: Autoscaler, riders: list[Rider]) 
 async def measure() -> bool:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        folder, redis = Path(stack.enter_context(tempfile.TemporaryDirectory())), await Server.start(max_bytes=1 << 26)
+        folder, redis = (
+            Path(stack.enter_context(tempfile.TemporaryDirectory())),
+            await LocalRedisServer.start(max_bytes=1 << 26),
+        )
         launcher = Launcher(
             folder, (await enter(redis)).url, await enter(kube_api(folder)), await enter(asyncio.TaskGroup())
         )

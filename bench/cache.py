@@ -20,10 +20,10 @@ import time
 from collections.abc import Awaitable, Callable
 
 from paceline.cache.blocks import seal, unseal
-from paceline.cache.redis.server import Server
-from paceline.cache.redis.shards import Shards
-from paceline.cache.redis.store import RedisIndex, RedisStore
-from paceline.cache.store import Place
+from paceline.cache.redis_store import RedisIndex, RedisStore
+from paceline.cache.store import RecordLocation
+from paceline.redis_client.client import RedisClient
+from paceline.redis_client.local_server import LocalRedisServer
 from redis.asyncio import BlockingConnectionPool, Redis
 
 from bench import stats
@@ -62,8 +62,8 @@ def main() -> int:
 
 async def measured(program: str, repeats: int) -> bool:
     """Print everything, and whether the bars are met."""
-    async with await Server.start(max_bytes=MAX_BYTES) as server:
-        shards = Shards(server.url, budget_s=BUDGET_S)
+    async with await LocalRedisServer.start(max_bytes=MAX_BYTES) as server:
+        shards = RedisClient(server.url, budget_s=BUDGET_S)
         await shards.start()
         pool = BlockingConnectionPool.from_url(server.url, max_connections=CONNECTIONS)
         async with Redis.from_pool(pool) as client:
@@ -119,7 +119,7 @@ def judged_by(program: str, url: str) -> Move:
     return move
 
 
-def plain(shards: Shards) -> Move:
+def plain(shards: RedisClient) -> Move:
     """Records as they are."""
     store = RedisStore(shards)
 
@@ -136,7 +136,7 @@ def plain(shards: Shards) -> Move:
     return move
 
 
-def sealed(shards: Shards) -> Move:
+def sealed(shards: RedisClient) -> Move:
     """Records made out of pages, with checksums, and checked when they are read."""
     store = RedisStore(shards)
 
@@ -169,14 +169,14 @@ def theirs(client: Redis) -> Move:
     return move
 
 
-async def lookups(shards: Shards) -> bool:
+async def lookups(shards: RedisClient) -> bool:
     """What it costs to find out how much of a prefix there is, and where its blocks lie."""
     keys = [os.urandom(32) for _ in range(BLOCKS)]
     store, index = RedisStore(shards), RedisIndex(shards)
     await asyncio.gather(*(store.keep(key, seal(key, [b"state"]), None) for key in keys))
-    await index.note({key: Place(1, 2, 3, 4) for key in keys})
+    await index.note({key: RecordLocation(1, 2, 3, 4) for key in keys})
     met = True
-    for what, look in {"longest prefix": store.leading, "places": index.find}.items():
+    for what, look in {"longest prefix": store.match_prefix, "places": index.find}.items():
         trips = shards.counts.round_trips
         cpu_ms = []
         for _ in range(LOOKUPS):

@@ -37,9 +37,9 @@ from itertools import count, islice
 from pathlib import Path
 
 from paceline.cache.eviction import EvictionPolicy
-from paceline.cache.redis.server import Server
 from paceline.local.spec import ClusterSpec
 from paceline.nouns.requests import Committed, Request, SamplingRequest
+from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
 
 from bench import stats
@@ -174,7 +174,7 @@ async def answered(prompts: list[Prompt], arguments: Namespace) -> None:
         ("tiers", True, False),
         ("affinity and tiers", True, True),
     ):
-        async with await Server.start(max_bytes=SERVER_BYTES) as server:
+        async with await LocalRedisServer.start(max_bytes=SERVER_BYTES) as server:
             kept = f"verifier.cache.redis={server.url}" if tiers else "verifier.cache.memory_bytes=0"
             settings = (kv_tokens, kept)
             spec = ClusterSpec(

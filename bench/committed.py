@@ -10,15 +10,16 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import torch
-from paceline.drafters.interface import Ask, Drafter, DraftSession
+from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.nouns.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
 from paceline.nouns.params import SamplingParams
-from paceline.sampling.sampler import Row, probabilities, shaped
-from paceline.sampling.shaping import GrammarState, shaping_of
+from paceline.sampling.logits_processors import GrammarState, make_logits_processor
+from paceline.sampling.sampler import Row, probabilities, processed_logits
 from paceline.text.codec import TextCodec
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 from torch import Tensor
 
 VOCABULARY = 5
@@ -50,7 +51,7 @@ class NoRepeats:
             out[last] = False
         return out
 
-    def fitting(self, drafts: Sequence[int]) -> int:
+    def num_valid_tokens(self, drafts: Sequence[int]) -> int:
         before = (self._last, *drafts)
         return next((i for i, token in enumerate(drafts) if token == before[i]), len(drafts))
 
@@ -95,7 +96,7 @@ class SkewedEngine(FakeEngine):
 class Misreporting(ModelDrafter):
     """A planted bug: drafts are drawn from the two likeliest tokens, and the whole distribution is sent as q."""
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
+    def propose(self, asks: Sequence[DraftRequest]) -> list[Proposal]:
         return [_redrawn(proposal) for proposal in super().propose(asks)]
 
 
@@ -122,7 +123,9 @@ def drafter(kind: type[ModelDrafter] = ModelDrafter) -> ModelDrafter:
 
 def answers(case: Case, count: int, engine: FakeEngine, proposer: Drafter) -> Iterator[list[Answer]]:
     """So many answers, each under a seed and choice of its own, in batches."""
-    limits = Limits(max_sessions=BATCH, max_queue=BATCH, step_tokens=BATCH * (K + len(PROMPT) + 2), max_draft_tokens=K)
+    limits = VerifierLimits(
+        max_sessions=BATCH, max_queue=BATCH, step_tokens=BATCH * (K + len(PROMPT) + 2), max_draft_tokens=K
+    )
     detokenizer = TextCodec(fake_tokenizer_files()).detokenizer
     verifier = Verifier(engine, engine.info, limits=limits, incarnation="bench", detokenizer=detokenizer)
     for start in range(0, count, BATCH):
@@ -153,7 +156,7 @@ class _Batch:
 
     def _round(self, round_id: int) -> None:
         asks = [
-            Ask(session_id, len(session.tokens), most)
+            DraftRequest(session_id, len(session.tokens), most)
             for session_id, session in self.going.items()
             if (most := min(K, LENGTH - (len(session.tokens) - len(PROMPT)) - 1)) > 0
         ]
@@ -184,12 +187,12 @@ class _Batch:
 def next_law(case: Case, engine: FakeEngine, prefix: Tokens) -> Tensor:
     """The target's exact distribution after a prefix of the answer: float64 [V]."""
     tokens = (*PROMPT, *prefix)
-    shaping = shaping_of(
+    shaping = make_logits_processor(
         case.params, tokens, prompt_len=len(PROMPT), vocab_size=VOCABULARY, eos=engine.info.eos_token_ids,
         grammar=case.grammar(prefix) if case.grammar else None,
     )  # fmt: skip
     row = Row(case.params, len(prefix), 0, shaping.row() if shaping else None)
-    return probabilities(shaped(engine.next_logits(tokens), row), case.params)
+    return probabilities(processed_logits(engine.next_logits(tokens), row), case.params)
 
 
 def exact(case: Case) -> tuple[Law, dict[Tokens, Tensor]]:

@@ -23,7 +23,7 @@ from bench.arguments import COMPUTE_PROMPTS, mixed, parser
 from bench.harness import OFF, Answer, answers, cluster, differing_tokens, fixed
 from bench.report import begun
 
-PATIENT = {"draft_deadline_ms": 10_000.0, "silence_ms": 60_000.0}
+PATIENT = {"draft_deadline_ms": 10_000.0, "heartbeat_timeout_ms": 60_000.0}
 WHOLE, CHUNK = 1024, 24  # rows of a step; no prompt is longer than the first
 
 

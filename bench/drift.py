@@ -29,15 +29,15 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from paceline.cache.redis.server import Server
+from paceline.config.router import RouterConfig
 from paceline.drafters.hidden.checkpoint import read_config
 from paceline.local.child import Child, ProcessSpec
 from paceline.local.spec import SHIPPED
 from paceline.nouns.facts import RoundFact
 from paceline.nouns.params import SpeculationParams
 from paceline.nouns.requests import Request, SamplingRequest
+from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
-from paceline.runtime.config import RouterConfig
 from safetensors.torch import load_file, save_file
 
 from bench import stats
@@ -162,7 +162,9 @@ class Stage(logging.Handler):
 async def staged() -> AsyncIterator[Stage]:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        stage = Stage(folder, (await stack.enter_async_context(await Server.start(max_bytes=1 << 26))).url, stack)
+        stage = Stage(
+            folder, (await stack.enter_async_context(await LocalRedisServer.start(max_bytes=1 << 26))).url, stack
+        )
         log = logging.getLogger("paceline.router.guarding")
         log.setLevel(logging.INFO)
         log.addHandler(stage)

@@ -26,7 +26,7 @@ from bench.report import begun
 
 TIE = 1e-3
 MAX_TIES = 2
-PATIENT = {"draft_deadline_ms": 10_000.0, "silence_ms": 60_000.0}  # drafts are to be verified, not missed
+PATIENT = {"draft_deadline_ms": 10_000.0, "heartbeat_timeout_ms": 60_000.0}  # drafts are to be verified, not missed
 SAMPLINGS = {"greedy": {"temperature": 0.0}, "sampled": {"temperature": 0.8, "top_p": 0.95, "seed": 20_261_122}}
 
 

@@ -29,9 +29,9 @@ from typing import Any
 import grpc
 import httpx
 import psutil
-from paceline.cache.redis.server import Server
-from paceline.cli.drain import drain, trust_by
+from paceline.cli.drain import drain, load_trust
 from paceline.local.child import Child, ProcessSpec
+from paceline.redis_client.local_server import LocalRedisServer
 from paceline.runtime.calls import HEALTH_CHECK
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.ports import authority, is_everywhere, is_loopback
@@ -63,7 +63,7 @@ SHUT = {"UNAUTHENTICATED", "UNAVAILABLE", "UNIMPLEMENTED"}
 class Fleet:
     """The processes, and what can be done to them."""
 
-    def __init__(self, folder: Path, redis: Server) -> None:
+    def __init__(self, folder: Path, redis: LocalRedisServer) -> None:
         self.children: dict[str, Child] = {}  # by host
         self.seen_s: dict[str, list[float]] = {"join": [], "drain": []}
         self._folder, self._redis, self._started = folder, redis, 0
@@ -93,7 +93,7 @@ class Fleet:
         config: dict[str, Any] = {"tls": self._tls[pool].model_dump(), "registry": redis, "health_port": HEALTH}
         if pool == "router":
             door = self._door.model_dump(exclude={"domain"})
-            config |= {"http_host": host, "grpc_host": host, "ingress_tls": door, "leave_s": 1}
+            config |= {"http_host": host, "grpc_host": host, "ingress_tls": door, "drain_timeout_s": 1}
         else:
             config |= {"host": host, "port": GRPC, "admin_host": host, "admin_port": HTTP}
             config |= {"engine": {"model": MODELS[pool], "threads": 1}, "metrics_token_file": f"{self._folder}/scraper"}
@@ -112,7 +112,7 @@ class Fleet:
         """Each in turn: a worker is drained, stopped and replaced; a router stopped and started."""
         for host in self.hosts(pool):
             if pool != "router":
-                trust = trust_by("", f"{self._folder}/admin")
+                trust = load_trust("", f"{self._folder}/admin")
                 await asyncio.gather(drain(f"{host}:{GRPC}", trust, DEADLINE_S), self._seen("drain", host, "leaving"))
             await self.children.pop(host).stop(DEADLINE_S)
             await (self.start(pool, host) if pool == "router" else self.join(pool))
@@ -239,7 +239,7 @@ async def crowd_of(fleet: Fleet, stack: AsyncExitStack) -> list[Rider]:
 async def measure(requests: int) -> bool:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        fleet = Fleet(folder, await stack.enter_async_context(await Server.start(max_bytes=256 << 20)))
+        fleet = Fleet(folder, await stack.enter_async_context(await LocalRedisServer.start(max_bytes=256 << 20)))
         stack.push_async_callback(fleet.close)
         await fleet.begin()
         met, crowd, spans = await scanned(fleet), await crowd_of(fleet, stack), list[Span]()

@@ -15,10 +15,10 @@ import time
 from argparse import Namespace
 from pathlib import Path
 
-from paceline.cli.asking import PromptOptions, answer, read_prompts
+from paceline.cli.prompts import PromptOptions, read_prompts, run_conversation
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.rounds.figures import Figures, RoundSeen
+from paceline.rounds.figures import AcceptanceStats, ObservedRound
 from paceline_client import AsyncClient, Speculation
 
 from bench.arguments import DRAFTS_COME, PROMPTS, parser
@@ -59,13 +59,13 @@ async def measure(drafter: Path, arguments: Namespace) -> bool:
 
 async def _figures(
     client: AsyncClient, domain: str, prompts: list[tuple[str, ...]], speculation: Speculation
-) -> Figures:
-    rounds: list[RoundSeen] = []
+) -> AcceptanceStats:
+    rounds: list[ObservedRound] = []
     with progress(domain, len(prompts)) as done:
         for turns in prompts:
-            rounds += (await answer(client, turns, speculation, PromptOptions(max_tokens=128))).rounds
+            rounds += (await run_conversation(client, turns, speculation, PromptOptions(max_tokens=128))).rounds
             done()
-    return Figures(rounds)
+    return AcceptanceStats(rounds)
 
 
 def main() -> int:

@@ -9,13 +9,13 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
+from paceline.config.router import RouterConfig
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 from paceline.nouns.messages import RoundStats, TokenSource
 from paceline.nouns.params import SpeculationMode, SpeculationParams
 from paceline.nouns.requests import Committed, Completed, Request, SamplingRequest, Started
 from paceline.router.router import Router
-from paceline.runtime.config import RouterConfig
 
 from bench.progress import Step, progress
 

@@ -22,10 +22,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 
+from paceline.config.common import WEIGHTS
 from paceline.engine.files import models
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
-from paceline.runtime.config import WEIGHTS
 from paceline_client import AsyncClient, Speculation
 
 from bench import llama, machine, stats

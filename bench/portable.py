@@ -22,7 +22,7 @@ from bench.harness import OFF, Answer, answers, cluster, differing_tokens
 from bench.machine import only
 from bench.report import begun
 
-PATIENT = {"silence_ms": 600_000.0}
+PATIENT = {"heartbeat_timeout_ms": 600_000.0}
 SETTINGS = ("verifier.engine.numerics=portable",)
 
 

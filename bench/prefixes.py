@@ -27,10 +27,10 @@ from itertools import pairwise
 from typing import NamedTuple
 
 import psutil
-from paceline.cache.redis.server import Server
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 from paceline.nouns.requests import Committed, Request, SamplingRequest
+from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
 
 from bench import slow_stores, stats
@@ -105,7 +105,7 @@ async def tiers(arguments: Namespace) -> bool:
     prompts = [prompt_of(arguments.tokens, number) for number in range(arguments.requests)]
     seen: dict[str, list[Answer]] = {"computed": [], "engine": []}
     with tempfile.TemporaryDirectory() as folder:
-        async with await Server.start(max_bytes=SERVER_BYTES) as server:
+        async with await LocalRedisServer.start(max_bytes=SERVER_BYTES) as server:
             kept = {"redis": f"verifier.cache.redis={server.url}", "folder": f"verifier.cache.folder={folder}"}
             async with started(arguments, 1, *kept.values()) as (_, router):
                 for prompt in prompts:
@@ -148,7 +148,7 @@ def compared(name: str, ours: Sequence[Answer], theirs: Sequence[Answer], bar: f
 async def killed(arguments: Namespace) -> bool:
     """The second part."""
     seen: dict[str, list[Answer]] = {}
-    async with await Server.start(max_bytes=SERVER_BYTES) as server:
+    async with await LocalRedisServer.start(max_bytes=SERVER_BYTES) as server:
         for name, setting in {"recomputed": NOTHING_KEPT, "cached": f"verifier.cache.redis={server.url}"}.items():
             async with started(arguments, 2, setting) as (workers, router):
                 seen[name] = []
@@ -193,7 +193,7 @@ async def slow(arguments: Namespace) -> bool:
     """The third part."""
     prompts = [prompt_of(arguments.tokens, number) for number in range(arguments.requests)]
     async with AsyncExitStack() as stack:
-        server = await stack.enter_async_context(await Server.start(max_bytes=SERVER_BYTES))
+        server = await stack.enter_async_context(await LocalRedisServer.start(max_bytes=SERVER_BYTES))
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         kv_tokens = round(KV_SHARE * arguments.tokens) + 64
         seen = await slow_stores.measured(

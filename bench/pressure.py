@@ -6,7 +6,7 @@ for eight they must be done nearly as fast as when they are offered eight at a t
 a fixed time, so what is computed again costs what it would.
 
 **Long prompts beside answers** (the demo model). While eight answers are under way, prompts of 4,000 tokens arrive, one
-after the other. The gaps between tokens are then to be three times what they are alone (``verifier.answer_gap_ms``);
+after the other. The gaps between tokens are then to be three times what they are alone (``verifier.target_itl_ms``);
 99 of 100 tokens must come within twice that.
 
 **Equal prompts that arrive together** (the demo model). Computed in equal parts, all eight would have their first token

@@ -7,9 +7,9 @@ import time
 from itertools import pairwise
 from typing import NamedTuple
 
+from paceline.config.verifier import VerifierConfig
 from paceline.engine.interface import Engine, Slice, StepPlan
 from paceline.nouns.params import SamplingParams
-from paceline.runtime.config import VerifierConfig
 
 from bench.usage import Usage, usage
 

@@ -48,7 +48,10 @@ from paceline.nouns.messages import (
 from paceline.nouns.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.nouns.requests import Committed
 from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
-from paceline.rounds.rounds import Observer, Policy, Rounds, SessionSpec
+from paceline.rounds.actions import RoundObserver
+from paceline.rounds.policy import RoundPolicy
+from paceline.rounds.rounds import Rounds
+from paceline.rounds.session import SessionSpec
 from paceline.rounds.workers import Workers
 from paceline.router.grpc.wire import to_response
 from paceline.v1 import draft_pb2 as draft
@@ -214,7 +217,7 @@ class Loop:
     """Rounds between workers that answer at once, and what they took."""
 
     sessions: int
-    observers: Sequence[Observer] = ()
+    observers: Sequence[RoundObserver] = ()
     seconds: float = 0.0  # spent in the core
     rounds: int = 0  # of one session
     core: Rounds = field(init=False)
@@ -226,7 +229,7 @@ class Loop:
 
     def __post_init__(self) -> None:
         self.core = Rounds(
-            Policy(cohorts=1),
+            RoundPolicy(cohorts=1),
             Workers(draft_deadline_s=1.0, breaker_max_s=1.0),
             observers=self.observers,
             traced=False,
@@ -238,7 +241,7 @@ class Loop:
         for number in range(self.sessions):
             spec = SessionSpec(f"s-{number:032}", (1, 2, 3), SamplingParams(max_tokens=1 << 19), wanted)
             self.core.submit(spec, target, 0.0)
-        for call in self.core.ready().opens:
+        for call in self.core.take_actions().opens:
             self.core.opened(call, "v" if call.side is Side.VERIFIER else "d", 0.0)
 
     def run(self, cycles: int) -> None:
@@ -246,7 +249,7 @@ class Loop:
         now = 0.0
         while self.rounds < cycles * self.sessions:
             now += 0.001
-            ready = self._timed(self.core.ready)
+            ready = self._timed(self.core.take_actions)
             self.committed = [event for _, event in ready.events if isinstance(event, Committed)] or self.committed
             if ready.drafts:
                 self.questions = ready.drafts[DRAFTER]
@@ -254,12 +257,12 @@ class Loop:
                     DraftResult(each.fence, Proposal((5, 6, 7, 8), "ngram", "copies"), Timing(1, 2, 3))
                     for each in self.questions
                 ]
-                self._timed(lambda: self.core.drafts(DRAFTER, self.proposals, now))  # noqa: B023 - called at once
+                self._timed(lambda: self.core.on_drafts(DRAFTER, self.proposals, now))  # noqa: B023 - called at once
             elif ready.verifies:
                 self.tasks = ready.verifies[VERIFIER]
                 self.verdicts = [VerifyResult(each.fence, _verdict(each), Timing(1, 2, 3)) for each in self.tasks]
                 step = StepReport(1, len(self.tasks), 5 * len(self.tasks), 1000)
-                self._timed(lambda: self.core.verdicts(VERIFIER, self.verdicts, step, now))  # noqa: B023 - as above
+                self._timed(lambda: self.core.on_verdicts(VERIFIER, self.verdicts, step, now))  # noqa: B023 - as above
                 self.rounds += len(self.tasks)
             else:
                 self._timed(lambda: self.core.tick(now))  # noqa: B023 - as above

@@ -16,7 +16,7 @@ import sys
 import time
 from pathlib import Path
 
-from paceline.cache.blocks import Damaged, Record, seal, unseal
+from paceline.cache.blocks import CorruptRecordError, Record, seal, unseal
 from paceline.cache.folder import Folder
 from paceline.cache.segments import Segments
 
@@ -26,7 +26,7 @@ PATIENCE_S = 600.0
 STATE = random.Random(0).randbytes(RECORD_BYTES)  # noqa: S311  # something that doesn't compress
 
 
-def key_of(number: int) -> bytes:
+def make_key(number: int) -> bytes:
     """Of the record with that number."""
     return hashlib.sha256(str(number).encode()).digest()
 
@@ -34,7 +34,7 @@ def key_of(number: int) -> bytes:
 def record_of(number: int) -> Record:
     """Unlike any other: it begins elsewhere in the same bytes."""
     state, start = memoryview(STATE), number % RECORD_BYTES
-    return seal(key_of(number), (state[start:], state[:start]))
+    return seal(make_key(number), (state[start:], state[:start]))
 
 
 def tell(**facts: float) -> None:
@@ -52,7 +52,7 @@ async def write(path: Path, budget_bytes: int) -> None:
     """Until somebody kills this process."""
     _, store = opened(path, budget_bytes)
     number, began = 0, time.process_time()
-    while await store.keep(key_of(number), record_of(number), None):
+    while await store.keep(make_key(number), record_of(number), None):
         number += 1
         tell(kept=number, cpu=time.process_time() - began)
 
@@ -71,7 +71,7 @@ async def recover(path: Path, budget_bytes: int, less_bytes: int, count: int) ->
     folder, store = opened(path, less_bytes)
     start = time.perf_counter()
     await store.look()
-    left = sum(key_of(number) in folder.places for number in range(count))
+    left = sum(make_key(number) in folder.places for number in range(count))
     tell(seconds=time.perf_counter() - start, left=left, whole=await whole(store, count))
     await store.close()
 
@@ -80,11 +80,11 @@ async def whole(store: Segments, count: int) -> int:
     """How many of the first records come back as they were."""
     out = 0
     for first in range(0, count, AT_ONCE):
-        keys = [key_of(number) for number in range(first, min(first + AT_ONCE, count))]
+        keys = [make_key(number) for number in range(first, min(first + AT_ONCE, count))]
         for key, record in zip(keys, await store.fetch(keys), strict=True):
             try:
                 out += record is not None and len(unseal(key, record)) == RECORD_BYTES
-            except Damaged:
+            except CorruptRecordError:
                 continue
     return out
 

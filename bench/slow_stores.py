@@ -15,12 +15,11 @@ from pathlib import Path
 
 from paceline.cache.blocks import Buffer, Record
 from paceline.cache.folder import Folder
-from paceline.cache.memory import Memory
-from paceline.cache.redis.shards import Shards
-from paceline.cache.redis.store import RedisStore
+from paceline.cache.memory import MemoryTier
+from paceline.cache.redis_store import RedisStore
 from paceline.cache.segments import Segments
 from paceline.cache.store import Store
-from paceline.cache.tiers import Tiers, Write
+from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.engine.loading import EngineSpec, LoadedEngine, load_engine
 from paceline.nouns.messages import (
     NO_TRACE,
@@ -33,10 +32,12 @@ from paceline.nouns.messages import (
 )
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.workers import CacheTier
+from paceline.redis_client.client import RedisClient
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec
-from paceline.verifier.prefixes import Prefixes
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.kv_connector import KvConnector
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 from tests.waiting import until
 
@@ -51,8 +52,8 @@ class Slow:
         self._store = store
         self.byte_s = 0.0
 
-    async def leading(self, keys: Sequence[bytes]) -> int:
-        return await self._store.leading(keys)
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
+        return await self._store.match_prefix(keys)
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         records = await self._store.fetch(keys)
@@ -79,7 +80,8 @@ class Alone:
         self._thread, self._engine = thread, loaded.engine
         codec = TextCodec(loaded.tokenizer_files)
         self._verifier = Verifier(
-            self._engine, self._engine.info, limits=Limits(), incarnation="alone", detokenizer=codec.detokenizer,
+            self._engine, self._engine.info, limits=VerifierLimits(), incarnation="alone",
+            detokenizer=codec.detokenizer,
             cost_curve=self._engine.cost_curve(),
         )  # fmt: skip
         self._asked = 0
@@ -89,11 +91,11 @@ class Alone:
         blocks = self._engine.blocks
         return len(prompt) // blocks.tokens * sum(blocks.segments.values())
 
-    async def ask(self, prompt: Sequence[int], tiers: Tiers) -> tuple[float, tuple[int, ...]]:
+    async def ask(self, prompt: Sequence[int], tiers: TieredCache) -> tuple[float, tuple[int, ...]]:
         """Seconds to the first token, and that token. The engine forgets all of it again."""
         self._asked += 1
         name, woken, clock = f"s{self._asked}", asyncio.Event(), time.monotonic
-        prefixes = Prefixes(self._verifier, self._engine.blocks, self._thread, tiers, wake=woken.set)
+        prefixes = KvConnector(self._verifier, self._engine.blocks, self._thread, tiers, wake=woken.set)
         sampling = SamplingParams(temperature=0.0, max_tokens=2, ignore_eos=True)
         began = clock()
         opening = SessionOpen(
@@ -101,7 +103,7 @@ class Alone:
             sampling=sampling,
         )  # fmt: skip
         self._verifier.open(opening, began)
-        prefixes.opened(opening)
+        prefixes.start_load(opening)
         fence = Fence(name, "alone", 1, 1, len(prompt), PrefixDigest(prompt).value)
         self._verifier.submit("bench", VerifyTask(fence, Proposal((), "none"), NO_TRACE), began)
         while True:
@@ -111,7 +113,7 @@ class Alone:
                 continue
             result = await self._thread.run(partial(self._engine.step, plan))
             served = self._verifier.complete(plan, result, clock())
-            prefixes.computed(plan)
+            prefixes.save_new_blocks(plan)
             if served[0].result is not None:
                 break
         took_s, outcome = clock() - began, served[0].result.outcome
@@ -131,13 +133,13 @@ async def measured(
     spec = EngineSpec(model=model, threads=threads, kv_tokens=kv_tokens)
     alone = await thread.run(lambda: Alone(thread, load_engine(spec)))
     stores: dict[str, Store] = {
-        "redis": RedisStore(Shards(url)),
+        "redis": RedisStore(RedisClient(url)),
         "folder": Segments([Folder(Path(folder), budget_bytes=BUDGET_BYTES)]),
     }
     slow = {name: Slow(store) for name, store in stores.items()}
-    below = {f"slow {name}": Tiers(Memory(1), {name: store}) for name, store in slow.items()}
+    below = {f"slow {name}": TieredCache(MemoryTier(1), {name: store}) for name, store in slow.items()}
     seen: dict[str, list[tuple[float, tuple[int, ...]]]] = {"computed": [], **{name: [] for name in below}}
-    nothing = Tiers(Memory(1), {})
+    nothing = TieredCache(MemoryTier(1), {})
     await alone.ask(prompts[0][:64], nothing)
     for prompt in prompts:
         await written(alone, prompt, stores)
@@ -158,7 +160,7 @@ async def measured(
 
 async def written(alone: Alone, prompt: Sequence[int], stores: Mapping[str, Store]) -> None:
     """Have a prompt in all stores."""
-    tiers = Tiers(Memory(BUDGET_BYTES), stores, write=Write.THROUGH, waiting_bytes=BUDGET_BYTES)
+    tiers = TieredCache(MemoryTier(BUDGET_BYTES), stores, write=WritePolicy.THROUGH, waiting_bytes=BUDGET_BYTES)
     writing = asyncio.create_task(tiers.run())
     await alone.ask(prompt, tiers)
     counts, kept = [tier.counts for tier in tiers.tiers], tiers.memory.counts.kept

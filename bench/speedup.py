@@ -19,10 +19,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from paceline.cli.asking import Answered, PromptOptions, answer, read_prompts
+from paceline.cli.prompts import ConversationResult, PromptOptions, read_prompts, run_conversation
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import LOOKUPS, ClusterSpec
-from paceline.rounds.figures import Figures, mean
+from paceline.rounds.figures import AcceptanceStats, mean
 from paceline_client import AsyncClient, Speculation
 
 from bench import machine, stats
@@ -49,8 +49,8 @@ class Case:
 
     domain: str
     turns: Prompt
-    plain: list[Answered] = field(default_factory=list)
-    auto: list[Answered] = field(default_factory=list)
+    plain: list[ConversationResult] = field(default_factory=list)
+    auto: list[ConversationResult] = field(default_factory=list)
 
     @property
     def ratio(self) -> float:
@@ -77,7 +77,7 @@ class Bench:
     async def accepted_lengths(self) -> bool:
         """τ of each drafter on each set, greedy. Returns whether the bars are met."""
         names = (self.shipped, NGRAM, BOTH)
-        found: dict[str, dict[str, Figures]] = {}
+        found: dict[str, dict[str, AcceptanceStats]] = {}
         for name in names:
             together = 1 if name == BOTH else self.arguments.together  # what it takes depends on what time is worth
             answers = await self._all(self.cases, self._fixed(name), self.ask, f"τ of {name}", together)
@@ -105,7 +105,7 @@ class Bench:
             ask = replace(self.ask, temperature=1.0, verification_mode=mode, seed=7)
             together = self.arguments.together
             plain = await self._all(cases, PLAIN, ask, f"temperature 1, {mode}, plain", together)
-            found: dict[str, dict[str, Figures]] = {}
+            found: dict[str, dict[str, AcceptanceStats]] = {}
             for name in (self.shipped, NGRAM, BOTH):
                 answers = await self._all(cases, self._fixed(name), ask, f"temperature 1, {mode}, {name}", together)
                 found[name] = self._by_domain(cases, answers)
@@ -121,13 +121,13 @@ class Bench:
 
     async def _all(
         self, cases: Sequence[Case], speculation: Speculation, ask: PromptOptions, label: str, together: int
-    ) -> list[Answered]:
+    ) -> list[ConversationResult]:
         places = asyncio.Semaphore(together)
 
-        async def one(number: int, case: Case, done: Callable[[], None]) -> Answered:
+        async def one(number: int, case: Case, done: Callable[[], None]) -> ConversationResult:
             async with places:
                 # sessions that share steps should not share noise
-                got = await answer(self.client, case.turns, speculation, replace(ask, seed=ask.seed + number))
+                got = await run_conversation(self.client, case.turns, speculation, replace(ask, seed=ask.seed + number))
                 done()
                 return got
 
@@ -142,7 +142,7 @@ class Bench:
             for repeat in range(repeats):
                 for case in cases:
                     for way in (PLAIN, AUTO) if repeat % 2 == 0 else (AUTO, PLAIN):
-                        got = await answer(self.client, case.turns, way, self.ask)
+                        got = await run_conversation(self.client, case.turns, way, self.ask)
                         (case.plain if way is PLAIN else case.auto).append(got)
                     self._compare(case.plain[0], case.auto[-1], case.name)
                     done()
@@ -153,7 +153,7 @@ class Bench:
         for domain in self.domains:
             mine = [case for case in self.cases if case.domain == domain]
             ratios = [case.ratio for case in mine]
-            figures = Figures([each for case in mine for got in case.auto for each in got.rounds])
+            figures = AcceptanceStats([each for case in mine for got in case.auto for each in got.rounds])
             step = figures.committed_per_step or 0.0
             asked = statistics.fmean(each.drafted > 0 for each in figures.rounds)
             told = f"{step:.2f} tokens a target step, {asked:.0%} of rounds drafted"
@@ -184,7 +184,7 @@ class Bench:
         await rivals.choose([await self._prompt(cases[0])], TRIAL_TOKENS)
         with progress("Hugging Face", len(cases)) as done:
             for case in cases:
-                got = await answer(self.client, case.turns, AUTO, self.ask)
+                got = await run_conversation(self.client, case.turns, AUTO, self.ask)
                 ids, seconds = await rivals.greedy(await self._prompt(case), self.arguments.tokens)
                 ours.append(got.tokens_per_second)
                 theirs.append(len(ids) / seconds)
@@ -206,9 +206,9 @@ class Bench:
         """The first prompts of each set."""
         return {case.turns for domain in self.domains for case in [c for c in self.cases if c.domain == domain][:count]}
 
-    def _by_domain(self, cases: Sequence[Case], answers: Sequence[Answered]) -> dict[str, Figures]:
+    def _by_domain(self, cases: Sequence[Case], answers: Sequence[ConversationResult]) -> dict[str, AcceptanceStats]:
         return {
-            domain: Figures(
+            domain: AcceptanceStats(
                 each
                 for case, got in zip(cases, answers, strict=True)
                 if case.domain == domain
@@ -217,12 +217,12 @@ class Bench:
             for domain in self.domains
         }  # fmt: skip
 
-    def _table(self, columns: Sequence[tuple[str, dict[str, Figures]]]) -> None:
+    def _table(self, columns: Sequence[tuple[str, dict[str, AcceptanceStats]]]) -> None:
         print(f"{'':12}" + "".join(f"{name:>18}" for name, _ in columns))
         for domain in self.domains:
             print(f"{domain:12}" + "".join(f"{_two(found[domain]):>18}" for _, found in columns), flush=True)
 
-    def _compare(self, plain: Answered, other: Answered, name: str) -> None:
+    def _compare(self, plain: ConversationResult, other: ConversationResult, name: str) -> None:
         where = first_difference(other.token_ids, plain.token_ids)
         self.compared += len(plain.token_ids)
         if where is not None:
@@ -237,7 +237,7 @@ class Bench:
         return met
 
 
-def _two(figures: Figures) -> str:
+def _two(figures: AcceptanceStats) -> str:
     tau, step = figures.tau, figures.committed_per_step
     return f"{tau:.2f} ({step:.2f})" if tau is not None and step is not None else "–"
 

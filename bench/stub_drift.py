@@ -11,6 +11,7 @@ from grpc_tools import protoc
 
 ROOT = Path(__file__).parent.parent
 STUBS = ROOT / "services" / "paceline" / "v1"
+ALIASES = {"target_pb2.py", "target_pb2_grpc.py"}  # deprecated names, not generated
 
 
 def main() -> int:
@@ -20,7 +21,7 @@ def main() -> int:
         if protoc.main(["protoc", f"--proto_path={ROOT / 'proto'}", *outputs, *protos]):
             return 1
         fresh = Path(folder) / "paceline" / "v1"
-        names = sorted({path.name for place in (fresh, STUBS) for path in place.glob("*_pb2*")})
+        names = sorted({path.name for place in (fresh, STUBS) for path in place.glob("*_pb2*")} - ALIASES)
         _, different, missing = filecmp.cmpfiles(fresh, STUBS, names, shallow=False)
     for name in (*different, *missing):
         print(f"services/paceline/v1/{name} is not what the protos generate; run `make proto`")

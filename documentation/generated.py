@@ -1,7 +1,6 @@
 """Generated files. ``python -m documentation.generated`` writes them; ``--check`` only compares.
 
 - ``docs/configuration.md``, from the schemas in ``paceline.config``
-- ``docs/reports.md``, from the reports in ``bench/results``
 - the Helm chart's values, schema and README, from ``documentation/chart.py``
 """
 
@@ -32,9 +31,6 @@ _CONFIGURATION = """\
 Each service takes these fields from a YAML file (`--config`) and from `--set key=value`, which wins. `paceline up`
 takes them for the services it runs, prefixed with the service name: `--set verifier.engine.kv_tokens=131072`. An
 unknown field is an error."""
-_REPORTS = """\
-Benchmark output, with the command, the commit and the processor. Machines were shared, so compare ratios. Brackets
-are 95 % intervals, and a **bar** is a benchmark's pass threshold. `make bench` measures your machine."""
 _MADE = "<!-- Made by `make pages`; edit what it is made of. -->\n"
 
 
@@ -93,28 +89,6 @@ def _valid_values(field_schema: dict[str, object]) -> str:
     kind = words[str(field_schema.get("type", "object"))]
     bounds = [(" from {}", "minimum"), (" above {}", "exclusiveMinimum"), (" to {}", "maximum")]
     return kind + "".join(text.format(f"{field_schema[name]:,}") for text, name in bounds if name in field_schema)
-
-
-def reports() -> str:
-    """Render all benchmark reports verbatim, grouped by processor."""
-    parts = [
-        _MADE,
-        "# Reports of measurements\n",
-        f"{_REPORTS}\n",
-    ]
-    found: dict[str, list[str]] = {}
-    for path in sorted((ROOT / "bench" / "results").glob("*.txt")):
-        text = path.read_text(encoding="utf-8").rstrip()
-        found.setdefault(_processor(text), []).append(f"### {path.name}\n\n```text\n{text}\n```\n")
-    for processor, each in sorted(found.items()):
-        parts += [f"## {processor}\n", *each]
-    return "\n".join(parts)
-
-
-def _processor(report: str) -> str:
-    """Extract the processor name, which starts a report's third line."""
-    lines = report.splitlines()
-    return lines[2].partition(",")[0] if len(lines) > 2 else "Unknown"
 
 
 PAGES: dict[str, Callable[[], str]] = {

@@ -8,12 +8,12 @@ import zlib
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
-from paceline.runtime.compute import wait_briefly
+from paceline.runtime.compute import limit_openmp_spinning
 
 from tests import signals
 
 signals.restore_for_children()
-wait_briefly()  # as the services do, before anything loads torch: threads that spin take the CPUs from those they await
+limit_openmp_spinning()  # as the services do, before torch loads: spinning threads starve those they wait for
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from paceline.runtime.config import ClusterTls, Tls
+from paceline.config.common import ClusterTls, Tls
 
 
 class Authority:

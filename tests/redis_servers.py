@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from paceline.cache.redis.server import Server, find_program
-from paceline.cache.redis.shards import Shards, Traffic
-from paceline.cache.redis.wire import Question, Reply, command
 from paceline.nouns.errors import Unavailable
+from paceline.redis_client.client import Lane, RedisClient
+from paceline.redis_client.local_server import LocalRedisServer, find_program
+from paceline.redis_client.resp import Pipeline, Reply, command
 
 from tests.waiting import PATIENCE_S
 
@@ -25,17 +25,17 @@ def program() -> str:
 
 
 @asynccontextmanager
-async def serving(*options: str, max_bytes: int = MAX_BYTES) -> AsyncIterator[Server]:
+async def serving(*options: str, max_bytes: int = MAX_BYTES) -> AsyncIterator[LocalRedisServer]:
     """A server of the test's own."""
     program()
-    async with await Server.start(max_bytes=max_bytes, options=options) as server:
+    async with await LocalRedisServer.start(max_bytes=max_bytes, options=options) as server:
         yield server
 
 
 @asynccontextmanager
-async def reaching(url: str, *, budget_s: float = PATIENCE_S) -> AsyncIterator[Shards]:
+async def reaching(url: str, *, budget_s: float = PATIENCE_S) -> AsyncIterator[RedisClient]:
     """The servers of a URL, looked at. By default they may take whatever a slow machine does."""
-    shards = Shards(url, budget_s=budget_s)
+    shards = RedisClient(url, budget_s=budget_s)
     try:
         await shards.start()
         yield shards
@@ -43,8 +43,8 @@ async def reaching(url: str, *, budget_s: float = PATIENCE_S) -> AsyncIterator[S
         await shards.close()
 
 
-async def tell(shards: Shards, *words: str) -> Reply:
+async def tell(shards: RedisClient, *words: str) -> Reply:
     """The answer to a command of the test's own."""
-    question = Question(command(*(word.encode() for word in words)))
-    (reply,) = await shards.ask(Traffic.SMALL, [b""], lambda _: question)
+    question = Pipeline(command(*(word.encode() for word in words)))
+    (reply,) = await shards.execute(Lane.SMALL, [b""], lambda _: question)
     return reply

@@ -20,7 +20,7 @@ PATIENCE_S = 240.0
 FOREVER_S = 4 * PATIENCE_S
 """How long what has to be ended goes on by itself."""
 POLL_S = 0.02
-PATIENT_ROUTER = {"draft_deadline_ms": 1e3 * PATIENCE_S, "silence_ms": 1e3 * PATIENCE_S}
+PATIENT_ROUTER = {"draft_deadline_ms": 1e3 * PATIENCE_S, "heartbeat_timeout_ms": 1e3 * PATIENCE_S}
 """Settings of routers where drafts and verdicts are to be lost by faults, and not by a machine that is slow."""
 
 T = TypeVar("T")

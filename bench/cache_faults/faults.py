@@ -14,8 +14,8 @@ from itertools import pairwise
 from types import TracebackType
 from typing import Self
 
-from paceline.cache.redis.server import Server
-from paceline.cache.redis.store import RECORD
+from paceline.redis_client.keyspace import RECORD_PREFIX
+from paceline.redis_client.local_server import LocalRedisServer
 from redis.asyncio import Redis
 from redis.exceptions import OutOfMemoryError
 
@@ -51,7 +51,7 @@ class Victim:
     async def start(self) -> None:
         """Start an empty one."""
         options = ("--bind", "127.0.0.1", "--port", str(self._port))
-        self._server = await Server.start(max_bytes=self.max_bytes, options=options)
+        self._server = await LocalRedisServer.start(max_bytes=self.max_bytes, options=options)
         self._client = Redis.from_url(self._server.url, protocol=2)  # by its socket, which verifiers don't know
         self._pid = int((await self._client.info("server"))["process_id"])
 
@@ -67,7 +67,7 @@ class Victim:
 
     async def records(self) -> list[bytes]:
         """Names of all blocks it keeps."""
-        return [name async for name in self._client.scan_iter(match=RECORD + b"*", count=1000)]
+        return [name async for name in self._client.scan_iter(match=RECORD_PREFIX + b"*", count=1000)]
 
     @property
     def client(self) -> Redis:

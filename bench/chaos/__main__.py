@@ -40,7 +40,7 @@ KINDS = (Speculation(), drafted_by("ngram"), drafted_by("model"), Speculation("o
 CALM_S = 5.0
 """Between one fault and the next."""
 CLUSTER = ClusterSpec(
-    drafts=2, verifiers=2, routers=2, threads=1, restart=KILLABLE, settings=("router.leave_s=5",),
+    drafts=2, verifiers=2, routers=2, threads=1, restart=KILLABLE, settings=("router.drain_timeout_s=5",),
     model="fake:step_ms=20,eos=0", draft_model="fake:quality=0.8,step_ms=2,eos=0",
 )  # fmt: skip
 TOLD = 10

@@ -7,9 +7,9 @@ import math
 import statistics
 from functools import cache
 
+from paceline.config.draft import DraftConfig
 from paceline.drafters.selection import draft_weights
 from paceline.engine.files import models
-from paceline.runtime.config import DraftConfig
 from safetensors import safe_open
 
 from bench import stats

@@ -14,9 +14,10 @@ from typing import Any
 
 import httpx
 import yaml
+from paceline.config.draft import DraftConfig
+from paceline.config.loading import load
 from paceline.local.cache import OWN
 from paceline.local.cluster import ClusterSpec, LocalCluster
-from paceline.runtime.config import DraftConfig, load
 
 from bench.pair import workload
 from bench.pair.client import DEFAULT, PLAIN, Client

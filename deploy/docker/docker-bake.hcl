@@ -1,7 +1,7 @@
 # From the checkout's root:
 #   REPOSITORY=registry.example.com/paceline docker buildx bake --file deploy/docker/docker-bake.hcl --push
 variable "REPOSITORY" { default = "localhost/paceline" }
-variable "TAG" { default = "0.1.0" }
+variable "TAG" { default = "0.2.0" }
 
 target "default" {
   name = "${image.service}-${image.device}"

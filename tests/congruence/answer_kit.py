@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from paceline.drafters.interface import Ask, Drafter, DraftSession
+from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.grammar import Grammars
 from paceline.nouns.messages import (
@@ -23,7 +23,8 @@ from paceline.nouns.messages import (
     VerifyTask,
 )
 from paceline.text.codec import TextCodec
-from paceline.verifier.verifier import Limits, Verifier
+from paceline.verifier.sessions import VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 CODEC = TextCodec(fake_tokenizer_files())
 
@@ -66,7 +67,7 @@ class Run:
         """The verifier, if there was one, is lost: another goes on from the tokens."""
         self.opening = replace(self.opening, tokens=self.tokens, lease_epoch=self.opening.lease_epoch + 1)
         self.engine = FakeEngine(self.table, sleep=None)
-        limits = Limits(step_tokens=self.step_tokens)
+        limits = VerifierLimits(step_tokens=self.step_tokens)
         self.verifier = Verifier(
             self.engine, self.engine.info, limits=limits, incarnation="i", detokenizer=CODEC.detokenizer
         )
@@ -78,7 +79,7 @@ class Run:
         """What the drafter says now."""
         if self.drafter is None or not self.k:
             return EMPTY_PROPOSAL
-        return self.drafter.propose([Ask(self.opening.session_id, len(self.tokens), self.k)])[0]
+        return self.drafter.propose([DraftRequest(self.opening.session_id, len(self.tokens), self.k)])[0]
 
     def round(self) -> None:
         """Draft, verify, commit."""

@@ -8,6 +8,10 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import httpx
+from paceline.config.common import EngineConfig
+from paceline.config.draft import DraftConfig
+from paceline.config.router import RouterConfig
+from paceline.config.verifier import VerifierConfig
 from paceline.draft import assembly as drafting
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
@@ -17,7 +21,6 @@ from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
 from paceline.runtime import trust
-from paceline.runtime.config import DraftConfig, EngineConfig, RouterConfig, VerifierConfig
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.trust import Connect
 from paceline.runtime.worker import WorkerService
@@ -81,11 +84,11 @@ def _draft_config(draft: str | EngineConfig | DraftConfig) -> DraftConfig:
 @asynccontextmanager
 async def _target(config: VerifierConfig, connect: Connect) -> AsyncIterator[str]:
     loaded = await asyncio.to_thread(verifying.load, config, _silent)
-    verifier = verifying.verifier_for(config, loaded, "verifier-1")
+    verifier = verifying.build_verifier(config, loaded, "verifier-1")
     description = verifying.describe(verifier, loaded)
     service = verifier_service.VerifierService(
         verifier, loaded.engine, description, loaded.tokenizer_files,
-        connect=connect, tiers=verifying.tiers_for(config.cache),
+        connect=connect, tiers=verifying.build_cache_tiers(config.cache),
     )  # fmt: skip
     server = WorkerServer(
         "127.0.0.1", 0, services=(verifier_service.SERVICE_NAME,), add=verifier_service.add_to(service)
@@ -98,9 +101,9 @@ async def _target(config: VerifierConfig, connect: Connect) -> AsyncIterator[str
 async def _draft(config: DraftConfig) -> AsyncIterator[str]:
     offered = await asyncio.to_thread(drafting.assemble, config, _silent)
     drafters, wait_s = [each.drafter for each in offered], config.hidden.wait_ms / 1e3
-    worker = DraftWorker(drafters, default_drafter(config), incarnation="draft-1", wait_s=wait_s)
+    worker = DraftWorker(drafters, default_drafter(config), incarnation="draft-1", feature_wait_s=wait_s)
     service = draft_service.DraftService(
-        worker, drafting.describe(config, offered, "draft-1"), beside=drafting.besides(offered)
+        worker, drafting.describe(config, offered, "draft-1"), background_tasks=drafting.background_tasks_of(offered)
     )
     server = WorkerServer("127.0.0.1", 0, services=(draft_service.SERVICE_NAME,), add=draft_service.add_to(service))
     async with serving(server, service) as address:

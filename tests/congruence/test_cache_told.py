@@ -8,9 +8,10 @@ from pathlib import Path
 from paceline.cache.blocks import KEY_BYTES, seal
 from paceline.cache.folder import ABOUT_FILE
 from paceline.cache.store import Store
-from paceline.cli.status import COUNTERS, cache_line, tiers_of
-from paceline.runtime.config import CacheConfig, EngineConfig, VerifierConfig
-from paceline.verifier.assembly import tiers_for
+from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
+from paceline.config.common import EngineConfig
+from paceline.config.verifier import CacheConfig, VerifierConfig
+from paceline.verifier.assembly import build_cache_tiers
 
 from tests.congruence.small_cluster import small_cluster
 from tests.redis_servers import serving
@@ -26,11 +27,11 @@ async def test_a_router_tells_what_is_used_and_why_not_all(tmp_path: Path) -> No
 
         async def told() -> bool:
             nonlocal line
-            line = cache_line(tiers_of((await http.get(COUNTERS)).json()) or ())
-            return "127.0.0.1:1: " in line and "being looked for" not in line
+            line = format_cache_tiers(parse_cache_tiers((await http.get(STATUS_PATH)).json()) or ())
+            return "127.0.0.1:1: " in line and "discovery in progress" not in line
 
         await until(told, "the verifier to tell", lambda: line)
-    assert line.startswith(f"cache: memory, folder {tmp_path / 'kept'}; not redis 127.0.0.1:1: ")
+    assert line.startswith(f"cache: memory, folder {tmp_path / 'kept'}; redis 127.0.0.1:1 unavailable: ")
     assert "secret" not in line
 
 
@@ -41,7 +42,7 @@ async def test_all_folders_are_used_and_blocks_expire_there_and_in_redis(tmp_pat
         config = CacheConfig(
             redis=server.url, redis_budget_ms=1e3 * PATIENCE_S, folder=str(one), more_folders=(str(other),), ttl_s=0.5
         )
-        tiers = tiers_for(config)
+        tiers = build_cache_tiers(config)
         assert tiers is not None
         try:
             for store in (tier._store for tier in tiers.tiers):

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 from numpy.typing import NDArray
+from paceline.config.router import RouterConfig
 from paceline.datasets import TargetCache
 from paceline.datasets.journal import journals
 from paceline.datasets.journal import load as load_journal
@@ -21,7 +22,6 @@ from paceline.engine.files.models import fetch
 from paceline.engine.loading import load_model
 from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
-from paceline.runtime.config import RouterConfig
 from paceline.training.capture.__main__ import main
 from paceline.training.capture.answers import load
 from paceline.training.capture.conversations import Conversation

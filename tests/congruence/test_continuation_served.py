@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from paceline.runtime.config import ContinuationConfig, DraftConfig, EngineConfig
+from paceline.config.common import EngineConfig
+from paceline.config.draft import ContinuationConfig, DraftConfig
 from paceline_client import Speculation
 
 from tests.congruence.small_cluster import small_cluster

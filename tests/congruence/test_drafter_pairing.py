@@ -10,12 +10,13 @@ import pytest
 import torch
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.cli.status import COUNTERS, unused_drafter_lines
+from paceline.cli.status import STATUS_PATH, unused_drafter_lines
+from paceline.config.common import EngineConfig
+from paceline.config.draft import DraftConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.local.cluster import ClusterSpec, LocalWorkers
 from paceline.nouns.vocabulary import MAX_PADDING, VocabularyDigest
 from paceline.nouns.workers import DrafterInfo, DraftInfo, VerifierInfo
-from paceline.runtime.config import DraftConfig, EngineConfig
 from paceline_client import AsyncClient, Speculation
 from transformers import LlamaConfig
 
@@ -62,7 +63,7 @@ async def test_a_resaved_and_padded_tokenizer_pairs(tmp_path: Path) -> None:
     LocalWorkers(ClusterSpec(model=TARGET, draft_model=model)).prepare(lambda line: None)
     async with small_cluster(TARGET, DraftConfig(engine=EngineConfig(model=model))) as (http, client):
         await until_drafted_by(client, "model", drafter="model")
-        assert unused_drafter_lines((await http.get(COUNTERS)).json()) == []
+        assert unused_drafter_lines((await http.get(STATUS_PATH)).json()) == []
 
 
 async def test_lookups_draft_when_the_model_does_not_fit(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -70,7 +71,7 @@ async def test_lookups_draft_when_the_model_does_not_fit(tmp_path: Path, caplog:
     async with small_cluster(TARGET, DraftConfig(engine=engine)) as (http, client):
         await until_drafted_by(client, "continuation")
         await until_drafted_by(client, "continuation", drafter="auto")
-        lines = unused_drafter_lines((await http.get(COUNTERS)).json())
+        lines = unused_drafter_lines((await http.get(STATUS_PATH)).json())
     reason = "its tokenizer maps ids to different tokens than the target's"
     assert lines == [f"drafter model is unused for {TARGET}: {reason}"]
     assert caplog.text.count(reason) == 1

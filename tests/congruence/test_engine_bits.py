@@ -8,7 +8,7 @@ import pytest
 import torch
 from paceline.engine.interface import Scores
 from paceline.engine.torch_engine import TorchEngine
-from paceline.sampling.scoring import score
+from paceline.sampling.logprobs import compute_logprobs
 from torch import Tensor
 
 from tests.congruence.engine_tiny import configs, piece, plan, tiny_engine, tokens_of
@@ -154,6 +154,6 @@ def test_scored_rows_beside_sampled_ones(engine: TorchEngine, reference: Tensor,
     assert engine.reserve("beside", 16)
     beside, mine = engine.step(plan(piece("beside", 0, TOKENS[:2]), last)).scores
     assert beside == Scores()
-    assert mine.prompt == tuple(score(reference[20 + i], TOKENS[21 + i], 0) for i in range(5))
+    assert mine.prompt == tuple(compute_logprobs(reference[20 + i], TOKENS[21 + i], 0) for i in range(5))
     drawn = reference[27:30].argmax(dim=1).tolist()
-    assert mine.samples == tuple(score(reference[27 + i], token, 2) for i, token in enumerate(drawn))
+    assert mine.samples == tuple(compute_logprobs(reference[27 + i], token, 2) for i, token in enumerate(drawn))

@@ -13,7 +13,7 @@ from paceline.engine.interface import SliceResult, StepPlan
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
 from paceline.nouns.errors import Unsupported
 from paceline.nouns.params import SamplingParams
-from paceline.sampling.sampler import NOTHING
+from paceline.sampling.sampler import NO_TOKEN
 from torch import Tensor
 
 from tests.congruence.engine_tiny import VOCAB, configs, piece, plan, tiny_engine, tiny_model, tokens_of
@@ -113,7 +113,7 @@ def test_a_session_that_breaks_a_step_breaks_no_bit_of_another(
     broken = step_of(20, WIDTH, sampled)
     found = results(engine, poisoned(broken, **changes))
     assert found["c"].error is not None
-    assert NOTHING in found["c"].samples
+    assert NO_TOKEN in found["c"].samples
     assert {name: found[name] for name in others} == alone(broken)
     engine.free("c", keep=False)
     assert engine.reserve("new", 64)
@@ -157,5 +157,5 @@ def test_what_follows_a_wrong_draft_is_of_no_interest() -> None:
     step = plan(replace(piece("a", 0, (1, 2, 3)), shaping=shaping))
     (found,) = isolation.step(engine, step).by_slice()
     whole = results(engine, plan(piece("a", 0, (1, 2, 3))))["a"].samples
-    assert found.samples == (whole[0], NOTHING, whole[2])
+    assert found.samples == (whole[0], NO_TOKEN, whole[2])
     assert isinstance(found.error, ZeroDivisionError)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from paceline.config.common import EngineConfig
 from paceline.engine.cpu import native
 from paceline.engine.cpu.fused import FusedStack
 from paceline.engine.cpu.native import Kernels
@@ -14,7 +15,6 @@ from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.files.quantised import quantise
 from paceline.engine.linear import NativeLinear
 from paceline.engine.torch_engine import TorchEngine
-from paceline.runtime.config import EngineConfig
 from paceline_client import Speculation
 from torch import Tensor
 

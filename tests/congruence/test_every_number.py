@@ -17,22 +17,22 @@ from paceline.engine.cpu import native
 from paceline.engine.cpu.draw import NativeDraw
 from paceline.nouns import wire
 from paceline.nouns.messages import Draft, SparseDistribution
-from paceline.nouns.params import COLDEST, SamplingParams, VerificationMode
-from paceline.sampling.cutting import survivors
-from paceline.sampling.drawing import draw
-from paceline.sampling.sampler import Row, probabilities, sample, shaped
-from paceline.sampling.shaping import shaping_of
+from paceline.nouns.params import MIN_TEMPERATURE, SamplingParams, VerificationMode
+from paceline.sampling.batch_sampler import draw
+from paceline.sampling.logits_processors import make_logits_processor
+from paceline.sampling.sampler import Row, probabilities, processed_logits, sample
+from paceline.sampling.truncation import candidate_tokens
 from torch import Tensor
 
 VOCAB = 150
 LEAST, NEXT_TO_1 = math.ulp(0.0), math.nextafter(1, 0)
 # The ends of each range, what float32 makes 0, and what is ordinary.
 ENDS: dict[str, tuple[float, ...]] = {
-    "temperature": (0, -0.0, LEAST, 1e-300, 1e-45, 1e-38, 1e-6, COLDEST, 1e-3, 0.7, 100),
+    "temperature": (0, -0.0, LEAST, 1e-300, 1e-45, 1e-38, 1e-6, MIN_TEMPERATURE, 1e-3, 0.7, 100),
     "top_k": (1, 2, VOCAB - 1, VOCAB, 2**31),
     "top_p": (LEAST, 1e-45, 0.5, 0.9, NEXT_TO_1),
     "min_p": (LEAST, 1e-310, 1e-45, 0.1, NEXT_TO_1, 1),
-    "repetition_penalty": (0.01, 1.3, 10),
+    "repetition_penalty": (LEAST, 1e-38, 0.005, 1.3, 10),
     "presence_penalty": (-2, LEAST, 2),
     "frequency_penalty": (-2, -LEAST, 2),
     "logit_bias": (-100, LEAST, 100),
@@ -44,7 +44,7 @@ ranges = {
     "top_k": st.integers(0, VOCAB + 1) | st.integers(0, 2**31),
     "top_p": st.floats(0, 1, exclude_min=True),
     "min_p": st.floats(0, 1) | st.floats(-320, 0).map(lambda power: 10**power),
-    "repetition_penalty": st.floats(0.01, 10),
+    "repetition_penalty": st.floats(0, 10, exclude_min=True),
     "presence_penalty": st.floats(-2, 2),
     "frequency_penalty": st.floats(-2, 2),
     "logit_bias": st.floats(-100, 100),
@@ -72,7 +72,7 @@ def _logits() -> Tensor:
 
 def _rows(params: SamplingParams) -> list[Row]:
     """One for each of the logits."""
-    shaping = shaping_of(params, [1, 2, 3, 3, 4], prompt_len=2, vocab_size=VOCAB, eos=(9,))
+    shaping = make_logits_processor(params, [1, 2, 3, 3, 4], prompt_len=2, vocab_size=VOCAB, eos=(9,))
     return [Row(params, place, 0, shaping.row() if shaping else None) for place in range(6)]
 
 
@@ -112,13 +112,13 @@ def _check(all_params: Sequence[SamplingParams]) -> None:
         assert sample(logits, plain, NativeDraw(kernels)).tolist() == drawn.tolist()
     judged = draw(logits, [replace(row, draft=Draft(3)) for row in rows]).tokens
     for row, own, token, scores in zip(rows, drawn.tolist(), judged, logits, strict=True):
-        left, params = shaped(scores, row), row.params
+        left, params = processed_logits(scores, row), row.params
         most, least = (_left(left, params, slack) for slack in (1e-4, -1e-4))
         assert own in most, params
         assert float(left[own]) > -math.inf, params
         assert token == own or _relaxes(left, params, most, token), params
         if not params.greedy:
-            kept = survivors(left, params).tolist()
+            kept = candidate_tokens(left, params).tolist()
             assert len(least) <= len(kept) <= len(most), params
             assert kept == most[: len(kept)], params
 
@@ -160,13 +160,13 @@ def test_kernels_and_torch_draw_the_same_of_any_logits(
 @pytest.mark.parametrize("others", [{}, {"top_p": 0.9}, {"top_k": 5}, {"min_p": 0.1}, {"repetition_penalty": 1.2}])
 def test_what_is_cold_enough_is_greedy(others: dict[str, Any]) -> None:
     greedy = sample(_logits(), _rows(SamplingParams(temperature=0, **others))).tolist()
-    for temperature in (LEAST, 1e-300, 1e-45, 1e-9, math.nextafter(COLDEST, 0)):
+    for temperature in (LEAST, 1e-300, 1e-45, 1e-9, math.nextafter(MIN_TEMPERATURE, 0)):
         for mode in VerificationMode:
             params = SamplingParams(temperature=temperature, verification_mode=mode, **others)
             assert params.greedy
             assert draw(_logits(), _rows(params)).tokens == greedy
     for alone in ({"top_k": 1}, {"top_p": LEAST}):
-        for temperature in (COLDEST, 0.7, 100):
+        for temperature in (MIN_TEMPERATURE, 0.7, 100):
             params = SamplingParams(**(others | {"temperature": temperature} | alone))
             assert sample(_logits(), _rows(params)).tolist() == greedy
 
@@ -196,7 +196,7 @@ def _check_rejection(rows: Sequence[Row], draft: Draft) -> None:
     for row, scores, mine, token, given_ in zip(
         rows, logits, proposed.tokens, judged, proposed.distributions, strict=True
     ):
-        left = shaped(scores, row)
+        left = processed_logits(scores, row)
         p = probabilities(left, row.params)
         assert float(p.sum()) == pytest.approx(1)
         assert p[token] > 0

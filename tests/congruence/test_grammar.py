@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from paceline.drafters.interface import Ask, Drafter, DraftSession
+from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
@@ -176,7 +176,7 @@ def test_a_limit_inside_the_grammar_ends_the_answer_there() -> None:
     assert len(run.all()) == 9
     assert run.finish == Finish(FinishReason.LENGTH)
     full, _ = plain("schema", "sampled")
-    assert grammars().state(GRAMMARS["schema"], run.output).fitting(full[9:]) <= len(full) - 9
+    assert grammars().state(GRAMMARS["schema"], run.output).num_valid_tokens(full[9:]) <= len(full) - 9
 
 
 def test_min_tokens_beyond_what_the_grammar_has_is_a_dead_end() -> None:
@@ -201,7 +201,7 @@ def test_what_a_grammar_forces_is_drafted_without_asking_the_model() -> None:
     drafter = ModelDrafter(engine, grammars=grammars())
     params = SamplingParams(grammar=Grammar(GrammarKind.REGEX, "place: (first|second) of all"), temperature=0)
     drafter.open(DraftSession.opened(SessionOpen("s", 1, "r", PROMPT, len(PROMPT), params), ""))
-    (proposal,) = drafter.propose([Ask("s", len(PROMPT), 16)])
+    (proposal,) = drafter.propose([DraftRequest("s", len(PROMPT), 16)])
     assert re.fullmatch("place: (first of |second of)", bytes(proposal.tokens).decode())
     assert len(engine.plans) == 1, "one choice was the model's"
     run = run_of(params, drafter_of("model"), 20)

@@ -13,13 +13,16 @@ from typing import Any
 
 import httpx
 import pytest
+from paceline.config.common import EngineConfig
+from paceline.config.draft import DraftConfig
+from paceline.config.router import RouterConfig
+from paceline.config.verifier import VerifierConfig
 from paceline.draft import assembly as draft_assembly
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
 from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
-from paceline.runtime.config import DraftConfig, EngineConfig, RouterConfig, VerifierConfig
 from paceline.runtime.server import WorkerServer
 from paceline.verifier import assembly as verifier_assembly
 from paceline.verifier import service as verifier_service
@@ -48,9 +51,9 @@ def quiet(line: str) -> None:
 async def target() -> AsyncIterator[str]:
     config = VerifierConfig(engine=EngineConfig(model=MODEL))
     loaded = verifier_assembly.load(config, quiet)
-    verifier = verifier_assembly.verifier_for(config, loaded, "t-1")
+    verifier = verifier_assembly.build_verifier(config, loaded, "t-1")
     description = verifier_assembly.describe(verifier, loaded)
-    compiler = verifier_assembly.compiler_for(loaded)
+    compiler = verifier_assembly.build_grammar_compiler(loaded)
     service = verifier_service.VerifierService(
         verifier, loaded.engine, description, loaded.tokenizer_files, compiler=compiler
     )

@@ -13,8 +13,10 @@ from typing import Any
 
 import grpc
 import pytest
+from paceline.config.common import EngineConfig
+from paceline.config.draft import DraftConfig, HiddenDrafterConfig
+from paceline.config.verifier import VerifierConfig
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import DraftConfig, EngineConfig, HiddenDrafterConfig, VerifierConfig
 from paceline.runtime.trust import OPEN, Connect
 from paceline.verifier.assembly import load
 from paceline_client import AsyncClient, Speculation
@@ -125,5 +127,5 @@ async def test_a_target_that_keeps_no_features_is_drafted_for_without_them(folde
 def test_a_drafter_of_another_target_is_refused_by_name(folder: Path) -> None:
     target, _ = configs(folder)
     other = target.model_copy(update={"engine": EngineConfig(model="demo@layers=3", kv_tokens=256)})
-    with pytest.raises(InvalidRequest, match=r"projectors: expected drafters of .*of another target"):
+    with pytest.raises(InvalidRequest, match=r"projectors: expected drafters for .*trained for another target"):
         load(other, print)

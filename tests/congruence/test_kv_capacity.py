@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from paceline.config.loading import parse
+from paceline.config.verifier import VerifierConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.files.footprint import footprint
 from paceline.engine.files.models import LocalModel
@@ -15,7 +17,6 @@ from paceline.engine.kv.host_memory import available_bytes
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.spec import ClusterSpec
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import VerifierConfig, parse
 from paceline.verifier.assembly import load
 
 from tests.unit.drafters.hidden_kit import write_target

@@ -19,7 +19,7 @@ from paceline.nouns.params import SamplingParams
 from paceline.sampling.sampler import Row, sample
 
 from tests.congruence.answer_kit import Run
-from tests.unit.sampling.shaping_reference import shaped_slowly
+from tests.unit.sampling.logits_processors_reference import shaped_slowly
 
 TABLE = FakeOptions(seed=2, order=1, spread=0.8, eos=0.05)
 EOS = TABLE.eos_token_id

@@ -17,7 +17,7 @@ from paceline_client import AsyncClient, InvalidRequestError, Speculation
 from tests.congruence.answer_kit import CODEC
 from tests.congruence.small_cluster import small_cluster
 from tests.congruence.test_options import EOS, OPTIONS, PROMPT, TABLE
-from tests.unit.sampling.shaping_reference import shaped_slowly
+from tests.unit.sampling.logits_processors_reference import shaped_slowly
 
 NAME = f"fake:seed={TABLE.seed},order={TABLE.order},spread={TABLE.spread},eos={TABLE.eos}"
 SEED = 11

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from paceline.engine.files.tokenizer import tokenizer_files
 from paceline.nouns.requests import Toolbox, ToolCall, ToolCalls, ToolResult
-from paceline.text.chat import message_of
+from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
 from transformers import PreTrainedTokenizerFast
 
@@ -102,7 +102,7 @@ def codec_of(folder: Path, template: str) -> TextCodec:
 def rendered(codec: TextCodec, chat: Any, functions: Any = (WEATHER,), form: str | None = None) -> str:
     """A chat with tools as the service renders it, in the format of its template or another."""
     toolbox = Toolbox(json.dumps(functions, ensure_ascii=False), form or codec.tool_format)
-    return codec.render_chat([message_of(*each) for each in chat], toolbox)
+    return codec.render_chat([to_template_message(*each) for each in chat], toolbox)
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ def test_a_template_for_chats_with_tools_is_taken_for_them(tmp_path: Path) -> No
     codec = TextCodec(tokenizer_files(write(tmp_path, {"tokenizer_config.json": {**TOKENS, "chat_template": named}})))
     assert codec.tool_format == "hermes"
     assert '"name": "get_weather"' in rendered(codec, (ASKED,))
-    assert codec.render_chat([message_of(*ASKED)]) == f"<s>user\n{ASKED[1]}</s>"
+    assert codec.render_chat([to_template_message(*ASKED)]) == f"<s>user\n{ASKED[1]}</s>"
 
 
 def test_arguments_that_are_no_json_are_shown_as_they_are(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The files that a token goes through are those that DESIGN.md tells, and no more than a reader can follow."""
+"""The files that a token goes through are those in docs/design/token-path.md, and few enough to follow."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from pathlib import Path
 from types import FrameType
 
 import paceline
-from paceline.runtime.config import CacheConfig, EngineConfig, VerifierConfig
+from paceline.config.common import EngineConfig
+from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline_client import Speculation
 
 from tests.congruence.small_cluster import small_cluster
 
 PACKAGE = Path(paceline.__file__).parent
-DESIGN = Path(__file__).parents[2] / "DESIGN.md"
+DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"
 SEAMS = ("engine/", "sampling/", "drafters/")  # what is behind them depends on the model
 MOST_FILES = 20
 SETTLED, FOLLOWED = 4, 4  # rounds before the ones that are followed, and these
@@ -26,7 +27,7 @@ Way = dict[str, set[str]]  # by file, the functions called
 
 
 def told() -> tuple[Way, Way]:
-    """The table of DESIGN.md: a token's way, and what a draft adds."""
+    """The table of token-path.md: a token's way, and what a draft adds."""
     table = DESIGN.read_text(encoding="utf-8").partition("| file | what it does for a token")[2].partition("\n\n")[0]
     parts = table.split("| | | |")
     rows = [re.findall(r"^\| `([^`]+)` \|[^|]*\| (.*) \|$", part, re.MULTILINE) for part in parts]

@@ -17,10 +17,12 @@ import jsonschema
 import kubernetes_validate
 import pytest
 import yaml
+from paceline.config.draft import DraftConfig
+from paceline.config.loading import expand_env, parse
+from paceline.config.router import RouterConfig
 from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.registry import rollout
 from paceline.runtime.command import service_parser
-from paceline.runtime.config import DraftConfig, RouterConfig, expanded, parse
 from paceline.telemetry.metrics import METRICS
 
 from documentation import chart
@@ -103,7 +105,7 @@ def test_our_own_parsers_take_every_command_line_and_configuration(example: str)
                     kind = SERVICES[module.removeprefix("paceline.")]
                     path = Path(service_parser("", "", kind).parse_args(arguments).config)
                     text = named(objects, "ConfigMap")[name]["data"][path.name]
-                    parse(kind, expanded(yaml.safe_load(text), {each["name"]: "1" for each in container["env"]}))
+                    parse(kind, expand_env(yaml.safe_load(text), {each["name"]: "1" for each in container["env"]}))
                     folders = {str(path.parent), *re.findall(r"_file: (\S+)/", text)}
                     assert folders <= {each["mountPath"] for each in container["volumeMounts"]}
                 case _:
@@ -178,9 +180,9 @@ def test_streams_have_time_to_move_and_routers_outlive_workers() -> None:
     objects, grace = rendered({"verifiers": {"main": {"drainSeconds": 300}}}), {}
     for name, each in named(objects, "Deployment").items():
         spec = each["spec"]["template"]["spec"]
-        leave_s = yaml.safe_load(named(objects, "ConfigMap")[name]["data"]["config.yaml"])["leave_s"]
+        drain_timeout_s = yaml.safe_load(named(objects, "ConfigMap")[name]["data"]["config.yaml"])["drain_timeout_s"]
         grace[name] = spec["terminationGracePeriodSeconds"]
-        assert grace[name] > spec["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"] + leave_s
+        assert grace[name] > spec["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"] + drain_timeout_s
     assert grace["router"] >= grace["verifier-main"] > 300 > grace["draft-main"]
 
 
@@ -300,5 +302,5 @@ def test_by_default_no_custom_resource_is_needed_and_images_are_of_the_charts_ve
 def test_configured_drafters_are_used_by_default(config: Object, drafters: str, default: str) -> None:
     maps = named(rendered({"image": {"repository": "r"}, "drafts": {"main": {"config": config}}}), "ConfigMap")
     (text,) = (each["data"]["config.yaml"] for name, each in maps.items() if name.startswith("draft"))
-    draft = parse(DraftConfig, expanded(yaml.safe_load(text), {"POD_IP": "127.0.0.1", "CPUS": "1", "REDIS_URL": ""}))
+    draft = parse(DraftConfig, expand_env(yaml.safe_load(text), {"POD_IP": "127.0.0.1", "CPUS": "1", "REDIS_URL": ""}))
     assert (" ".join(drafter_names(draft)), default_drafter(draft)) == (drafters, default)

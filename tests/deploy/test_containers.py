@@ -10,7 +10,7 @@ from pathlib import Path
 
 import httpx
 import pytest
-from paceline.audit.reading import answers
+from paceline.audit.reading import read_responses
 from paceline_client import Client, Speculation
 
 from tests.deploy import helm
@@ -104,6 +104,6 @@ def test_chart(pods_of: Pods, tmp_path: Path) -> None:
     asking = pods["it-paceline-test"]
     assert asking.run(test, test["containers"][0], find).wait(PATIENCE_S) == 0, asking.log
     assert re.match(r"SmolLM2-135M-Instruct: \S", asking.log)
-    (audited,) = answers(pods["it-paceline-router"].folder / "audit/log", bool)
+    (audited,) = read_responses(pods["it-paceline-router"].folder / "audit/log", bool)
     assert audited.request["guardrails"].startswith("7@")
     assert all(token.fingerprint or token.drafter != "dspark" for token in audited.tokens())

@@ -8,7 +8,8 @@ import random
 import httpx
 import psutil
 import pytest
-from paceline.runtime.config import EngineConfig, VerifierConfig
+from paceline.config.common import EngineConfig
+from paceline.config.verifier import VerifierConfig
 from paceline_client import AsyncClient
 
 from tests.congruence.small_cluster import small_cluster

@@ -33,7 +33,7 @@ Tell = Callable[[str], None]
 @pytest.fixture(scope="module")
 def house() -> Iterator[Hosted]:
     """Two of each worker. They are given so long to leave that whoever ends did so because it was empty."""
-    patient = (f"{kind}.leave_s={FOREVER_S}" for kind in ("verifier", "draft"))
+    patient = (f"{kind}.drain_timeout_s={FOREVER_S}" for kind in ("verifier", "draft"))
     spec = ClusterSpec(
         verifiers=2, drafts=2, model=FAKE, draft_model="fake:quality=0.8,eos=0", restart=KILLABLE,
         settings=(*PATIENT, *patient),

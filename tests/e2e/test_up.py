@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from paceline.cli.status import COUNTERS, tiers_of
+from paceline.cli.status import STATUS_PATH, parse_cache_tiers
 from paceline_client import AsyncClient
 from paceline_client import PacelineError as ClientError
 
@@ -83,7 +83,7 @@ async def tells_its_status(one: Up, other: Up) -> None:
     assert len(status["router"]["stats"]["workers"]) == 3
     assert status["health"] == {"status": "ok"}
     assert (of_other.code, "1 verifiers, 1 draft workers up" in of_other.out) == (0, True), of_other
-    assert (of_nobody.code, "nothing answers" in of_nobody.err) == (1, True), of_nobody
+    assert (of_nobody.code, "cluster unreachable" in of_nobody.err) == (1, True), of_nobody
 
 
 async def keeps_prefixes(one: Up, other: Up) -> None:
@@ -91,7 +91,7 @@ async def keeps_prefixes(one: Up, other: Up) -> None:
     async with httpx.AsyncClient(base_url=one.http, timeout=PATIENCE_S) as client:
 
         async def used() -> bool:
-            tiers = tiers_of((await client.get(COUNTERS)).json()) or [{"trouble": "not told yet"}]
+            tiers = parse_cache_tiers((await client.get(STATUS_PATH)).json()) or [{"trouble": "not told yet"}]
             return not any(tier["trouble"] for tier in tiers)
 
         await until(used, "a cache without troubles", one.told)
@@ -144,7 +144,7 @@ def lives(process: psutil.Process) -> bool:
 
 async def nobody_answers(cluster: Up) -> None:
     ran = await paceline("generate", "--address", cluster.grpc, PROMPT)
-    assert (ran.code, "is a cluster running there?" in ran.err) == (1, True), ran
+    assert (ran.code, "start a cluster with" in ran.err) == (1, True), ran
     async with AsyncClient(cluster.grpc) as client:
         with pytest.raises(ClientError):
             await client.models(timeout=2)

@@ -10,8 +10,10 @@ from paceline.nouns.messages import DraftResult, StepReport, VerifyResult
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.requests import Committed, Completed, Event, Started
 from paceline.nouns.workers import Member, Side
+from paceline.rounds.actions import Open
 from paceline.rounds.membership import MembershipChange
-from paceline.rounds.rounds import Open, Rounds, SessionSpec
+from paceline.rounds.rounds import Rounds
+from paceline.rounds.session import SessionSpec
 from paceline.rounds.workers import Workers
 from paceline.verifier.service import Heartbeats
 
@@ -128,7 +130,7 @@ class Cluster:
     # What is ready ----------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        while ready := self.rounds.ready():
+        while ready := self.rounds.take_actions():
             for address, drafts in ready.drafts.items():
                 self.links[Side.DRAFT, address].to_worker(list(drafts))
             for address, verifies in ready.verifies.items():
@@ -151,7 +153,7 @@ class Cluster:
             self._flush()
 
         def failed(error: PacelineError) -> None:
-            self.rounds.not_opened(call, error, self.world.now)
+            self.rounds.open_failed(call, error, self.world.now)
             self._flush()
 
         self.world.note(f"open {call.opening.session_id} on {call.address} epoch {call.opening.lease_epoch}")
@@ -173,7 +175,7 @@ class Cluster:
 
     def _verdicts(self, address: str, router_id: str, results: list[VerifyResult], step: StepReport) -> None:
         def arrive() -> None:
-            self.rounds.verdicts(address, results, step, self.world.now)
+            self.rounds.on_verdicts(address, results, step, self.world.now)
             self._flush()
 
         self.links[Side.VERIFIER, address].to_router(router_id, arrive)
@@ -194,7 +196,7 @@ class Cluster:
 
     def _drafts(self, address: str, router_id: str, results: list[DraftResult]) -> None:
         def arrive() -> None:
-            self.rounds.drafts(address, results, self.world.now)
+            self.rounds.on_drafts(address, results, self.world.now)
             self._flush()
 
         self.links[Side.DRAFT, address].to_router(router_id, arrive)
@@ -232,7 +234,7 @@ class Cluster:
         self.world.note(f"listed: {' '.join(names)}")
         sides = {address: side for side, address in self.links}
         members = (Member(sides[name.rstrip("!")], name.rstrip("!"), name.endswith("!")) for name in names)
-        self._change(self.rounds.workers.membership.listed(members))
+        self._change(self.rounds.workers.membership.update(members))
 
     def _change(self, change: MembershipChange) -> None:
         for key in change.forget:
@@ -312,7 +314,7 @@ class Cluster:
 
     def _say_leaving(self, side: Side, address: str) -> None:
         link = self.links[side, address]
-        leaving = self.rounds.verifier_leaving if side is Side.VERIFIER else self.rounds.draft_worker_leaving
+        leaving = self.rounds.verifier_draining if side is Side.VERIFIER else self.rounds.draft_worker_draining
 
         def arrive() -> None:
             leaving(address, self.world.now)

@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
-from paceline.drafters.interface import Ask, DraftSession, Features
+from paceline.drafters.interface import DraftRequest, DraftSession, Features
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.projection import Projector
 from paceline.nouns.features import FeatureChunk
 from paceline.nouns.messages import Proposal, SparseDistribution
 from paceline.nouns.wire import from_chunk, from_want, to_chunk, to_want
-from paceline.verifier.feeds import Rows
+from paceline.verifier.feeds import FeatureRange
 
 from tests.sim.workers import SimDraft, SimVerifier
 from tests.sim.world import World
@@ -65,14 +65,14 @@ class CheckedDrafter:
                 self._rows[session_id] = []
                 self._forgotten.add(session_id)
 
-    def forgotten(self) -> frozenset[str]:
+    def take_evicted(self) -> frozenset[str]:
         out, self._forgotten = frozenset(self._forgotten), set()
         return out
 
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
-        return [self._draft(ask) for ask in asks]
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
+        return [self._draft(ask) for ask in requests]
 
-    def _draft(self, ask: Ask) -> Proposal:
+    def _draft(self, ask: DraftRequest) -> Proposal:
         self._rows.move_to_end(ask.session_id)
         session, rows = self._sessions[ask.session_id], self._rows[ask.session_id]
         tokens = session.tokens[: ask.base_len]
@@ -116,10 +116,10 @@ class FeatureLine:
             if self.draft.address in feeds.addresses and self.draft.alive and not self._waiting:
                 self._connect()
             return
-        while chunks := feeds.outgoing(self.draft.address):
+        while chunks := feeds.pop_outgoing(self.draft.address):
             for chunk in chunks:
                 self._carry(0, partial(self._to_draft, chunk))
-        rows = feeds.due(self.draft.address)
+        rows = feeds.next_backfill(self.draft.address)
         if rows is not None:
             self.world.after(self.world.rng.uniform(0.0001, 0.004), partial(self._gather, self.target.life, rows))
 
@@ -128,14 +128,14 @@ class FeatureLine:
         reply = self.draft.worker.intake.reply(self.name) if self._alive() else None
         if reply is not None:
             wants = [from_want(to_want(want)) for want in reply.wants]
-            self._carry(1, partial(self.target.verifier.feeds.credited, self.draft.address, reply.credit, wants))
+            self._carry(1, partial(self.target.verifier.feeds.on_credit, self.draft.address, reply.credit, wants))
 
     def _connect(self) -> None:
         self._up, self._lives = True, (self.target.life, self.draft.life)
         self._stream += 1
         self.world.note(f"{self.name} features stream")
         self.draft.worker.intake.opened(self.name)
-        self.target.verifier.feeds.connected(self.draft.address)
+        self.target.verifier.feeds.on_connect(self.draft.address)
         self.answer()
 
     def _break(self) -> None:
@@ -144,7 +144,7 @@ class FeatureLine:
         if self.draft.life == self._lives[1]:
             self.draft.worker.intake.closed(self.name)
         if self.target.life == self._lives[0]:
-            self.target.verifier.feeds.lost(self.draft.address)
+            self.target.verifier.feeds.on_disconnect(self.draft.address)
 
         def again() -> None:
             self._waiting = False
@@ -152,7 +152,7 @@ class FeatureLine:
 
         self.world.after(self.world.rng.uniform(0.005, 0.05), again)
 
-    def _gather(self, life: int, rows: Rows) -> None:
+    def _gather(self, life: int, rows: FeatureRange) -> None:
         """Rows of the past, read between two steps; by then their session may be gone."""
         if life != self.target.life:
             return
@@ -161,7 +161,7 @@ class FeatureLine:
         if self.target.verifier.tokens(rows.session_id) is not None:
             located = engine.locate_features(rows.session_id, rows.feed.projector, rows.start, rows.end)
             [data] = engine.read_features([located])
-        feeds.gathered(rows, data)
+        feeds.finish_backfill(rows, data)
         self.pump()
 
     def _to_draft(self, chunk: FeatureChunk) -> None:

@@ -54,7 +54,7 @@ class Connection:
         self.up = True
         self._connects += 1
         # The stream stays anonymous until its first batch, the worst case for a worker: older routers behave this way.
-        self.streams = Streams(SimStream, farewell=None)
+        self.streams = Streams(SimStream, drain_notice=None)
         self.stream = self.streams.add()
         return self.router_id
 

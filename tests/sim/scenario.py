@@ -9,7 +9,8 @@ from itertools import pairwise
 from paceline.nouns.errors import Overloaded, PacelineError, Unavailable
 from paceline.nouns.params import SpeculationMode, SpeculationParams
 from paceline.nouns.requests import Committed, Completed, Event
-from paceline.rounds.rounds import Policy, SessionSpec
+from paceline.rounds.policy import RoundPolicy
+from paceline.rounds.session import SessionSpec
 
 from tests.sim.network import Weather
 from tests.sim.workers import Cost
@@ -57,14 +58,14 @@ class Scenario:
     cancels: float = 0.0  # share of requests whose client leaves
     trouble_s: float = 1.0
     outage_max_s: float = 1.5  # how long a crashed worker is away
-    policy: Policy = field(
-        default_factory=lambda: Policy(
+    policy: RoundPolicy = field(
+        default_factory=lambda: RoundPolicy(
             draft_deadline_s=0.05,
-            silence_s=0.5,
-            open_deadline_s=0.3,
+            heartbeat_timeout_s=0.5,
+            open_timeout_s=0.3,
             grace_s=8.0,
             retry_max_s=0.5,
-            default_k=4,
+            default_draft_tokens=4,
         )
     )
 

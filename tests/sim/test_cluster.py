@@ -55,7 +55,7 @@ def test_a_lost_round_stalls_nobody_longer_than_a_few_heartbeats_and_an_opening(
     cluster, outcomes = run(seed, scenario)
     policy = scenario.policy
     dropped = sum("dropped" in line for line in cluster.world.transcript)
-    bound = (3 * HEARTBEAT_S + policy.open_deadline_s + 0.1) * max(1, dropped)
+    bound = (3 * HEARTBEAT_S + policy.open_timeout_s + 0.1) * max(1, dropped)
     assert max(outcome.longest_stall_s for outcome in outcomes) < bound
 
 

@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import ClassVar
 
 from paceline.draft.worker import DraftWorker
-from paceline.drafters.choice import chooser
+from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter, FeatureDrafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
@@ -30,10 +30,11 @@ from paceline.nouns.messages import (
 )
 from paceline.nouns.workers import DrafterInfo, DraftInfo, VerifierInfo
 from paceline.sampling.sampler import Row, sample
-from paceline.text.answer import resume
 from paceline.text.codec import TextCodec
-from paceline.verifier.feeds import Rows
-from paceline.verifier.verifier import IDLE_S, Limits, Verifier
+from paceline.text.output_processor import resume
+from paceline.verifier.feeds import FeatureRange
+from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
+from paceline.verifier.verifier import Verifier
 
 from tests.sim.world import World
 
@@ -120,7 +121,7 @@ class SimVerifier:
         self.engine = fake_verifier(self._projectors, self._kv_tokens)
         self._looks_again = False
         self.engine.poison = self.world.poison
-        limits = Limits(max_sessions=self._room, step_tokens=128)
+        limits = VerifierLimits(max_sessions=self._room, step_tokens=128)
         incarnation = f"{self.address}#{self.life}"
         self.verifier = Verifier(
             self.engine, self.engine.info, limits=limits, incarnation=incarnation, detokenizer=codec().detokenizer
@@ -172,12 +173,12 @@ class SimVerifier:
 
     def _step(self) -> None:
         plan = None if self._stepping else self.verifier.plan(self.world.now)
-        if plan is None and self.verifier.waiting and not (self._stepping or self._looks_again):
+        if plan is None and self.verifier.num_waiting_rounds and not (self._stepping or self._looks_again):
             self._looks_again = True  # somebody waits for KV space, perhaps that of sessions that are idle
-            self.world.after(IDLE_S, functools.partial(self._look_again, self.life))
+            self.world.after(PREEMPT_IDLE_S, functools.partial(self._look_again, self.life))
         if plan is not None:
             self._stepping = True
-            rows = self.verifier.feeds.of_step(plan)
+            rows = self.verifier.feeds.step_ranges(plan)
             read = [self.engine.locate_features(each.session_id, each.feed.projector, *each[2:]) for each in rows]
             done = functools.partial(self._complete, self.life, plan, list(zip(rows, read, strict=True)))
             self.world.after(self._cost.seconds(plan.rows), done)
@@ -187,7 +188,7 @@ class SimVerifier:
             self._looks_again = False
             self._step()
 
-    def _complete(self, life: int, plan: StepPlan, awaited: Sequence[tuple[Rows, FeatureRows]]) -> None:
+    def _complete(self, life: int, plan: StepPlan, awaited: Sequence[tuple[FeatureRange, FeatureRows]]) -> None:
         if life != self.life:
             return
         self._stepping = False
@@ -198,7 +199,7 @@ class SimVerifier:
         else:
             served = self.verifier.complete(plan, isolation.step(self.engine, plan), now)
             for rows, data in zip(awaited, self.engine.read_features([each for _, each in awaited]), strict=True):
-                self.verifier.feeds.computed(rows[0], data)
+                self.verifier.feeds.send_step_features(rows[0], data)
         self.verifier.check_integrity()
         report = self.verifier.report(plan, self._cost.seconds(plan.rows))
         by_router: dict[str, list[VerifyResult]] = {}
@@ -239,7 +240,7 @@ class SimDraft:
         guess = SimEngine(GUESS, sleep=None, duration=lambda _: 0.0, model_id="guess")
         guess.poison = self.world.poison
         drafters: tuple[Drafter, ...] = (
-            chooser(ModelDrafter(guess), NgramDrafter()),
+            create_auto_drafter(ModelDrafter(guess), NgramDrafter()),
             NgramDrafter(),
         )
         if self._reader is not None:
@@ -293,7 +294,7 @@ class SimDraft:
     def _start(self, drafter: str) -> None:
         batch = self.worker.plan(drafter, self.world.now)
         if batch is None:
-            until = self.worker.held_until(drafter)
+            until = self.worker.feature_wait_deadline(drafter)
             if until is not None:
                 self.world.after(until - self.world.now, functools.partial(self._again, self.life))
             return

@@ -130,7 +130,7 @@ def test_caught_a_schedule_that_looks_at_the_draft() -> None:
 
 
 def test_caught_cutting_a_forbidden_draft_off_instead_of_rejecting_it_in_place() -> None:
-    """The numbers of DESIGN.md, section 3: p = (.5, .5, 0), q = (.6, .1, .3) would commit (.65, .35)."""
+    """From docs/design/verification.md: p = (.5, .5, 0), q = (.6, .1, .3) would commit (.65, .35)."""
     p, q = _of(5, 5, 0), _of(6, 1, 3)
 
     def cut_off(p: Distribution, q: Distribution) -> Joint:

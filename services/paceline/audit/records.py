@@ -23,7 +23,7 @@ from dataclasses import asdict, fields
 from typing import Any
 
 from paceline.nouns.errors import PacelineError
-from paceline.nouns.facts import AnswerFact, Pairing
+from paceline.nouns.facts import Pairing, RequestFact
 from paceline.nouns.messages import TokenSource
 from paceline.nouns.params import GrammarKind, SamplingParams
 from paceline.nouns.requests import PROMPT_VERSION, Committed, Completed, Request, SamplingRequest
@@ -56,7 +56,7 @@ class SessionRecords:
         spell: returns the text that a token adds; given only if the content policy keeps text.
     """
 
-    def __init__(self, fact: AnswerFact, detokenise: Callable[[int], str] | None = None) -> None:
+    def __init__(self, fact: RequestFact, detokenise: Callable[[int], str] | None = None) -> None:
         self._fact = fact
         self._detokenise = detokenise
         self._keeps_ids = fact.request.content != "hashes"

@@ -36,10 +36,10 @@ from paceline.audit.chain import (
     list_log_files,
 )
 from paceline.audit.records import Record
+from paceline.config.router import AuditConfig
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.format_version import FORMAT_VERSION_KEY
-from paceline.runtime.complaints import Complaints
-from paceline.runtime.config import AuditConfig
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class AuditWriter:
         self._header = {FORMAT_VERSION_KEY: FORMAT_VERSION, **header}
         self._write = write
         self._folder = Path(config.folder)
-        self._complain = Complaints(log)
+        self._complain = RateLimitedLogger(log)
         self._anchors = anchor_folder(self._folder, config.anchors)
         self._pending: list[Record] = []
         self._unreported_drops = 0  # Dropped records that no gap record reports yet.
@@ -142,7 +142,7 @@ class AuditWriter:
 
         ``block`` mode never drops records; the caller stops admitting requests instead.
         """
-        if self.full and self._config.on_trouble == "degrade":
+        if self.full and self._config.on_write_error == "degrade":
             self.dropped += len(records)
             self._unreported_drops += len(records)
             return False
@@ -158,7 +158,7 @@ class AuditWriter:
         """
         if self.done >= count:
             return True
-        if self._config.on_trouble == "degrade":
+        if self._config.on_write_error == "degrade":
             timeout_s = 0.0 if self._behind else self._config.wait_ms / 1e3
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s

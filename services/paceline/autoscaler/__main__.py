@@ -18,15 +18,15 @@ from paceline.autoscaler.leader import RENEW_S, Candidate
 from paceline.autoscaler.scraping import Scraper
 from paceline.autoscaler.service import Autoscaler
 from paceline.autoscaler.settings import AutoscalerConfig
+from paceline.config.loading import load
 from paceline.nouns.errors import InvalidRequest, PacelineError, Unauthenticated
 from paceline.registry.kube import KubeError, connected
 from paceline.runtime import command
-from paceline.runtime.complaints import Complaints
-from paceline.runtime.config import load
 from paceline.runtime.http.application import Metrics, application, bearer
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import is_loopback, require_free, shared_socket
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import stop_signals
 from paceline.runtime.trust import is_token, read_token
 from paceline.telemetry.provider import setup
@@ -38,11 +38,11 @@ DESCRIPTION = "The autoscaler: scales a pool of verifiers and one of draft worke
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run until SIGTERM or SIGINT; returns the exit code."""
-    options = command.begin("autoscaler", DESCRIPTION, AutoscalerConfig, arguments)
+    options = command.init_service("autoscaler", DESCRIPTION, AutoscalerConfig, arguments)
     try:
         asyncio.run(serve(_checked(load(AutoscalerConfig, options.config, options.overrides))))
     except (PacelineError, OSError) as error:
-        command.tell("autoscaler", str(error))
+        command.log_line("autoscaler", str(error))
         return command.EXIT_USAGE
     return 0
 
@@ -93,7 +93,7 @@ async def serve(config: AutoscalerConfig) -> None:
 
 
 async def _every(seconds: float, work: Callable[[], Awaitable[object]]) -> None:
-    complain = Complaints(log)
+    complain = RateLimitedLogger(log)
     while True:
         try:
             await work()
@@ -115,4 +115,4 @@ def _app(scaler: Autoscaler, token: str) -> ASGIApp:
 
 
 if __name__ == "__main__":
-    command.leave(main())
+    command.exit_now(main())

@@ -18,7 +18,7 @@ from yarl import URL
 
 from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.nouns.workers import Side
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.signals import Activity
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import samples
@@ -104,7 +104,7 @@ class Scraper:
     """Asks every address that a URL's name has. Raises OSError for a ``router_ca_file`` that can't be read."""
 
     def __init__(self, config: AutoscalerConfig, token: str, web: aiohttp.ClientSession) -> None:
-        self._config, self._web, self._complain = config, web, Complaints(log)
+        self._config, self._web, self._complain = config, web, RateLimitedLogger(log)
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
         self._tls = self._trusted()
 

@@ -19,7 +19,7 @@ from paceline.autoscaler.scraping import Intervals, Pages
 from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.nouns.workers import Side
 from paceline.registry.kube import Kube, KubeError, Object
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.planner import Decision, Planner, Reason
 from paceline.scaling.settings import PoolLimits
 from paceline.scaling.signals import Observation, PoolSize
@@ -65,7 +65,7 @@ class Autoscaler:
         self._names = {side: pool.deployment for side, pool in pools.items() if pool.deployment}
         without = {} if Side.DRAFT in self._names else {"drafts": PoolLimits(min=0, max=0)}
         self._planner = Planner(config.profile, config.goals.model_copy(update=without))
-        self._intervals, self._book, self._complain = Intervals(config.model), Book(), Complaints(log)
+        self._intervals, self._book, self._complain = Intervals(config.model), Book(), RateLimitedLogger(log)
         self._scales: dict[Side, Object] = {}
         self._meant: dict[Side, int] = {}  # sizes, as of this leader's last turn
         self._theirs_until = dict.fromkeys(Side, -math.inf)

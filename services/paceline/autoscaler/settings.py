@@ -6,11 +6,12 @@ from typing import Literal
 
 from pydantic import Field
 
-from paceline.runtime.config import Closed, Telemetry
+from paceline.config.base import StrictConfig
+from paceline.config.common import Telemetry
 from paceline.scaling.settings import Goals, Profile
 
 
-class ScaledPool(Closed):
+class ScaledPool(StrictConfig):
     """Where a pool is."""
 
     deployment: str = ""
@@ -19,7 +20,7 @@ class ScaledPool(Closed):
     """URL of its workers' metrics, by a name that has the address of each ready one: a headless Service's."""
 
 
-class AutoscalerConfig(Closed):
+class AutoscalerConfig(StrictConfig):
     """The autoscaler of one pool of verifiers and one of draft workers."""
 
     verifiers: ScaledPool = ScaledPool()

@@ -32,9 +32,9 @@ from typing import ClassVar
 
 import xxhash
 
-from paceline.cache.blocks import Buffer, Record, size_of
+from paceline.cache.blocks import Buffer, Record, record_nbytes
 from paceline.cache.pool import PAGE_BYTES, BufferPool
-from paceline.cache.store import Place
+from paceline.cache.store import RecordLocation
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.format_version import check_format_version
 
@@ -132,8 +132,8 @@ class Folder:
         self._segments: dict[int, _Segment] = {}
         self._unseen: list[int] = []
         self._recovered = False
-        self._news: dict[bytes, Place | None] = {}
-        self._used: set[Place] = set()  # and not marked so yet
+        self._news: dict[bytes, RecordLocation | None] = {}
+        self._used: set[RecordLocation] = set()  # and not marked so yet
         self._direct = 0  # the flag that keeps records out of the system's own cache, if the disk knows it
         self._pool = BufferPool(IDLE_BYTES)
 
@@ -143,7 +143,7 @@ class Folder:
         """Keep a record, unless there is one of that key; whether there is one now. Not if it is larger than a
         segment."""
         with self._open():
-            length = size_of(record)
+            length = record_nbytes(record)
             if key in self.places or Frame.BYTES + length > self.segment_bytes:
                 return key in self.places
             begins = not self._fits(length)
@@ -154,7 +154,7 @@ class Folder:
                 pass
             return True
 
-    def read(self, key: bytes, place: Place) -> Buffer | None:
+    def read(self, key: bytes, place: RecordLocation) -> Buffer | None:
         """The record that lies there; None if it doesn't any more."""
         end = Frame.BYTES + place.length
         pages = self._pool.take(_page(end))
@@ -167,7 +167,7 @@ class Folder:
                 return pages[Frame.BYTES : end]
         return None
 
-    def drop(self, key: bytes, place: Place) -> None:
+    def drop(self, key: bytes, place: RecordLocation) -> None:
         """Forget a record for good, if it lies there still."""
         with self._open():
             if self.places.get(key) != place.pack():
@@ -196,16 +196,16 @@ class Folder:
         """Segments that are still to be looked through."""
         return len(self._unseen)
 
-    def frames(self) -> Iterator[tuple[Place, Frame]]:
+    def frames(self) -> Iterator[tuple[RecordLocation, Frame]]:
         """Every record that is known and served, in the order of writing."""
         for number in sorted(self._segments):
             with suppress(FileNotFoundError), _opened(self._path(number)) as file:
                 for at, frame in self._frames(file, 0):
-                    place = Place(self.id, number, at + Frame.BYTES, frame.length)
+                    place = RecordLocation(self.id, number, at + Frame.BYTES, frame.length)
                     if self._serves(frame) and self.places.get(frame.key) == place.pack():
                         yield place, frame
 
-    def news(self) -> dict[bytes, Place | None]:
+    def news(self) -> dict[bytes, RecordLocation | None]:
         """What changed since the last call that others can't know: where records lie now, None for those that are gone.
         After a start it is everything, for an index may have been lost."""
         news, self._news = self._news, {}
@@ -326,7 +326,7 @@ class Folder:
 
     def _segment_of(self, key: bytes) -> int | None:
         """Where a record lies, as far as is known."""
-        place = Place.unpack(self.places.get(key, b""))
+        place = RecordLocation.unpack(self.places.get(key, b""))
         return None if place is None else place.segment
 
     # Writing.
@@ -351,7 +351,7 @@ class Folder:
             os.ftruncate(writing.file, writing.end)  # behind it lies what the disk had no room for
         os.close(writing.file)
 
-    def _mark(self, place: Place, byte: int) -> None:
+    def _mark(self, place: RecordLocation, byte: int) -> None:
         """Set a byte of a record's frame."""
         with suppress(FileNotFoundError), _opened(self._path(place.segment)) as file:
             os.pwrite(file, b"\1", place.offset - Frame.BYTES + byte)
@@ -404,7 +404,7 @@ class Folder:
         for at, frame in self._frames(file, 0):
             if not frame.used or frame.length > left or not self._fits(frame.length):
                 continue
-            record = self.read(frame.key, Place(self.id, number, at + Frame.BYTES, frame.length))
+            record = self.read(frame.key, RecordLocation(self.id, number, at + Frame.BYTES, frame.length))
             if record is not None and self._segment_of(frame.key) in (number, None):  # there is no newer one
                 left -= frame.length
                 self._write(Frame(frame.key, frame.length, frame.since), (record,))
@@ -457,7 +457,7 @@ class Folder:
             return
         segment.keys.append(frame.key)
         if (self._segment_of(frame.key) or 0) < number:
-            place = Place(self.id, number, at + Frame.BYTES, frame.length)
+            place = RecordLocation(self.id, number, at + Frame.BYTES, frame.length)
             self.places[frame.key] = place.pack()
             if not self._recovered or (self._writing is not None and self._writing.number == number):
                 self._news[frame.key] = place

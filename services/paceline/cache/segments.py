@@ -18,12 +18,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from paceline.cache.blocks import Buffer, Record, size_of
+from paceline.cache.blocks import Buffer, Record, record_nbytes
 from paceline.cache.folder import Folder
 from paceline.cache.pool import PAGE_BYTES
-from paceline.cache.store import Index, Place
+from paceline.cache.store import Index, RecordLocation
 from paceline.nouns.workers import CacheTier
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -71,11 +71,11 @@ class Segments:
         self.counts = SegmentCounts()
         self._disks = [_Disk(folder, waiting_bytes) for folder in folders]
         self._index, self._limit_s, self._clock = index, limit_s, clock
-        self._complain = Complaints(log)
+        self._complain = RateLimitedLogger(log)
         self._look_at = clock()
         self._looking: asyncio.Task[None] | None = None
 
-    async def leading(self, keys: Sequence[bytes]) -> int:
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
         """See Store."""
         self._look_if_due()
         count = next((i for i, key in enumerate(keys) if self._known(key) is None), len(keys))
@@ -110,7 +110,7 @@ class Segments:
         self._look_if_due()
         if self._known(key) is not None:
             return True
-        size = size_of(record)
+        size = record_nbytes(record)
         disk = min((disk for disk in self._disks if self._works(disk.writer)), key=_Disk.share, default=None)
         job = disk and disk.writer.start(size, partial(_told, disk.folder, partial(disk.folder.append, key, record)))
         if not disk or not job:
@@ -173,19 +173,19 @@ class Segments:
     def _works(self, threads: _Threads) -> bool:
         return self._clock() >= threads.rest_until
 
-    def _known(self, key: bytes) -> Place | None:
+    def _known(self, key: bytes) -> RecordLocation | None:
         """Where a record lies, as far as this process knows."""
         packed = (disk.folder.places.get(key) for disk in self._disks if self._works(disk.readers))
-        return next((Place.unpack(place) for place in packed if place is not None), None)
+        return next((RecordLocation.unpack(place) for place in packed if place is not None), None)
 
-    def _disk_of(self, place: Place | None) -> _Disk | None:
+    def _disk_of(self, place: RecordLocation | None) -> _Disk | None:
         """Who can read there; None if it is somebody else's folder."""
         working = (disk for disk in self._disks if self._works(disk.readers))
         return next((disk for disk in working if place is not None and disk.folder.id == place.folder), None)
 
-    async def _read(self, places: Mapping[bytes, Place | None]) -> dict[bytes, Buffer]:
+    async def _read(self, places: Mapping[bytes, RecordLocation | None]) -> dict[bytes, Buffer]:
         """The records that are where they should be."""
-        jobs: dict[bytes, tuple[_Disk, Place, asyncio.Future[Buffer | None]]] = {}
+        jobs: dict[bytes, tuple[_Disk, RecordLocation, asyncio.Future[Buffer | None]]] = {}
         for key, place in places.items():
             disk = self._disk_of(place)
             if disk is not None and place is not None:
@@ -202,7 +202,7 @@ class Segments:
                 self._drop(key, place)
         return found
 
-    def _drop(self, key: bytes, place: Place) -> asyncio.Future[None] | None:
+    def _drop(self, key: bytes, place: RecordLocation) -> asyncio.Future[None] | None:
         """Have a record forgotten."""
         disk = next(disk for disk in self._disks if disk.folder.id == place.folder)
         job = disk.writer.start(PAGE_BYTES, partial(disk.folder.drop, key, place))
@@ -241,7 +241,7 @@ class Segments:
         if self._clock() >= self._look_at and (self._looking is None or self._looking.done()):
             self._looking = asyncio.create_task(self.look())
 
-    async def _tell(self, news: Mapping[bytes, Place | None]) -> None:
+    async def _tell(self, news: Mapping[bytes, RecordLocation | None]) -> None:
         """Have the index know what changed."""
         if self._index is None:
             return
@@ -303,6 +303,6 @@ class _Disk:
         return self.given / self.folder.budget_bytes
 
 
-def _told(folder: Folder, work: Callable[[], bool]) -> tuple[bool, dict[bytes, Place | None]]:
+def _told(folder: Folder, work: Callable[[], bool]) -> tuple[bool, dict[bytes, RecordLocation | None]]:
     """What it returns, and what others should know."""
     return work(), folder.news()

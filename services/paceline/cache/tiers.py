@@ -26,7 +26,7 @@ from paceline.cache.blocks import KEY_BYTES, Buffer, CorruptRecordError, uncheck
 from paceline.cache.memory import MemoryTier
 from paceline.cache.store import Store
 from paceline.nouns.workers import CacheTier
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ class Tier:
         self.counts = TierCounts()
         self._store = store
         self._clock = clock
-        self._warn = Complaints(log)
+        self._warn = RateLimitedLogger(log)
         self._measured_at = -math.inf
         self._measuring: asyncio.Task[None] | None = None
         self._written: OrderedDict[bytes, None] = OrderedDict()  # recently written, or queued

@@ -19,9 +19,7 @@ from paceline_client import AsyncClient, Speculation
 from paceline.cache import upkeep
 from paceline.cache.folder import Frame
 from paceline.cache.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
-from paceline.cache.redis.address import Address
-from paceline.cache.redis.look import usage
-from paceline.cache.store import Place
+from paceline.cache.store import RecordLocation
 from paceline.cli.drain import RPC_ERROR_HINTS, load_trust, require_address, tls_option, token_option
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
@@ -39,6 +37,8 @@ from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model
 from paceline.datasets.layout import MANIFEST_FILE
 from paceline.engine.kv.sizes import PAGE, block_pages
 from paceline.nouns.errors import InvalidRequest, PacelineError
+from paceline.redis_client.address import Address
+from paceline.redis_client.discovery import usage
 from paceline.runtime.trust import Trust
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
@@ -127,15 +127,15 @@ def _tier_usage(tier: Mapping[str, str]) -> tuple[dict[str, Any], list[str], str
     )
 
 
-def _folder_usage(folder: Path) -> upkeep.Held:
-    held = upkeep.Held()
+def _folder_usage(folder: Path) -> upkeep.FolderUsage:
+    held = upkeep.FolderUsage()
     with percent_progress() as show:
         for place, frame in upkeep.entries(folder, show):
             held.add(place, frame)
     return held
 
 
-def _folder_lines(held: upkeep.Held) -> list[str]:
+def _folder_lines(held: upkeep.FolderUsage) -> list[str]:
     lines = [
         f"records    {held.records:,}, {held.used:,} of them read since they were written",
         f"size       {format_bytes(held.size)}",
@@ -198,8 +198,8 @@ def verify(folder: Path, *, as_json: bool) -> None:
     """Check every record in FOLDER, and list and drop the corrupt ones. Exits 1 if there are any."""
     if (folder / MANIFEST_FILE).exists():
         raise BadInput(f"{folder} is a target cache (training data); use `paceline dataset verify`")
-    held = upkeep.Held()
-    damaged: list[tuple[Place, Frame]] = []
+    held = upkeep.FolderUsage()
+    damaged: list[tuple[RecordLocation, Frame]] = []
     with percent_progress() as show:
         for place, frame, intact in upkeep.verify(folder, show):
             held.add(place, frame)
@@ -230,7 +230,7 @@ def gc(folder: Path, *, budget_bytes: int | None, ttl_s: float | None, as_json: 
     """
     if budget_bytes is None and ttl_s is None:
         raise InvalidRequest("--budget-bytes", expected="a size limit, or an age limit with --ttl", got=None)
-    size = upkeep.ANY_BUDGET if budget_bytes is None else budget_bytes
+    size = upkeep.UNLIMITED_BYTES if budget_bytes is None else budget_bytes
     with percent_progress() as show:
         before, after = upkeep.collect(folder, budget_bytes=size, ttl_s=ttl_s or math.inf, show=show)
     if as_json:
@@ -376,7 +376,7 @@ def _token_bytes(model: str) -> int:
     return 2 * size.layers * size.kv_width * _KV_ELEMENT_BYTES
 
 
-def _record_json(place: Place, frame: Frame) -> dict[str, Any]:
+def _record_json(place: RecordLocation, frame: Frame) -> dict[str, Any]:
     return {
         "key": frame.key.hex(),
         "size": place.length,

@@ -16,7 +16,6 @@ import click
 from rich.console import Console
 from rich.progress import DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
-from paceline.cache.redis.table import RedisHash
 from paceline.cli.delegate import exec_module
 from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.options import json_option
@@ -28,6 +27,7 @@ from paceline.datasets.registry import TABLE, Dataset, datasets, entry_of
 from paceline.datasets.verify import IntegrityReport, verify
 from paceline.datasets.writer import SHARD_BYTES
 from paceline.nouns.errors import InvalidRequest
+from paceline.redis_client.shared_hash import RedisHash
 
 _FOLDER = click.Path(path_type=Path)
 MAX_LISTED = 20  # longer lists are truncated

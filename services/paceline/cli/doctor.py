@@ -21,12 +21,12 @@ from typing import Any
 import click
 import grpc
 
-from paceline.cache.redis.server import find_program
 from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.streaming import stdout_uses_color
 from paceline.engine.files import models
 from paceline.local.cache import CacheSection, budget_of
 from paceline.nouns.errors import InvalidRequest, Unavailable
+from paceline.redis_client.local_server import find_program
 from paceline.runtime.ports import require_free
 
 ENGINE_TIMEOUT_S = 300.0  # kernels may have to be built first

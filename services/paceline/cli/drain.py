@@ -8,13 +8,13 @@ from typing import Any
 
 import click
 import grpc
-from paceline_client._wording import plain
+from paceline_client._grpc_messages import describe_grpc_error
 
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.options import POSITIVE
+from paceline.config.common import ClusterTls
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.workers import Side
-from paceline.runtime.config import ClusterTls
 from paceline.runtime.trust import NO_TLS, VARIABLE, Trust
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
@@ -97,7 +97,7 @@ async def drain(address: str, trust: Trust, timeout_s: float) -> None:
                 message = (
                     timeout_message
                     if code is grpc.StatusCode.DEADLINE_EXCEEDED
-                    else plain(error.details() or "no response")
+                    else describe_grpc_error(error.details() or "no response")
                 )
                 raise Failure(f"{address}: {message}; {RPC_ERROR_HINTS.get(code, 'see its log')}") from error
             else:

@@ -13,7 +13,7 @@ from paceline_client import AsyncClient, Speculation
 
 from paceline.cli.errors import reading
 from paceline.nouns.errors import InvalidRequest
-from paceline.rounds.figures import Figures, RoundSeen
+from paceline.rounds.figures import AcceptanceStats, ObservedRound
 
 LINE_FORMAT = '{"turns": ["user message", …]}'
 
@@ -35,14 +35,14 @@ class ConversationResult:
     """The output and timing of all turns of one conversation."""
 
     token_ids: tuple[int, ...]
-    rounds: tuple[RoundSeen, ...]
+    rounds: tuple[ObservedRound, ...]
     seconds: float
     draft_wait_s: float
     verify_wait_s: float
 
     @property
-    def figures(self) -> Figures:
-        return Figures(self.rounds)
+    def figures(self) -> AcceptanceStats:
+        return AcceptanceStats(self.rounds)
 
     @property
     def tokens_per_second(self) -> float:
@@ -92,7 +92,7 @@ async def run_conversation(
     """Run one conversation, sending each turn with the preceding turns and their completions."""
     messages: list[dict[str, str]] = []
     tokens: list[int] = []
-    rounds: list[RoundSeen] = []
+    rounds: list[ObservedRound] = []
     draft_wait_us = verify_wait_us = 0
     start_s = time.perf_counter()
     for turn in turns[: prompt_options.turns]:
@@ -109,7 +109,7 @@ async def run_conversation(
         )
         async with stream:
             rounds += [
-                RoundSeen(
+                ObservedRound(
                     chunk.drafted,
                     chunk.verified,
                     chunk.accepted,

@@ -19,15 +19,16 @@ from paceline.cli.errors import FAILED, INTERRUPTED, handle_cli_errors, require
 from paceline.cli.evaluation.demo import compare
 from paceline.cli.streaming import stdout_uses_color
 from paceline.cli.welcome import active_drafters, measure_speedup, next_steps, wait_for_drafters
+from paceline.config.common import WEIGHTS
+from paceline.config.router import RouterConfig
 from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
 from paceline.nouns.errors import Unavailable
 from paceline.router.auth import load_keys
-from paceline.runtime.command import leave
-from paceline.runtime.config import WEIGHTS, RouterConfig
-from paceline.runtime.process import obeyed
+from paceline.runtime.command import exit_now
+from paceline.runtime.process import handled_signals
 
 # The first output is hard to predict and the second is easy, which shows the range of speed-ups.
 DEMO_PROMPTS = (
@@ -140,7 +141,7 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
                 raise
             click.echo("stopped", err=True)
             if not prepared:
-                leave(INTERRUPTED)  # a normal exit would wait for the download threads
+                exit_now(INTERRUPTED)  # a normal exit would wait for the download threads
             return 0 if ready and not demo else INTERRUPTED
     click.echo(f"demo: finished in {time.monotonic() - start_s:.1f} s", err=True)
     return 0
@@ -174,7 +175,7 @@ def _signals(cluster: LocalCluster, progress: _Progress) -> Iterator[list[int]]:
         progress.stop()
         os._exit(INTERRUPTED if number == signal.SIGINT else FAILED)
 
-    numbers = obeyed(*_SIGNALS)
+    numbers = handled_signals(*_SIGNALS)
     for number in numbers:
         loop.add_signal_handler(number, handle, number)
     try:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from paceline.config.draft import DraftConfig
 from paceline.runtime import command
-from paceline.runtime.config import DraftConfig
 from paceline.runtime.worker import run
 
 DESCRIPTION = "A draft worker: proposes tokens for many sessions at once."
@@ -17,4 +17,4 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    command.leave(main())
+    command.exit_now(main())

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from paceline.config.draft import DraftConfig
 from paceline.drafters.choice import NAME as AUTO
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
@@ -19,7 +20,6 @@ from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.runtime.command import Progress
-from paceline.runtime.config import DraftConfig
 from paceline.runtime.process import WARNING
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.worker import Runner
@@ -145,7 +145,7 @@ def _build_continuation(config: DraftConfig, progress: Progress) -> OfferedDraft
             tokens_per_tenant=settings.tokens,
             max_tenants=settings.tenants,
             ttl_s=settings.ttl_s,
-            excluded_tenants=settings.without,
+            excluded_tenants=settings.excluded_tenants,
             remote=remote,
         )
     )

@@ -19,7 +19,7 @@ from paceline.drafters.interface import (
 )
 from paceline.nouns.messages import DraftResult, DraftTask, PrefixDigest, Proposal
 from paceline.nouns.params import SamplingParams
-from paceline.runtime.apart import apart
+from paceline.runtime.failure_isolation import isolate_failures
 
 RoutedResult = tuple[str, DraftResult]  # (router id, result)
 MIN_FEATURE_BATCH_ROWS = 64  # fewer feature rows wait for the next draft task
@@ -164,7 +164,7 @@ def run_batch(batch: DrafterBatch, clock: Callable[[], float]) -> BatchOutcome:
     feature_drafter = batch.feature_drafter
     failed = _apply_updates(batch)
     proposals: list[Proposal] = []
-    for requests, result in apart(drafter.propose, batch.requests) if batch.requests else ():
+    for requests, result in isolate_failures(drafter.propose, batch.requests) if batch.requests else ():
         if isinstance(result, Exception):
             failed[requests[0].session_id] = result
             proposals.append(empty_proposal(drafter))
@@ -191,7 +191,9 @@ def _apply_updates(batch: DrafterBatch) -> dict[str, Exception]:
         except Exception as error:  # noqa: BLE001  # fails this session only
             failed[session.session_id] = error
     if batch.feature_drafter is not None and batch.features:
-        for features, result in apart(batch.feature_drafter.feed, [queued.features for queued in batch.features]):
+        for features, result in isolate_failures(
+            batch.feature_drafter.feed, [queued.features for queued in batch.features]
+        ):
             if isinstance(result, Exception):
                 failed[features[0].session_id] = result
     return failed

@@ -21,9 +21,9 @@ from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.facts import DraftPart, DraftRun
 from paceline.nouns.messages import DraftResult
 from paceline.nouns.wire import from_chunk, to_want
-from paceline.runtime.calls import Context, told
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.worker import RouterStream, Runner, Streams, WorkerService, reading
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
@@ -166,7 +166,7 @@ class LaneRunner:
         self._thread = thread
         self._wakeup = asyncio.Event()
         self._num_failures = 0
-        self._complain = Complaints(log)
+        self._complain = RateLimitedLogger(log)
 
     def wake(self) -> None:
         """Wake the loop if the lane has work."""
@@ -301,9 +301,9 @@ class DraftService(WorkerService, DraftServiceServicer):
 
     # The generated stubs dictate the RPCs' names and signatures.
     async def Open(self, request: common.SessionOpen, context: Context) -> common.OpenResponse:  # noqa: N802
-        async with told(context):
+        async with abort_on_error(context):
             opening = wire.from_open(request)
-            self._require_staying()
+            self._require_not_draining()
             self._worker.open(opening, self._clock())
         self._changed()
         model_id = self._worker.model_id(opening.drafter)

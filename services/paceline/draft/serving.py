@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from functools import partial
 
+from paceline.config.draft import DraftConfig
 from paceline.draft.assembly import assemble, background_tasks_of, describe
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
@@ -14,9 +15,8 @@ from paceline.nouns.workers import Side
 from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
-from paceline.runtime.config import DraftConfig
 from paceline.runtime.ports import Reservation
-from paceline.runtime.worker import serve_until_stopped, server_at, trust_of
+from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry.provider import both, setup
 from paceline.telemetry.worker_spans import DraftSpans
 
@@ -41,7 +41,7 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         feature_wait_s=config.hidden.wait_ms / 1e3,
     )
     tracing = setup(config.telemetry, "draft", incarnation)
-    metrics = DraftMetrics(worker) if config.tells_metrics else None
+    metrics = DraftMetrics(worker) if config.exposes_metrics else None
     spans = DraftSpans(tracing).draft_run
     service = DraftService(
         worker,
@@ -50,8 +50,8 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         background_tasks=background_tasks_of(offered),
         observe=spans if metrics is None else both(spans, metrics.run_ended),
     )
-    trust = trust_of(config)
-    server = server_at(reservation, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
+    trust = load_worker_trust(config)
+    server = create_worker_server(reservation, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
     return await serve_until_stopped(
         "draft",
         config,

@@ -18,11 +18,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from paceline.cache.blocks import Damaged, seal, unseal
-from paceline.cache.continuations import Continuation, Whose
-from paceline.cache.redis.shards import Shards
-from paceline.cache.redis.store import ANSWER, RedisNotes
-from paceline.runtime.complaints import Complaints
+from paceline.cache.blocks import CorruptRecordError, seal, unseal
+from paceline.cache.continuations import Continuation, ContinuationScope
+from paceline.redis_client.client import RedisClient
+from paceline.redis_client.keyspace import CONTINUATION_PREFIX, SmallValueStore
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -31,12 +31,12 @@ MAX_SHARED_TOKENS = 16_384  # longer completions are not published
 
 
 class _PublishJob(NamedTuple):
-    owner: Whose
+    owner: ContinuationScope
     completion: Continuation
 
 
 class _FetchJob(NamedTuple):
-    owner: Whose
+    owner: ContinuationScope
     contexts: tuple[bytes, ...]
     on_found: Callable[[Continuation], object]
 
@@ -62,18 +62,20 @@ class RedisHistory:
 
     def __init__(self, url: str, *, budget_s: float, ttl_s: float) -> None:
         self.counts = SharingCounts()
-        self._shards = Shards(url, budget_s=budget_s)
-        self._store = RedisNotes(self._shards, ANSWER, ttl_s=ttl_s)
+        self._shards = RedisClient(url, budget_s=budget_s)
+        self._store = SmallValueStore(self._shards, CONTINUATION_PREFIX, ttl_s=ttl_s)
         self._queue: deque[_PublishJob | _FetchJob] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wakeup = asyncio.Event()
-        self._complain = Complaints(log)
+        self._complain = RateLimitedLogger(log)
 
-    def publish(self, owner: Whose, completion: Continuation) -> None:
+    def publish(self, owner: ContinuationScope, completion: Continuation) -> None:
         if len(completion.tokens) <= MAX_SHARED_TOKENS:
             self._enqueue(_PublishJob(owner, completion))
 
-    def fetch(self, owner: Whose, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]) -> None:
+    def fetch(
+        self, owner: ContinuationScope, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]
+    ) -> None:
         self._enqueue(_FetchJob(owner, contexts, on_found))
 
     async def run(self) -> None:
@@ -109,13 +111,13 @@ class RedisHistory:
 
     async def _publish(self, job: _PublishJob) -> None:
         record = job.completion.pack()
-        keys = map(job.owner.key_of, job.completion.contexts)
+        keys = map(job.owner.make_key, job.completion.contexts)
         self.counts.published += await self._store.keep({key: seal(key, [record]) for key in keys})
 
     async def _fetch(self, job: _FetchJob) -> None:
-        keys = list(map(job.owner.key_of, job.contexts))
+        keys = list(map(job.owner.make_key, job.contexts))
         for key, record in zip(keys, await self._store.find(keys), strict=True):
-            with suppress(Damaged):
+            with suppress(CorruptRecordError):
                 completion = None if record is None else Continuation.unpack(bytes(unseal(key, record)))
                 if completion is not None:
                     job.on_found(completion)

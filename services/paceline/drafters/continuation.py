@@ -24,7 +24,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from paceline.cache.continuations import TAIL_TOKENS, Continuation, Whose, contexts_of, noise_of
+from paceline.cache.continuations import (
+    TAIL_TOKENS,
+    Continuation,
+    ContinuationScope,
+    make_context_digests,
+    pack_noise_id,
+)
 from paceline.drafters.completion_index import NGRAM_SIZE, CompletionIndex
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.nouns.messages import Proposal, SparseDistribution
@@ -43,11 +49,13 @@ MAX_WEAK_MATCH_DRAFTS = 3  # draft length limit while the current match is short
 class RemoteHistory(Protocol):
     """Completions shared between workers. Thread-safe and non-blocking; failures are silent."""
 
-    def publish(self, owner: Whose, completion: Continuation) -> None:
+    def publish(self, owner: ContinuationScope, completion: Continuation) -> None:
         """Offer a new completion to other workers."""
         ...
 
-    def fetch(self, owner: Whose, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]) -> None:
+    def fetch(
+        self, owner: ContinuationScope, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]
+    ) -> None:
         """Call ``on_found``, from any thread, with a completion of the longest known context, if there is one."""
         ...
 
@@ -87,12 +95,12 @@ class CompletionHistory:
         with self._lock:
             return self._get_index(tenant)
 
-    def add(self, owner: Whose, completion: Continuation) -> None:
+    def add(self, owner: ContinuationScope, completion: Continuation) -> None:
         """Store a completion, and publish it if it is new."""
         if self._store(owner.tenant, completion) and self._remote is not None:
             self._remote.publish(owner, completion)
 
-    def fetch(self, owner: Whose, contexts: tuple[bytes, ...]) -> None:
+    def fetch(self, owner: ContinuationScope, contexts: tuple[bytes, ...]) -> None:
         """Fetch a remote completion of a prompt or its prefix in the background, and store it."""
         if self._remote is not None:
             self._remote.fetch(owner, contexts, partial(self._store, owner.tenant))
@@ -173,11 +181,11 @@ class ContinuationDrafter:
         index = self.history.for_tenant(session.tenant) if session.continuations else None
         cursor = None
         if index is not None:
-            contexts = contexts_of(session.tokens[: session.prompt_len])
+            contexts = make_context_digests(session.tokens[: session.prompt_len])
             position = index.completion_start(contexts)
             credit = MAX_CREDIT if position else 0
             if not index.completion_start(contexts[:1]):
-                self.history.fetch(Whose(session.tenant, session.tokenizer), contexts)
+                self.history.fetch(ContinuationScope(session.tenant, session.tokenizer), contexts)
             cursor = _Cursor(session, contexts, index, position, session.prompt_len, credit)
         self._sessions[session.session_id] = cursor
 
@@ -192,7 +200,7 @@ class ContinuationDrafter:
         if len(tokens) - prompt_len >= MIN_COMPLETION_TOKENS and _is_draft_independent(sampling):
             start = min(prompt_len, TAIL_TOKENS)
             completion = array("I", tokens[prompt_len - start :])
-            owner = Whose(session.tenant, session.tokenizer)
+            owner = ContinuationScope(session.tenant, session.tokenizer)
             self.history.add(owner, Continuation(cursor.contexts, completion, start, _noise(session)))
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
@@ -220,4 +228,4 @@ def _is_draft_independent(sampling: SamplingParams) -> bool:
 
 
 def _noise(session: DraftSession) -> bytes:
-    return b"" if session.sampling.greedy else noise_of(session.sampling.seed, session.choice)
+    return b"" if session.sampling.greedy else pack_noise_id(session.sampling.seed, session.choice)

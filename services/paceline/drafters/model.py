@@ -28,9 +28,9 @@ from paceline.engine import isolation
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
 from paceline.nouns.messages import Proposal, SparseDistribution
-from paceline.runtime.complaints import Complaints
-from paceline.sampling.sampler import NOTHING
-from paceline.sampling.shaping import Shaping
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.sampling.sampler import NO_TOKEN
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the p
 class _State:
     session: DraftSession
     length: DraftLength
-    shaping: Shaping | None = None  # state at the last request's ``base_len``
+    shaping: LogitsProcessor | None = None  # state at the last request's ``base_len``
     error: Exception | None = None  # once set, the session gets no more drafts under this lease
 
 
@@ -93,7 +93,7 @@ class _Run:
             return
         self.advance(len(step_slice.tokens))
         self.distributions.extend(result.distributions)
-        if NOTHING in result.samples:
+        if NO_TOKEN in result.samples:
             self.stopped = True
         elif result.samples:
             self.append(result.samples[0], result.confidence)
@@ -150,7 +150,7 @@ class ModelDrafter:
         self._prefill_queue: dict[str, _State] = {}
         self._prefill_budget_s = math.inf
         self._num_steps = 0
-        self._complain = Complaints(log)
+        self._complain = RateLimitedLogger(log)
 
     @property
     def model_id(self) -> str:

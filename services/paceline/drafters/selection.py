@@ -6,9 +6,9 @@ import json
 import os
 from pathlib import Path
 
+from paceline.config.draft import DraftConfig
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.workers import AUTO
-from paceline.runtime.config import DraftConfig
 
 LOOKUPS = ("ngram", "continuation")  # drafters that need no model
 

@@ -8,7 +8,7 @@ from paceline.drafters.interface import DraftSession
 from paceline.engine.grammar import Grammars
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.params import SamplingParams
-from paceline.sampling.shaping import GrammarState, Shaping, shaping_of
+from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
 
 
 class DraftShaping:
@@ -33,7 +33,7 @@ class DraftShaping:
         """
         return frozenset() if sampling.rejects else sampling.ends(self._eos)
 
-    def at(self, session: DraftSession, shaping: Shaping | None, base_len: int) -> Shaping | None:
+    def at(self, session: DraftSession, shaping: LogitsProcessor | None, base_len: int) -> LogitsProcessor | None:
         """Return a session's state after ``base_len`` tokens, or None if its options need none.
 
         Args:
@@ -43,7 +43,7 @@ class DraftShaping:
             shaping.commit(session.tokens[shaping.length : base_len])
             return shaping
         tokens = session.tokens[:base_len]
-        return shaping_of(
+        return make_logits_processor(
             session.sampling,
             tokens,
             prompt_len=session.prompt_len,

@@ -25,7 +25,7 @@ from torch import Tensor
 from paceline.engine.files.tokenizer import TOKENIZER
 from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.nouns.params import Grammar, GrammarKind
-from paceline.runtime.apart import panics_as_errors
+from paceline.runtime.failure_isolation import panics_as_errors
 
 _MESSAGE_CHARS = 250
 
@@ -128,7 +128,7 @@ class MatcherState:
         self.broken = self._error()
         return self._nothing() if self.broken else mask
 
-    def fitting(self, drafts: Sequence[int]) -> int:
+    def num_valid_tokens(self, drafts: Sequence[int]) -> int:
         """How many of these tokens the grammar takes after the committed ones; after an end token it takes none.
 
         ``allowed`` may still refuse one of them: another tokenization of a text that is forced.

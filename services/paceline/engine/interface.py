@@ -17,7 +17,7 @@ from torch import Tensor
 
 from paceline.nouns.messages import Draft, SparseDistribution, TokenLogprobs
 from paceline.nouns.params import SamplingParams
-from paceline.sampling.shaping import RowShaping
+from paceline.sampling.logits_processors import RowLogitsProcessor
 
 if TYPE_CHECKING:  # which is made of what is here
     from paceline.engine.kv.blocks import Blocks
@@ -40,11 +40,13 @@ class Slice:
     sampling: SamplingParams
     prompt_len: int
     choice: int = 0
-    shaping: tuple[RowShaping, ...] = ()  # of each sampled row, or of none
+    shaping: tuple[RowLogitsProcessor, ...] = ()  # of each sampled row, or of none
     logprobs: int | None = None  # likeliest tokens to report with each sampled one; None reports nothing
     scored: tuple[int, ...] = ()  # of the prompt, the tokens that follow the first rows
     scored_likeliest: int = 0  # likeliest tokens to report with each of them
-    drafts: tuple[Draft, ...] = ()  # what the first of the sampled rows are to judge, one each; see ``drawing.draw``
+    drafts: tuple[
+        Draft, ...
+    ] = ()  # what the first of the sampled rows are to judge, one each; see ``batch_sampler.draw``
     proposes: bool = False  # the sampled rows draw drafts for rejection mode
     hidden: bool = False  # whether its rows' hidden states are to be returned, as the plan says which
     confidence: bool = False  # whether to return the highest probability of its last row
@@ -129,7 +131,7 @@ class SliceResult:
 class StepResult:
     """Sampled tokens, one tuple per slice of the plan, ``slice.samples`` long; and the step's duration.
 
-    ``sampling.NOTHING`` stands where the options leave no token, and where something went wrong with that row alone:
+    ``sampling.NO_TOKEN`` stands where the options leave no token, and where something went wrong with that row alone:
     then ``errors`` says what, for the first row of the slice without a token. A slice with an error and no samples
     failed as a whole. ``scores`` and all after it have one entry per slice, or none at all if there is nothing to say
     in them.

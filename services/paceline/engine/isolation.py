@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from paceline.engine.interface import Engine, Slice, SliceResult, StepPlan, StepResult
-from paceline.runtime.apart import apart
-from paceline.sampling.sampler import NOTHING
+from paceline.runtime.failure_isolation import isolate_failures
+from paceline.sampling.sampler import NO_TOKEN
 
 
 def step(engine: Engine, plan: StepPlan) -> StepResult:
@@ -27,7 +27,7 @@ def step(engine: Engine, plan: StepPlan) -> StepResult:
         wanted = plan.wanted if any(piece.hidden for piece in slices) else None
         return engine.step(replace(plan, slices=tuple(slices), wanted=wanted))
 
-    parts = apart(some, plan.slices)
+    parts = isolate_failures(some, plan.slices)
     result = parts[0][1]
     if len(parts) > 1 or not isinstance(result, StepResult):
         result = _joined(parts)
@@ -43,7 +43,7 @@ def _joined(parts: Sequence[tuple[Sequence[Slice], StepResult | Exception]]) -> 
         if isinstance(found, StepResult):
             out += found.by_slice()
         else:
-            out += [SliceResult((NOTHING,) * piece.samples, error=found) for piece in slices]
+            out += [SliceResult((NO_TOKEN,) * piece.samples, error=found) for piece in slices]
     return StepResult(
         samples=tuple(each.samples for each in out),
         duration_s=sum(found.duration_s for _, found in parts if isinstance(found, StepResult)),

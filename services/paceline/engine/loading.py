@@ -29,7 +29,7 @@ _DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torc
 
 @dataclass(frozen=True, slots=True)
 class EngineSpec:
-    """A model and how it runs; the fields of ``runtime.config.EngineConfig``."""
+    """A model and how it runs; the fields of ``config.common.EngineConfig``."""
 
     model: str  # demo, a folder, a GGUF file, a Hugging Face id, each with @layers=N; or fake[:options]
     dtype: str = "bfloat16"

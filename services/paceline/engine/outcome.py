@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from paceline.engine.interface import Scores, Slice, StepPlan, StepResult
-from paceline.runtime.apart import apart
-from paceline.sampling import drawing
-from paceline.sampling.sampler import NOTHING, DrawFast, Row
-from paceline.sampling.scoring import score
+from paceline.runtime.failure_isolation import isolate_failures
+from paceline.sampling import batch_sampler
+from paceline.sampling.logprobs import compute_logprobs
+from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ def rows_of(piece: Slice) -> list[Row]:
     ]
 
 
-def draw(plan: StepPlan, logits: Tensor, fast: DrawFast | None = None) -> StepResult:
+def draw(plan: StepPlan, logits: Tensor, fast: FastSampler | None = None) -> StepResult:
     """What the rows of a step yield, its duration left at zero. What goes wrong with a row is its slice's error.
 
     Args:
@@ -61,21 +61,23 @@ def _confidences(plan: StepPlan, logits: Tensor) -> tuple[float | None, ...]:
     return tuple(highest[end - 1] if piece.confidence else None for piece, end in zip(plan.slices, ends, strict=True))
 
 
-def _draw(logits: Tensor, rows: Sequence[Row], fast: DrawFast | None) -> tuple[drawing.Drawn, dict[int, Exception]]:
+def _draw(
+    logits: Tensor, rows: Sequence[Row], fast: FastSampler | None
+) -> tuple[batch_sampler.SampledTokens, dict[int, Exception]]:
     """One token per row, and why some rows have none though it isn't for their options."""
 
-    def some(places: Sequence[int]) -> drawing.Drawn:
+    def some(places: Sequence[int]) -> batch_sampler.SampledTokens:
         if len(places) == len(rows):  # the usual case, without a copy of the logits
-            return drawing.draw(logits, rows, fast)
-        return drawing.draw(logits[list(places)], [rows[place] for place in places], fast)
+            return batch_sampler.draw(logits, rows, fast)
+        return batch_sampler.draw(logits[list(places)], [rows[place] for place in places], fast)
 
-    parts = apart(some, range(len(rows)))
-    if len(parts) == 1 and isinstance(parts[0][1], drawing.Drawn):
+    parts = isolate_failures(some, range(len(rows)))
+    if len(parts) == 1 and isinstance(parts[0][1], batch_sampler.SampledTokens):
         return parts[0][1], {}
-    out = drawing.Drawn.plain([NOTHING] * len(rows))
+    out = batch_sampler.SampledTokens.plain([NO_TOKEN] * len(rows))
     broken: dict[int, Exception] = {}
     for places, found in parts:
-        if isinstance(found, drawing.Drawn):
+        if isinstance(found, batch_sampler.SampledTokens):
             out.put(places, found)
         else:
             broken[places[0]] = found
@@ -84,7 +86,7 @@ def _draw(logits: Tensor, rows: Sequence[Row], fast: DrawFast | None) -> tuple[d
 
 def _errors(plan: StepPlan, tokens: Sequence[int], broken: Mapping[int, Exception]) -> tuple[Exception | None, ...]:
     """Of each slice, what went wrong with its first row without a token. Those after it are of no interest."""
-    missing = (next((row for row in part if tokens[row] == NOTHING), -1) for part in _split(plan, range(len(tokens))))
+    missing = (next((row for row in part if tokens[row] == NO_TOKEN), -1) for part in _split(plan, range(len(tokens))))
     return tuple(broken.get(row) for row in missing)
 
 
@@ -113,11 +115,13 @@ def _all_scores(plan: StepPlan, samples: Sequence[Sequence[int]], logits: Tensor
 def _scores(piece: Slice, tokens: Sequence[int], logits: Tensor) -> Scores:
     """logits: of the slice's scored rows, then of its sampled ones."""
     count = len(piece.scored)
-    prompt = tuple(score(logits[i], token, piece.scored_likeliest) for i, token in enumerate(piece.scored))
+    prompt = tuple(compute_logprobs(logits[i], token, piece.scored_likeliest) for i, token in enumerate(piece.scored))
     if any(math.isnan(each.logprob) for each in prompt):
         raise FloatingPointError("logits: expected no NaN in a row of the prompt")
     if piece.logprobs is None:
         return Scores(prompt)
     # Where nothing was drawn nothing will be committed: whatever stands there is not looked at.
-    drawn = [0 if token == NOTHING else token for token in tokens]
-    return Scores(prompt, tuple(score(logits[count + i], token, piece.logprobs) for i, token in enumerate(drawn)))
+    drawn = [0 if token == NO_TOKEN else token for token in tokens]
+    return Scores(
+        prompt, tuple(compute_logprobs(logits[count + i], token, piece.logprobs) for i, token in enumerate(drawn))
+    )

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from paceline.guardrails.rules import Rule
-from paceline.nouns.often import noun
+from paceline.nouns.static_frozen import static_frozen_dataclass
 from paceline.rounds.calibration import ece
 from paceline.rounds.steering import Scope
 
@@ -26,7 +26,7 @@ BASELINE_WINDOWS = 10  # Length of the baseline's memory.
 MAX_SESSIONS = 4096
 
 
-@noun(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class Reading:
     """Measurements of one round or, if ``failed`` is not None, the end of a response."""
 

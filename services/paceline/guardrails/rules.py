@@ -7,16 +7,17 @@ from typing import Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
+from paceline.config.base import StrictConfig
+from paceline.config.loading import load
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.rounds.steering import ANY
-from paceline.runtime.config import Closed, load
 
 FORMAT_VERSION = 1
 _NAME = r"^[\w.-]{1,64}$"
 
 
-class Rule(Closed):
+class Rule(StrictConfig):
     """Sends an alert and applies an action when a signal violates its limit, then re-checks after `reprobe_s`."""
 
     name: str = Field(pattern=_NAME)
@@ -46,7 +47,7 @@ class Rule(Closed):
         return self
 
 
-class Canary(Closed):
+class Canary(StrictConfig):
     """A trial of a new draft model against the one it should replace. Both are given by model id."""
 
     candidate: str = Field(min_length=1)
@@ -57,7 +58,7 @@ class Canary(Closed):
     max_sessions: int = Field(2000, ge=10)  # The candidate is rolled back if it is not better after this many.
 
 
-class RuleBook(Closed):
+class RuleBook(StrictConfig):
     """The contents of a guardrails file."""
 
     format_version: int = FORMAT_VERSION

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from paceline.guardrails.detectors import Finding, Reading
 from paceline.guardrails.rules import Canary
-from paceline.rounds.steering import Split
+from paceline.rounds.steering import CanarySplit
 
 MIN_SESSION_ROUNDS = 4  # Shorter sessions are ignored.
 RHO_SQUARED = 0.1  # ρ² of the theorem: intervals are tightest at about a hundred sessions
@@ -47,7 +47,7 @@ class Trial:
 
     def __init__(self, canary: Canary) -> None:
         self.canary = canary
-        self.split = Split(canary.candidate, canary.incumbent, canary.share)
+        self.split = CanarySplit(canary.candidate, canary.incumbent, canary.share)
         self.finished = canary.share in {0, 1}
         self._means = {model: (_Mean(), _Mean()) for model in (canary.candidate, canary.incumbent)}
         self._sessions: dict[str, tuple[int, int, float]] = {}  # Running sessions: rounds, tokens, seconds.
@@ -56,7 +56,7 @@ class Trial:
         """Return the trial's result once it is decided; ``bad`` means that the candidate lost."""
         rounds, tokens, seconds = self._sessions.pop(reading.session, (0, 0, 0.0))
         model = reading.scope.drafter
-        if self.finished or model not in self._means or model == self.split.passed_over(reading.session):
+        if self.finished or model not in self._means or model == self.split.deprioritised(reading.session):
             return None
         if reading.failed is None:
             if reading.seconds:

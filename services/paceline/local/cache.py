@@ -15,11 +15,11 @@ from typing import Any
 
 from pydantic import Field
 
-from paceline.cache.redis.server import Server, find_program
+from paceline.config.base import StrictConfig
 from paceline.engine.files.models import cache_root
 from paceline.local.child import ChildState, Observer, Restart
 from paceline.nouns.errors import InvalidRequest, Unavailable
-from paceline.runtime.config import Closed
+from paceline.redis_client.local_server import LocalRedisServer, find_program
 
 NAME = "cache"
 OWN = "own"
@@ -28,7 +28,7 @@ MOST_BYTES, LEAST_BYTES = 16 << 30, 1 << 28
 _SHARE = 4  # of what is free on a disk, the part that is taken
 
 
-class CacheSection(Closed):
+class CacheSection(StrictConfig):
     """Where the workers of a cluster keep what others may use again: computed prefixes, and answers as drafts."""
 
     redis: str = OWN
@@ -73,7 +73,7 @@ class Keeping:
         """URL of the server, once started; empty if there is none."""
         self._section, self._free_cpus, self._restart, self._observe = section, free_cpus, restart, observe
         self._folder_bytes = 0  # none is used
-        self._server: Server | None = None
+        self._server: LocalRedisServer | None = None
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -88,7 +88,7 @@ class Keeping:
             except Unavailable as error:
                 self._warn(f"prefixes and answers are kept in no server: {error}")
                 return
-            self._server = Server(program, max_bytes=section.redis_bytes, free_cpus=self._free_cpus)
+            self._server = LocalRedisServer(program, max_bytes=section.redis_bytes, free_cpus=self._free_cpus)
             self.redis = self._server.url
             self._task = asyncio.create_task(self._keep_running(self._server), name=NAME)
         elif section.redis:
@@ -129,7 +129,7 @@ class Keeping:
         else:
             self._folder_bytes = self._section.folder_bytes or budget
 
-    async def _keep_running(self, server: Server) -> None:
+    async def _keep_running(self, server: LocalRedisServer) -> None:
         """Start it, and again when it ends, as often in a row as workers are."""
         row = 0
         while True:
@@ -153,12 +153,12 @@ class Keeping:
     async def _look_at(self, url: str) -> None:
         """Say what is wrong with another's server; workers find out when it is better."""
         # redis-py takes a while to import, which workers that are to be started shouldn't wait for.
-        from paceline.cache.redis.address import Address  # noqa: PLC0415
-        from paceline.cache.redis.look import look  # noqa: PLC0415
+        from paceline.redis_client.address import Address  # noqa: PLC0415
+        from paceline.redis_client.discovery import discover  # noqa: PLC0415
 
         try:
             address = Address.parse(url)
-            view = await asyncio.to_thread(look, [address], time.monotonic() + LOOK_S)
+            view = await asyncio.to_thread(discover, [address], time.monotonic() + LOOK_S)
         except InvalidRequest as error:
             self._warn(f"{str(error).removeprefix('cache: ')}; prefixes and answers are kept in no server")
         except OSError as error:

@@ -22,7 +22,7 @@ from pathlib import Path
 import psutil
 
 from paceline.nouns.errors import InvalidRequest, Unavailable
-from paceline.runtime.command import EXIT_AGAIN
+from paceline.runtime.command import EXIT_RETRY
 from paceline.runtime.ports import Reservation, host_of
 from paceline.runtime.process import ReadyLine, parse_address, parse_ready, parse_warning
 
@@ -133,7 +133,7 @@ class Child:
                 ready = await attempt
                 break
             except StartFailed as error:
-                if error.returncode != EXIT_AGAIN or row >= self.spec.restart.limit:
+                if error.returncode != EXIT_RETRY or row >= self.spec.restart.limit:
                     self._enter(ChildState.FAILED)
                     raise
                 attempt = self._relaunch(row, error.last_line)

@@ -22,6 +22,7 @@ from typing import Any, Self
 
 import yaml
 
+from paceline.config.router import RouterConfig
 from paceline.engine.files.footprint import file_bytes
 from paceline.engine.kv.host_memory import available_bytes
 from paceline.local.cache import CacheSection, Keeping
@@ -33,7 +34,6 @@ from paceline.local.supervisor import Supervisor
 from paceline.nouns.errors import NotFound, Unavailable
 from paceline.runtime import trust
 from paceline.runtime.command import Progress
-from paceline.runtime.config import RouterConfig
 from paceline.runtime.ports import is_everywhere, require_free
 from paceline.runtime.process import ReadyLine
 
@@ -283,7 +283,7 @@ class LocalCluster(LocalWorkers):
         # The router checks too, but only once the workers have been started.
         require_free("http_port", asked.http_host, asked.http_port)
         require_free("grpc_port", asked.grpc_host, asked.grpc_port)
-        self._supervisor.grace_s = self.spec.stop_grace_s + asked.leave_s
+        self._supervisor.grace_s = self.spec.stop_grace_s + asked.drain_timeout_s
         *_, self.router = await self._supervisor.start(*await self._workers(), last=self._router)
         self.http_url = f"http://{_reachable(self.router.http)}"
 

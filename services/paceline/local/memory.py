@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
+from paceline.config.common import EngineConfig
 from paceline.engine.files.footprint import footprint
 from paceline.engine.files.models import LocalModel
 from paceline.engine.kv.capacity import DEVICE_FRACTION, HOST_FRACTION, MIN_TOKENS, format_bytes
 from paceline.local.cache import OWN, CacheSection
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import EngineConfig
 
 _PROCESS_BYTES = 256 << 20  # an interpreter with its libraries
 MemoryPlan = dict[str, dict[str, float]]  # default settings, by service

@@ -301,7 +301,7 @@ class StepReport:
 
 @dataclass(slots=True)
 class RoundStats:
-    """Totals of one request, in the words of DESIGN.md section 2. Only rounds whose verdict arrived count."""
+    """Totals of one request, see docs/design/architecture.md. Only rounds whose verdict arrived count."""
 
     rounds: int = 0
     drafted: int = 0

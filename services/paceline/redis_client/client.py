@@ -24,7 +24,7 @@ from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import Topology, discover
 from paceline.redis_client.resp import ErrorReply, Pipeline, Reply, RespConnection
 from paceline.runtime.breaker import Breaker, BreakerState
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 BUDGET_S = 0.2
 DISCOVERY_TIMEOUT_S = 2.0
@@ -109,7 +109,7 @@ class RedisClient:
         self._budget_s = budget_s
         self._max_pause_s = max_pause_s
         self._purpose = purpose
-        self._warn = Complaints(log)
+        self._warn = RateLimitedLogger(log)
         self._shards: dict[Address, Shard] = {}
         self._slots: list[Shard] = []  # by slot; empty without a Cluster
         self._lanes = {lane: ThreadPoolExecutor(lane.value, f"redis {lane.name.lower()}") for lane in Lane}

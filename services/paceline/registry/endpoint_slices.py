@@ -16,8 +16,8 @@ from http import HTTPStatus
 
 from paceline.nouns.workers import Member, Side
 from paceline.registry.kube import KubeError, Object, connected
-from paceline.runtime.complaints import Complaints
 from paceline.runtime.ports import authority
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ async def members(
     slices: dict[str, frozenset[Member]] = {}
     version = ""
     pause_s = FIRST_PAUSE_S
-    warn = Complaints(log)
+    warn = RateLimitedLogger(log)
     while True:
         try:
             async with connected() as kube:

@@ -20,13 +20,13 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
+from paceline.config.common import RedisRegistry, WorkerConfig
 from paceline.nouns.workers import Member, Side
 from paceline.redis_client.client import Lane, RedisClient
 from paceline.redis_client.resp import Pipeline, Reply, command
 from paceline.rounds.membership import MAX_MEMBERS
-from paceline.runtime.complaints import Complaints
-from paceline.runtime.config import RedisRegistry, Worker
 from paceline.runtime.ports import authority, is_everywhere
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Trust
 from paceline.runtime.worker import WorkerService
 
@@ -44,7 +44,7 @@ class HeartbeatRegistry:
         self._client = client
         self._trust = trust
         self._set_key = b"paceline:{%b}" % name.encode()
-        self._warn = Complaints(log)
+        self._warn = RateLimitedLogger(log)
 
     async def put(self, member: Member, details: dict[str, Any], ttl_s: float = TTL_S) -> None:
         """Register a worker for ``ttl_s``. ``details`` are informational: routers query the worker directly."""
@@ -117,7 +117,7 @@ async def members(config: RedisRegistry, trust: Trust) -> AsyncGenerator[frozens
             await asyncio.sleep(INTERVAL_S)
 
 
-async def announce(config: Worker, trust: Trust, side: Side, service: WorkerService, port: int) -> None:
+async def announce(config: WorkerConfig, trust: Trust, side: Side, service: WorkerService, port: int) -> None:
     """Publish the worker's description, session count and draining state until cancelled."""
     host = config.advertise_host or (socket.gethostname() if is_everywhere(config.host) else config.host)
     address, details = authority(host, port), MessageToDict(service.description, preserving_proto_field_name=True)

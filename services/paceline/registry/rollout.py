@@ -31,7 +31,7 @@ async def rolled_out(kube: Kube, selector: str) -> None:
         if not names:
             return
         if names != reported:
-            command.tell("rollout", f"waiting for {', '.join(reported := names)}")
+            command.log_line("rollout", f"waiting for {', '.join(reported := names)}")
         await asyncio.sleep(POLL_S)
 
 
@@ -41,7 +41,7 @@ async def wait(selector: str, timeout_s: float) -> None:
         async with asyncio.timeout(timeout_s), connected() as kube:
             await rolled_out(kube, selector)
     except (KubeError, TimeoutError) as error:
-        command.tell("rollout", f"{str(error) or f'not complete after {timeout_s:g} s'}; continuing")
+        command.log_line("rollout", f"{str(error) or f'not complete after {timeout_s:g} s'}; continuing")
 
 
 def parser() -> command.Parser:

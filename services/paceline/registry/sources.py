@@ -10,9 +10,9 @@ import importlib
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
+from paceline.config.router import RouterConfig
 from paceline.nouns.workers import Member, Side
 from paceline.registry import heartbeats
-from paceline.runtime.config import RouterConfig
 from paceline.runtime.trust import Trust
 
 

@@ -50,7 +50,7 @@ from paceline.nouns.errors import (
     StaleLease,
     Unavailable,
     dead_end,
-    failed_alone,
+    isolated_failure_error,
 )
 from paceline.nouns.facts import RoundFact
 from paceline.nouns.features import Feed
@@ -343,7 +343,7 @@ class Rounds:
         model_id = session.model.model_id
         has_other = self.workers.has_other_verifier(model_id, session.numerics_class, session.max_seq_len, failed)
         if failed and (len(failed) >= MAX_FAILED_VERIFIERS or not has_other):
-            return failed_alone(session.output_len, len(failed))
+            return isolated_failure_error(session.output_len, len(failed))
         if session.num_reopens >= MAX_REOPENS:
             return session.placement_error or Unavailable(f"the session made no progress in {MAX_REOPENS} attempts")
         return None

@@ -16,12 +16,13 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
+from paceline.config.loading import load
+from paceline.config.router import RouterConfig
 from paceline.nouns.errors import InvalidRequest, PacelineError
 from paceline.router.serve.assembly import checked
 from paceline.router.serve.home import Home, RayFailed
 from paceline.runtime import command, process
-from paceline.runtime.command import EXIT_AGAIN, EXIT_FAILED, EXIT_USAGE
-from paceline.runtime.config import RouterConfig, load
+from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
 from paceline.runtime.ports import Reservation
 
 DESCRIPTION = "A router: terminates clients (gRPC, OpenAI-compatible HTTP) and runs their rounds."
@@ -37,22 +38,22 @@ class _Stopped(BaseException):
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a router until SIGTERM or SIGINT; returns the exit code."""
-    options = command.begin(
+    options = command.init_service(
         "router", DESCRIPTION, RouterConfig, arguments, level=logging.WARNING, log_format=_LOG_FORMAT
     )
     _append_to_logs()
     try:
-        for number in process.obeyed(signal.SIGTERM, signal.SIGINT):
+        for number in process.handled_signals(signal.SIGTERM, signal.SIGINT):
             signal.signal(number, _raise_stopped)
         return _serve(checked(load(RouterConfig, options.config, options.overrides)), held=options.ports_held)
     except InvalidRequest as error:
-        command.tell("router", str(error))
+        command.log_line("router", str(error))
         return EXIT_USAGE
     except RayFailed as error:
-        command.tell("router", str(error))
-        return EXIT_AGAIN
+        command.log_line("router", str(error))
+        return EXIT_RETRY
     except PacelineError as error:
-        command.tell("router", str(error))
+        command.log_line("router", str(error))
         return EXIT_FAILED
     except (_Stopped, SystemExit):  # the latter from Ray's own handler of SIGTERM, while it starts
         return 0
@@ -74,14 +75,14 @@ def _serve(config: RouterConfig, *, held: bool) -> int:
             )  # only now: Ray reads its environment on import
         router = serve.RayRouter(config, grpc_port, http_port, home)
         facts = router.start()  # if it does not get that far there is nobody to drain for, and the janitor ends it all
-        stack.callback(_within, config.leave_s + STOP_DEADLINE_S, router.stop)
+        stack.callback(_within, config.drain_timeout_s + STOP_DEADLINE_S, router.stop)
         pids = [each.pid for each in facts]
         process.announce(
             "router", grpc_port.address, uuid.uuid4().hex, facts[0].model_id, http=http_port.address, pids=pids
         )
         while router.alive:
             time.sleep(_POLL_S)
-    command.tell("router", "Ray has ended by itself; its logs went with it")
+    command.log_line("router", "Ray has ended by itself; its logs went with it")
     return EXIT_FAILED
 
 
@@ -111,4 +112,4 @@ def _ignore_signals() -> None:
 
 
 if __name__ == "__main__":
-    command.leave(main())
+    command.exit_now(main())

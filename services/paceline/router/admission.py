@@ -35,7 +35,7 @@ from paceline.nouns.errors import DeadlineExceeded, Overloaded
 from paceline.nouns.requests import Quota, Request
 from paceline.rounds.cost import Ema
 from paceline.rounds.counters import TenantState
-from paceline.text.encoding import Texts
+from paceline.text.encoding import RequestTexts
 
 CHARACTERS_PER_TOKEN = 4  # of English; the charge is corrected, whatever was written
 SHORT_TOKENS = 128  # of a short request, its prompt and the longest answer it may get
@@ -71,7 +71,7 @@ class Work:
         return max(1, self.prompt + self.answer)
 
 
-def most_work(request: Request, texts: Texts, max_tokens: int) -> Work:
+def most_work(request: Request, texts: RequestTexts, max_tokens: int) -> Work:
     """What a request takes at most, as far as can be told before its texts are encoded.
 
     Args:

@@ -15,12 +15,12 @@ from typing import Any
 
 from paceline.audit.records import Record, SessionRecords
 from paceline.audit.writer import AuditWriter
-from paceline.guardrails.guardrails import Ruling
+from paceline.config.router import RouterConfig
+from paceline.guardrails.guardrails import GuardrailDecision
 from paceline.nouns.errors import DeadlineExceeded, Overloaded, Unavailable
-from paceline.nouns.facts import AnswerFact, RoundFact
+from paceline.nouns.facts import RequestFact, RoundFact
 from paceline.nouns.requests import Event, Started
 from paceline.router.rates import RateLimit
-from paceline.runtime.config import RouterConfig
 
 REFUSALS_A_MINUTE = 600  # that are recorded: they cost whoever causes them nothing
 
@@ -43,7 +43,7 @@ def header_of(config: RouterConfig, router_id: str) -> Record:
 
 @dataclass(slots=True)
 class _Audited:
-    fact: AnswerFact
+    fact: RequestFact
     records: SessionRecords
     until: int = 0  # the log's records up to its last one
     unaudited: bool = False
@@ -60,7 +60,7 @@ class Auditor:
         self._sessions: dict[str, _Audited] = {}
         self._refusals = RateLimit(REFUSALS_A_MINUTE)
 
-    def began(self, fact: AnswerFact, spell: Callable[[int], str] | None) -> None:
+    def began(self, fact: RequestFact, spell: Callable[[int], str] | None) -> None:
         """A request has its session. Raises Unavailable if its records would have to wait, and too many do."""
         if self._blocks and self.writer.full:
             raise Unavailable("the audit log can't be written just now")
@@ -88,7 +88,7 @@ class Auditor:
             written = not session.unaudited
         return event if written else replace(event, unaudited=True)
 
-    def ended(self, fact: AnswerFact) -> None:
+    def ended(self, fact: RequestFact) -> None:
         session, now = self._sessions.get(fact.session_id), time.time()
         if session is not None and session.fact is fact:
             del self._sessions[fact.session_id]
@@ -101,5 +101,5 @@ class Auditor:
                 records = SessionRecords(replace(fact, session_id=f"none-{secrets.token_hex(8)}"))
                 self.writer.append([records.request(now, self._versions()), records.end(now)])
 
-    def ruled(self, ruling: Ruling) -> None:
+    def ruled(self, ruling: GuardrailDecision) -> None:
         self.writer.append([{"kind": "decision", "time": time.time(), **asdict(ruling)}])

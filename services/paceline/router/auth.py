@@ -30,15 +30,16 @@ from typing import Any
 
 from pydantic import Field, ValidationError
 
+from paceline.config.base import StrictConfig
+from paceline.config.router import RouterConfig
+from paceline.config.strict_yaml import YamlError, load_yaml
 from paceline.nouns.errors import InvalidRequest, Unauthenticated
 from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.nouns.requests import Quota
 from paceline.router.context import bearer_key
 from paceline.router.rates import RateLimit
-from paceline.runtime.certificates import version_of
-from paceline.runtime.config import Closed, RouterConfig
+from paceline.runtime.certificates import file_signature
 from paceline.runtime.ports import is_loopback
-from paceline.runtime.strict_yaml import YamlError, load_yaml
 
 log = logging.getLogger(__name__)
 
@@ -106,7 +107,7 @@ class Keys:
         """Take over what the keys file says whenever it changes, until cancelled. One that is wrong changes nothing."""
         seen = None  # it may have changed since it was first read
         while True:
-            now = version_of(config.api_keys_file)
+            now = file_signature(config.api_keys_file)
             if now != seen:
                 seen = now
                 try:
@@ -148,13 +149,13 @@ class Names:
     """
 
     def __init__(self, config: RouterConfig) -> None:
-        self._any = "*" in config.http_names or not (config.http_names or is_loopback(config.http_host))
-        self._names = {name.lower() for name in config.http_names}
+        self._any = "*" in config.http_allowed_hosts or not (config.http_allowed_hosts or is_loopback(config.http_host))
+        self._names = {name.lower() for name in config.http_allowed_hosts}
 
     def check(self, host: str) -> None:
         """Raise InvalidRequest unless a ``Host`` header means this ingress."""
         if not (self._any or not host or self._known(host)):
-            hint = "the router's http_names lists further ones"
+            hint = "the router's http_allowed_hosts lists further ones"
             raise InvalidRequest("host", expected="an address, localhost or a configured name", got=host, hint=hint)
 
     def _known(self, host: str) -> bool:
@@ -205,7 +206,7 @@ def _read(path: str) -> tuple[dict[Any, Any], int]:
     return pairs, mode
 
 
-class _Entry(Closed):
+class _Entry(StrictConfig):
     """What stands for a key."""
 
     tenant: str = Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")

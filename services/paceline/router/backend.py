@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from paceline.nouns.errors import PacelineError, Unavailable
 from paceline.nouns.requests import Event, Model, Request, ToolCall
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.text.codec import TextCodec
 
 log = logging.getLogger(__name__)
@@ -83,7 +83,7 @@ class Connecting:
         self._router: Backend | None = None
         self._reason = "the router has not reached a target yet"
         self._since = time.monotonic()
-        self._complain = Complaints(log)
+        self._complain = RateLimitedLogger(log)
         self._task = asyncio.get_running_loop().create_task(self._keep_connecting())
 
     async def _keep_connecting(self) -> None:

@@ -10,17 +10,18 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
+from paceline.config.router import RouterConfig
 from paceline.nouns.errors import PacelineError, Unavailable
 from paceline.nouns.messages import DraftResult, StepReport, VerifyResult
 from paceline.nouns.requests import Event
 from paceline.nouns.workers import CacheTier, Side, UnusedDrafter, VerifierInfo
 from paceline.registry.sources import members
+from paceline.rounds.actions import Actions, Open, Release
 from paceline.rounds.counters import WorkerState
-from paceline.rounds.membership import Key, MembershipChange
-from paceline.rounds.rounds import Open, Ready, Release, Rounds
+from paceline.rounds.membership import MembershipChange, WorkerKey
+from paceline.rounds.rounds import Rounds
 from paceline.rounds.workers import KnownDraftWorker, KnownVerifier
-from paceline.router.links import Codecs, DraftDialect, Info, Link, Task, VerifierDialect, WorkerDialect
-from paceline.runtime.config import RouterConfig
+from paceline.router.links import Codecs, DraftAdapter, Info, Link, Task, VerifierAdapter, WorkerAdapter
 from paceline.runtime.trust import Trust
 
 log = logging.getLogger(__name__)
@@ -59,10 +60,10 @@ class Driver:
         self._timer: tuple[float, asyncio.TimerHandle] | None = None
         self._changed = asyncio.Event()  # a worker came or went
         self._caches: dict[str, tuple[CacheTier, ...]] = {}  # by verifier, as it told last
-        verifiers = VerifierDialect(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
-        self._dialects: dict[Side, WorkerDialect[Any]] = {
+        verifiers = VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
+        self._adapters: dict[Side, WorkerAdapter[Any]] = {
             Side.VERIFIER: verifiers,
-            Side.DRAFT: DraftDialect(self._on_drafts),
+            Side.DRAFT: DraftAdapter(self._on_drafts),
         }
         self._config, self._trust, self._router_id, self._rng, self._perf = (
             config,
@@ -72,7 +73,7 @@ class Driver:
             perf,
         )
         self._membership = rounds.workers.membership
-        self._links: dict[Key, Link[Any]] = {}
+        self._links: dict[WorkerKey, Link[Any]] = {}
         self._logged_unused: set[UnusedDrafter] = set()
         self._made = 0  # links so far
         self._following: asyncio.Task[None] | None = None
@@ -93,7 +94,7 @@ class Driver:
             try:
                 async with aclosing(members(self._config, self._trust)) as lists:
                     async for listed in lists:
-                        self._change(self._membership.listed(listed))
+                        self._change(self._membership.update(listed))
             except Exception:  # a router that nobody joins any more would run dry with the next rollout
                 log.exception("the registry: a bug")
                 await asyncio.sleep(self._config.reconnect_max_s)
@@ -111,7 +112,7 @@ class Driver:
             self._made += 1
             self._links[side, address] = Link(
                 address,
-                self._dialects[side],
+                self._adapters[side],
                 self,
                 connect=partial(self._trust.channel, side=side),
                 router_id=f"{self._router_id}.{self._made}",  # a worker may still know an earlier link to it
@@ -157,9 +158,9 @@ class Driver:
     def leaving(self, side: Side, address: str) -> None:
         """See Listener."""
         if side is Side.VERIFIER:
-            self._rounds.verifier_leaving(address, self._clock())
+            self._rounds.verifier_draining(address, self._clock())
         else:
-            self._rounds.draft_worker_leaving(address, self._clock())
+            self._rounds.draft_worker_draining(address, self._clock())
         self.flush()
 
     def down(self, side: Side, address: str) -> None:
@@ -174,7 +175,7 @@ class Driver:
 
     def spent(self, tasks: Sequence[Task], start: float) -> None:
         """See Listener."""
-        self._rounds.charge([task.fence.session_id for task in tasks], start)
+        self._rounds.record_router_time([task.fence.session_id for task in tasks], start)
 
     def unreached(self, side: Side) -> str:
         """Why workers of a kind are away, for an error's text."""
@@ -202,14 +203,14 @@ class Driver:
     # Messages ---------------------------------------------------------------------------------------------------
 
     def _on_drafts(self, address: str, results: Sequence[DraftResult], start: float) -> None:
-        self._rounds.drafts(address, results, self._clock())
+        self._rounds.on_drafts(address, results, self._clock())
         self.flush()
-        self._rounds.charge([result.fence.session_id for result in results], start)
+        self._rounds.record_router_time([result.fence.session_id for result in results], start)
 
     def _on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, start: float) -> None:
-        self._rounds.verdicts(address, results, step, self._clock())
+        self._rounds.on_verdicts(address, results, step, self._clock())
         self.flush()
-        self._rounds.charge([result.fence.session_id for result in results], start)
+        self._rounds.record_router_time([result.fence.session_id for result in results], start)
 
     def _on_heartbeat(self, address: str, session_ids: Collection[str], kv_held: int) -> None:
         self._rounds.heartbeat(address, session_ids, self._clock(), kv_held=kv_held)
@@ -222,21 +223,21 @@ class Driver:
 
     def flush(self) -> None:
         """Do what is ready. Call it after every input."""
-        while ready := self._rounds.ready():  # delivering can end a session, whose releases come next
-            self._do(ready)
+        while actions := self._rounds.take_actions():  # delivering can end a session, whose releases come next
+            self._do(actions)
         self._arm()
 
-    def _do(self, ready: Ready) -> None:
-        for address, drafts in ready.drafts.items():
+    def _do(self, actions: Actions) -> None:
+        for address, drafts in actions.drafts.items():
             self._links[Side.DRAFT, address].put(drafts)
-        for address, verifies in ready.verifies.items():
+        for address, verifies in actions.verifies.items():
             self._links[Side.VERIFIER, address].put(verifies)
-        for opening in ready.opens:
+        for opening in actions.opens:
             self._spawn(self._open(opening))
-        for release in ready.releases:
+        for release in actions.releases:
             if len(self._calls) < MAX_CALLS:
                 self._spawn(self._release(release))
-        for session_id, event in ready.events:
+        for session_id, event in actions.events:
             self._deliver(session_id, event)
 
     def _arm(self) -> None:
@@ -271,7 +272,7 @@ class Driver:
             if not isinstance(error, PacelineError):
                 log.exception("%s on %s: a bug", call.opening.session_id, call.address)
                 error = Unavailable(f"a {call.side.value} worker did not open the session")
-            self._rounds.not_opened(call, error, self._clock())
+            self._rounds.open_failed(call, error, self._clock())
         else:
             self._rounds.opened(call, incarnation, self._clock())
         self.flush()
@@ -290,7 +291,7 @@ class Driver:
         return tuple(sorted(states, key=lambda each: (each.side != Side.VERIFIER.value, each.address)))
 
     def _state(self, side: Side, address: str, link: Link[Any]) -> WorkerState:
-        known = self._rounds.workers.of(side).get(address)
+        known = self._rounds.workers.by_side(side).get(address)
         cohorts = self._rounds.cohorts.get(address) if side is Side.VERIFIER else None
         up = known is not None and known.up
         step = known.step if isinstance(known, KnownVerifier) else StepReport()
@@ -298,11 +299,11 @@ class Driver:
             address=address,
             side=side.value,
             up=up,
-            leaving=known is not None and known.up and (known.leaving or address in self._membership.cordoned),
+            leaving=known is not None and known.up and (known.draining or address in self._membership.cordoned),
             error="" if up else link.last_error,
             sessions=len(known.sessions) if known else 0,
             breaker=known.breaker.state.value if isinstance(known, KnownDraftWorker) else "",
-            cohorts=cohorts.count if cohorts is not None else 0,
+            cohorts=cohorts.num_cohorts if cohorts is not None else 0,
             link=link.counters,
             waiting=step.waiting,
             preemptions=step.preemptions,

@@ -12,12 +12,12 @@ from dataclasses import asdict, dataclass, replace
 import aiohttp
 
 from paceline.guardrails.detectors import Reading
-from paceline.guardrails.guardrails import Guardrails, Ruling
+from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
 from paceline.guardrails.rules import read_rules
 from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.facts import AnswerFact, RoundFact
+from paceline.nouns.facts import RequestFact, RoundFact
 from paceline.rounds.steering import Scope, Steering
-from paceline.runtime.certificates import version_of
+from paceline.runtime.certificates import file_signature
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ _ALERTED = frozenset({"fired", "recovered", "promoted", "rolled_back"})
 
 @dataclass(slots=True)
 class _Guarded:
-    fact: AnswerFact
+    fact: RequestFact
     scope: Scope
     drafter: str = ""
     rounds: int = 0
@@ -48,7 +48,7 @@ class Guard:
         path: str,
         *,
         steer: Callable[[Steering], None],
-        tell: Callable[[Ruling, str], None],
+        tell: Callable[[GuardrailDecision, str], None],
         clock: Callable[[], float],
     ) -> None:
         self.guardrails, self.counts = Guardrails(), Counter[tuple[str, str]]()  # by rule and event
@@ -63,7 +63,7 @@ class Guard:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def began(self, fact: AnswerFact) -> None:
+    def began(self, fact: RequestFact) -> None:
         self._sessions[fact.session_id] = _Guarded(fact, _scope_of(fact))
 
     def round_ended(self, fact: RoundFact) -> None:
@@ -83,14 +83,14 @@ class Guard:
         if verdict.verify_len and not session.fact.drifted:
             session.fact.drifted = self.guardrails.drifted(session.scope)
 
-    def ended(self, fact: AnswerFact) -> None:
+    def ended(self, fact: RequestFact) -> None:
         session = self._sessions.get(fact.session_id, _Guarded(fact, _scope_of(fact)))
         if session.fact is fact and fact.model:  # else it goes on, on another stream; or was for no model of ours
             self._sessions.pop(fact.session_id, None)
             seen = Reading(fact.session_id, session.scope, session.drafter, failed=fact.failed)
             self._ruled(self.guardrails.add(seen, self._clock()), fact.session_id)
 
-    def _ruled(self, rulings: Sequence[Ruling], session_id: str = "") -> None:
+    def _ruled(self, rulings: Sequence[GuardrailDecision], session_id: str = "") -> None:
         for ruling in rulings:
             alerts = ruling.event in _ALERTED
             log.log(logging.WARNING if alerts else logging.INFO, "%s", ruling)
@@ -108,7 +108,7 @@ class Guard:
         seen = None
         while True:
             await asyncio.sleep(FOLLOW_S)
-            if (now := version_of(self._path)) != seen:
+            if (now := file_signature(self._path)) != seen:
                 seen = now
                 try:
                     self._ruled(self.guardrails.load(await asyncio.to_thread(read_rules, self._path)))
@@ -131,5 +131,5 @@ class Guard:
                     self.counts["guardrails", "alert_lost"] += 1
 
 
-def _scope_of(fact: AnswerFact) -> Scope:
+def _scope_of(fact: RequestFact) -> Scope:
     return Scope("", fact.model, fact.request.tenant, fact.request.domain)

@@ -16,7 +16,7 @@ from importlib import metadata
 from typing import Any, Generic, Protocol, TypeVar
 
 import grpc
-from paceline_client._wording import plain
+from paceline_client._grpc_messages import describe_grpc_error
 
 from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
@@ -35,10 +35,10 @@ from paceline.nouns.messages import (
     VerifyTask,
 )
 from paceline.nouns.workers import CacheTier, DraftInfo, Side, VerifierInfo
+from paceline.rounds.actions import Release
 from paceline.rounds.counters import LinkCounters
-from paceline.rounds.rounds import Release
 from paceline.runtime.calls import readable
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.status import RETRY_AFTER_KEY, error_from
 from paceline.runtime.trust import Connect
@@ -143,7 +143,7 @@ class Link(Generic[TaskT]):
         self._wake = asyncio.Event()
         self._lost = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
-        self._log = Complaints(log, level=logging.INFO)
+        self._log = RateLimitedLogger(log, level=logging.INFO)
 
     def start(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._keep_connected())
@@ -216,7 +216,7 @@ class Link(Generic[TaskT]):
                 async with self._connect(self.address) as channel:
                     await self._serve(channel)
             except grpc.aio.AioRpcError as error:
-                kind, self.last_error = error.code().name, plain(error.details() or "no details")
+                kind, self.last_error = error.code().name, describe_grpc_error(error.details() or "no details")
             except Exception as error:  # noqa: BLE001  # if this loop ended, the link would stay down
                 kind, self.last_error = type(error).__name__, str(error) or repr(error)
                 if not isinstance(error, (PacelineError, *_CONNECTION_ERRORS)):
@@ -367,7 +367,7 @@ class DraftAdapter:
 
     def __init__(self, on_drafts: OnDrafts) -> None:
         self._on_drafts = on_drafts
-        self._warn = Complaints(log)
+        self._warn = RateLimitedLogger(log)
 
     def stub(self, channel: grpc.aio.Channel) -> Any:
         return draft_grpc.DraftServiceStub(channel)  # type: ignore[no-untyped-call]
@@ -418,7 +418,7 @@ class VerifierAdapter:
         self._on_heartbeat = on_heartbeat
         self._on_cache = on_cache
         self._codecs = codecs
-        self._warn = Complaints(log)
+        self._warn = RateLimitedLogger(log)
 
     def stub(self, channel: grpc.aio.Channel) -> Any:
         return _VerifierStub(channel)
@@ -449,20 +449,22 @@ class VerifierAdapter:
         return len(results)
 
 
-def from_draft_results(message: draft.DraftBatchResult, warn: Complaints) -> list[DraftResult]:
+def from_draft_results(message: draft.DraftBatchResult, warn: RateLimitedLogger) -> list[DraftResult]:
     """Decode draft results. A malformed one becomes an empty proposal, or is dropped if its fence is invalid too."""
     fallback = partial(DraftResult, outcome=EMPTY_PROPOSAL)
     return list(_decode_results(message.results, wire.from_draft_result, fallback, warn))
 
 
-def from_verify_results(message: verifier.VerifyBatchResult, warn: Complaints) -> tuple[list[VerifyResult], StepReport]:
+def from_verify_results(
+    message: verifier.VerifyBatchResult, warn: RateLimitedLogger
+) -> tuple[list[VerifyResult], StepReport]:
     """Decode verify results. A malformed one reopens its session, or is dropped if its fence is invalid too."""
     fallback = partial(VerifyResult, outcome=Resync(ResyncReason.UNKNOWN_SESSION))
     return list(_decode_results(message.results, wire.from_verify_result, fallback, warn)), wire.from_step(message.step)
 
 
 def _decode_results(
-    results: Iterable[Any], read: Callable[[Any], T], fallback: Callable[[Fence], T], warn: Complaints
+    results: Iterable[Any], read: Callable[[Any], T], fallback: Callable[[Fence], T], warn: RateLimitedLogger
 ) -> Iterator[T]:
     for result in results:
         try:

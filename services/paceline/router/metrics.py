@@ -13,14 +13,14 @@ from functools import partial
 from importlib import metadata
 from typing import NamedTuple
 
-from paceline.nouns.facts import AnswerFact, RoundFact
+from paceline.config.router import VllmNames
+from paceline.nouns.facts import RequestFact, RoundFact
 from paceline.nouns.messages import TokenSource
 from paceline.nouns.requests import Completed
 from paceline.nouns.workers import Side
 from paceline.rounds.counters import OversightCounters, RouterStats, WorkerState
 from paceline.router.router import Router
 from paceline.runtime.breaker import BreakerState
-from paceline.runtime.config import VllmNames
 from paceline.runtime.status import status_of
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import exposition, vllm_exposition
@@ -132,7 +132,7 @@ class RouterMetrics:
 
     # Hearing --------------------------------------------------------------------------------------------------------
 
-    def answer_ended(self, fact: AnswerFact) -> None:
+    def answer_ended(self, fact: RequestFact) -> None:
         """A request is over."""
         outcome = fact.outcome
         if isinstance(outcome, Completed):

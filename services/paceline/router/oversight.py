@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from paceline.audit.writer import AuditWriter
-from paceline.guardrails.guardrails import Ruling
-from paceline.nouns.facts import AnswerFact
+from paceline.config.router import RouterConfig
+from paceline.guardrails.guardrails import GuardrailDecision
+from paceline.nouns.facts import RequestFact
+from paceline.rounds.actions import RoundObserver
 from paceline.rounds.counters import OversightCounters
-from paceline.rounds.rounds import Observer
 from paceline.rounds.steering import Steering
 from paceline.router.auditing import Auditor, config_hash, header_of
 from paceline.router.guarding import Guard
 from paceline.router.spans import RouterSpans
-from paceline.runtime.config import RouterConfig
 from paceline.text.codec import TextCodec
 
 
@@ -28,20 +28,20 @@ class Oversight:
         self.auditor: Auditor | None = None
         if config.audit.folder:
             writer = AuditWriter(config.audit, header_of(config, router_id))
-            self.auditor = Auditor(writer, self.versions, blocks=config.audit.on_trouble == "block")
+            self.auditor = Auditor(writer, self.versions, blocks=config.audit.on_write_error == "block")
         path = config.guardrails_file
         self._guard = Guard(path, steer=steer, tell=self._ruled, clock=clock) if path else None
         self._both = [each for each in (self.auditor, self._guard) if each is not None]
 
     @property
-    def observers(self) -> list[Observer]:
+    def observers(self) -> list[RoundObserver]:
         return [each.round_ended for each in self._both]
 
     def versions(self) -> dict[str, str]:
         """In force just now."""
         return {"config": self._config_hash, "guardrails": "" if self._guard is None else self._guard.guardrails.label}
 
-    def began(self, fact: AnswerFact, codec: TextCodec | None) -> None:
+    def began(self, fact: RequestFact, codec: TextCodec | None) -> None:
         """A request has its session. Raises Unavailable if it must be audited, and can't."""
         if self.auditor is not None:
             resume, spell = fact.request.resume, None
@@ -51,7 +51,7 @@ class Oversight:
         if self._guard is not None:
             self._guard.began(fact)
 
-    def ended(self, fact: AnswerFact) -> None:
+    def ended(self, fact: RequestFact) -> None:
         for each in reversed(self._both):  # so that a ruling stands within the answer that led to it
             each.ended(fact)
 
@@ -67,7 +67,7 @@ class Oversight:
         if self.auditor is not None:
             await self.auditor.writer.close()
 
-    def _ruled(self, ruling: Ruling, session_id: str) -> None:
+    def _ruled(self, ruling: GuardrailDecision, session_id: str) -> None:
         self._spans.note_ruling(session_id, str(ruling), ruling.guardrails)
         if self.auditor is not None:
             self.auditor.ruled(ruling)

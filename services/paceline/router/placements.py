@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from paceline.cache.redis.shards import Shards
-from paceline.cache.redis.store import VERIFIER, RedisNotes
-from paceline.rounds.affinity import PIECE, beginnings
+from paceline.redis_client.client import RedisClient
+from paceline.redis_client.keyspace import PLACEMENT_PREFIX, SmallValueStore
+from paceline.rounds.affinity import HASH_BLOCK_TOKENS, prefix_hashes
 
 BUDGET_S = 0.05
 TTL_S = 3600.0
@@ -24,8 +24,8 @@ class Placements:
     """The index, as one router uses it. Nothing here raises, or takes longer than ``budget_s``."""
 
     def __init__(self, url: str, *, budget_s: float = BUDGET_S) -> None:
-        self._shards = Shards(url, budget_s=budget_s)
-        self._index = RedisNotes(self._shards, VERIFIER, ttl_s=TTL_S)
+        self._shards = RedisClient(url, budget_s=budget_s)
+        self._index = SmallValueStore(self._shards, PLACEMENT_PREFIX, ttl_s=TTL_S)
         self._notes: set[asyncio.Task[bool]] = set()
 
     async def start(self) -> None:
@@ -54,8 +54,8 @@ class Placements:
 
 def _indexed(tenant: str, prompt: Sequence[int]) -> dict[bytes, int]:
     """Keys of the beginnings that the index holds, and their tokens; the shortest first."""
-    keys, pieces, chosen = beginnings(tenant, prompt), LEAST_PIECES, {}
+    keys, pieces, chosen = prefix_hashes(tenant, prompt), LEAST_PIECES, {}
     while pieces <= len(keys):
-        chosen[keys[pieces - 1]] = pieces * PIECE
+        chosen[keys[pieces - 1]] = pieces * HASH_BLOCK_TOKENS
         pieces += pieces // 2
     return chosen

@@ -7,17 +7,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from typing import Any
 
+from paceline.config.router import RouterConfig
 from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.nouns.messages import Finish
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.requests import MAX_CHOICES, SEED_BITS, Request, Resume, SamplingRequest
 from paceline.nouns.workers import VerifierInfo
-from paceline.rounds.rounds import SessionSpec
+from paceline.rounds.session import SessionSpec
 from paceline.rounds.workers import Workers
-from paceline.runtime.config import RouterConfig
-from paceline.text.answer import resume as answer_of
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import Encoded, Texts, require_fits
+from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits
+from paceline.text.output_processor import resume as answer_of
 
 SESSION_ID_BITS = 96
 MAX_SESSION_ID_CHARS = 128
@@ -25,7 +25,7 @@ MAX_PROMPT_LOGPROBS = 2**16  # numbers in one report: it is one message
 MAX_LEASE_EPOCH = 2**62  # leaves room to open many more times below the wire's 2**64
 
 
-def texts_of(request: Request, codec: TextCodec | None) -> Texts:
+def texts_of(request: Request, codec: TextCodec | None) -> RequestTexts:
     """What of a request must be encoded; nothing, if it brings tokens.
 
     Raises:
@@ -44,12 +44,12 @@ def texts_of(request: Request, codec: TextCodec | None) -> Texts:
         raise Unsupported("bad_words" if words else given[0], got="text", hint=hint)
     # A bad word is one with and without a space before it.
     forms = tuple(form for word in words for form in (word.lstrip(), " " + word.lstrip()))
-    return Texts(request.text, request.messages, forms, request.tools, request.template_kwargs)
+    return RequestTexts(request.text, request.messages, forms, request.tools, request.template_kwargs)
 
 
 def resolve(
     request: Request,
-    encoded: Encoded,
+    encoded: EncodedTexts,
     model: VerifierInfo,
     codec: TextCodec | None,
     *,
@@ -68,7 +68,7 @@ def resolve(
     resume = request.resume
     committed = resume.committed if resume else ()
     prompt = resume.prompt_tokens if resume else request.tokens or encoded.prompt
-    require_fits(len(prompt), model.context_length)
+    require_prompt_fits(len(prompt), model.context_length)
     room = model.context_length - len(prompt)
     if resume is not None:
         _check_resume(resume, room)

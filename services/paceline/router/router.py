@@ -15,14 +15,18 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
+from paceline.config.router import RouterConfig
 from paceline.guardrails.rules import read_rules
 from paceline.nouns.errors import DeadlineExceeded, Leaving, NotFound, PacelineError, StaleLease, Unavailable
-from paceline.nouns.facts import AnswerFact
+from paceline.nouns.facts import RequestFact
 from paceline.nouns.messages import Finish
 from paceline.nouns.requests import Committed, Completed, Event, Model, Request, Started, ToolCall
 from paceline.nouns.workers import Side, VerifierInfo
+from paceline.rounds.actions import RoundObserver
 from paceline.rounds.counters import RouterStats
-from paceline.rounds.rounds import Observer, Policy, Rounds, SessionSpec
+from paceline.rounds.policy import RoundPolicy
+from paceline.rounds.rounds import Rounds
+from paceline.rounds.session import SessionSpec
 from paceline.rounds.steering import Steering
 from paceline.rounds.workers import Workers
 from paceline.router.admission import Admission, Places, Ticket, Work, most_work
@@ -32,10 +36,9 @@ from paceline.router.oversight import Oversight
 from paceline.router.placements import Placements
 from paceline.router.resolve import resolve, texts_of
 from paceline.router.spans import NoSpans, RouterSpans
-from paceline.runtime.config import RouterConfig
 from paceline.runtime.trust import Trust
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import NO_TEXTS, Encoded, Texts, require_room
+from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts, require_text_fits
 from paceline.text.pool import TextPool
 from paceline.text.tools.formats import JSON
 
@@ -105,15 +108,15 @@ SETTLE_S = 1.0  # how much longer connect() waits for the other workers once a t
 _LEAVING = "this router is about to stop; the answer can go on elsewhere"
 
 
-def policy_of(config: RouterConfig) -> Policy:
+def policy_of(config: RouterConfig) -> RoundPolicy:
     """The part of the configuration that is about rounds."""
-    return Policy(
+    return RoundPolicy(
         draft_deadline_s=None if config.draft_deadline_ms is None else config.draft_deadline_ms / 1e3,
-        silence_s=config.silence_ms / 1e3,
-        open_deadline_s=2 * config.silence_ms / 1e3,
+        heartbeat_timeout_s=config.heartbeat_timeout_ms / 1e3,
+        open_timeout_s=2 * config.heartbeat_timeout_ms / 1e3,
         grace_s=2 * config.reconnect_max_s,
         retry_max_s=config.reconnect_max_s,
-        default_k=config.default_draft_tokens,
+        default_draft_tokens=config.default_draft_tokens,
         cohorts=config.cohorts,
         affinity=config.affinity,
     )
@@ -149,8 +152,8 @@ class Router:
         rng: random.Random | None = None,
         spans: RouterSpans | None = None,
         texts: TextPool | None = None,
-        on_round: Observer | None = None,
-        on_answer: Callable[[AnswerFact], None] | None = None,
+        on_round: RoundObserver | None = None,
+        on_answer: Callable[[RequestFact], None] | None = None,
     ) -> None:
         _check_files(config)
         self.config = config
@@ -185,7 +188,7 @@ class Router:
         self._places = Places(config.max_sessions, config.max_waiting)
         self._admission = Admission(self._places, clock)
         self._mail: dict[str, Mailbox] = {}
-        self._facts: dict[str, AnswerFact] = {}  # of answers under way, by session
+        self._facts: dict[str, RequestFact] = {}  # of answers under way, by session
         self._ended = asyncio.Event()  # an answer has
         self._closed = False
 
@@ -199,8 +202,8 @@ class Router:
         spans: RouterSpans | None = None,
         texts: TextPool | None = None,
         timeout_s: float = CONNECT_TIMEOUT_S,
-        on_round: Observer | None = None,
-        on_answer: Callable[[AnswerFact], None] | None = None,
+        on_round: RoundObserver | None = None,
+        on_answer: Callable[[RequestFact], None] | None = None,
     ) -> Router:
         """Start connecting to all workers; returns once a target is up and the others had a moment to come.
 
@@ -225,9 +228,9 @@ class Router:
         self._driver.start()
         if self._placements is not None:
             await self._placements.start()
-        if not await self._driver.until(lambda: workers.up(Side.VERIFIER) > 0, timeout_s):
+        if not await self._driver.until(lambda: workers.num_up(Side.VERIFIER) > 0, timeout_s):
             raise Unavailable(f"no target verifier reached ({self._driver.unreached(Side.VERIFIER)})")
-        await self._driver.until(lambda: sum(map(workers.up, Side)) == self._driver.members, SETTLE_S)
+        await self._driver.until(lambda: sum(map(workers.num_up, Side)) == self._driver.members, SETTLE_S)
 
     async def close(self, grace_s: float = 0.0) -> None:
         """Let answers under way come to their end for ``grace_s`` seconds, end the others with Leaving, then let go of
@@ -271,7 +274,7 @@ class Router:
             content=self.config.tenant_content.get(request.tenant, self.config.content),
         )
         span = self._spans.start_request(request, self._oversight.versions())
-        fact = AnswerFact(request=request, trace=span.trace())
+        fact = RequestFact(request=request, trace=span.trace())
         outcome: Completed | BaseException | None = None
         try:
             model, codec, texts = self._refuse_at_once(request)
@@ -283,7 +286,7 @@ class Router:
             spec, mailbox, spent = None, None, Work(most.prompt)
             try:
                 spec, finish = await self._resolve(request, model, codec, texts, deadline)
-                spec = replace(spec, deadline=deadline, trace=span.trace(), arrived=arrived)
+                spec = replace(spec, deadline=deadline, trace=span.trace(), arrived_at=arrived)
                 fact.prompt_tokens = len(spec.prompt)
                 request.charge(len(spec.prompt))
                 self._begin(fact, spec, codec)
@@ -353,20 +356,20 @@ class Router:
             oversight=self._oversight.counters(),
         )
 
-    def _refuse_at_once(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, Texts]:
+    def _refuse_at_once(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, RequestTexts]:
         """What can be refused by a look at it needs no place. Else the model, its codec, and what is to be encoded."""
         if self._closed:
             raise Leaving(_LEAVING)
         model = self._workers.resolve(request.model)
         codec = self._driver.codecs.get(model.codec_fingerprint)
         if codec is not None and request.text is not None:
-            require_room(codec, request.text, model.context_length)
+            require_text_fits(codec, request.text, model.context_length)
         return model, codec, texts_of(request, codec)
 
     async def _resolve(
-        self, request: Request, model: VerifierInfo, codec: TextCodec | None, texts: Texts, deadline: float
+        self, request: Request, model: VerifierInfo, codec: TextCodec | None, texts: RequestTexts, deadline: float
     ) -> tuple[SessionSpec, Finish | None]:
-        encoded = Encoded()
+        encoded = EncodedTexts()
         if codec is not None and texts != NO_TEXTS:
             try:
                 async with asyncio.timeout(deadline - self._clock()):
@@ -375,10 +378,10 @@ class Router:
                 raise DeadlineExceeded("the deadline passed while the prompt was encoded") from None
         spec, finish = resolve(request, encoded, model, codec, config=self.config, workers=self._workers, rng=self._rng)
         if self._placements is not None and len(self._workers.verifiers) > 1:
-            spec = replace(spec, computed=await self._placements.find(spec.tenant, spec.prompt))
+            spec = replace(spec, cached_tokens=await self._placements.find(spec.tenant, spec.prompt))
         return spec, finish
 
-    def _begin(self, fact: AnswerFact, spec: SessionSpec, codec: TextCodec | None) -> None:
+    def _begin(self, fact: RequestFact, spec: SessionSpec, codec: TextCodec | None) -> None:
         """A request has its session. Whoever has that so far must be the same tenant, or its records would be taken."""
         if self._closed:
             raise Leaving(_LEAVING)
@@ -389,7 +392,7 @@ class Router:
         self._oversight.began(fact, codec)
         self._facts[spec.session_id] = fact
 
-    def _told(self, fact: AnswerFact) -> None:
+    def _told(self, fact: RequestFact) -> None:
         if self._facts.get(fact.session_id) is fact:
             del self._facts[fact.session_id]
         self._oversight.ended(fact)
@@ -421,7 +424,7 @@ class Router:
 
     def _behind(self, session_id: str, behind: bool) -> None:
         """The client reads slowly, or has caught up."""
-        self._rounds.behind(session_id, self._clock(), behind)
+        self._rounds.set_backpressure(session_id, self._clock(), behind)
         if not behind:
             self._driver.flush()
 

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from paceline.nouns.messages import NO_TRACE, Trace
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.requests import Completed, Request, ToolCall
-from paceline.rounds.rounds import Observer
+from paceline.rounds.actions import RoundObserver
 
 
 class RequestSpan(Protocol):
@@ -23,7 +23,7 @@ class RouterSpans(Protocol):
     """Told of every request. Calls must not block."""
 
     @property
-    def observers(self) -> Sequence[Observer]:
+    def observers(self) -> Sequence[RoundObserver]:
         """Who wants to know of rounds."""
         ...
 
@@ -64,7 +64,7 @@ class NoHandle:
 class NoSpans:
     """Tells nobody."""
 
-    observers: Sequence[Observer] = ()
+    observers: Sequence[RoundObserver] = ()
     lost = 0
 
     def note_ruling(self, session_id: str, words: str, guardrails: str) -> None: ...

@@ -20,8 +20,8 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
+from paceline.config.common import WorkerConfig
 from paceline.nouns.errors import DeadlineExceeded, InvalidRequest
-from paceline.runtime.config import Worker
 from paceline.runtime.http.application import Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
@@ -35,12 +35,12 @@ GRACE_S = 1.0
 
 
 @asynccontextmanager
-async def serving(config: Worker, trust: Trust, service: WorkerService, pages: Pages) -> AsyncIterator[str]:
+async def serving(config: WorkerConfig, trust: Trust, service: WorkerService, pages: Pages) -> AsyncIterator[str]:
     """Serve the admin API on the reserved port and yield its address."""
     assert config.admin_port, "the admin port must be reserved first"
     bound = shared_socket(config.admin_host, config.admin_port)
     public = is_loopback(config.admin_host) or config.insecure
-    app = admin_app(service, trust, config.leave_s, pages, metrics_token(config) or (None if public else ""))
+    app = admin_app(service, trust, config.drain_timeout_s, pages, metrics_token(config) or (None if public else ""))
     server = HttpServer(app, bound, grace_s=GRACE_S, max_connections=MAX_CONNECTIONS)
     await server.start()
     try:

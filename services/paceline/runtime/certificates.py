@@ -16,8 +16,8 @@ from typing import Any
 
 import grpc
 
+from paceline.config.common import Tls
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import Tls
 
 log = logging.getLogger(__name__)
 

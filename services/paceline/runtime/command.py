@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 from paceline.config.base import StrictConfig
 from paceline.config.loading import field_help
 from paceline.runtime import process
-from paceline.runtime.complaints import ThrottleErrors
+from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 
 Progress = Callable[[str], None]  # receives one progress line
 
@@ -40,7 +40,7 @@ def init_service(
     """
     options = service_parser(service, description, kind).parse_args(arguments)
     handler = logging.StreamHandler()
-    handler.addFilter(ThrottleErrors())
+    handler.addFilter(ErrorRateLimitFilter())
     logging.basicConfig(level=level, handlers=[handler], format=log_format)
     if options.parent_pid:
         process.follow_parent(options.parent_pid)

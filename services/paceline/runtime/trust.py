@@ -21,11 +21,11 @@ from typing import Any, cast
 
 import grpc
 
+from paceline.config.common import ClusterTls, ServiceConfig
 from paceline.nouns.errors import InvalidRequest, Unauthenticated
 from paceline.nouns.workers import Side
 from paceline.runtime.calls import HEALTH_CHECK, AuthInterceptor, Context, Continuation, Handler, Metadata, abort
 from paceline.runtime.certificates import Certificates
-from paceline.runtime.config import ClusterTls, Service
 from paceline.runtime.ports import host_of, is_loopback
 from paceline.runtime.server import CHANNEL_OPTIONS
 
@@ -75,7 +75,7 @@ class Trust:
         return cls(read_token(path, FIELD) or os.environ.get(VARIABLE, "").strip(), tls, insecure=insecure)
 
     @classmethod
-    def of(cls, config: Service) -> Trust:
+    def of(cls, config: ServiceConfig) -> Trust:
         """Load a service's configured credentials."""
         return cls.load(config.cluster_token_file, config.tls, insecure=config.insecure)
 
@@ -147,7 +147,7 @@ def read_token(path: str, field: str) -> str:
     return _validate_token(token, field)
 
 
-def metrics_token(config: Service) -> str:
+def metrics_token(config: ServiceConfig) -> str:
     """Return the token that grants access to metrics only; empty if none is configured."""
     return read_token(config.metrics_token_file, "metrics_token_file")
 

@@ -13,11 +13,12 @@ from typing import Any, Protocol
 
 import grpc
 
+from paceline.config.common import WorkerConfig
+from paceline.config.loading import load
 from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError
 from paceline.nouns.workers import Side
 from paceline.runtime import command, process
 from paceline.runtime.calls import Context, abort_on_error
-from paceline.runtime.config import Worker, load
 from paceline.runtime.ports import Reservation, authority
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import WorkerServer, health_servers, stop_signals
@@ -333,15 +334,15 @@ class WorkerService(ABC):
 # The process ----------------------------------------------------------------------------------------------------------
 
 
-def run(service: str, description: str, kind: type[Worker], module: str, arguments: Sequence[str] | None) -> int:
+def run(service: str, description: str, kind: type[WorkerConfig], module: str, arguments: Sequence[str] | None) -> int:
     """Run a worker until SIGTERM or SIGINT; returns the exit code.
 
     Args:
         module: Imported only after the port is reserved, because it loads torch. Its coroutine function ``serve``
             takes the config, the Reservation and a Progress, and returns the exit code.
     """
-    options = command.begin(service, description, kind, arguments)
-    progress = partial(command.tell, service)
+    options = command.init_service(service, description, kind, arguments)
+    progress = partial(command.log_line, service)
     try:
         config = load(kind, options.config, options.overrides)
         load_worker_trust(config)  # report credential errors before loading the model
@@ -364,7 +365,7 @@ def run(service: str, description: str, kind: type[Worker], module: str, argumen
         return command.EXIT_FAILED
 
 
-def load_worker_trust(config: Worker) -> Trust:
+def load_worker_trust(config: WorkerConfig) -> Trust:
     """Load a worker's credentials. Raises InvalidRequest if it would be exposed without authentication."""
     metrics_token(config)
     trust = Trust.of(config)
@@ -391,7 +392,7 @@ def create_worker_server(
 
 async def serve_until_stopped(
     name: str,
-    config: Worker,
+    config: WorkerConfig,
     server: WorkerServer,
     service: WorkerService,
     *,
@@ -412,7 +413,7 @@ async def serve_until_stopped(
     service.start()
     probe_servers = health_servers(config.host, config.health_port)
     async with _admin_port(config, service, pages) as admin:
-        stopped = asyncio.create_task(_wait_for_shutdown(service, stop_signals(), config.leave_s))
+        stopped = asyncio.create_task(_wait_for_shutdown(service, stop_signals(), config.drain_timeout_s))
         for health_server in probe_servers:
             await health_server.start()
         failures = [asyncio.create_task(failure) for failure in (service.failed.wait(), server.ended())]
@@ -433,8 +434,8 @@ async def serve_until_stopped(
     return command.EXIT_FAILED if failed else 0
 
 
-async def _wait_for_shutdown(service: WorkerService, signals: asyncio.Semaphore, leave_s: float) -> None:
-    """The first signal has the worker leave. Returns when it has no session left, in ``leave_s``, or at the second."""
+async def _wait_for_shutdown(service: WorkerService, signals: asyncio.Semaphore, drain_timeout_s: float) -> None:
+    """Drain on the first signal. Return when no session is left, after the timeout, or on a second signal."""
     await signals.acquire()
 
     async def drained() -> None:
@@ -443,7 +444,7 @@ async def _wait_for_shutdown(service: WorkerService, signals: asyncio.Semaphore,
 
     ends = [asyncio.create_task(end) for end in (drained(), signals.acquire())]
     try:
-        await asyncio.wait(ends, timeout=leave_s, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(ends, timeout=drain_timeout_s, return_when=asyncio.FIRST_COMPLETED)
     finally:
         for end in ends:
             end.cancel()
@@ -457,7 +458,7 @@ async def _report_draining(service: WorkerService, servers: Sequence[WorkerServe
 
 
 def _admin_port(
-    config: Worker, service: WorkerService, pages: Mapping[str, Callable[[], str]]
+    config: WorkerConfig, service: WorkerService, pages: Mapping[str, Callable[[], str]]
 ) -> AbstractAsyncContextManager[str]:
     """Serve the admin port, if configured, and yield its address."""
     if config.admin_port is None:

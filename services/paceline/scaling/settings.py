@@ -8,12 +8,12 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, PositiveFloat, PositiveInt, model_validator
 
+from paceline.config.base import StrictConfig
 from paceline.nouns.workers import Side
 from paceline.rounds.cost import CostCurve
-from paceline.runtime.config import Closed
 
 
-class Profile(Closed):
+class Profile(StrictConfig):
     """What a target and its drafter take. The defaults are made up, in the likeness of a large model on a GPU;
     `paceline simulate --measure` prints those of a running cluster."""
 
@@ -41,7 +41,7 @@ class Profile(Closed):
     """That a verifier has places and KV space for."""
 
 
-class PoolLimits(Closed):
+class PoolLimits(StrictConfig):
     """Of one pool."""
 
     min: int = Field(1, ge=0)
@@ -62,7 +62,7 @@ class PoolLimits(Closed):
         return self
 
 
-class Goals(Closed):
+class Goals(StrictConfig):
     """What the pools are scaled for, and within what."""
 
     policy: Literal["joint", "threshold"] = "joint"

@@ -10,8 +10,8 @@ from typing import Any
 
 from pydantic import Field
 
+from paceline.config.loading import parse, set_nested
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import assign, parse
 from paceline.simulator.scenario import Scenario
 from paceline.simulator.simulation import Simulated
 
@@ -38,7 +38,7 @@ class WhatIf(Scenario):
                 changes = dict(value) if isinstance(value, dict) else {key: value}
                 names.append(f"{key}={changes.pop('name', None) or json.dumps(value, default=str)}")
                 for dotted, each in changes.items():
-                    assign(values, str(dotted).split("."), each)
+                    set_nested(values, str(dotted).split("."), each)
             yield " ".join(names) or "as given", parse(Scenario, values, source="sweep")
 
     def cheapest(self, answers: Mapping[str, Simulated]) -> str | None:

@@ -8,13 +8,13 @@ from typing import Protocol
 
 from pydantic import Field
 
-from paceline.runtime.config import Closed
+from paceline.config.base import StrictConfig
 from paceline.scaling.settings import Curves, Goals, Profile
 from paceline.scaling.signals import Activity
 from paceline.simulator.workload import Arrivals, Floats, Workload
 
 
-class Incident(Closed):
+class Incident(StrictConfig):
     """Something that goes wrong for a while."""
 
     from_s: float = Field(0.0, ge=0)
@@ -23,7 +23,7 @@ class Incident(Closed):
     drafts_down: bool = False
 
 
-class Scenario(Closed):
+class Scenario(StrictConfig):
     """A cluster and what becomes of it."""
 
     workload: Workload = Workload()

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field, NonNegativeFloat
 
+from paceline.config.base import StrictConfig
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import Closed
 
 MAX_REQUESTS = 20_000_000
 MAX_TOKENS = 1 << 20
@@ -23,7 +23,7 @@ Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
 
 
-class Workload(Closed):
+class Workload(StrictConfig):
     """What is asked of the cluster."""
 
     trace: str = ""

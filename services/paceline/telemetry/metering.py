@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from opentelemetry.metrics import Meter, NoOpMeter
 
-from paceline.runtime.config import Telemetry
+from paceline.config.common import Telemetry
 from paceline.telemetry.provider import EXPORT_DEADLINE_S, FLUSH_DEADLINE_S, Service, quieten, resource
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from opentelemetry.context import Context
 from opentelemetry.trace import NoOpTracer, Span, SpanKind, Tracer, get_current_span, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from paceline.config.common import Telemetry
 from paceline.nouns.messages import NO_TRACE, Trace
-from paceline.runtime.config import Telemetry
 from paceline.telemetry import names
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, Spa
 from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON, ParentBased, SamplingResult, TraceIdRatioBased
 
+from paceline.config.common import Telemetry
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.complaints import Complaints
-from paceline.runtime.config import Telemetry
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ class CountingExporter(SpanExporter):
 
     def __init__(self, exporter: SpanExporter) -> None:
         self.given = self.failed = 0
-        self._exporter, self._complain = exporter, Complaints(log)
+        self._exporter, self._complain = exporter, RateLimitedLogger(log)
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         result = SpanExportResult.FAILURE

@@ -15,7 +15,7 @@ from tokenizers import Tokenizer
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.requests import Toolbox
 from paceline.nouns.vocabulary import VocabularyDigest
-from paceline.runtime.apart import panics_as_errors
+from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.added_tokens import add_configured_tokens
 from paceline.text.chat import NO_KWARGS, ChatTemplate, Message
 from paceline.text.generation_config import GENERATION_FILE, sampling_defaults

@@ -16,7 +16,7 @@ from tokenizers import Tokenizer, pre_tokenizers
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import Finish, FinishReason
 from paceline.nouns.params import SamplingParams
-from paceline.runtime.apart import panics_as_errors
+from paceline.runtime.failure_isolation import panics_as_errors
 
 # Detokenization works on bytes, because byte-level and byte-fallback tokenizers split characters anywhere. This way a
 # complete character is recognised at once, a literal U+FFFD is an ordinary character, and invalid bytes become U+FFFD

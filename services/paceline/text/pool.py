@@ -20,7 +20,7 @@ from functools import lru_cache
 from typing import Any
 
 from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
-from paceline.runtime.status import Told
+from paceline.runtime.status import Preformatted
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
 
@@ -204,5 +204,5 @@ def _unwrap(ok: bool, result: Any) -> Any:
         return result
     unsupported, field, expected, got, hint = result
     if unsupported:
-        raise Unsupported(field, got=Told(got), hint=hint)
-    raise InvalidRequest(field, expected=expected, got=Told(got), hint=hint)
+        raise Unsupported(field, got=Preformatted(got), hint=hint)
+    raise InvalidRequest(field, expected=expected, got=Preformatted(got), hint=hint)

@@ -1,5 +1,5 @@
 """Training of hidden-state drafters."""
 
-from paceline.runtime.compute import wait_briefly
+from paceline.runtime.compute import limit_openmp_spinning
 
-wait_briefly()  # here, since torch is loaded with the modules of this package
+limit_openmp_spinning()  # here, since torch is loaded with the modules of this package

@@ -14,7 +14,7 @@ import torch
 from paceline.engine.files import models
 from paceline.nouns.errors import InvalidRequest, PacelineError
 from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE, Parser
-from paceline.runtime.process import obeyed
+from paceline.runtime.process import handled_signals
 from paceline.training import setup
 from paceline.training.progress import Display
 from paceline.training.quick import CACHE, Interrupted, Quick, prepare
@@ -121,7 +121,7 @@ def _run(trainer: Trainer, display: Display, workers: ProcessGroup, save_every_s
         display.say("stopping after this step; again to leave at once")
         trainer.stop()
 
-    before = {number: signal.signal(number, stop) for number in obeyed(signal.SIGINT, signal.SIGTERM)}
+    before = {number: signal.signal(number, stop) for number in handled_signals(signal.SIGINT, signal.SIGTERM)}
     try:
         if trainer.step == 0 and workers.leads:
             trainer.save()

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from paceline.config.common import WEIGHTS
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
@@ -17,7 +18,6 @@ from paceline.engine.files import models
 from paceline.engine.files.quantised import scheme_of
 from paceline.engine.numerics import fingerprint
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import WEIGHTS
 from paceline.training import fresh
 from paceline.training.precision import compute_dtype
 from paceline.training.recipe import Recipe

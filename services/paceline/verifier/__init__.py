@@ -5,6 +5,6 @@ Start with ``verifier`` (the sans-I/O core), ``schedule`` (the token budget) and
 ``kv_connector`` uses the prefix cache tiers, and ``capture`` records hidden states for training drafters.
 """
 
-from paceline.runtime.compute import wait_briefly
+from paceline.runtime.compute import limit_openmp_spinning
 
-wait_briefly()  # must run before this package's modules import torch
+limit_openmp_spinning()  # must run before this package's modules import torch

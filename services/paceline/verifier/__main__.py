@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from paceline.config.verifier import VerifierConfig
 from paceline.runtime import command
-from paceline.runtime.config import VerifierConfig
 from paceline.runtime.worker import run
 
 DESCRIPTION = "Run a verifier, which checks batches of draft tokens against the target model and commits the output."
@@ -17,4 +17,4 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    command.leave(main())
+    command.exit_now(main())

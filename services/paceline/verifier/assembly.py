@@ -7,12 +7,12 @@ import os
 from pathlib import Path
 
 from paceline.cache.folder import Folder
-from paceline.cache.memory import Memory
-from paceline.cache.redis.shards import Shards
-from paceline.cache.redis.store import RedisIndex, RedisStore
+from paceline.cache.memory import MemoryTier
+from paceline.cache.redis_store import RedisIndex, RedisStore
 from paceline.cache.segments import Segments
 from paceline.cache.store import Store
-from paceline.cache.tiers import Tiers, Write
+from paceline.cache.tiers import TieredCache, WritePolicy
+from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.drafters.hidden.loading import read_projector
 from paceline.engine.grammar import Grammars, grammars_of
 from paceline.engine.interface import EngineInfo
@@ -21,8 +21,8 @@ from paceline.engine.projection import Projector
 from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
+from paceline.redis_client.client import RedisClient
 from paceline.runtime.command import Progress
-from paceline.runtime.config import CacheConfig, VerifierConfig
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.text import codec as text
 from paceline.v1 import common_pb2 as common
@@ -73,7 +73,7 @@ def build_verifier(config: VerifierConfig, loaded: LoadedEngine, incarnation: st
         max_draft_tokens=config.max_draft_tokens,
         session_ttl_s=config.session_ttl_s,
         share_prefixes=config.share_prefixes,
-        max_itl_s=config.answer_gap_ms / 1e3,
+        max_itl_s=config.target_itl_ms / 1e3,
     )
     engine = loaded.engine
     return Verifier(
@@ -86,22 +86,22 @@ def build_verifier(config: VerifierConfig, loaded: LoadedEngine, incarnation: st
     )
 
 
-def build_cache_tiers(config: CacheConfig) -> Tiers | None:
+def build_cache_tiers(config: CacheConfig) -> TieredCache | None:
     """Build the prefix cache tiers outside the engine, or return None if they are disabled."""
     if not config.memory_bytes:
         return None
     stores: dict[str, Store] = {}
     index = None
     if config.redis:
-        shards = Shards(config.redis, budget_s=config.redis_budget_ms / 1e3)
+        shards = RedisClient(config.redis, budget_s=config.redis_budget_ms / 1e3)
         stores["redis"] = RedisStore(shards, ttl_s=config.ttl_s)
         index = RedisIndex(shards, ttl_s=config.ttl_s)
     paths = [Path(os.path.expanduser(name)) for name in (config.folder, *config.more_folders) if name]
     if paths:
         folders = [Folder(path, budget_bytes=config.folder_bytes, ttl_s=config.ttl_s or math.inf) for path in paths]
         stores["folder"] = Segments(folders, index=index)
-    memory = Memory(config.memory_bytes, quota=lambda tenant: config.tenant_bytes)
-    return Tiers(memory, stores, write=Write(config.write))
+    memory = MemoryTier(config.memory_bytes, quota=lambda tenant: config.tenant_bytes)
+    return TieredCache(memory, stores, write=WritePolicy(config.write))
 
 
 def build_grammar_compiler(loaded: LoadedEngine) -> Grammars:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from paceline.config.verifier import VerifierConfig
 from paceline.datasets import CacheSpec
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.interface import Engine
 from paceline.engine.taps import require_layers
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import VerifierConfig
 from paceline.verifier.capture import CapturePolicy, CapturingEngine
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
 

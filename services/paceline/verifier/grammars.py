@@ -9,7 +9,7 @@ from paceline.nouns.errors import InvalidRequest, Overloaded, Unsupported
 from paceline.nouns.messages import SessionOpen
 from paceline.nouns.params import Grammar
 from paceline.runtime.compute import ComputeThread
-from paceline.sampling.shaping import GrammarState
+from paceline.sampling.logits_processors import GrammarState
 
 COMPILE_TIMEOUT_S = 5.0  # half of the router's timeout for Open
 MAX_WAITING = 64

@@ -21,8 +21,8 @@ from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
 
-from paceline.cache.blocks import HEADER_BYTES, key_of, layout_of, seal_in
-from paceline.cache.tiers import ChainedKey, Found, Payloads, Tiers
+from paceline.cache.blocks import HEADER_BYTES, make_key, make_layout_digest, seal_in_place
+from paceline.cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv.blocks import KV, Block, Blocks, FullBlock
 from paceline.engine.kv.pages import Incoming
@@ -40,14 +40,14 @@ class KvConnector:
     """Use it from the event loop only. ``thread`` is the engine's, and ``wake`` is called when a session resumes."""
 
     def __init__(
-        self, verifier: Verifier, blocks: Blocks, thread: ComputeThread, tiers: Tiers, *, wake: Callable[[], None]
+        self, verifier: Verifier, blocks: Blocks, thread: ComputeThread, tiers: TieredCache, *, wake: Callable[[], None]
     ) -> None:
         self._verifier = verifier
         self._blocks = blocks
         self._thread = thread
         self._tiers = tiers
         self._wake = wake
-        self._layout = layout_of(*blocks.facts)
+        self._layout = make_layout_digest(*blocks.facts)
         self._loads: dict[str, asyncio.Task[None]] = {}  # by session id
         self._loads_by_block: dict[bytes, asyncio.Task[None]] = {}  # by the hash of the first missing block
 
@@ -114,7 +114,7 @@ class KvConnector:
     def _prefill_s(self, num_blocks: int) -> float:
         return self._verifier.estimate_prefill_s(num_blocks * self._blocks.tokens)
 
-    async def _load_blocks(self, tenant: str, page_hashes: list[bytes], num_local: int, found: Found) -> None:
+    async def _load_blocks(self, tenant: str, page_hashes: list[bytes], num_local: int, found: PrefixMatch) -> None:
         """Append ``found`` to the local blocks in the prefix cache. Each write overlaps with the next read."""
         incoming = self._blocks.expect(page_hashes[: (num_local + len(found.links)) * self._blocks.pages], num_local)
         if incoming is None:
@@ -173,7 +173,7 @@ class KvConnector:
                 if segment in segments:
                     record = bytearray(HEADER_BYTES + num_bytes)
                     self._blocks.read(pages, segment, memoryview(record)[HEADER_BYTES:])
-                    records.append((record_key, seal_in(record_key.key, record)))
+                    records.append((record_key, seal_in_place(record_key.key, record)))
         return records
 
     def _store_records(self, tenant: str, copy: asyncio.Future[list[tuple[ChainedKey, memoryview]]]) -> None:
@@ -190,9 +190,9 @@ class KvConnector:
         feature_segments = [segment for segment in self._blocks.segments if segment != KV]
         return [
             ChainedKey(
-                key_of(block.chain, self._layout),
-                None if block.before is None else key_of(block.before, self._layout),
-                tuple(key_of(block.chain, self._layout, segment) for segment in feature_segments),
+                make_key(block.chain, self._layout),
+                None if block.before is None else make_key(block.before, self._layout),
+                tuple(make_key(block.chain, self._layout, segment) for segment in feature_segments),
             )
             for block in blocks
         ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from importlib import metadata
 
-from paceline.cache.tiers import Tiers
+from paceline.cache.tiers import TieredCache
 from paceline.nouns.facts import StepRun
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import exposition
@@ -13,7 +13,7 @@ from paceline.verifier.verifier import Verifier
 
 
 class VerifierMetrics:
-    def __init__(self, verifier: Verifier, tiers: Tiers | None) -> None:
+    def __init__(self, verifier: Verifier, tiers: TieredCache | None) -> None:
         self._verifier = verifier
         self._tiers = tiers
         book = self._book = Book()

@@ -13,7 +13,7 @@ from typing import Any
 
 import grpc
 
-from paceline.cache.tiers import Tiers
+from paceline.cache.tiers import TieredCache
 from paceline.engine import isolation
 from paceline.engine.interface import Engine, StepPlan, StepResult
 from paceline.nouns import wire
@@ -21,9 +21,9 @@ from paceline.nouns.errors import InvalidRequest, Overloaded
 from paceline.nouns.facts import StepRun
 from paceline.nouns.messages import Resync, ResyncReason, SessionOpen, StepReport, VerifyResult
 from paceline.nouns.workers import CacheTier
-from paceline.runtime.calls import Context, told
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.trust import OPEN, Connect
 from paceline.runtime.worker import HOUSEKEEPING_S, RouterStream, Streams, WorkerService
@@ -75,7 +75,7 @@ class VerdictStreams(Streams):
 
     def __init__(self) -> None:
         super().__init__(VerdictStream, pb.VerifyBatchResult(leaving=True))
-        self._log_failure = Complaints(log)
+        self._log_failure = RateLimitedLogger(log)
         self._cache_tiers: tuple[CacheTier, ...] = ()
 
     def add(self) -> RouterStream:
@@ -153,7 +153,7 @@ class Heartbeats:
 class CacheTierReporter:
     """Periodically reports the cache tiers and their errors to routers."""
 
-    def __init__(self, streams: VerdictStreams, tiers: Tiers) -> None:
+    def __init__(self, streams: VerdictStreams, tiers: TieredCache) -> None:
         self._streams = streams
         self._tiers = tiers
 
@@ -347,7 +347,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         thread: ComputeThread | None = None,
         compiler: Compiler | None = None,
         connect: Connect = OPEN.channel,
-        tiers: Tiers | None = None,
+        tiers: TieredCache | None = None,
         observe: Callable[[StepRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         step_timeout_s: float = STEP_TIMEOUT_S,
@@ -403,11 +403,11 @@ class VerifierService(WorkerService, VerifierServiceServicer):
 
     # The generated stubs dictate the RPCs' names and signatures.
     async def Open(self, request: common.SessionOpen, context: Context) -> common.OpenResponse:  # noqa: N802
-        async with told(context):
+        async with abort_on_error(context):
             opening = wire.from_open(request)
             check_prompt_logprobs_size(opening)
             grammar = await self._grammars.state(opening)
-            self._require_staying()
+            self._require_not_draining()
             if self._verifier.open(opening, self._clock(), grammar) and self._kv_connector is not None:
                 self._kv_connector.start_load(opening)
         return common.OpenResponse(incarnation=self._verifier.incarnation, model_id=self._verifier.info.model_id)

@@ -6,13 +6,13 @@ import uuid
 from dataclasses import replace
 from functools import partial
 
+from paceline.config.verifier import VerifierConfig
 from paceline.nouns.workers import Side
 from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
-from paceline.runtime.config import VerifierConfig
 from paceline.runtime.ports import Reservation
-from paceline.runtime.worker import serve_until_stopped, server_at, trust_of
+from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry import metering
 from paceline.telemetry.provider import both, setup
 from paceline.telemetry.worker_spans import VerifierSpans
@@ -39,9 +39,9 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
         register_capture_metrics(capture, meters.meter)
     description = describe(verifier, loaded)
     progress(f"{verifier.info.model_id}: {verifier.info.kv_tokens} KV tokens, {config.step_tokens} tokens per step")
-    trust = trust_of(config)
+    trust = load_worker_trust(config)
     tiers = build_cache_tiers(config.cache)
-    metrics = VerifierMetrics(verifier, tiers) if config.tells_metrics else None
+    metrics = VerifierMetrics(verifier, tiers) if config.exposes_metrics else None
     spans = VerifierSpans(tracing).verify_step
     service = VerifierService(
         verifier,
@@ -54,7 +54,7 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
         tiers=tiers,
         observe=spans if metrics is None else both(spans, metrics.record_step),
     )
-    server = server_at(port, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))
+    server = create_worker_server(port, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))
 
     def shut_down() -> None:
         if capture is not None:

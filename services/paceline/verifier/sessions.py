@@ -27,9 +27,9 @@ from paceline.nouns.messages import (
     VerifyTask,
 )
 from paceline.sampling.acceptance import agree
-from paceline.sampling.sampler import NOTHING
-from paceline.sampling.shaping import GrammarState, Shaping, shaping_of
-from paceline.text.answer import Answer, Detokenizer, resume
+from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
+from paceline.sampling.sampler import NO_TOKEN
+from paceline.text.output_processor import Detokenizer, OutputProcessor, resume
 from paceline.verifier.schedule import MIN_TOKEN_BUDGET, TokenAllocation
 
 RETRY_FULL_S = 1.0  # a running request has to finish first
@@ -166,7 +166,13 @@ class VerifierSession:
     )
 
     def __init__(
-        self, opening: SessionOpen, output: Answer, *, arrival_index: int, now: float, shaping: Shaping | None = None
+        self,
+        opening: SessionOpen,
+        output: OutputProcessor,
+        *,
+        arrival_index: int,
+        now: float,
+        shaping: LogitsProcessor | None = None,
     ) -> None:
         self.ledger = SessionLedger(opening)
         self.output = output
@@ -204,7 +210,7 @@ class VerifierSession:
         num_known = sum(1 for _ in takewhile(lambda token: token < vocab_size, proposal.tokens[:max_drafts]))
         if not self.ledger.opening.sampling.rejects:
             drafts = proposal.tokens[:num_known]
-            num_allowed = num_known if self.shaping is None else self.shaping.fitting(drafts)
+            num_allowed = num_known if self.shaping is None else self.shaping.num_valid_tokens(drafts)
             return tuple(Draft(token) for token in drafts[:num_allowed])
         pairs = zip(proposal.tokens, proposal.distributions, strict=bool(proposal.distributions))
         return tuple(Draft(token, q) for token, q in pairs)[: min(num_known + 1, max_drafts)]
@@ -263,7 +269,7 @@ class VerifierSession:
         Raises the slice's error if that leaves nothing to commit.
         """
         agreement = agree([draft.token for draft in pending.drafts[:num_drafts]], result.samples)
-        candidates = agreement.tokens[:-1] if agreement.tokens[-1] == NOTHING else agreement.tokens
+        candidates = agreement.tokens[:-1] if agreement.tokens[-1] == NO_TOKEN else agreement.tokens
         if not candidates:
             if result.error is not None:
                 raise result.error
@@ -439,7 +445,7 @@ class SessionTable:
             eos=self._info.eos_token_ids,
             detokenizer=self._detokenizer,
         )
-        shaping = shaping_of(
+        shaping = make_logits_processor(
             opening.sampling,
             opening.tokens,
             prompt_len=opening.prompt_len,

@@ -30,9 +30,9 @@ from paceline.nouns.messages import (
     VerifyTask,
 )
 from paceline.rounds.cost import CostCurve
-from paceline.runtime.apart import panics_as_errors
-from paceline.sampling.shaping import GrammarState
-from paceline.text.answer import Detokenizer
+from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.sampling.logits_processors import GrammarState
+from paceline.text.output_processor import Detokenizer
 from paceline.verifier.feeds import FeatureFeeds
 from paceline.verifier.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
 from paceline.verifier.sessions import (

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
-from paceline.runtime.config import VerifierConfig
+from paceline.config.verifier import VerifierConfig
 
 from bench.replay import plans
 from bench.usage import Spent, Usage, usage

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from paceline.cache.blocks import Record
 from paceline.cache.folder import ABOUT_FILE, SUFFIX, Folder, Frame
 from paceline.cache.pool import PAGE_BYTES
-from paceline.cache.store import Place
+from paceline.cache.store import RecordLocation
 
 BUDGET = 32 * 8 * PAGE_BYTES  # so a segment has eight pages
 RECORD = b"r" * 100
@@ -61,7 +61,7 @@ def look(folder: Folder) -> None:
 
 
 def read(folder: Folder, number: int) -> bytes | None:
-    place = Place.unpack(folder.places.get(key(number), b""))
+    place = RecordLocation.unpack(folder.places.get(key(number), b""))
     found = None if place is None else folder.read(key(number), place)
     return None if found is None else bytes(found)
 
@@ -89,7 +89,7 @@ def test_a_torn_tail_costs_the_records_it_tears_and_no_other(data: st.DataObject
                 cut = data.draw(st.integers(0, segments[-1].stat().st_size), "cut")
                 os.truncate(segments[-1], cut)
                 for known in list(expected):
-                    place = Place.unpack(folder.places[key(known)])
+                    place = RecordLocation.unpack(folder.places[key(known)])
                     if place and place.segment == int(segments[-1].stem) and place.offset + place.length > cut:
                         del expected[known]
         folder = opened(path)
@@ -160,7 +160,7 @@ def test_records_expire_used_or_not_and_their_bytes_go(tmp_path: Path) -> None:
 def test_what_was_dropped_stays_away_and_can_be_kept_again(tmp_path: Path) -> None:
     folder = opened(tmp_path)
     folder.append(key(1), (b"damaged",))
-    place = Place.unpack(folder.places[key(1)])
+    place = RecordLocation.unpack(folder.places[key(1)])
     assert place is not None
     folder.drop(key(1), place)
     assert read(folder, 1) is None

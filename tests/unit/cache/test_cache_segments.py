@@ -9,15 +9,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from paceline.cache.blocks import Damaged, key_of, seal, unseal
+from paceline.cache.blocks import CorruptRecordError, make_key, seal, unseal
 from paceline.cache.folder import ABOUT_FILE, SUFFIX, Folder
 from paceline.cache.segments import LOOK_S, REST_S, Segments
-from paceline.cache.store import Index, Place, Store
+from paceline.cache.store import Index, RecordLocation, Store
 
 from tests.waiting import PATIENCE_S, bounded, until
 
 BUDGET = 1 << 20
-KEYS = [key_of(bytes([number]) * 32, b"layout") for number in range(5)]
+KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(5)]
 PAYLOADS = [b"state of " + key for key in KEYS]
 RECORDS = [seal(key, [payload]) for key, payload in zip(KEYS, PAYLOADS, strict=True)]
 
@@ -36,12 +36,12 @@ class KnownIndex:
     """An index in this process."""
 
     def __init__(self) -> None:
-        self.places: dict[bytes, Place] = {}
+        self.places: dict[bytes, RecordLocation] = {}
 
-    async def find(self, keys: Sequence[bytes]) -> list[Place | None]:
+    async def find(self, keys: Sequence[bytes]) -> list[RecordLocation | None]:
         return [self.places.get(key) for key in keys]
 
-    async def note(self, places: dict[bytes, Place]) -> None:
+    async def note(self, places: dict[bytes, RecordLocation]) -> None:
         self.places |= places
 
     async def forget(self, keys: Sequence[bytes]) -> None:
@@ -73,7 +73,7 @@ async def test_what_is_kept_is_there_after_a_restart_in_whichever_folder(tmp_pat
     before = store(*paths)
     for key, record in zip(KEYS[:4], RECORDS, strict=False):
         assert await before.keep(key, record, None)
-    assert await before.leading(KEYS) == 4
+    assert await before.match_prefix(KEYS) == 4
     assert await held(before) == [*PAYLOADS[:4], None]
     assert (before.counts.kept, before.counts.hits, before.counts.misses) == (4, 4, 1)
     await before.close()
@@ -81,7 +81,7 @@ async def test_what_is_kept_is_there_after_a_restart_in_whichever_folder(tmp_pat
 
     after = store(*paths)
     await after.look()
-    assert await after.leading(KEYS) == 4
+    assert await after.match_prefix(KEYS) == 4
     assert await held(after) == [*PAYLOADS[:4], None]
     await after.close()
 
@@ -92,12 +92,12 @@ async def test_processes_find_each_others_records_at_once_by_an_index(tmp_path: 
     await other.look()
     await one.keep(KEYS[0], RECORDS[0], None)
     await other.keep(KEYS[1], RECORDS[1], KEYS[0])
-    assert [await one.leading(KEYS), await other.leading(KEYS)] == [2, 2]
+    assert [await one.match_prefix(KEYS), await other.match_prefix(KEYS)] == [2, 2]
     assert await held(one) == await held(other) == [*PAYLOADS[:2], None, None, None]
 
-    index.places[KEYS[2]] = Place(index.places[KEYS[0]].folder, 7, 64, 100)  # a hint that is wrong
-    index.places[KEYS[3]] = elsewhere = Place(1, 7, 64, 100)  # another machine's folder
-    assert await one.leading(KEYS) == 3
+    index.places[KEYS[2]] = RecordLocation(index.places[KEYS[0]].folder, 7, 64, 100)  # a hint that is wrong
+    index.places[KEYS[3]] = elsewhere = RecordLocation(1, 7, 64, 100)  # another machine's folder
+    assert await one.match_prefix(KEYS) == 3
     assert (await held(one))[2:] == [None, None, None]
     assert index.places.keys() == {*KEYS[:2], KEYS[3]}
     assert index.places[KEYS[3]] == elsewhere
@@ -119,7 +119,7 @@ async def test_without_an_index_others_records_are_found_before_long(tmp_path: P
 
     async def found() -> bool:
         clock.now += LOOK_S
-        return await other.leading(KEYS) == 1
+        return await other.match_prefix(KEYS) == 1
 
     await until(found, "the other's record")
     for tier in (one, other):
@@ -130,10 +130,10 @@ async def test_a_damaged_record_is_told_by_its_reader_and_dropped(tmp_path: Path
     tier = store(tmp_path)
     await tier.keep(KEYS[0], RECORDS[0], None)
     damage(tmp_path)
-    with pytest.raises(Damaged):
+    with pytest.raises(CorruptRecordError):
         await held(tier)
     await tier.drop(KEYS[:1])
-    assert await tier.leading(KEYS) == 0
+    assert await tier.match_prefix(KEYS) == 0
     assert await tier.keep(KEYS[0], RECORDS[0], None)
     assert (await held(tier))[0] == PAYLOADS[0]
     await tier.close()

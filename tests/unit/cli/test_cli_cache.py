@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 from click.testing import CliRunner, Result
-from paceline.cache.blocks import key_of, seal
+from paceline.cache.blocks import make_key, seal
 from paceline.cache.folder import SUFFIX, Folder
 from paceline.cli.main import paceline
 from paceline.v1 import verifier_pb2 as pb
@@ -18,7 +18,7 @@ from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierS
 
 from tests.unit.cli.cli_scripted import Scripted
 
-KEYS = [key_of(bytes([number]) * 32, b"layout") for number in range(40)]
+KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(40)]
 BUDGET = 1 << 20
 
 
@@ -119,7 +119,7 @@ def test_wrong_input_is_named(folder: Path, arguments: list[str], told: str) -> 
 
 
 def test_a_plan_follows_from_the_model(tmp_path: Path) -> None:
-    """38 TB on 16 nodes, as DESIGN.md works it through."""
+    """38 TB on 16 nodes, as docs/design/caching.md works it through."""
     config = {"num_hidden_layers": 36, "hidden_size": 2560, "num_attention_heads": 32, "num_key_value_heads": 8}
     (tmp_path / "config.json").write_text(json.dumps({**config, "head_dim": 128}))
     wanted = ["--tokens", 257_700_000, "--nodes", 16]

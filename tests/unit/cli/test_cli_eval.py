@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from paceline.cli.evaluation.report import PLAIN, Evaluation, Prompt
 from paceline.cli.main import paceline
 from paceline.cli.prompts import ConversationResult, PromptOptions
-from paceline.rounds.figures import RoundSeen
+from paceline.rounds.figures import ObservedRound
 from paceline.v1 import generation_pb2
 from paceline_client import Model
 
@@ -159,7 +159,7 @@ def test_a_folder_without_prompts_is_named(server: Scripted, tmp_path: Path) -> 
 MODEL = Model("m", "f", "c", 2048, ("d",), 1, 1, cost_curve=((1, 0.01), (2, 0.011), (5, 0.014), (9, 0.018)))
 
 
-def answered(*rounds: RoundSeen, draft_s: float = 0.0, verify_s: float = 0.01) -> ConversationResult:
+def answered(*rounds: ObservedRound, draft_s: float = 0.0, verify_s: float = 0.01) -> ConversationResult:
     count = sum(each.committed for each in rounds)
     seconds = len(rounds) * (draft_s + verify_s)
     return ConversationResult(tuple(range(count)), rounds, seconds, draft_s * len(rounds), verify_s * len(rounds))
@@ -168,8 +168,8 @@ def answered(*rounds: RoundSeen, draft_s: float = 0.0, verify_s: float = 0.01) -
 def evaluation(options: PromptOptions | None = None, concurrency: int = 1) -> Evaluation:
     out = Evaluation(speculation="4", concurrency=concurrency, options=options or PromptOptions())
     out.begin(MODEL, ("d",))
-    one = RoundSeen(0, 0, 0, 1)
-    drafted = RoundSeen(4, 4, 1, 2, "d")
+    one = ObservedRound(0, 0, 0, 1)
+    drafted = ObservedRound(4, 4, 1, 2, "d")
     out.prompts = [
         Prompt(
             "a", ("x",), {PLAIN: answered(*[one] * 8), "d": answered(*[drafted] * 4, draft_s=0.002, verify_s=0.014)}
@@ -204,7 +204,7 @@ def test_only_prompts_that_all_ways_answered_count() -> None:
     out = evaluation()
     assert len(out.complete) == 1
     assert out.differing() == 0
-    out.complete[0].results["d"] = answered(RoundSeen(0, 0, 0, 1))
+    out.complete[0].results["d"] = answered(ObservedRound(0, 0, 0, 1))
     assert out.differing() == 1
     assert "1 of 1 completions differ" in out.text(markdown=True)
 

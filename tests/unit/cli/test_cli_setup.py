@@ -89,7 +89,7 @@ def test_strangers_are_kept_out_before_a_model_is_fetched(tmp_path: Path, host: 
     [
         ("router.http_port=-1", "router.http_port: expected 0 or more, got -1"),
         ("router.http_port=many", "router.http_port: expected a whole number, got 'many'"),
-        ("router.leave_s=soon", "router.leave_s: expected a number, got 'soon'"),
+        ("router.drain_timeout_s=soon", "router.drain_timeout_s: expected a number, got 'soon'"),
         ("router.cohorts=3", "router.cohorts: expected 2 at most, got 3"),
         ("verifier.share_prefixes=[]", "verifier.share_prefixes: expected true or false, got []"),
         ("verifier.engine.dtype=int8", "verifier.engine.dtype: expected float32 or bfloat16 or float16, got 'int8'"),
@@ -123,4 +123,4 @@ def test_files_and_input_that_are_no_utf8(tmp_path: Path) -> None:
             assert f"{what}: expected text in UTF-8, got 'byte 0xef at position 2'" in result.stderr
         result = CliRunner().invoke(paceline, ["generate", *at, "na\udcefve"])  # as Python reads such an argument
     assert result.exit_code == 2
-    assert "prompt: expected text that UTF-8 can hold, got '\\udcef'" in result.stderr or "content" in result.stderr
+    assert "prompt: expected valid UTF-8 text, got '\\udcef'" in result.stderr or "content" in result.stderr

@@ -6,11 +6,12 @@ import json
 from pathlib import Path
 
 import pytest
+from paceline.config.draft import DraftConfig, HiddenDrafterConfig
+from paceline.config.verifier import VerifierConfig
 from paceline.draft.assembly import assemble
 from paceline.drafters.selection import auto_model, drafter_names
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import DraftConfig, HiddenDrafterConfig, VerifierConfig
 from paceline.verifier.assembly import load
 
 

@@ -13,12 +13,13 @@ import grpc
 import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from paceline.config.draft import DraftConfig
+from paceline.config.loading import parse
 from paceline.draft.__main__ import main
 from paceline.draft.assembly import assemble, describe
 from paceline.nouns import wire
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import PROTOCOL_VERSION
-from paceline.runtime.config import DraftConfig, parse
 from paceline.runtime.process import parse_ready
 from paceline.sampling.sampler import SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
@@ -110,8 +111,8 @@ def test_a_worker_serves_until_it_is_signalled(number: signal.Signals) -> None:
 
 @pytest.mark.parametrize("end", ["its last session has gone", "its grace is over", "a second signal comes"])
 def test_a_worker_that_has_sessions_stops_when(end: str) -> None:
-    leave_s = 0.5 if end == "its grace is over" else FOREVER_S
-    child, ready = start("draft", "drafters=[ngram]", f"leave_s={leave_s}")
+    drain_timeout_s = 0.5 if end == "its grace is over" else FOREVER_S
+    child, ready = start("draft", "drafters=[ngram]", f"drain_timeout_s={drain_timeout_s}")
 
     async def stop() -> None:
         async with grpc.aio.insecure_channel(ready.address) as channel:
@@ -134,7 +135,7 @@ def test_a_worker_that_has_sessions_stops_when(end: str) -> None:
                 child.send_signal(signal.SIGTERM)
 
     asyncio.run(stop())
-    assert "leaving; sessions left: 1" in ended(child)
+    assert "draining; sessions left: 1" in ended(child)
 
 
 def test_an_admin_port_is_announced_and_answers() -> None:

@@ -115,7 +115,7 @@ async def test_a_drained_worker_says_so_takes_no_session_and_goes_on_with_those_
         assert (await drain.read()).sessions == 1
         for stream in (earlier, cluster.rounds()):
             assert (await bounded(stream.read())).leaving
-        with pytest.raises(grpc.aio.AioRpcError, match="draft worker is leaving") as refused:
+        with pytest.raises(grpc.aio.AioRpcError, match="draft worker is draining") as refused:
             await cluster.open(opening("late", PROMPT))
         assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         await earlier.write(batch(task(PROMPT, session_id="s")))

@@ -8,16 +8,16 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from paceline.cache.continuations import Continuation, Whose, contexts_of
-from paceline.cache.redis import store
+from paceline.cache.continuations import Continuation, ContinuationScope, make_context_digests
 from paceline.draft.sharing import MAX_QUEUED_JOBS, MAX_SHARED_TOKENS, RedisHistory
+from paceline.redis_client import keyspace
 
 from tests.redis_servers import reaching, serving
 from tests.waiting import FOREVER_S, PATIENCE_S, until
 
 PROMPT = range(1, 101)
-ANSWER = Continuation(contexts_of(PROMPT), array("I", [98, 99, 100, *range(200, 260)]), 3)
-ANN = Whose("ann", "of the target's tokenizer")
+ANSWER = Continuation(make_context_digests(PROMPT), array("I", [98, 99, 100, *range(200, 260)]), 3)
+ANN = ContinuationScope("ann", "of the target's tokenizer")
 
 
 @asynccontextmanager
@@ -33,7 +33,7 @@ async def sharing(url: str) -> AsyncIterator[RedisHistory]:
             await working
 
 
-async def fetched(shared: RedisHistory, owner: Whose, contexts: tuple[bytes, ...]) -> list[Continuation]:
+async def fetched(shared: RedisHistory, owner: ContinuationScope, contexts: tuple[bytes, ...]) -> list[Continuation]:
     """What others know."""
     before, found = shared.counts.found + shared.counts.missed, list[Continuation]()
     shared.fetch(owner, contexts, found.append)
@@ -47,19 +47,19 @@ async def test_a_completion_is_found_by_prompt_or_prefix_within_its_tenant() -> 
         one.publish(ANN, ANSWER)
         await until(lambda: one.counts.published)
         assert await fetched(other, ANN, ANSWER.contexts) == [ANSWER]
-        assert await fetched(other, ANN, contexts_of([*PROMPT[:80], 7, 8, 9])) == [ANSWER]
-        assert await fetched(other, ANN, contexts_of(range(2, 50))) == []
-        for stranger in (Whose("bob", ANN.tokenizer), Whose("ann", "another")):
+        assert await fetched(other, ANN, make_context_digests([*PROMPT[:80], 7, 8, 9])) == [ANSWER]
+        assert await fetched(other, ANN, make_context_digests(range(2, 50))) == []
+        for stranger in (ContinuationScope("bob", ANN.tokenizer), ContinuationScope("ann", "another")):
             assert await fetched(other, stranger, ANSWER.contexts) == []
 
 
 @pytest.mark.e2e
 async def test_a_corrupt_record_is_a_miss() -> None:
     async with serving() as server, sharing(server.url) as shared, reaching(server.url) as shards:
-        first, *others = map(ANN.key_of, ANSWER.contexts)
+        first, *others = map(ANN.make_key, ANSWER.contexts)
         shared.publish(ANN, ANSWER)
         await until(lambda: shared.counts.published)
-        answers = store.RedisNotes(shards, store.ANSWER)
+        answers = keyspace.SmallValueStore(shards, keyspace.CONTINUATION_PREFIX)
         (whole,) = await answers.find([first])
         assert whole is not None
         assert await answers.keep({first: (bytes(whole[:-1]) + b"?",)})

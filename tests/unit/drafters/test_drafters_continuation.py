@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from paceline.cache.continuations import Continuation, Whose, contexts_of
+from paceline.cache.continuations import Continuation, ContinuationScope, make_context_digests
 from paceline.drafters.completion_index import CompletionIndex
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import DraftRequest, DraftSession
@@ -136,13 +136,15 @@ class Neighbours:
         self.sought = 0
         self._known: dict[bytes, Continuation] = {}
 
-    def publish(self, owner: Whose, answer: Continuation) -> None:
+    def publish(self, owner: ContinuationScope, answer: Continuation) -> None:
         self.told.append(answer)
-        self._known.update({owner.key_of(context): answer for context in answer.contexts})
+        self._known.update({owner.make_key(context): answer for context in answer.contexts})
 
-    def fetch(self, owner: Whose, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]) -> None:
+    def fetch(
+        self, owner: ContinuationScope, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]
+    ) -> None:
         self.sought += 1
-        for key in map(owner.key_of, contexts):
+        for key in map(owner.make_key, contexts):
             if key in self._known:
                 on_found(self._known[key])
                 return
@@ -190,7 +192,7 @@ def damaged(record: bytes) -> list[bytes]:
 
 def test_records_are_read_as_they_were_written_or_not_at_all() -> None:
     for largest in (60_000, 150_000):
-        answer = Continuation(contexts_of(range(1, 100)), array("I", [1, 2, 3, largest]), 2, b"n" * 12)
+        answer = Continuation(make_context_digests(range(1, 100)), array("I", [1, 2, 3, largest]), 2, b"n" * 12)
         record = answer.pack()
         assert Continuation.unpack(record) == answer
         assert [Continuation.unpack(each) for each in damaged(record)] == [None] * 6
@@ -199,10 +201,14 @@ def test_records_are_read_as_they_were_written_or_not_at_all() -> None:
 def test_prompts_that_begin_alike_share_contexts() -> None:
     prompt = text(1000, 1)
     changed = [*prompt[:500], 1, *prompt[501:]]
-    contexts, others = contexts_of(prompt), contexts_of(changed)
+    contexts, others = make_context_digests(prompt), make_context_digests(changed)
     assert [each == other for each, other in zip(contexts, others, strict=True)] == [False, False, False]
     changed = [*prompt[:600], 1, *prompt[601:]]
-    assert [each in contexts_of(changed) for each in contexts] == [False, False, True]  # 1000, 768 and 512 tokens
+    assert [each in make_context_digests(changed) for each in contexts] == [
+        False,
+        False,
+        True,
+    ]  # 1000, 768 and 512 tokens
 
 
 def test_the_ring_never_finds_what_it_no_longer_holds() -> None:

@@ -16,7 +16,7 @@ from paceline.drafters.hidden.eagle.config import EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.eagle.products import put_on_kernels
 from paceline.drafters.hidden.loading import read_projector
-from paceline.drafters.interface import Ask, DraftSession, FeatureDrafter, Features
+from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.shaping import DraftShaping
 from paceline.engine.projection import Projection
 from paceline.nouns.messages import SessionOpen
@@ -122,11 +122,11 @@ def test_after_any_acceptance_drafts_are_those_of_computing_all_anew(config: Eag
         drafter.feed([features(at, base_len - 1)])  # of tokens, some of which are not known yet
         at = base_len - 1
         opened.tokens.extend(TOKENS[len(opened.tokens) : base_len])
-        [proposal] = drafter.propose([Ask("a", base_len, 32)])
+        [proposal] = drafter.propose([DraftRequest("a", base_len, 32)])
         assert proposal.tokens == greedy(network, base_len, K)
         assert (proposal.drafter, proposal.proposer_model_id) == ("eagle3", "tiny-eagle3")
         seen.add(proposal.tokens)
-    assert drafter.propose([Ask("a", 45, 32)])[0].tokens == proposal.tokens  # asked again
+    assert drafter.propose([DraftRequest("a", 45, 32)])[0].tokens == proposal.tokens  # asked again
     assert len(seen) > 3
 
 
@@ -147,7 +147,7 @@ def test_nothing_is_computed_twice() -> None:
         at = base_len - 1
         fed = network.counted
         opened.tokens.extend(TOKENS[len(opened.tokens) : base_len])
-        drafter.propose([Ask("a", base_len, 3)])
+        drafter.propose([DraftRequest("a", base_len, 3)])
         counts.append((fed, network.counted))
     # By an ask, all rows but its own last are there. A prompt's tokens are known, so its rows need not wait for it;
     # of what a round committed, one row is computed as drafting's first step, and the others' tokens come with the ask.
@@ -161,7 +161,7 @@ def test_sessions_are_drafted_for_together_as_alone() -> None:
     for name in lengths:
         drafter.open(session(name))
     drafter.feed([features(0, length - 1, name) for name, (length, _) in lengths.items()])
-    proposals = drafter.propose([Ask(name, length, count) for name, (length, count) in lengths.items()])
+    proposals = drafter.propose([DraftRequest(name, length, count) for name, (length, count) in lengths.items()])
     for proposal, (length, count) in zip(proposals, lengths.values(), strict=True):
         assert proposal.tokens == greedy(network, length, count)
 
@@ -169,11 +169,11 @@ def test_sessions_are_drafted_for_together_as_alone() -> None:
 def test_without_features_there_are_no_drafts() -> None:
     drafter = drafter_of(small_eagle())
     drafter.open(session())
-    assert drafter.propose([Ask("a", 1, 4)])[0].tokens == ()  # complete, but there is no row to begin with
+    assert drafter.propose([DraftRequest("a", 1, 4)])[0].tokens == ()  # complete, but there is no row to begin with
     drafter.feed([features(0, 20)])
-    assert drafter.propose([Ask("a", 30, 4)])[0].tokens == ()
+    assert drafter.propose([DraftRequest("a", 30, 4)])[0].tokens == ()
     drafter.feed([features(20, 29)])
-    assert drafter.propose([Ask("a", 30, 4)])[0].tokens
+    assert drafter.propose([DraftRequest("a", 30, 4)])[0].tokens
 
 
 def test_temperature_draws_with_the_noise_of_the_target_over_its_token_ids() -> None:
@@ -186,7 +186,7 @@ def test_temperature_draws_with_the_noise_of_the_target_over_its_token_ids() -> 
         opened.choice = choice
         drafter.open(opened)
         drafter.feed([features(0, 29)])
-        [proposal] = drafter.propose([Ask("a", 30, 3)])
+        [proposal] = drafter.propose([DraftRequest("a", 30, 3)])
         for step, token in enumerate(proposal.tokens):
             logits = anew(network, 30, proposal.tokens[:step])
             assert token == int(sample(logits[None], [Row(sampling, 20 + step, choice)])[0])
@@ -201,7 +201,7 @@ def test_in_rejection_mode_each_draft_comes_with_what_it_was_drawn_from() -> Non
     mode = VerificationMode.REJECTION
     drafter.open(session(sampling=SamplingParams(temperature=1.0, max_tokens=64, seed=7, verification_mode=mode)))
     drafter.feed([features(0, 29)])
-    [proposal] = drafter.propose([Ask("a", 30, K)])
+    [proposal] = drafter.propose([DraftRequest("a", 30, K)])
     assert len(proposal.distributions) == len(proposal.tokens) == K
     for step, (token, sent) in enumerate(zip(proposal.tokens, proposal.distributions, strict=True)):
         assert token in sent.ids
@@ -221,7 +221,9 @@ def test_on_the_engines_products_it_drafts_alike() -> None:
         for name in "ab":
             drafter.open(session(name))
         drafter.feed([features(0, 40), features(0, 20, "b")])
-        proposals.append([each.tokens for each in drafter.propose([Ask("a", 41, 2), Ask("b", 21, K)])])
+        proposals.append(
+            [each.tokens for each in drafter.propose([DraftRequest("a", 41, 2), DraftRequest("b", 21, K)])]
+        )
     assert proposals[0] == proposals[1]
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 import torch
-from paceline.draft.worker import DrafterBatch, run
+from paceline.draft.lanes import DrafterBatch, run_batch
 from paceline.drafters.hidden.attention import ContextCache
 from paceline.drafters.hidden.backend import BlockAsk, DrafterBackend, Drafting, Piece
 from paceline.drafters.hidden.config import HiddenConfig
@@ -16,7 +16,7 @@ from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.speaking import Run, Speaker
 from paceline.drafters.hidden.torch_backend import TorchBackend
-from paceline.drafters.interface import Ask, DraftSession, FeatureDrafter, Features
+from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.shaping import DraftShaping
 from paceline.nouns.messages import Proposal, SessionOpen
 from paceline.nouns.params import SamplingParams, VerificationMode
@@ -134,7 +134,7 @@ def test_greedy_drafts_are_the_networks(config: HiddenConfig) -> None:
         cache = ContextCache()
         cache.append(*network.context(STATES[:at].float(), torch.arange(at)))
         tokens, estimates = network.greedy(network.block(anchors, torch.tensor([at]), [cache]), anchors)
-        [proposal] = drafter.propose([Ask("a", base_len, 32)])
+        [proposal] = drafter.propose([DraftRequest("a", base_len, 32)])
         drafts = tokens[0].tolist()
         if EOS in drafts:
             drafts = drafts[: drafts.index(EOS) + 1]
@@ -153,7 +153,7 @@ def test_both_backends_draft_alike_and_no_more_than_asked() -> None:
         for name in "ab":
             drafter.open(session(name))
         drafter.feed([features(0, 40), features(0, 20, "b"), features(20, 30, "b"), features(40, 60)])
-        proposals.append(drafter.propose([Ask("a", 61, 2), Ask("b", 31, 1)]))
+        proposals.append(drafter.propose([DraftRequest("a", 61, 2), DraftRequest("b", 31, 1)]))
     for found in proposals:
         assert [len(each.tokens) for each in found] == [2, 1]
         assert [each.tokens for each in found] == [each.tokens for each in proposals[0]]
@@ -164,12 +164,12 @@ def test_an_ask_whose_context_is_not_its_own_is_answered_empty() -> None:
     drafter = drafter_of(TorchBackend(network, 512), network)
     drafter.open(session())
     drafter.feed([features(0, 20)])
-    assert drafter.propose([Ask("a", 30, 4)])[0].tokens == ()  # features are late
+    assert drafter.propose([DraftRequest("a", 30, 4)])[0].tokens == ()  # features are late
     drafter.feed([features(25, 29)])  # … and some were lost
     assert drafter.length("a") == 20
     drafter.feed([features(20, 29), features(0, 20, "unknown")])
-    assert drafter.propose([Ask("a", 30, 4)])[0].tokens
-    assert drafter.propose([Ask("a", 29, 4)])[0].tokens == ()  # somebody asks about the past
+    assert drafter.propose([DraftRequest("a", 30, 4)])[0].tokens
+    assert drafter.propose([DraftRequest("a", 29, 4)])[0].tokens == ()  # somebody asks about the past
     drafter.open(session())  # a new lease, of perhaps another text
     assert drafter.length("a") == 0
 
@@ -184,7 +184,7 @@ def test_temperature_draws_with_the_noise_of_the_target_over_its_token_ids() -> 
         opened.choice = choice
         drafter.open(opened)
         drafter.feed([features(0, 29)])
-        [proposal] = drafter.propose([Ask("a", 30, 2)])
+        [proposal] = drafter.propose([DraftRequest("a", 30, 2)])
         first = _full(network, 30, ())
         assert proposal.tokens[0] == int(sample(first[None], [Row(sampling, 20, choice)])[0])
         second = _full(network, 30, proposal.tokens[:1])
@@ -212,7 +212,7 @@ def test_options_shape_drafts() -> None:
     drafter = drafter_of(TorchBackend(network, 512), network)
     drafter.open(session(sampling=SamplingParams(temperature=0.0, max_tokens=64, logit_bias=((likeliest, -100.0),))))
     drafter.feed([features(0, 29)])
-    [proposal] = drafter.propose([Ask("a", 30, 4)])
+    [proposal] = drafter.propose([DraftRequest("a", 30, 4)])
     left = _full(network, 30, ())
     left[likeliest] -= 100
     assert proposal.tokens[0] == int(left.argmax())
@@ -231,7 +231,7 @@ def test_drafting_stops_after_an_end_but_not_in_rejection_mode() -> None:
         drafter = drafter_of(TorchBackend(network, 512), network)
         drafter.open(session(sampling=sampling))
         drafter.feed([features(0, 29)])
-        [proposal] = drafter.propose([Ask("a", 30, K)])
+        [proposal] = drafter.propose([DraftRequest("a", 30, K)])
         assert proposal.tokens[0] == first
         lengths.append(len(proposal.tokens))
     assert lengths == [1, K]
@@ -243,7 +243,7 @@ def test_in_rejection_mode_each_draft_comes_with_what_it_was_drawn_from() -> Non
     drafter = drafter_of(TorchBackend(network, 512), network)
     drafter.open(session(sampling=sampling))
     drafter.feed([features(0, 29)])
-    [proposal] = drafter.propose([Ask("a", 30, K)])
+    [proposal] = drafter.propose([DraftRequest("a", 30, K)])
     assert len(proposal.distributions) == len(proposal.tokens) == K
     for step, (token, sent) in enumerate(zip(proposal.tokens, proposal.distributions, strict=True)):
         assert token in sent.ids
@@ -259,22 +259,22 @@ def test_contexts_that_have_no_room_are_forgotten_and_said_so() -> None:
     for name in "abc":
         drafter.open(session(name))
     drafter.feed([features(0, 29, "a"), features(0, 29, "b")])
-    assert drafter.propose([Ask("a", 30, 1)])[0].tokens
+    assert drafter.propose([DraftRequest("a", 30, 1)])[0].tokens
     drafter.feed([features(0, 29, "c")])  # b was asked about longest ago
-    assert drafter.forgotten() == {"b"}
-    assert not drafter.forgotten()
-    assert [each.tokens != () for each in drafter.propose([Ask("a", 30, 1), Ask("b", 30, 1), Ask("c", 30, 1)])] == [
+    assert drafter.take_evicted() == {"b"}
+    assert not drafter.take_evicted()
+    assert [each.tokens != () for each in drafter.propose([DraftRequest(name, 30, 1) for name in "abc"])] == [
         True, False, True,
     ]  # fmt: skip
     drafter.feed([features(0, 29, "b")])
-    assert drafter.forgotten() == {"a"}
+    assert drafter.take_evicted() == {"a"}
     drafter.close("b")
     drafter.open(session("d", prompt_len=1, tokens=TOKENS * 3))
     drafter.feed([features(0, 90, "d")])  # as many as there is room for, at the cost of all others
-    assert drafter.forgotten() == {"c"}
+    assert drafter.take_evicted() == {"c"}
     drafter.feed([features(90, 180, "d", states=STATES.repeat(2, 1))])  # nobody has room for so many
     assert drafter.length("d") == 0
-    assert drafter.forgotten() == {"d"}
+    assert drafter.take_evicted() == {"d"}
 
 
 def test_no_time_no_drafts() -> None:
@@ -284,8 +284,8 @@ def test_no_time_no_drafts() -> None:
     drafter = ContextDrafter(served, DraftShaping(vocab_size=VOCAB, eos=(EOS,)), clock=lambda: float(next(times)))
     drafter.open(session())  # a pass takes a second by this clock
     drafter.feed([features(0, 29)])
-    assert drafter.propose([Ask("a", 30, 4, budget_s=0.01)])[0].tokens == ()
-    assert drafter.propose([Ask("a", 30, 4, budget_s=30.0)])[0].tokens
+    assert drafter.propose([DraftRequest("a", 30, 4, budget_s=0.01)])[0].tokens == ()
+    assert drafter.propose([DraftRequest("a", 30, 4, budget_s=30.0)])[0].tokens
 
 
 @pytest.mark.parametrize("broken", ["a session", "the drafter"])
@@ -293,7 +293,7 @@ def test_a_session_that_breaks_a_pass_costs_the_others_no_draft(broken: str, mon
     network = small_drafter().requires_grad_(False)
     backend = TorchBackend(network, 512)
     drafter, names = drafter_of(backend, network), ("a", "b", "bad", "c")
-    asks = tuple(Ask(name, 30, 4) for name in names)
+    asks = tuple(DraftRequest(name, 30, 4) for name in names)
     for name in names:
         drafter.open(session(name=name))
         drafter.feed([features(0, 29, name)])
@@ -308,9 +308,9 @@ def test_a_session_that_breaks_a_pass_costs_the_others_no_draft(broken: str, mon
     batch = DrafterBatch(drafter, (), (), (), asks, (), (), drafter)
     if broken == "the drafter":
         with pytest.raises(IndexError):
-            run(batch, lambda: 0.0)
+            run_batch(batch, lambda: 0.0)
         return
-    outcome = run(batch, lambda: 0.0)
+    outcome = run_batch(batch, lambda: 0.0)
     assert outcome.proposals == (*whole[:2], Proposal((), drafter.name, drafter.model_id), whole[3])
     assert outcome.failed.keys() == {"bad"}
 

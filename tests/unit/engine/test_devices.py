@@ -11,16 +11,16 @@ import torch
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.torch_backend import TorchBackend
-from paceline.drafters.interface import Ask, Features
+from paceline.drafters.interface import DraftRequest, Features
 from paceline.drafters.shaping import DraftShaping
 from paceline.engine import outcome
 from paceline.engine.interface import Slice, StepPlan
 from paceline.nouns.messages import Draft, Proposal, SparseDistribution
 from paceline.nouns.params import SamplingParams, VerificationMode
-from paceline.sampling.drawing import draw
-from paceline.sampling.sampler import Row, probabilities, sample, shaped
-from paceline.sampling.scoring import score
-from paceline.sampling.shaping import shaping_of
+from paceline.sampling.batch_sampler import draw
+from paceline.sampling.logits_processors import make_logits_processor
+from paceline.sampling.logprobs import compute_logprobs
+from paceline.sampling.sampler import Row, probabilities, processed_logits, sample
 from torch import Tensor
 
 from tests.elsewhere import CPU, ELSEWHERE, Elsewhere
@@ -67,7 +67,7 @@ class EvenTokens:
     def allowed(self, following: Sequence[int]) -> Tensor:
         return torch.arange(VOCAB) % 2 == 0
 
-    def fitting(self, drafts: Sequence[int]) -> int:
+    def num_valid_tokens(self, drafts: Sequence[int]) -> int:
         return len(drafts)
 
     def forced(self, following: Sequence[int]) -> tuple[int, ...]:
@@ -82,11 +82,13 @@ def _step() -> tuple[Tensor, list[Row]]:
     shaping = SamplingParams(
         seed=3, top_p=0.8, repetition_penalty=1.3, frequency_penalty=0.2, logit_bias=((5, 2.0),), bad_words=((7,),)
     )
-    shaped = shaping_of(shaping, [1, 2, 3], prompt_len=2, vocab_size=VOCAB, eos=(9,), grammar=EvenTokens())
-    assert shaped is not None
+    processed_logits = make_logits_processor(
+        shaping, [1, 2, 3], prompt_len=2, vocab_size=VOCAB, eos=(9,), grammar=EvenTokens()
+    )
+    assert processed_logits is not None
     sent = SparseDistribution((4, 900), (0.5, 0.5))
     rows = [Row(each, 5) for each in (GREEDY, OPEN, CUT)]
-    rows += [Row(shaping, 5, 0, shaped.row((4, 6)))]
+    rows += [Row(shaping, 5, 0, processed_logits.row((4, 6)))]
     rows += [Row(each, place, proposes=True) for place, each in enumerate((OPEN, CUT))]
     rows += [Row(each, place, draft=Draft(4, sent)) for each in (OPEN, CUT) for place in range(4)]
     rows += [Row(replace(each, relaxed_acceptance=1e-3), 5, draft=Draft(4)) for each in (GREEDY, OPEN, CUT)]
@@ -103,12 +105,12 @@ def _sampled(logits: Tensor, rows: list[Row]) -> object:
 
 
 def _distributions(logits: Tensor, rows: list[Row]) -> object:
-    left = [shaped(each, row) for each, row in zip(logits, rows, strict=True)]
+    left = [processed_logits(each, row) for each, row in zip(logits, rows, strict=True)]
     return [probabilities(each, row.params).tolist() for each, row in zip(left, rows, strict=True)]
 
 
 def _scored(logits: Tensor, rows: list[Row]) -> object:
-    return [score(each, 4, 20) for each in logits]
+    return [compute_logprobs(each, 4, 20) for each in logits]
 
 
 def _a_step(logits: Tensor, rows: list[Row]) -> object:
@@ -141,7 +143,7 @@ def _proposals(kind: str, device: torch.device) -> list[Proposal]:
     for start, end in ((0, 12), (12, 29)):
         data = torch.randn(end - start, HIDDEN, generator=torch.Generator().manual_seed(start)).view(torch.uint8)
         drafter.feed([Features(name, start, end - start, bytes(data.flatten().tolist()), "float32") for name in modes])
-        out += drafter.propose([Ask(name, end + 1, 4) for name in modes])
+        out += drafter.propose([DraftRequest(name, end + 1, 4) for name in modes])
     return out
 
 

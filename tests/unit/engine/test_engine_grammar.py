@@ -120,7 +120,7 @@ def test_masks_do_not_depend_on_what_was_looked_at_before(seed: int) -> None:
             following = [*answer[start : start + length], *rng.choices(range(600), k=rng.randrange(2))]
             expected = tokens_allowed(grammars.state(grammar, answer[:start]), following)
             assert tokens_allowed(walked, following) == expected
-            assert walked.fitting(following) in (length, len(following))
+            assert walked.num_valid_tokens(following) in (length, len(following))
         step = rng.randrange(1, 4)
         walked.commit(answer[start : start + step])
         start += step
@@ -170,14 +170,16 @@ def test_the_end_comes_where_the_answer_is_whole_and_nothing_after_it() -> None:
     assert tokens_allowed(state, b"a") == [ord("b"), IM_END]
     assert tokens_allowed(state, b"ab") == [IM_END]
     assert tokens_allowed(state, (*b"ab", IM_END)) is None
-    assert [state.fitting(drafts) for drafts in (b"", b"ab", b"abb", b"ba", (97, IM_END), (97, IM_END, 97))] == [
+    assert [
+        state.num_valid_tokens(drafts) for drafts in (b"", b"ab", b"abb", b"ba", (97, IM_END), (97, IM_END, 97))
+    ] == [
         *(0, 2, 2, 0),
         *(2, 2),
     ]
-    assert state.fitting((IM_END,)) == 0, "too early"
+    assert state.num_valid_tokens((IM_END,)) == 0, "too early"
     state.commit((97, IM_END))
     assert tokens_allowed(state, b"b") is None
-    assert state.fitting(b"b") == 0
+    assert state.num_valid_tokens(b"b") == 0
 
 
 def test_padding_beyond_the_tokenizer_is_never_allowed() -> None:

@@ -58,7 +58,7 @@ def test_expressions_too_dear_to_follow_end_their_own_answer(expression: str) ->
     other, state = merged_grammars().state(schema(PERSON)), merged_grammars().state(regex(expression))
     tokens = walked(state, most=200)
     assert "too many expressions constructed" in state.broken
-    assert state.fitting(tokens[:1]) == 0
+    assert state.num_valid_tokens(tokens[:1]) == 0
     assert json.loads(merged_tokenizer().decode(written(other, random.Random(1))[:-1]))
 
 
@@ -68,7 +68,7 @@ def test_rules_too_dear_end_their_own_answer_and_no_other(grammar: Grammar) -> N
     other, state = grammars.state(schema(PERSON)), grammars.state(grammar)
     tokens = walked(state, most=LIMITS.items)
     assert f"max is {LIMITS.items}" in state.broken
-    assert state.fitting(b"ab") == 0
+    assert state.num_valid_tokens(b"ab") == 0
     assert state.forced(()) == ()
     again = grammars.state(grammar, tokens[:-1])  # whoever takes the session over ends it there, too
     again.commit(tokens[-1:])
@@ -93,7 +93,7 @@ def test_a_limit_met_by_looking_ahead_is_met_once_and_ends_nothing() -> None:
     committed = 0
     while True:
         drafts = b"ab" * 8
-        for length in range(1, state.fitting(drafts) + 1):
+        for length in range(1, state.num_valid_tokens(drafts) + 1):
             state.allowed(drafts[:length])
         mask, expected = state.allowed(()), plain.allowed(())
         assert mask is not None

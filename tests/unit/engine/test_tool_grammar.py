@@ -34,7 +34,7 @@ def fits() -> Any:
 
     def fits(source: str, text: str) -> bool:
         tokens = [*text.encode(), IM_END]
-        return grammars.state(Grammar(GrammarKind.LARK, source)).fitting(tokens) == len(tokens)
+        return grammars.state(Grammar(GrammarKind.LARK, source)).num_valid_tokens(tokens) == len(tokens)
 
     return fits
 
@@ -43,7 +43,7 @@ def test_calls_fit_the_schemas_of_their_tools(fits: Any) -> None:
     source = call_grammar(SCHEMAS)
     assert [fits(source, text) for text in CALLS] == [True] * len(CALLS)
     assert not any(fits(source, text) for text in [*NO_CALLS, "[]", "", "hello"])
-    assert [fits(call_grammar(SCHEMAS, most=1), text) for text in CALLS] == [True, True, False]
+    assert [fits(call_grammar(SCHEMAS, max_calls=1), text) for text in CALLS] == [True, True, False]
 
 
 def test_text_may_come_instead_and_what_begins_like_a_call_is_one(fits: Any) -> None:

@@ -11,10 +11,11 @@ from typing import Any
 
 from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
+from paceline.config.common import Telemetry
+from paceline.config.router import AuditConfig
 from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.router import Router
-from paceline.runtime.config import AuditConfig, Telemetry
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline_client import AsyncClient
@@ -37,7 +38,7 @@ class Watched:
 async def watched(
     folder: Path, drafts: Sequence[ScriptedDraft] = (), telemetry: dict[str, Any] | None = None, **settings: Any
 ) -> AsyncIterator[Watched]:
-    audit = AuditConfig(folder=str(folder), on_trouble="block")
+    audit = AuditConfig(folder=str(folder), on_write_error="block")
     async with collecting() as collector:
         told = {"otlp_endpoint": collector.endpoint, "slow_s": FOREVER_S, **(telemetry or {})}
         tracing = setup(Telemetry.model_validate(told), "router", "i")

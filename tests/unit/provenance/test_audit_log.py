@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.audit.chain import ChainHead, files_of, verify
-from paceline.audit.writer import DAY_S, MAX_PENDING, AuditWriter, tidy
+from paceline.audit.chain import ChainHead, list_log_files, verify
+from paceline.audit.writer import DAY_S, MAX_PENDING, AuditWriter, clean_up
+from paceline.config.router import AuditConfig
 from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Unavailable
-from paceline.nouns.facts import AnswerFact
+from paceline.nouns.facts import RequestFact
 from paceline.nouns.messages import NO_TRACE
 from paceline.nouns.params import SamplingParams
 from paceline.router.auditing import Auditor
-from paceline.runtime.config import AuditConfig
 
 from tests.unit.telemetry.telemetry_kit import completed, fact
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
@@ -60,7 +60,7 @@ async def log(tmp_path: Path) -> Path:
     writer.append([{"n": n} for n in range(5)])
     await writer.close()
     assert findings(tmp_path) == []
-    (path,) = files_of(tmp_path).values()
+    (path,) = list_log_files(tmp_path).values()
     return path
 
 
@@ -86,7 +86,7 @@ def test_every_flipped_byte_is_found_at_its_record(log: Path) -> None:
         ),
         (
             lambda lines: [lines[0], ChainHead(lines[0][:32], 1).extended([{}] * 5)[0]],
-            "record 6 is not the one that was anchored: the chain was written anew",
+            "record 6 does not match its anchor: the chain was rewritten",
         ),
     ],
 )
@@ -101,7 +101,7 @@ def test_a_file_cannot_go_or_take_another_name_unnoticed(log: Path) -> None:
 
 
 def test_a_packed_file_is_verified_too(log: Path) -> None:
-    tidy(AuditConfig(folder=str(log.parent)), time.time())
+    clean_up(AuditConfig(folder=str(log.parent)), time.time())
     assert (log.exists(), findings(log.parent)) == (False, [])
     whole = (packed := log.with_suffix(".log.zst")).read_bytes()
     for damaged in (whole[:50], whole[:50] + bytes([whole[50] ^ 255]) + whole[51:]):
@@ -114,34 +114,34 @@ async def test_files_are_rotated_packed_and_removed_but_never_one_that_is_open(t
     for _ in range(4):
         writer.append([{"text": "x" * 1024}])
         assert await writer.written(writer.appended, PATIENCE_S)
-    await until(lambda: [path.suffix for path in files_of(tmp_path).values()] == [".zst"] * 3 + [".log"])
-    names = list(files_of(tmp_path))
+    await until(lambda: [path.suffix for path in list_log_files(tmp_path).values()] == [".zst"] * 3 + [".log"])
+    names = list(list_log_files(tmp_path))
     await asyncio.wrap_future(
-        writer._keeping.submit(tidy, config.model_copy(update={"retention_bytes": 1}), time.time())
+        writer._maintenance_thread.submit(clean_up, config.model_copy(update={"retention_bytes": 1}), time.time())
     )
-    assert list(files_of(tmp_path)) == names[2:]
-    tidy(config, time.time() + 191 * DAY_S)
+    assert list(list_log_files(tmp_path)) == names[2:]
+    clean_up(config, time.time() + 191 * DAY_S)
     await writer.close()
-    assert (list(files_of(tmp_path)), findings(tmp_path)) == (names[3:], [])
+    assert (list(list_log_files(tmp_path)), findings(tmp_path)) == (names[3:], [])
 
 
 def session_on(writer: AuditWriter, *, blocks: bool = False) -> Auditor:
     auditor = Auditor(writer, dict, blocks=blocks)
-    auditor.began(AnswerFact(session_id="s", sampling=SamplingParams()), None)
+    auditor.began(RequestFact(session_id="s", sampling=SamplingParams()), None)
     auditor.round_ended(ROUND)
     return auditor
 
 
 async def test_with_block_a_token_waits_until_a_full_disk_has_room(tmp_path: Path) -> None:
     (disk := Disk()).room = 100
-    auditor = session_on(writer_of(tmp_path, disk, on_trouble="block"), blocks=True)
+    auditor = session_on(writer_of(tmp_path, disk, on_write_error="block"), blocks=True)
     waiting = asyncio.create_task(auditor.recorded("s", completed(), FOREVER_S))
     await until(lambda: disk.refusals > 1)
     with pytest.raises(DeadlineExceeded):
         await auditor.recorded("s", completed(), 0.01)
     auditor.writer.append([{}] * MAX_PENDING)
     with pytest.raises(Unavailable):
-        auditor.began(AnswerFact(session_id="next"), None)
+        auditor.began(RequestFact(session_id="next"), None)
     assert not waiting.done()
     disk.room = 1 << 40
     assert await bounded(waiting) == completed()

@@ -8,16 +8,17 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
-from paceline.audit.chain import files_of, lines_of
-from paceline.audit.reading import answers_to
-from paceline.audit.records import hash_of, options_of
-from paceline.cli.provenance.replay import _asked, replay
+from paceline.audit.chain import list_log_files, read_log_lines
+from paceline.audit.reading import find_responses
+from paceline.audit.records import hash_tokens, sampling_options
+from paceline.cli.provenance.replay import _request_arguments, replay
+from paceline.config.loading import load
+from paceline.config.router import RouterConfig
 from paceline.nouns import wire
 from paceline.nouns.errors import NotFound
 from paceline.nouns.params import Grammar, GrammarKind, SamplingParams, VerificationMode
 from paceline.nouns.requests import Committed, Resume, Started, ToolCall
 from paceline.router.auditing import public
-from paceline.runtime.config import RouterConfig, load
 from paceline_client import Client, InvalidRequestError, Speculation
 from paceline_client._options import build_request
 
@@ -33,7 +34,7 @@ async def test_every_token_is_on_disk_with_its_author_before_its_client_has_it(t
         asked = it.client.stream("<b>\x1b[2J", max_tokens=40, request_id="r", speculation=FIXED, baggage=baggage)
         async with asked as stream:
             async for chunk in stream:
-                assert len(answers_to(tmp_path, "r")[0].tokens()) > chunk.tokens[-1].index
+                assert len(find_responses(tmp_path, "r")[0].tokens()) > chunk.tokens[-1].index
             answer = await stream.result()
     told = json.loads((await run(f"audit r --folder {tmp_path} --json")).stdout)
     assert [(t["id"], t["source"], t["model"], t["round"]) for t in told["tokens"]] == [
@@ -45,7 +46,7 @@ async def test_every_token_is_on_disk_with_its_author_before_its_client_has_it(t
         ("scripted", answer.started.fingerprint),
     }
     assert (told["request"]["prompt_version"], told["request"]["options"]["seed"]) == ("v 7,é", answer.started.seed)
-    assert (told["end"]["answer_hash"], answer.unaudited) == (hash_of(answer.token_ids), False)
+    assert (told["end"]["answer_hash"], answer.unaudited) == (hash_tokens(answer.token_ids), False)
     assert r"<b>\x1b[2J" in (await run(f"audit r --folder {tmp_path}")).stdout
     await run(f"audit r --folder {tmp_path} --html {tmp_path}/page")
     assert "&lt;b&gt;" in (tmp_path / "page").read_text()
@@ -54,8 +55,8 @@ async def test_every_token_is_on_disk_with_its_author_before_its_client_has_it(t
         for each in ("--since 1h", "--since 2999-01-01", "--tenant x")
     ]
     assert counts == ["requests: 1\n", "requests: 0\n", "requests: 0\n"]
-    assert "all as written" in (await run(f"audit --verify --folder {tmp_path}")).stdout
-    next(iter(files_of(tmp_path).values())).unlink()
+    assert "log intact" in (await run(f"audit --verify --folder {tmp_path}")).stdout
+    next(iter(list_log_files(tmp_path).values())).unlink()
     assert (await run(f"audit --verify --folder {tmp_path}")).exit_code == 1
 
 
@@ -70,12 +71,12 @@ async def test_log_and_traces_keep_no_more_than_the_tenants_policy_allows(tmp_pa
                 it.router.note_calls(event.session_id, [ToolCall("c", "TOOL", "ARGUMENTS")])
         again = await run(f"replay r --folder {tmp_path} --address {it.address}")
     allowed = {"hashes": "TOOL", "ids": "TOOL QUOTED", "text": "TOOL QUOTED PROMPT ARGUMENTS"}
-    log = b"".join(line for path in files_of(tmp_path).values() for line in lines_of(path)).decode()
+    log = b"".join(line for path in list_log_files(tmp_path).values() for line in read_log_lines(path)).decode()
     traces = "".join(str(each.span) for each in it.collector.spans)
     for kept in (log, traces):
         assert [word for word in allowed["text"].split() if word in kept] == allowed[content].split()
     assert {'"ids":' in log, '"prompt":' in log, "STOP" in log, "token.ids" in traces} == {content != "hashes"}
-    assert ("verified, and not replayed" if content == "hashes" else "identical: 8 tokens") in again.output
+    assert ("its requests cannot be replayed" if content == "hashes" else "identical: 8 tokens") in again.output
 
 
 async def test_a_resumed_answer_is_one_and_no_other_tenant_can_write_into_it(tmp_path: Path) -> None:
@@ -87,22 +88,22 @@ async def test_a_resumed_answer_is_one_and_no_other_tenant_can_write_into_it(tmp
         with pytest.raises(NotFound):
             await collect(it.router, ask(30, tokens=None, resume=resume, request_id="theirs", tenant="other"))
         rest = await collect(it.router, ask(30, tokens=None, resume=resume, request_id="r"))
-    (answer,) = answers_to(tmp_path, "r")
+    (answer,) = find_responses(tmp_path, "r")
     assert tuple(token.id for token in answer.tokens()) == tokens_of([first, *rest])
-    assert (answer.outcome, answer.end["answer_hash"]) == ("length", hash_of(tokens_of([first, *rest])))
+    assert (answer.outcome, answer.end["answer_hash"]) == ("length", hash_tokens(tokens_of([first, *rest])))
 
 
 async def test_a_replay_says_where_it_departs_and_what_is_another_now(tmp_path: Path) -> None:
     async with watched(tmp_path) as it:
         await it.client.generate("abc", max_tokens=9, request_id="r", speculation=Speculation("off"))
-        (answer,) = answers_to(tmp_path, "r")
+        (answer,) = find_responses(tmp_path, "r")
         record, pairing = answer.rounds[5]
         record["ids"], pairing["fingerprint"] = [1], "older"
         with Client(it.address) as client:
             same, words = await asyncio.to_thread(replay, client, answer)
     assert not same
-    assert words.startswith("departs at token 5: then 1, now ")
-    assert "fingerprint: then older, now " in words
+    assert words.startswith("diverges at token 5: recorded 1, now ")
+    assert "fingerprint: recorded older, now " in words
 
 
 @pytest.mark.parametrize("kind", GrammarKind)
@@ -111,8 +112,8 @@ def test_every_option_comes_back_from_its_record(kind: GrammarKind) -> None:
         0.5, 7, 0.75, 0.125, 2**64 - 1, 9, ("x",), (3,), False, VerificationMode.REJECTION, 1.5, 0.5, 0.25,
         ((4, -1.0),), 2, ((5, 6),), 0, 1, Grammar(kind, "{}"),
     )  # fmt: skip
-    record = {"content": "ids", "prompt": [1], "options": options_of(sampling), "model": "m", "choice": 3}
-    asked = _asked(json.loads(json.dumps(record)))
+    record = {"content": "ids", "prompt": [1], "options": sampling_options(sampling), "model": "m", "choice": 3}
+    asked = _request_arguments(json.loads(json.dumps(record)))
     assert wire.from_sampling(build_request(asked.pop("prompt"), asked).sampling) == sampling  # type: ignore[arg-type]
 
 
@@ -129,8 +130,8 @@ async def test_failures_are_kept_within_bounds_and_can_be_asked_again(tmp_path: 
         small, huge = [
             await run(f"replay {name} --folder {tmp_path} --address {it.address}") for name in ("small", "huge")
         ]
-    assert "ended as InvalidRequest then, and is answered now" in small.stdout
-    assert "can't be replayed" in huge.stderr
+    assert "ended as InvalidRequest, now completes" in small.stdout
+    assert "cannot replay" in huge.stderr
 
 
 def test_no_password_is_in_the_configuration_that_is_kept() -> None:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 from aiohttp import test_utils, web
-from paceline.audit.reading import answers
+from paceline.audit.reading import read_responses
 from paceline.guardrails.detectors import Reading
 from paceline.guardrails.guardrails import Guardrails
 from paceline.guardrails.rules import RuleBook
@@ -50,7 +50,7 @@ class Traffic:
         """The events. ``new``: the chance of a canary's drafts."""
         rulings = []
         for name in itertools.islice(self._names, sessions):
-            canary = "small" in self.guardrails.steering.passed_over(name)
+            canary = "small" in self.guardrails.steering.deprioritised(name)
             scope = replace(SCOPE, drafter="new") if canary else SCOPE
             for _ in range(rounds):
                 self.now += 0.01
@@ -206,7 +206,7 @@ async def test_a_decision_is_told_everywhere_and_found_again_in_recorded_traffic
     assert alerts[1]["text"] == it.collector.named(names.GUARDRAIL)[-1].span.events[0].name == words
     traced = [each.attributes for each in it.collector.named(names.GENERATE)]
     assert [(each[names.DRIFT], each["paceline.version.guardrails"]) for each in traced] == [(True, label)] * 2
-    first, _ = answers(tmp_path, lambda _: True)
+    first, _ = read_responses(tmp_path, lambda _: True)
     assert (first.request["guardrails"], first.decisions[0]["event"]) == (label, "fired")
     path.write_text(rules)
     assert words in (await run(f"guardrails test {path} --against {tmp_path}")).stdout

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-from paceline.audit.reading import answers_to
+from paceline.audit.reading import find_responses
+from paceline.config.common import Telemetry
 from paceline.nouns.errors import Unavailable
 from paceline.nouns.facts import Pairing
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.requests import Resume
 from paceline.router.context import baggage_of
 from paceline.runtime.certificates import Certificates
-from paceline.runtime.config import Telemetry
 from paceline.telemetry import names
 from paceline.telemetry.provider import extract, sampled, setup
 from paceline.telemetry.router_spans import TAIL_ROUNDS, OtelRouterSpans
@@ -77,7 +77,7 @@ async def test_traces_of_200_answers_have_every_token_though_a_draft_worker_dies
     assert by_request == {answer.started.request_id: authors(answer) for answer in answers}
     request_id = answers[101].started.request_id
     async with jaeger_of(it.collector.spans) as jaeger:
-        for wanted in (request_id, answers_to(tmp_path, request_id)[0].request["trace_id"]):
+        for wanted in (request_id, find_responses(tmp_path, request_id)[0].request["trace_id"]):
             told = json.loads((await run(f"trace {wanted} --jaeger {jaeger.make_url('')} --json")).stdout)
             assert [(t["id"], t["model"], t["source"]) for t in told["tokens"]] == authors(answers[101])
         assert "scripted×" in (await run(f"trace {request_id} --jaeger {jaeger.make_url('')}")).stdout

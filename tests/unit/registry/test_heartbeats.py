@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from paceline.config.common import RedisRegistry
+from paceline.config.draft import DraftConfig
+from paceline.config.router import RouterRegistry
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns.workers import Member, Side
 from paceline.registry.heartbeats import HeartbeatRegistry, announce
 from paceline.router.metrics import RouterMetrics
-from paceline.runtime.config import DraftConfig, RedisRegistry, RouterRegistry
 from paceline.runtime.trust import OPEN, Trust
 from paceline.telemetry.series import Book
 

@@ -16,7 +16,7 @@ from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.rounds import round_trace
 from paceline.rounds.session import Phase
 from paceline.router.links import from_draft_results, from_verify_results
-from paceline.runtime.complaints import Complaints
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier
@@ -137,7 +137,7 @@ def test_no_well_formed_response_causes_an_internal_error(
     responses: list[tuple[verifier.VerifyResult, draft.DraftResult]], mode: SpeculationMode
 ) -> None:
     router = played("verifier v", "drafter d", f"submit s k=4 mode={mode.name.lower()}", "opened s")
-    complain, sessions = Complaints(logging.getLogger("test")), router.rounds.sessions
+    complain, sessions = RateLimitedLogger(logging.getLogger("test")), router.rounds.sessions
     for verify_result, drafts in responses:
         if "s" in router.draft_requests:
             address, draft_request = router.draft_requests.pop("s")

@@ -9,10 +9,10 @@ import os
 from pathlib import Path
 
 import pytest
+from paceline.config.router import RouterConfig
 from paceline.nouns.errors import InvalidRequest, Unauthenticated
 from paceline.nouns.requests import Quota
 from paceline.router.auth import EVERYBODY, OPEN, Caller, Names, load_keys
-from paceline.runtime.config import RouterConfig
 from paceline.runtime.ports import is_loopback
 
 from tests.waiting import until
@@ -184,10 +184,10 @@ ELSEWHERE = [
     ("settings", "answered", "refused"),
     [
         ({}, HERE, ELSEWHERE),
-        ({"http_names": ("Models.example",)}, [*HERE, "models.example:80"], ELSEWHERE),
-        ({"http_names": ("*",)}, HERE + ELSEWHERE, []),
+        ({"http_allowed_hosts": ("Models.example",)}, [*HERE, "models.example:80"], ELSEWHERE),
+        ({"http_allowed_hosts": ("*",)}, HERE + ELSEWHERE, []),
         ({"http_host": "0.0.0.0"}, HERE + ELSEWHERE, []),
-        ({"http_host": "0.0.0.0", "http_names": ("models.example",)}, ["models.example"], ELSEWHERE),
+        ({"http_host": "0.0.0.0", "http_allowed_hosts": ("models.example",)}, ["models.example"], ELSEWHERE),
     ],
 )
 def test_on_loopback_a_foreign_name_is_not_answered_to(
@@ -197,5 +197,5 @@ def test_on_loopback_a_foreign_name_is_not_answered_to(
     for host in answered:
         names.check(host)
     for host in refused:
-        with pytest.raises(InvalidRequest, match="http_names"):
+        with pytest.raises(InvalidRequest, match="http_allowed_hosts"):
             names.check(host)

@@ -34,7 +34,7 @@ ENDPOINTS = {
         responses.parse_response, {"input": "x"}, frozenset(responses.FIELDS - set(responses.AS_CHATS))
     ),
 }
-BOTH = "Every endpoint that writes"
+BOTH = "All generation endpoints"
 
 
 def rows() -> Iterator[tuple[str, str, str, str]]:

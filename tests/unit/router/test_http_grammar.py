@@ -97,7 +97,7 @@ def test_choices_are_exactly_their_texts_whatever_is_in_them() -> None:
     grammars = grammars_of(fake_tokenizer_files(), eos=[IM_END], vocab_size=VOCAB_SIZE)
     for text in texts:
         state = grammars.state(grammar, tuple(text.encode()))
-        assert state.fitting((IM_END,)) == 1
+        assert state.num_valid_tokens((IM_END,)) == 1
     first = grammars.state(grammar).allowed(())
     assert first is not None
     assert set(first.nonzero().flatten().tolist()) == {text.encode()[0] for text in texts}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from paceline.nouns.messages import TokenLogprobs
 from paceline.router.http.logprobs import Transcript, chat_logprobs, completion_logprobs, prompt_logprobs
-from paceline.text.answer import BYTE_SYMBOLS
+from paceline.text.output_processor import BYTE_SYMBOLS
 
 from tests.unit.text.tokenizers_kit import KINDS
 

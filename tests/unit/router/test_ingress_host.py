@@ -19,7 +19,7 @@ import psutil
 import pytest
 from paceline.router.serve.janitor import MARK
 from paceline.router.serve.replica import LISTEN_ANYWAY_S
-from paceline.runtime.command import EXIT_AGAIN, EXIT_FAILED, EXIT_USAGE
+from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
 from paceline.runtime.ports import Reservation
 from paceline.runtime.process import ReadyLine, parse_ready
 from paceline.telemetry.metrics import FIRST_TOKEN
@@ -256,9 +256,9 @@ async def test_a_router_waits_for_its_target_and_listens_only_then(tmp_path: Pat
 
 @pytest.mark.e2e
 async def test_a_router_that_finds_no_target_in_time_says_so(tmp_path: Path) -> None:
-    code: int | None = EXIT_AGAIN
+    code: int | None = EXIT_RETRY
     for _ in range(3):  # Ray itself may fail to start on a busy machine, which its supervisor would try again
-        if code == EXIT_AGAIN:
+        if code == EXIT_RETRY:
             settings = ("grpc_port=0", "http_port=0", "start_timeout_s=2")
             code, errors = await run_host("verifiers=['127.0.0.1:1']", *settings)
     assert code == EXIT_FAILED, errors
@@ -297,7 +297,7 @@ async def test_a_ray_that_does_not_start_ends_with_one_line_and_may_be_tried_aga
 ) -> None:
     monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"object_store_memory": 1}')
     code, errors = await run_host("verifiers=['127.0.0.1:1']", "grpc_port=0", "http_port=0")
-    assert (code, len(errors.splitlines())) == (EXIT_AGAIN, 1), errors
+    assert (code, len(errors.splitlines())) == (EXIT_RETRY, 1), errors
     assert errors.startswith("paceline router: Ray did not start")
 
 

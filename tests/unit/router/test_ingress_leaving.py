@@ -10,10 +10,10 @@ from dataclasses import dataclass
 import grpc
 import httpx
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from paceline.config.router import RouterConfig
 from paceline.router.backend import Backend
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
-from paceline.runtime.config import RouterConfig
 from paceline.runtime.ports import Reservation
 from paceline.text.pool import TextPool
 from paceline_client import AsyncClient
@@ -53,7 +53,7 @@ class Replicas:
 
 
 @asynccontextmanager
-async def replicas(leave_s: float) -> AsyncIterator[Replicas]:
+async def replicas(drain_timeout_s: float) -> AsyncIterator[Replicas]:
     async def connect(config: RouterConfig, texts: TextPool) -> Backend:
         return await Router.connect(config, texts=texts)
 
@@ -67,7 +67,7 @@ async def replicas(leave_s: float) -> AsyncIterator[Replicas]:
             closing(Reservation("grpc_port", "127.0.0.1", 0)) as grpc_port,
             closing(Reservation("http_port", "127.0.0.1", 0)) as http_port,
         ):
-            config = RouterConfig(verifiers=(worker,), leave_s=leave_s)
+            config = RouterConfig(verifiers=(worker,), drain_timeout_s=drain_timeout_s)
             leaving, staying = (Replica(config, grpc_port.port, http_port.port, connect) for _ in range(2))
             await leaving.start(FOREVER_S)
             async with (
@@ -79,7 +79,7 @@ async def replicas(leave_s: float) -> AsyncIterator[Replicas]:
 
 
 async def test_what_takes_too_long_goes_on_elsewhere_or_says_that_it_does_not() -> None:
-    async with replicas(leave_s=0.1) as both:
+    async with replicas(drain_timeout_s=0.1) as both:
         answer = both.client.stream(PROMPT, max_tokens=MANY)
         await anext(answer)
         streamed, whole = (asyncio.create_task(both.ask(stream=stream)) for stream in (True, False))
@@ -101,7 +101,7 @@ async def test_what_takes_too_long_goes_on_elsewhere_or_says_that_it_does_not() 
 
 
 async def test_what_ends_in_time_is_waited_for_and_nothing_else() -> None:
-    async with replicas(leave_s=FOREVER_S) as both, grpc.aio.insecure_channel(both.address) as channel:
+    async with replicas(drain_timeout_s=FOREVER_S) as both, grpc.aio.insecure_channel(both.address) as channel:
         answer = both.client.stream(PROMPT, max_tokens=MANY)
         await anext(answer)
         streamed = asyncio.create_task(both.ask(stream=True))

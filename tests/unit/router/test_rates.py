@@ -7,11 +7,11 @@ from pathlib import Path
 import grpc
 import httpx
 import pytest
+from paceline.config.router import RouterConfig
 from paceline.nouns.errors import Overloaded
 from paceline.router import auth
 from paceline.router.http.app import http_app
 from paceline.router.rates import RateLimit
-from paceline.runtime.config import RouterConfig
 from paceline.v1.generation_pb2 import GenerateRequest
 
 from tests.unit.router.router_kit import cluster

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import httpx
 import pytest
+from paceline.config.router import AuditConfig, RouterConfig
 from paceline.nouns.errors import InvalidRequest, Unavailable
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
-from paceline.runtime.config import AuditConfig, RouterConfig
 from paceline.runtime.ports import Reservation
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
 

@@ -167,7 +167,7 @@ async def test_a_verifier_that_comes_back_in_time_goes_on_with_the_answer() -> N
 
 async def test_sessions_of_a_silent_verifier_move_to_one_that_is_there() -> None:
     silent, other = workers = [ScriptedVerifier(VerifierScript(silent=True)), ScriptedVerifier()]
-    async with cluster(workers, silence_ms=4e3 * HEARTBEAT_S) as router:
+    async with cluster(workers, heartbeat_timeout_ms=4e3 * HEARTBEAT_S) as router:
         answers = await asyncio.gather(*(collect(router, ask(20, seed)) for seed in range(4)))
     for seed, events in enumerate(answers):
         assert tokens_of(events) == plain(PROMPT, 20, seed)

@@ -43,7 +43,7 @@ class Call:
 
 
 @dataclass
-class Dialect:
+class Adapter:
     """The first connection has a call that goes wrong, all others have one that says nothing."""
 
     first: Call
@@ -58,7 +58,7 @@ class Dialect:
         self.calls += 1
         return self.first if self.calls == 1 else Call()
 
-    async def meet(self, stub: Any, timeout_s: float) -> Info:
+    async def handshake(self, stub: Any, timeout_s: float) -> Info:
         return DraftInfo("here", (), "")
 
     def encode(self, router_id: str, tasks: Sequence[Task]) -> Any:
@@ -101,21 +101,21 @@ def task() -> Task:
 
 
 LOSSES = {
-    "the reader is cancelled by grpc": Dialect(Call(reading=failing(asyncio.CancelledError()))),
-    "a write after the call has ended": Dialect(Call(writing=failing(asyncio.InvalidStateError("finished")))),
-    "a write that is cancelled by grpc": Dialect(Call(writing=failing(asyncio.CancelledError()))),
-    "an error inside grpc": Dialect(Call(writing=failing(grpc.aio.InternalError("core")))),
-    "the stream ends": Dialect(Call(reading=lambda: asyncio.sleep(0, grpc.aio.EOF))),
-    "a bug of ours": Dialect(Call(), encode_error=KeyError("bug")),
+    "the reader is cancelled by grpc": Adapter(Call(reading=failing(asyncio.CancelledError()))),
+    "a write after the call has ended": Adapter(Call(writing=failing(asyncio.InvalidStateError("finished")))),
+    "a write that is cancelled by grpc": Adapter(Call(writing=failing(asyncio.CancelledError()))),
+    "an error inside grpc": Adapter(Call(writing=failing(grpc.aio.InternalError("core")))),
+    "the stream ends": Adapter(Call(reading=lambda: asyncio.sleep(0, grpc.aio.EOF))),
+    "a bug of ours": Adapter(Call(), encode_error=KeyError("bug")),
 }
 
 
 @pytest.mark.parametrize("what", LOSSES)
 async def test_a_link_comes_back_after(what: str, caplog: pytest.LogCaptureFixture) -> None:
-    dialect, listener = LOSSES[what], Listener()
+    adapter, listener = LOSSES[what], Listener()
     link: Link[Any] = Link(
         "127.0.0.1:1",
-        dialect,
+        adapter,
         listener,
         connect=OPEN.channel,
         router_id="r",
@@ -129,6 +129,6 @@ async def test_a_link_comes_back_after(what: str, caplog: pytest.LogCaptureFixtu
         link.put([task()])
         assert await bounded(listener.ups.get()) == "r.2"
         assert (listener.downs, link.counters.losses) == (1, 1)
-        assert ("a bug" in caplog.text) == (what == "a bug of ours")
+        assert ("internal error" in caplog.text) == (what == "a bug of ours")
     finally:
         await link.close()

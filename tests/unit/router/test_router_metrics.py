@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.facts import AnswerFact, RoundFact
+from paceline.nouns.facts import RequestFact, RoundFact
 from paceline.nouns.messages import NO_TRACE, Finish, FinishReason, TokenSource, Verdict
 from paceline.nouns.requests import Committed, Completed, Waits
 from paceline.router.metrics import RouterMetrics
@@ -45,9 +45,9 @@ def counted() -> RouterMetrics:
     metrics.round_ended(a_round(7, [C], drafted=1, verified=1))
     metrics.round_ended(RoundFact("s", NO_TRACE, 5, None))
     whole = Completed(Finish(FinishReason.LENGTH), prompt_tokens=5, completion_tokens=8)
-    metrics.answer_ended(AnswerFact("big", 0.25, 5, 3.0, whole))
-    metrics.answer_ended(AnswerFact("big", 0.5, 7, 9.0, GeneratorExit()))
-    metrics.answer_ended(AnswerFact(outcome=InvalidRequest("n", expected="1", got=2)))
+    metrics.answer_ended(RequestFact("big", 0.25, 5, 3.0, whole))
+    metrics.answer_ended(RequestFact("big", 0.5, 7, 9.0, GeneratorExit()))
+    metrics.answer_ended(RequestFact(outcome=InvalidRequest("n", expected="1", got=2)))
     return metrics
 
 

@@ -22,7 +22,7 @@ from paceline.router.admission import (
     Work,
     most_work,
 )
-from paceline.text.encoding import NO_TEXTS, Texts
+from paceline.text.encoding import NO_TEXTS, RequestTexts
 
 TOKEN_S = 0.01
 PLACES = 8
@@ -324,7 +324,7 @@ def test_whoever_had_nothing_here_gets_one_of_the_next_places(floods: list[str],
 def test_what_a_request_takes_is_told_before_its_text_is_encoded() -> None:
     request = Request(sampling=SamplingRequest(max_tokens=5))
     assert most_work(replace(request, tokens=(1, 2, 3)), NO_TEXTS, 100) == Work(3, 5)
-    assert most_work(request, Texts(prompt="x" * 40), 100) == Work(10, 5)
+    assert most_work(request, RequestTexts(prompt="x" * 40), 100) == Work(10, 5)
     resumed = Resume((1, 2), (3,), 0, "", 1, "s")
     assert most_work(replace(request, resume=resumed), NO_TEXTS, 100) == Work(2, 5)
     for asked, answer in ((None, 100), (1000, 100), (-5, 1)):

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from paceline.config.router import RouterConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.files.tokenizer import tokenizer_files
 from paceline.nouns.errors import InvalidRequest
@@ -16,9 +17,8 @@ from paceline.nouns.requests import Request, SamplingRequest
 from paceline.nouns.workers import VerifierInfo
 from paceline.rounds.workers import Workers
 from paceline.router.resolve import resolve
-from paceline.runtime.config import RouterConfig
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import Encoded
+from paceline.text.encoding import EncodedTexts
 
 MODEL = VerifierInfo("here", "m", "f", "c", 258, 1000, "t")
 ADVICE = {"temperature": 0.6, "top_k": 20, "top_p": 0.95, "do_sample": True, "transformers_version": "5"}
@@ -34,7 +34,7 @@ def codec(folder: Path, config: dict[str, Any]) -> TextCodec:
 def resolved(codec: TextCodec, asked: SamplingRequest, **config: Any) -> SamplingParams:
     workers = Workers(draft_deadline_s=1, breaker_max_s=1)
     request, config_ = Request(tokens=(1, 2), sampling=asked), RouterConfig(**config)
-    spec, _ = resolve(request, Encoded(), MODEL, codec, config=config_, workers=workers, rng=random.Random(1))
+    spec, _ = resolve(request, EncodedTexts(), MODEL, codec, config=config_, workers=workers, rng=random.Random(1))
     return spec.sampling
 
 

@@ -18,7 +18,7 @@ from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
 from paceline.nouns.requests import Toolbox, ToolCall, ToolCalls, ToolResult
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import Encoded, Texts, encode
+from paceline.text.encoding import EncodedTexts, RequestTexts, encode
 from paceline.text.pool import INLINE_CHARACTERS, MAX_JOBS, TextPool
 from paceline.text.token_length import characters_per_token
 from paceline.text.tokenizer_config import TEMPLATE_FILE
@@ -45,10 +45,10 @@ def workers() -> list[psutil.Process]:
 @pytest.mark.parametrize(
     "texts",
     [
-        Texts(prompt=LONG),
-        Texts(messages=(("system", "é\n"), ("user", LONG))),
-        Texts(messages=(("user", ("a", LONG)),), template_kwargs='{"add": "é"}'),
-        Texts(
+        RequestTexts(prompt=LONG),
+        RequestTexts(messages=(("system", "é\n"), ("user", LONG))),
+        RequestTexts(messages=(("user", ("a", LONG)),), template_kwargs='{"add": "é"}'),
+        RequestTexts(
             messages=(
                 ("user", LONG),
                 ("assistant", ToolCalls("", (ToolCall("c", "f", "{}"),))),
@@ -56,38 +56,40 @@ def workers() -> list[psutil.Process]:
             ),
             tools=Toolbox('[{"type": "function", "function": {"name": "f"}}]', "json"),
         ),
-        Texts(words=("a", " a", "😀") * 2000),
-        Texts(prompt="<|im_end|>" + LONG, words=(LONG,)),
-        Texts(prompt="short", words=("a",)),
+        RequestTexts(words=("a", " a", "😀") * 2000),
+        RequestTexts(prompt="<|im_end|>" + LONG, words=(LONG,)),
+        RequestTexts(prompt="short", words=("a",)),
     ],
 )
-async def test_elsewhere_a_text_is_the_same_tokens(pool: TextPool, texts: Texts) -> None:
+async def test_elsewhere_a_text_is_the_same_tokens(pool: TextPool, texts: RequestTexts) -> None:
     assert await pool.encode(CODEC, texts, ROOM) == encode(CODEC, texts, ROOM)
     assert len(workers()) == (texts.characters > INLINE_CHARACTERS)
 
 
 async def test_several_choices_of_an_answer_are_encoded_once(pool: TextPool) -> None:
-    texts = Texts(prompt=LONG)
+    texts = RequestTexts(prompt=LONG)
     answers = await asyncio.gather(*(pool.encode(CODEC, texts, ROOM) for _ in range(500)))
     assert answers == [encode(CODEC, texts, ROOM)] * 500
     assert len(workers()) == 1
 
 
 async def test_texts_that_nobody_waits_for_any_more_make_room(pool: TextPool) -> None:
-    asking = [asyncio.ensure_future(pool.encode(CODEC, Texts(prompt=f"{LONG}{i}"), ROOM)) for i in range(MAX_JOBS)]
+    asking = [
+        asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=f"{LONG}{i}"), ROOM)) for i in range(MAX_JOBS)
+    ]
     await asyncio.sleep(0)
     with pytest.raises(Overloaded):
-        await pool.encode(CODEC, Texts(prompt=LONG), ROOM)
+        await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)
     for each in asking:
         each.cancel()
     await asyncio.wait(asking)
     assert all(each.cancelled() for each in asking)
-    assert (await pool.encode(CODEC, Texts(prompt=LONG), ROOM)).prompt
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
 
 
 async def test_one_who_leaves_takes_no_text_from_others(pool: TextPool) -> None:
-    def ask() -> asyncio.Future[Encoded]:
-        return asyncio.ensure_future(pool.encode(CODEC, Texts(prompt=LONG), ROOM))
+    def ask() -> asyncio.Future[EncodedTexts]:
+        return asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM))
 
     first, second = ask(), ask()
     await asyncio.sleep(0)
@@ -105,7 +107,7 @@ async def test_a_template_writes_todays_date() -> None:
     now = [0.0]
     pool = TextPool(clock=lambda: now[0])
     codec = TextCodec(fake_tokenizer_files() | {TEMPLATE_FILE: b"{{ strftime_now('%H%M%S%f') }}"})
-    chat = Texts(messages=(("user", "hi"),))
+    chat = RequestTexts(messages=(("user", "hi"),))
     first = await pool.encode(codec, chat, ROOM)
     assert await pool.encode(codec, chat, ROOM) == first
     now[0] += 1
@@ -118,16 +120,16 @@ async def test_where_no_process_can_be_started_the_text_is_not_to_be_had(
 ) -> None:
     monkeypatch.setattr(sys, "executable", "/nowhere/python")
     with pytest.raises(Unavailable, match="no process could be started"):
-        await pool.encode(CODEC, Texts(prompt=LONG), ROOM)
+        await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)
     monkeypatch.undo()
-    assert (await pool.encode(CODEC, Texts(prompt=LONG), ROOM)).prompt
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
 
 
 async def test_what_is_refused_elsewhere_is_refused_in_the_same_words(pool: TextPool) -> None:
     files = fake_tokenizer_files()
     refusing = TextCodec(files | {TEMPLATE_FILE: b"{{ raise_exception('no ' + messages[0]['role']) }}"})
     del files[TEMPLATE_FILE]
-    chat = Texts(messages=(("user", LONG),))
+    chat = RequestTexts(messages=(("user", LONG),))
     for codec, texts, room in [(refusing, chat, ROOM), (TextCodec(files), chat, ROOM), (CODEC, chat, 100)]:
         with pytest.raises(InvalidRequest) as here:
             encode(codec, texts, room)
@@ -139,25 +141,25 @@ async def test_what_is_refused_elsewhere_is_refused_in_the_same_words(pool: Text
 
 
 async def test_a_process_that_dies_is_replaced(pool: TextPool) -> None:
-    await pool.encode(CODEC, Texts(prompt=LONG), ROOM)
+    await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)
     [worker] = workers()
     worker.send_signal(signal.SIGSTOP)
-    lost = asyncio.ensure_future(pool.encode(CODEC, Texts(prompt=LONG + "!"), ROOM))
+    lost = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG + "!"), ROOM))
     await asyncio.sleep(0.01)
     worker.kill()
     with pytest.raises(Unavailable):
         await bounded(lost)
-    assert (await pool.encode(CODEC, Texts(prompt=LONG), ROOM)).prompt
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
     [worker] = workers()
     worker.kill()
     # To its parent it has ended when its last thread has.
     await until(lambda: os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
-    assert (await pool.encode(CODEC, Texts(prompt=LONG), ROOM)).prompt
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
 
 
 async def test_a_text_that_takes_too_long_is_given_up() -> None:
     pool = TextPool(timeout_s=1)
-    late = asyncio.ensure_future(pool.encode(CODEC, Texts(prompt=LONG), ROOM))
+    late = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM))
     await until(workers)
     workers()[0].send_signal(signal.SIGSTOP)  # before it has loaded what it reads with
     with pytest.raises(DeadlineExceeded):
@@ -168,7 +170,7 @@ async def test_a_text_that_takes_too_long_is_given_up() -> None:
 
 async def test_closing_ends_whatever_is_under_way() -> None:
     pool = TextPool()
-    job = asyncio.ensure_future(pool.encode(CODEC, Texts(prompt=LONG * 50), 50 * ROOM))
+    job = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG * 50), 50 * ROOM))
     await until(workers)
     pool.close()
     await asyncio.wait((job,))
@@ -187,13 +189,13 @@ async def test_closing_ends_whatever_is_under_way() -> None:
     ],
 )
 async def test_json_is_weighed_by_its_values(pool: TextPool, content: str, fits: bool) -> None:
-    assert await pool.weigh(content.encode(), 1000) is fits
+    assert await pool.json_within_limit(content.encode(), 1000) is fits
 
 
 @pytest.mark.parametrize("content", ["{", "[" * 100_000, "[" + "[]," * 100_000 + "x", '{"a": 1, "a": 2}', "[NaN]"])
 async def test_what_is_no_json_is_seen_where_it_is_weighed(pool: TextPool, content: str) -> None:
     with pytest.raises(InvalidRequest, match="body: expected valid JSON"):
-        await pool.weigh(content.encode(), 1000)
+        await pool.json_within_limit(content.encode(), 1000)
 
 
 def byte_level(**options: Any) -> Tokenizer:
@@ -256,10 +258,10 @@ def test_a_text_that_cannot_fit_is_not_encoded() -> None:
             return super().encode(text, special=special)
 
     codec = Deaf(fake_tokenizer_files())
-    for texts in (Texts(prompt="a" * 10**6), Texts(messages=(("user", "a" * 10**6),))):
+    for texts in (RequestTexts(prompt="a" * 10**6), RequestTexts(messages=(("user", "a" * 10**6),))):
         with pytest.raises(InvalidRequest, match=r"1 to 99 tokens .* got 'a text of 10000"):
             encode(codec, texts, 100)
     for length in (0, 100, 101, 1200):
         with pytest.raises(InvalidRequest, match=f"got {length}"):
-            encode(codec, Texts(prompt="a" * length), 100)
-    assert len(encode(codec, Texts(prompt="a" * 99), 100).prompt) == 99
+            encode(codec, RequestTexts(prompt="a" * length), 100)
+    assert len(encode(codec, RequestTexts(prompt="a" * 99), 100).prompt) == 99

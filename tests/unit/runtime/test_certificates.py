@@ -12,13 +12,13 @@ import grpc
 import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.cli.drain import drain, trust_by
+from paceline.cli.drain import drain, load_trust
+from paceline.config.common import ClusterTls
 from paceline.draft.service import add_to
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.workers import Side
 from paceline.runtime.certificates import Certificates
-from paceline.runtime.config import ClusterTls
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
@@ -77,7 +77,7 @@ async def test_each_role_may_call_what_it_needs_and_no_more(tmp_path: Path) -> N
     }
     async with draft_worker(OURS.role(tmp_path, "draft")) as address:
         assert {role: await allowed(Trust(tls=OURS.role(tmp_path, role)), address) for role in expected} == expected
-        await drain(address, trust_by("", str(tmp_path / "admin")), PATIENCE_S)
+        await drain(address, load_trust("", str(tmp_path / "admin")), PATIENCE_S)
 
 
 async def test_unknown_certificates_and_wrong_roles_are_rejected(tmp_path: Path) -> None:

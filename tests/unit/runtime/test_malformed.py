@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.draft.worker import MIN_CREDIT_BYTES, WINDOW_BYTES
+from paceline.draft.intake import MIN_CREDIT_BYTES, WINDOW_BYTES
 from paceline.drafters.ngram import NgramDrafter
 from paceline.nouns import wire
 from paceline.runtime.calls import readable

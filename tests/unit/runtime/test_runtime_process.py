@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from paceline.runtime.command import tell
+from paceline.runtime.command import log_line
 from paceline.runtime.process import READY_PREFIX, WARNING, ReadyLine, announce, parse_ready, parse_warning
 
 from tests.waiting import FOREVER_S, until_gone
@@ -47,7 +47,7 @@ def test_any_other_line_is_none(line: str) -> None:
 
 
 def test_a_warning_is_heard_and_nothing_else_taken_for_one(capsys: pytest.CaptureFixture[str]) -> None:
-    tell("verifier", f"{WARNING}no compiler: slow")
+    log_line("verifier", f"{WARNING}no compiler: slow")
     assert parse_warning(capsys.readouterr().err.rstrip()) == "no compiler: slow"
     others = ["", "warning: x", "python: warning: x", "paceline target: loading", READY.line()]
     assert [parse_warning(line) for line in others] == [None] * len(others)

@@ -133,7 +133,7 @@ def test_what_a_template_refuses_is_the_callers_error(template: str) -> None:
     ],
 )
 def test_a_template_that_would_never_end_or_fill_all_memory_is_stopped(template: str) -> None:
-    with pytest.raises(InvalidRequest, match=r"messages: expected what the chat template accepts, got '.* than"):
+    with pytest.raises(InvalidRequest, match=r"messages: expected input that the chat template accepts, got '.* than"):
         chatty(template).render_chat(MESSAGES)
 
 

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import paceline
 import pytest
+from paceline.config.loading import load
+from paceline.config.router import RouterConfig
+from paceline.config.strict_yaml import YamlError, load_yaml
 from paceline.guardrails.rules import read_rules
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import RouterConfig, load
-from paceline.runtime.strict_yaml import YamlError, load_yaml
 
 
 def test_a_repeated_section_cannot_turn_authentication_off(tmp_path: Path) -> None:

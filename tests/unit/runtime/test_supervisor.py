@@ -15,7 +15,7 @@ import pytest
 from paceline.local.child import NEVER, ChildState, ProcessSpec, Restart, StartFailed
 from paceline.local.supervisor import Supervisor
 from paceline.nouns.errors import Unavailable
-from paceline.runtime.command import EXIT_AGAIN
+from paceline.runtime.command import EXIT_RETRY
 from paceline.runtime.process import ADDRESS_PREFIX, READY_PREFIX
 
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, longer_and_longer, until_gone
@@ -32,7 +32,7 @@ signal.signal(signal.SIGTERM, signal.SIG_IGN if mode == "stubborn" else stop)
 if mode == "busy" and not os.path.exists(note):
     open(note, "w").close()
     print("Ray did not start", file=sys.stderr)
-    sys.exit({EXIT_AGAIN})
+    sys.exit({EXIT_RETRY})
 if mode == "early":
     sys.exit("model: expected one that exists, got 'nonsense'")
 if mode == "bad-config":

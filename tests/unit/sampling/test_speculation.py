@@ -51,7 +51,7 @@ def test_a_wrong_parameter_is_named(field: str, value: Any) -> None:
         ("top_k", 0, 2**31),
         ("top_p", 0, 1),
         ("min_p", 0, 1),
-        ("repetition_penalty", 0.01, 10),
+        ("repetition_penalty", 0, 10),
         ("presence_penalty", -2, 2),
         ("frequency_penalty", -2, 2),
         ("relaxed_acceptance", 0, 1),

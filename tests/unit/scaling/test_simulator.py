@@ -111,7 +111,7 @@ def test_a_question_ends_in_values_that_the_chart_takes(tmp_path: Path, autoscal
     ran = CliRunner().invoke(
         paceline, ["simulate", f"{tmp_path}/q", f"--values={tmp_path}/v", *more], catch_exceptions=False
     )
-    assert "meet the targets: verifiers=3 drafter=good" in ran.stderr
+    assert "SLO attainment: verifiers=3 drafter=good" in ran.stderr
     assert len(json.loads(ran.stdout)) == 4 if autoscale else (tmp_path / "timeline.png").exists()
     deployments = helm.named(helm.rendered(yaml.safe_load((tmp_path / "v").read_text())), "Deployment")
     assert deployments["verifier-main"]["spec"].get("replicas") == (None if autoscale else 3)

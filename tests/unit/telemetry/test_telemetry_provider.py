@@ -12,11 +12,12 @@ import grpc
 import pytest
 from opentelemetry import trace as otel
 from opentelemetry.context import Context
+from paceline.config.common import Telemetry
+from paceline.config.loading import parse
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.messages import NO_TRACE, Trace
 from paceline.nouns.params import SamplingParams
 from paceline.nouns.requests import Request
-from paceline.runtime.config import Telemetry, parse
 from paceline.telemetry import provider
 from paceline.telemetry.provider import QUEUE_SPANS, Quiet, Tracing, extract, inject, sampled, setup
 from paceline.telemetry.router_spans import OtelRouterSpans

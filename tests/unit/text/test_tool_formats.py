@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import get_args
 
 import pytest
-from paceline.runtime.config import RouterConfig
+from paceline.config.router import RouterConfig
 from paceline.text.tools.formats import FORMATS, ToolCallParser, detect_format
 from paceline.text.tools.scanner import MAX_TEXT_CHARS, Delta, ParsedArguments, ParsedCall, ParsedText
 

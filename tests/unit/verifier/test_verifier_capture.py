@@ -10,13 +10,14 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from paceline.config.common import EngineConfig
+from paceline.config.verifier import CaptureConfig, VerifierConfig
 from paceline.datasets import Sample, TargetCache, TargetCacheWriter
 from paceline.datasets.verify import verify
 from paceline.engine.bits import bf16_bits
 from paceline.engine.interface import Slice, StepPlan, WantedStates
 from paceline.nouns.errors import InvalidRequest
 from paceline.nouns.params import SamplingParams
-from paceline.runtime.config import CaptureConfig, EngineConfig, VerifierConfig
 from paceline.verifier.capture import CapturePolicy
 from paceline.verifier.capture_assembly import build_capture
 from paceline.verifier.capture_store import CacheRotation, CaptureStore

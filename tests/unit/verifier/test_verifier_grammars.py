@@ -39,7 +39,7 @@ class Anything:
     def allowed(self, following: Sequence[int]) -> Tensor | None:
         return torch.ones(12, dtype=torch.bool)
 
-    def fitting(self, drafts: Sequence[int]) -> int:
+    def num_valid_tokens(self, drafts: Sequence[int]) -> int:
         return len(drafts)
 
     def forced(self, following: Sequence[int]) -> tuple[int, ...]:

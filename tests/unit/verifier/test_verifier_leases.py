@@ -80,7 +80,7 @@ def test_opening_again() -> None:
     [
         (opening(tokens=(1,) * 64), InvalidRequest, "prompt_len: expected at most 63"),
         (opening(tokens=(1, VOCAB)), InvalidRequest, f"tokens: expected token ids below {VOCAB}"),
-        (opening(committed=(1,) * 3, max_tokens=2), InvalidRequest, "nothing after the answer's end"),
+        (opening(committed=(1,) * 3, max_tokens=2), InvalidRequest, "no tokens after the end of the output"),
         (opening(max_tokens=60), InvalidRequest, "max_tokens: expected prompt and output within the 32 tokens"),
         (opening(numerics_class="class-b"), Unavailable, "class-b, this verifier has class-a"),
     ],

@@ -8,8 +8,9 @@ from typing import Any
 
 import grpc
 import pytest
+from paceline.config.loading import parse
+from paceline.config.verifier import VerifierConfig
 from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
-from paceline.runtime.config import VerifierConfig, parse
 from paceline.text import codec as text
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb

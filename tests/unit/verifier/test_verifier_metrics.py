@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from paceline.cache.memory import Memory
-from paceline.cache.tiers import Tiers
+from paceline.cache.memory import MemoryTier
+from paceline.cache.tiers import TieredCache
 from paceline.nouns.facts import StepRun
 from paceline.nouns.messages import StepReport
 from paceline.verifier.metrics import VerifierMetrics
@@ -13,7 +13,7 @@ from tests.unit.verifier.verifier_kit import make_verifier, opening, run_step, t
 
 def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     verifier, engine = make_verifier()
-    tiers = Tiers(Memory(1 << 20), {})
+    tiers = TieredCache(MemoryTier(1 << 20), {})
     metrics = VerifierMetrics(verifier, tiers)
     for name in ("a", "b"):
         verifier.open(opening(name), 0.0)

@@ -9,8 +9,8 @@ import grpc
 import pytest
 from paceline.nouns.messages import Resync, ResyncReason, VerifyResult
 from paceline.nouns.params import SamplingParams
-from paceline.sampling.shaping import Shaping
-from paceline.text.answer import Detokenizer
+from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.text.output_processor import Detokenizer
 from paceline.verifier.sessions import VerifierSession
 from paceline.verifier.verifier import Verifier
 
@@ -43,7 +43,7 @@ def session_of(verifier: Verifier, name: str = "bad") -> VerifierSession:
 
 def break_grammar(verifier: Verifier, how: type[BaseException]) -> None:
     grammar = Broken(how)
-    session_of(verifier).shaping = Shaping(
+    session_of(verifier).shaping = LogitsProcessor(
         SamplingParams(), (1,), prompt_len=1, vocab_size=12, ends=(), grammar=grammar
     )
 

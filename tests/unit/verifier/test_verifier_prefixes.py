@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 import torch
 from paceline.cache.blocks import Buffer
-from paceline.cache.memory import Memory
-from paceline.cache.tiers import ChainedKey, Tiers, Write
+from paceline.cache.memory import MemoryTier
+from paceline.cache.tiers import ChainedKey, TieredCache, WritePolicy
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.interface import StepPlan
@@ -79,8 +79,8 @@ class Node:
 class Late(Shelf):
     """Finds nothing at the first question, for it has yet to look for its servers, as Redis."""
 
-    async def leading(self, keys: Sequence[bytes]) -> int:
-        return await super().leading(keys) if self.asked else await super().leading([])
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
+        return await super().match_prefix(keys) if self.asked else await super().match_prefix([])
 
 
 class Gate(Shelf):
@@ -91,15 +91,15 @@ class Gate(Shelf):
         self.open, self.waiting = asyncio.Event(), 0
         self.open.set()
 
-    async def leading(self, keys: Sequence[bytes]) -> int:
+    async def match_prefix(self, keys: Sequence[bytes]) -> int:
         self.waiting += not self.open.is_set()
         await self.open.wait()
-        return await super().leading(keys)
+        return await super().match_prefix(keys)
 
 
 @pytest.fixture
-def tiers() -> Tiers:
-    return Tiers(Memory(1 << 20), {})
+def tiers() -> TieredCache:
+    return TieredCache(MemoryTier(1 << 20), {})
 
 
 def projector(fingerprint: str) -> Projector:
@@ -108,7 +108,9 @@ def projector(fingerprint: str) -> Projector:
 
 
 @contextmanager
-def node(tiers: Tiers, kv_tokens: int = 1024, *projectors: str, model: FakeOptions | None = None) -> Iterator[Node]:
+def node(
+    tiers: TieredCache, kv_tokens: int = 1024, *projectors: str, model: FakeOptions | None = None
+) -> Iterator[Node]:
     kept = [projector(each) for each in projectors]
     engine = FakeEngine(model, kv_tokens=kv_tokens, sleep=None, projectors=kept)
     thread = ComputeThread("test")
@@ -129,7 +131,7 @@ def node(tiers: Tiers, kv_tokens: int = 1024, *projectors: str, model: FakeOptio
         thread.close()
 
 
-async def test_a_session_starts_on_what_another_engine_computed(tiers: Tiers) -> None:
+async def test_a_session_starts_on_what_another_engine_computed(tiers: TieredCache) -> None:
     source = opening(tokens=PROMPT, tenant="a")
     with node(tiers) as first, node(tiers) as second:
         reused, tokens = await first.answer(source)
@@ -137,13 +139,13 @@ async def test_a_session_starts_on_what_another_engine_computed(tiers: Tiers) ->
         assert await second.answer(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
 
 
-async def test_another_tenant_finds_nothing(tiers: Tiers) -> None:
+async def test_another_tenant_finds_nothing(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
         _, tokens = await first.answer(opening(tokens=PROMPT, tenant="a"))
         assert await second.answer(opening(tokens=PROMPT, tenant="b")) == (0, tokens)
 
 
-async def test_evicted_blocks_are_loaded_again(tiers: Tiers) -> None:
+async def test_evicted_blocks_are_loaded_again(tiers: TieredCache) -> None:
     with node(tiers, kv_tokens=len(PROMPT) + PAGE) as only:
         _, tokens = await only.answer(opening("s1", PROMPT, max_tokens=2))
         only.verifier.release("s1", 1)
@@ -152,7 +154,7 @@ async def test_evicted_blocks_are_loaded_again(tiers: Tiers) -> None:
         assert await only.answer(opening("s3", PROMPT, max_tokens=2)) == (len(PROMPT) // BLOCK * BLOCK, tokens)
 
 
-async def test_a_shared_prefix_is_loaded_once(tiers: Tiers) -> None:
+async def test_a_shared_prefix_is_loaded_once(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
         await first.answer(opening(tokens=PROMPT))
         hits = tiers.memory.counts.hits
@@ -166,7 +168,7 @@ async def test_a_shared_prefix_is_loaded_once(tiers: Tiers) -> None:
         assert (await second.answer(opening("s4", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
 
 
-async def test_a_session_that_is_opened_again_waits_for_its_own_blocks(tiers: Tiers) -> None:
+async def test_a_session_that_is_opened_again_waits_for_its_own_blocks(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
         _, tokens = await first.answer(opening(tokens=PROMPT))
         older = opening(tokens=PROMPT)
@@ -180,10 +182,10 @@ async def test_a_session_that_is_opened_again_waits_for_its_own_blocks(tiers: Ti
 @pytest.mark.parametrize("meanwhile", ["nothing", "evicted", "computed"])
 async def test_page_changes_during_a_store_lookup_are_safe(meanwhile: str) -> None:
     shelf, prompt = Gate(), 2 * PROMPT
-    full = Tiers(Memory(1 << 20), {"shelf": shelf}, write=Write.THROUGH)
+    full = TieredCache(MemoryTier(1 << 20), {"shelf": shelf}, write=WritePolicy.THROUGH)
     writing = asyncio.create_task(full.run())
     model = FakeOptions(row_ms=1e3)  # as it says, without taking that long
-    with node(full, model=model) as first, node(Tiers(Memory(1), {"shelf": shelf}), model=model) as second:
+    with node(full, model=model) as first, node(TieredCache(MemoryTier(1), {"shelf": shelf}), model=model) as second:
         _, tokens = await first.answer(opening(tokens=prompt))
         await until(lambda: len(shelf.records) == len(prompt) // BLOCK, "all to be written")
         await second.answer(opening("s1", prompt[: BLOCK + 1], max_tokens=1), looks=False)
@@ -206,14 +208,14 @@ async def test_page_changes_during_a_store_lookup_are_safe(meanwhile: str) -> No
 
 async def test_a_process_that_takes_over_goes_on_from_what_the_killed_one_had_written() -> None:
     shelf = Late()
-    before = Tiers(Memory(1 << 20), {"shelf": shelf}, write=Write.THROUGH)
+    before = TieredCache(MemoryTier(1 << 20), {"shelf": shelf}, write=WritePolicy.THROUGH)
     writing = asyncio.create_task(before.run())
     with node(before) as first:
         _, tokens = await first.answer(opening(tokens=PROMPT))
         await until(lambda: len(shelf.records) == len(PROMPT) // BLOCK, "all to be written")
     writing.cancel()
     shelf.asked = 0  # as every new process finds it
-    after = Tiers(Memory(1 << 20), {"shelf": shelf})
+    after = TieredCache(MemoryTier(1 << 20), {"shelf": shelf})
     writing = asyncio.create_task(after.run())
     await until(lambda: shelf.asked, "the process to have started")
     with node(after) as second:
@@ -223,7 +225,7 @@ async def test_a_process_that_takes_over_goes_on_from_what_the_killed_one_had_wr
 
 
 async def test_a_cache_that_breaks_costs_neither_request_nor_step() -> None:
-    class Broken(Tiers):
+    class Broken(TieredCache):
         def used(self, links: Sequence[ChainedKey], owner: str) -> None:
             raise RuntimeError("a bug")
 
@@ -231,12 +233,12 @@ async def test_a_cache_that_breaks_costs_neither_request_nor_step() -> None:
             raise RuntimeError("another bug")
 
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    with node(Broken(Memory(1 << 20), {})) as broken, node(Tiers(Memory(1 << 20), {})) as whole:
+    with node(Broken(MemoryTier(1 << 20), {})) as broken, node(TieredCache(MemoryTier(1 << 20), {})) as whole:
         source = opening(tokens=PROMPT)
         assert await broken.answer(source) == await whole.answer(source)
 
 
-async def test_a_damaged_block_is_computed_again(tiers: Tiers) -> None:
+async def test_a_damaged_block_is_computed_again(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
         _, tokens = await first.answer(opening(tokens=PROMPT))
         key = list(tiers.memory.keys())[1]
@@ -245,7 +247,7 @@ async def test_a_damaged_block_is_computed_again(tiers: Tiers) -> None:
         assert await second.answer(opening(tokens=PROMPT)) == (BLOCK, tokens)
 
 
-async def test_a_session_released_while_loading_holds_no_pages(tiers: Tiers) -> None:
+async def test_a_session_released_while_loading_holds_no_pages(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
         await first.answer(opening(tokens=PROMPT))
         source = opening(tokens=PROMPT)
@@ -257,7 +259,7 @@ async def test_a_session_released_while_loading_holds_no_pages(tiers: Tiers) -> 
         assert (await second.answer(opening("s2", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
 
 
-async def test_features_are_read_too_and_where_there_are_none_a_session_starts_without(tiers: Tiers) -> None:
+async def test_features_are_read_too_and_where_there_are_none_a_session_starts_without(tiers: TieredCache) -> None:
     end = len(PROMPT) // BLOCK * BLOCK
     with node(tiers, 1024, "old") as first, node(tiers, 1024, "old") as same, node(tiers, 1024, "new") as other:
         _, tokens = await first.answer(opening(tokens=PROMPT))
@@ -271,7 +273,7 @@ async def test_features_are_read_too_and_where_there_are_none_a_session_starts_w
         assert not other.engine.locate_features("s1", "new", end, len(PROMPT)).missing
 
 
-async def test_missing_features_are_not_saved(tiers: Tiers) -> None:
+async def test_missing_features_are_not_saved(tiers: TieredCache) -> None:
     with node(tiers, 1024, "old") as first, node(tiers, len(PROMPT) + 2 * PAGE, "new") as other:
         await first.answer(opening(tokens=PROMPT[: BLOCK + 1]))
         before = set(tiers.memory.keys())
@@ -282,7 +284,7 @@ async def test_missing_features_are_not_saved(tiers: Tiers) -> None:
 
 async def test_a_draining_verifier_flushes_unwritten_blocks() -> None:
     shelf, source = Shelf(), opening(tokens=PROMPT)
-    mine, theirs = (Tiers(Memory(1 << 20), {"shelf": shelf}) for _ in range(2))
+    mine, theirs = (TieredCache(MemoryTier(1 << 20), {"shelf": shelf}) for _ in range(2))
     writing = asyncio.create_task(mine.run())
     with node(mine) as leaving, node(theirs) as staying:
         _, tokens = await leaving.answer(source)

@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
 import pytest
-from paceline.cache.memory import Memory
-from paceline.cache.redis.store import RECORD, RedisStore
-from paceline.cache.tiers import Tiers, Write
+from paceline.cache.memory import MemoryTier
+from paceline.cache.redis_store import RedisStore
+from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.engine.fake.engine import FakeOptions
+from paceline.redis_client.keyspace import RECORD_PREFIX
 
 from tests.redis_servers import reaching, serving, tell
 from tests.unit.verifier.test_verifier_prefixes import BLOCK, PROMPT, node
@@ -23,10 +24,10 @@ BLOCKS = len(PROMPT) // BLOCK
 
 
 @asynccontextmanager
-async def tiers_on(url: str) -> AsyncIterator[Tiers]:
+async def tiers_on(url: str) -> AsyncIterator[TieredCache]:
     """A verifier's own, over a Redis that it shares."""
     async with reaching(url) as shards:
-        tiers = Tiers(Memory(1 << 20), {"redis": RedisStore(shards)}, write=Write.THROUGH)
+        tiers = TieredCache(MemoryTier(1 << 20), {"redis": RedisStore(shards)}, write=WritePolicy.THROUGH)
         writing = asyncio.create_task(tiers.run())
         try:
             yield tiers
@@ -43,7 +44,7 @@ async def test_only_verifiers_of_one_model_read_each_others_blocks() -> None:
 
         async def kept(count: int) -> None:
             async def are_there() -> bool:
-                names = await tell(asking, "KEYS", f"{RECORD.decode()}*")
+                names = await tell(asking, "KEYS", f"{RECORD_PREFIX.decode()}*")
                 return isinstance(names, list) and len(names) == count
 
             await until(are_there, f"{count} blocks in Redis")

@@ -7,14 +7,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from paceline.drafters.interface import Ask, Drafter, DraftSession
+from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.nouns import wire
 from paceline.nouns.messages import DraftResult, Fence, PrefixDigest, Proposal, SparseDistribution, Verdict, VerifyTask
 from paceline.nouns.params import SamplingParams, VerificationMode
-from paceline.rounds.rounds import _within
+from paceline.rounds.rounds import truncate_to_vocab
 from paceline.text.codec import TextCodec
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
@@ -65,7 +65,7 @@ def answer(params: SamplingParams, drafter: Drafter | None, k: int) -> tuple[lis
         count = min(k, len(PROMPT) + params.max_tokens - len(session.tokens) - 1)
         proposal = Proposal(())
         if drafter is not None and count:
-            (proposal,) = drafter.propose([Ask("s", len(session.tokens), count)])
+            (proposal,) = drafter.propose([DraftRequest("s", len(session.tokens), count)])
         message = wire.to_draft_result(DraftResult(fence(session.tokens, round_id), proposal))
         outcome = wire.from_draft_result(message).outcome
         assert isinstance(outcome, Proposal)
@@ -114,7 +114,7 @@ def test_drafts_go_on_after_an_end() -> None:
     ending = FakeEngine(FakeOptions(vocab_size=VOCAB, eos=1.0), sleep=None)
     drafter = ModelDrafter(ending)
     drafter.open(DraftSession.opened(opening("s", PROMPT, sampling=REJECTING), ""))
-    (proposal,) = drafter.propose([Ask("s", len(PROMPT), 4)])
+    (proposal,) = drafter.propose([DraftRequest("s", len(PROMPT), 4)])
     assert len(proposal.tokens) == len(proposal.distributions) == 4
 
 
@@ -122,7 +122,7 @@ def test_what_a_lookup_finds_is_certain() -> None:
     drafter = NgramDrafter()
     drafter.open(DraftSession.opened(opening("s", PROMPT, sampling=REJECTING), ""))
     drafter.open(DraftSession.opened(opening("a", PROMPT), ""))
-    rejecting, agreeing = drafter.propose([Ask("s", len(PROMPT), 2), Ask("a", len(PROMPT), 2)])
+    rejecting, agreeing = drafter.propose([DraftRequest("s", len(PROMPT), 2), DraftRequest("a", len(PROMPT), 2)])
     assert rejecting.distributions == tuple(SparseDistribution((token,), (1.0,)) for token in rejecting.tokens) != ()
     assert (agreeing.tokens, agreeing.distributions) == (rejecting.tokens, ())
 
@@ -135,12 +135,12 @@ def test_an_out_of_vocabulary_draft_is_rejected_at_its_position() -> None:
     target = verifier()
     target.open(opening("s", PROMPT, sampling=REJECTING), 0.0)
     foreign = Proposal((VOCAB + 1, 3), "d", "m", distributions=(_even(VOCAB + 1, 5), _even(3)))
-    assert _within(foreign, VOCAB) == foreign
+    assert truncate_to_vocab(foreign, VOCAB) == foreign
     verdict = verify(target, list(PROMPT), foreign)
     assert (verdict.verify_len, verdict.accepted, len(verdict.tokens)) == (1, 0, 1)
     assert verdict.tokens[0] < VOCAB
     agreeing = Proposal((3, VOCAB + 1), "d", "m")
-    assert _within(agreeing, VOCAB).tokens == (3,)
+    assert truncate_to_vocab(agreeing, VOCAB).tokens == (3,)
 
 
 @pytest.mark.parametrize("forbidding", [{"bad_words": ((3,),)}, {"min_tokens": 8, "stop_token_ids": (3,)}])

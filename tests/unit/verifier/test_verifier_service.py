@@ -7,8 +7,8 @@ from typing import Any
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from paceline.cache.memory import Memory
-from paceline.cache.tiers import ChainedKey, Tiers
+from paceline.cache.memory import MemoryTier
+from paceline.cache.tiers import ChainedKey, TieredCache
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.kv.blocks import Blocks
 from paceline.nouns import wire
@@ -20,7 +20,7 @@ from paceline.nouns.messages import (
     TokenSource,
     Verdict,
 )
-from paceline.runtime.worker import FORGOTTEN_S
+from paceline.runtime.worker import DRAIN_SESSION_TTL_S
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.service import FILE_CHUNK_BYTES, SERVICE_NAME
@@ -180,7 +180,7 @@ async def test_cache_tiers_are_reported() -> None:
     async with served() as target:
         told = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
         assert told == pb.CacheDescription()
-    tiers = Tiers(Memory(100), {})
+    tiers = TieredCache(MemoryTier(100), {})
     tiers.keep(ChainedKey(b"key", None), b"a record", "ann")
     async with served(MovingEngine(), tiers=tiers) as target:
         told = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
@@ -195,5 +195,5 @@ async def test_a_draining_verifier_does_not_wait_for_orphaned_sessions() -> None
         await target.open(opening())
         left = target.service.drain()
         assert await anext(left) == 1
-        now = 1.1 * FORGOTTEN_S
+        now = 1.1 * DRAIN_SESSION_TTL_S
         assert [each async for each in left] == [0]

@@ -26,7 +26,7 @@ from paceline.nouns.messages import (
 )
 from paceline.nouns.params import SamplingParams
 from paceline.sampling.sampler import Row, sample
-from paceline.text.answer import Detokenizer
+from paceline.text.output_processor import Detokenizer
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 

@@ -9,12 +9,12 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from paceline.cli.evaluation.report import Evaluation
-from paceline.rounds.figures import Figures
+from paceline.rounds.figures import AcceptanceStats
 
-Curve = Callable[[Figures], Sequence[float | None]]
+Curve = Callable[[AcceptanceStats], Sequence[float | None]]
 PLOTS: dict[str, tuple[str, Curve]] = {
-    "acceptance": ("conditional acceptance rate", Figures.acceptance),
-    "survival": ("cumulative acceptance rate", Figures.survival),
+    "acceptance": ("conditional acceptance rate", AcceptanceStats.acceptance),
+    "survival": ("cumulative acceptance rate", AcceptanceStats.survival),
 }
 
 

@@ -10,9 +10,9 @@ from typing import Any
 from paceline_client import Model
 
 from paceline.cli.prompts import ConversationResult, PromptOptions
-from paceline.rounds.calibration import error, temperatures
+from paceline.rounds.calibration import fit_temperatures, survival_ece
 from paceline.rounds.cost import CostCurve
-from paceline.rounds.figures import Figures, RoundSeen, mean
+from paceline.rounds.figures import AcceptanceStats, ObservedRound, mean
 
 PLAIN = "plain"  # the variant without speculation
 MISSING = "–"
@@ -72,12 +72,12 @@ class Evaluation:
 
     # Figures ----------------------------------------------------------------------------------------------------
 
-    def rounds(self, variant: str, domain: str | None = None) -> list[RoundSeen]:
+    def rounds(self, variant: str, domain: str | None = None) -> list[ObservedRound]:
         """Return a variant's rounds for one domain, or for all."""
         return [each for result in self._results(variant, domain) for each in result.rounds]
 
-    def figures(self, variant: str, domain: str | None = None) -> Figures:
-        return Figures(self.rounds(variant, domain))
+    def figures(self, variant: str, domain: str | None = None) -> AcceptanceStats:
+        return AcceptanceStats(self.rounds(variant, domain))
 
     def cost(self, variant: str, domain: str | None = None) -> Cost:
         """Return a variant's costs, assuming that ``concurrency`` requests are batched in each step."""
@@ -87,7 +87,7 @@ class Evaluation:
         plain_s = sum(result.verify_wait_s for result in plain) / sum(len(result.rounds) for result in plain)
         draft = sum(result.draft_wait_s for result in drafted) / len(rounds) / plain_s if plain_s else None
         step = self._step(rounds)
-        per_step = Figures(rounds).committed_per_step
+        per_step = AcceptanceStats(rounds).committed_per_step
         predicted = per_step / (draft + step) if None not in {per_step, draft, step} else None  # type: ignore[operator]
         seconds = sum(result.seconds for result in drafted)
         return Cost(draft, step, predicted, sum(result.seconds for result in plain) / seconds if seconds else None)
@@ -101,8 +101,8 @@ class Evaluation:
             [each for prompt in self.complete[start::2] for each in prompt.results[variant].rounds if each.confidence]
             for start in (0, 1)
         )
-        found = temperatures(fit)
-        return error(rest), error(rest, found), found
+        found = fit_temperatures(fit)
+        return survival_ece(rest), survival_ece(rest, found), found
 
     def differing(self) -> int | None:
         """Count outputs that differ from plain decoding. None for rejection sampling, where they may differ."""
@@ -117,7 +117,7 @@ class Evaluation:
     def _results(self, variant: str, domain: str | None) -> list[ConversationResult]:
         return [prompt.results[variant] for prompt in self.complete if domain in {None, prompt.domain}]
 
-    def _step(self, rounds: Sequence[RoundSeen]) -> float | None:
+    def _step(self, rounds: Sequence[ObservedRound]) -> float | None:
         points = self._model.cost_curve if self._model is not None else ()
         if not points or not rounds:
             return None

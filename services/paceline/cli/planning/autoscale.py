@@ -11,8 +11,8 @@ from paceline.autoscaler.__main__ import main
 from paceline.autoscaler.followers import followers
 from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.cli.errors import handle_cli_errors
+from paceline.config.loading import load
 from paceline.nouns.errors import InvalidRequest
-from paceline.runtime.config import load
 
 
 @click.command("autoscale")

@@ -18,7 +18,7 @@ from paceline.cli.errors import Failure, handle_cli_errors, require
 from paceline.cli.prompts import read_prompts
 from paceline.cli.terminal.progress import percent_progress
 from paceline.cli.terminal.table import table
-from paceline.runtime.config import field_help, load
+from paceline.config.loading import field_help, load
 from paceline.scaling.settings import Profile
 from paceline.simulator.measuring import measure
 from paceline.simulator.questions import WhatIf, helm_values

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from paceline.audit.chain import anchors_of, files_of, verify
-from paceline.audit.reading import answers_to, require_files
+from paceline.audit.chain import anchor_folder, list_log_files, verify
+from paceline.audit.reading import find_responses, require_files
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.provenance import render
 from paceline.cli.terminal.progress import count_progress
@@ -47,10 +47,10 @@ def command(
     if html is not None and not request_id:
         raise BadInput("--html requires a REQUEST_ID")
     if verify_log:
-        _verify(folder, anchors_of(folder, anchors), as_json=as_json)
+        _verify(folder, anchor_folder(folder, anchors), as_json=as_json)
     elif not request_id:
         render.print_list(render.list_requests(folder, since, tenant), as_json=as_json)
-    found = answers_to(folder, request_id, tenant) if request_id else []
+    found = find_responses(folder, request_id, tenant) if request_id else []
     if html is not None:
         html.write_text(render.html_page(found), encoding="utf-8", errors="replace")
         click.echo(f"written: {html}", err=True)
@@ -63,7 +63,7 @@ def command(
 
 def _verify(folder: Path, anchors: Path, *, as_json: bool) -> None:
     files = []
-    with count_progress("files", len(files_of(folder))) as done:
+    with count_progress("files", len(list_log_files(folder))) as done:
         for file in verify(folder, anchors):
             files.append(file)
             done()

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import yaml
 
-from paceline.audit.reading import answers_to
+from paceline.audit.reading import find_responses
 from paceline.cli.errors import handle_cli_errors
 from paceline.cli.provenance import render
 from paceline.cli.terminal.table import table
@@ -28,7 +28,7 @@ def command(*, request_id: str | None, folder: Path, since: str | None, tenant: 
             (each for each in render.list_requests(folder, since, tenant) if "error" in each.end), as_json=as_json
         )
         return
-    for answer in answers_to(folder, request_id, tenant):
+    for answer in find_responses(folder, request_id, tenant):
         if as_json:
             click.echo(json.dumps(render.to_json(answer)))
         else:

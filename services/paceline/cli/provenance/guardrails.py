@@ -8,13 +8,13 @@ from pathlib import Path
 
 import click
 
-from paceline.audit.reading import AuditedAnswer, events
+from paceline.audit.reading import AuditedResponse, read_events
 from paceline.audit.records import Record
 from paceline.cli.errors import handle_cli_errors
 from paceline.cli.provenance import render
 from paceline.cli.terminal.table import table
 from paceline.guardrails.detectors import Reading
-from paceline.guardrails.guardrails import Guardrails, Ruling
+from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
 from paceline.guardrails.rules import RuleBook, read_rules
 from paceline.rounds.steering import Scope
 
@@ -57,10 +57,10 @@ def test_rules(*, file: str, against: Path, since: str | None) -> None:
     click.echo(f"rounds and requests: {readings}; rules fired: {fired}")
 
 
-def replayed(book: RuleBook, folder: Path, since: float = 0.0) -> Iterator[tuple[float, list[Ruling]]]:
+def replayed(book: RuleBook, folder: Path, since: float = 0.0) -> Iterator[tuple[float, list[GuardrailDecision]]]:
     """Yield the time and rulings of each round and finished request. Each router has its own guardrail state."""
     routers: dict[str, Guardrails] = defaultdict(Guardrails)
-    for answer, record in events(folder, lambda request: request["time"] >= since):
+    for answer, record in read_events(folder, lambda request: request["time"] >= since):
         guardrails = routers[answer.router.get("router", "")]
         if record["kind"] == "request":
             guardrails.load(book)
@@ -68,7 +68,7 @@ def replayed(book: RuleBook, folder: Path, since: float = 0.0) -> Iterator[tuple
             yield record["time"], guardrails.add(_reading(answer, record), record["time"])
 
 
-def _reading(answer: AuditedAnswer, record: Record) -> Reading:
+def _reading(answer: AuditedResponse, record: Record) -> Reading:
     request = answer.request
     drafter = record.get("drafter") or answer.pairing.get("drafter", "")
     scope = Scope(answer.pairing.get("draft_model", ""), request["model"], request["tenant"], request["domain"])

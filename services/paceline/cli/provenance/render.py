@@ -15,7 +15,7 @@ from typing import Any
 import click
 from paceline_client import TokenSource
 
-from paceline.audit.reading import AuditedAnswer, AuditedToken, events
+from paceline.audit.reading import AuditedResponse, AuditedToken, read_events
 from paceline.cli.terminal.paint import COLORS, legend
 from paceline.cli.terminal.table import printable, table
 from paceline.nouns.errors import InvalidRequest
@@ -61,11 +61,11 @@ def parse_since(since: str | None) -> float:
     return time_s.replace(tzinfo=time_s.tzinfo or UTC).timestamp()
 
 
-def list_requests(folder: Path, since: str | None, tenant: str | None) -> Iterator[AuditedAnswer]:
+def list_requests(folder: Path, since: str | None, tenant: str | None) -> Iterator[AuditedResponse]:
     """Yield requests, without their rounds, in order of completion, followed by those that never finished."""
     first = parse_since(since)
     running = {}
-    found = events(folder, lambda each: each["time"] >= first and tenant in {None, each["tenant"]}, rounds=False)
+    found = read_events(folder, lambda each: each["time"] >= first and tenant in {None, each["tenant"]}, rounds=False)
     for answer, record in found:
         running[id(answer)] = answer
         if record["kind"] == "end":
@@ -73,7 +73,7 @@ def list_requests(folder: Path, since: str | None, tenant: str | None) -> Iterat
     yield from running.values()
 
 
-def print_list(answers: Iterable[AuditedAnswer], *, as_json: bool) -> None:
+def print_list(answers: Iterable[AuditedResponse], *, as_json: bool) -> None:
     count = 0
     for each in answers:
         count += 1
@@ -83,12 +83,12 @@ def print_list(answers: Iterable[AuditedAnswer], *, as_json: bool) -> None:
     click.echo(f"requests: {count}", err=True)
 
 
-def to_json(answer: AuditedAnswer) -> dict[str, Any]:
+def to_json(answer: AuditedResponse) -> dict[str, Any]:
     parts = {name: getattr(answer, name) for name in ("request", "resumes", "end", "decisions", "router")}
     return parts | {"tokens": list(map(asdict, answer.tokens()))}
 
 
-def summary_rows(answer: AuditedAnswer) -> list[tuple[str, str]]:
+def summary_rows(answer: AuditedResponse) -> list[tuple[str, str]]:
     request = answer.request
     tokens = answer.tokens()
     names = ("request_id", "tenant", "model", "choice", "domain", "prompt_version", "config", "guardrails", "trace_id")
@@ -121,14 +121,14 @@ def _display_text(token: AuditedToken) -> str:
     return token.text if token.text is not None else "▪" if token.id is None else f"‹{token.id}›"
 
 
-def print_request(answer: AuditedAnswer) -> None:
+def print_request(answer: AuditedResponse) -> None:
     click.echo(table(summary_rows(answer)))
     if tokens := answer.tokens():
         text = "".join(click.style(printable(_display_text(t), "\n\t"), COLORS[TokenSource(t.source)]) for t in tokens)
         click.echo(f"\n{text}\n\n{legend()}\n\n{table([COLUMNS, *map(_cells, tokens)])}\n")
 
 
-def html_page(answers: Sequence[AuditedAnswer]) -> str:
+def html_page(answers: Sequence[AuditedResponse]) -> str:
     """Render a self-contained HTML page without scripts."""
 
     def rows(cells: Iterable[Sequence[str]], tag: str = "td") -> str:

@@ -9,7 +9,7 @@ from typing import Any
 import click
 from paceline_client import Client, Generation, InvalidRequestError, RetryPolicy
 
-from paceline.audit.reading import AuditedAnswer, answers_to
+from paceline.audit.reading import AuditedResponse, find_responses
 from paceline.cli.errors import FAILED, Failure, handle_cli_errors
 from paceline.cli.options import address_option
 from paceline.cli.provenance import render
@@ -26,13 +26,13 @@ from paceline.cli.terminal.table import printable
 def command(*, request_id: str, folder: Path, tenant: str | None, address: str | None, api_key: str | None) -> None:
     """Rerun an audited request with its prompt, options and seed. Exits 1 if the tokens differ."""
     with Client(address, api_key=api_key, retry=RetryPolicy(budget_s=5.0)) as client:
-        verdicts = [replay(client, answer) for answer in answers_to(folder, request_id, tenant)]
+        verdicts = [replay(client, answer) for answer in find_responses(folder, request_id, tenant)]
     for _, words in verdicts:
         click.echo(printable(words, "\n"))
     sys.exit(0 if all(same for same, _ in verdicts) else FAILED)
 
 
-def replay(client: Client, answer: AuditedAnswer) -> tuple[bool, str]:
+def replay(client: Client, answer: AuditedResponse) -> tuple[bool, str]:
     """Return whether the recorded tokens are reproduced, and a report. Raises Failure if the log lacks the prompt."""
     request = answer.request
     recorded = answer.tokens()
@@ -64,7 +64,7 @@ def _request_arguments(request: dict[str, Any]) -> dict[str, Any]:
     return {**given, **options, "model": request["model"], "choice": request["choice"]}
 
 
-def _version_diff(answer: AuditedAnswer, pairing: dict[str, str], rerun: Generation) -> list[str]:
+def _version_diff(answer: AuditedResponse, pairing: dict[str, str], rerun: Generation) -> list[str]:
     request = answer.request
     options = request["options"]
     lines = []

@@ -22,13 +22,13 @@ from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
 from paceline.drafters.hidden.native_backend import NativeBackend
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.speaking import Run, Speaker, empty
-from paceline.drafters.interface import FEATURE_BYTES, Ask, DraftSession, Features
+from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSession, Features
 from paceline.drafters.length import DraftLength, LengthPolicy
-from paceline.drafters.pace import Pace
 from paceline.drafters.shaping import DraftShaping
+from paceline.drafters.step_budget import StepBudget
 from paceline.nouns.messages import Proposal
-from paceline.sampling.sampler import DrawFast
-from paceline.sampling.shaping import Shaping
+from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.sampling.sampler import FastSampler
 
 RESERVE_TOKENS = 64
 _DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16, "float32": torch.float32}
@@ -43,7 +43,7 @@ class _State:
     draft_length: DraftLength
     length: int = 0
     reserved: int = 0
-    shaping: Shaping | None = None
+    shaping: LogitsProcessor | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class ServedNetwork:
     backend: DrafterBackend
     projector: str  # its fingerprint
     model_id: str  # what drafts are attributed to
-    fast: DrawFast | None = None  # see ``sampling.sample``
+    fast: FastSampler | None = None  # see ``sampling.sample``
 
 
 class ContextDrafter:
@@ -82,7 +82,7 @@ class ContextDrafter:
         self._states: OrderedDict[str, _State] = OrderedDict()  # least recently asked about first
         self._forgotten: set[str] = set()
         self._lengths = LengthPolicy()
-        self._pace = Pace(self._measured(), MAX_BLOCKS)
+        self._step_budget = StepBudget(self._measured(), MAX_BLOCKS)
 
     def open(self, session: DraftSession) -> None:
         """See Drafter. Its features are awaited from the first on."""
@@ -98,7 +98,7 @@ class ContextDrafter:
         """Context positions held of an opened session."""
         return self._states[session_id].length
 
-    def forgotten(self) -> frozenset[str]:
+    def take_evicted(self) -> frozenset[str]:
         """See FeatureDrafter."""
         out, self._forgotten = frozenset(self._forgotten), set()
         return out
@@ -113,22 +113,22 @@ class ContextDrafter:
             self._append([each for each in now.values() if self._follows(each, now.keys())])
 
     @torch.inference_mode()
-    def propose(self, asks: Sequence[Ask]) -> list[Proposal]:
+    def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
         """See Drafter."""
-        for ask in asks:
-            self._states.move_to_end(ask.session_id)
-        budget_s = self._pace.budget_s(ask.budget_s for ask in asks)
-        busy = {ask.session_id for ask in asks}
-        runs = [self._begin(ask, busy) if ask.budget_s >= budget_s else None for ask in asks]
-        if asks and not any(ask.budget_s >= budget_s for ask in asks):
-            self._pace.refuse()
+        for request in requests:
+            self._states.move_to_end(request.session_id)
+        budget_s = self._step_budget.budget_s(request.budget_s for request in requests)
+        busy = {request.session_id for request in requests}
+        runs = [self._begin(request, busy) if request.budget_s >= budget_s else None for request in requests]
+        if requests and not any(request.budget_s >= budget_s for request in requests):
+            self._step_budget.refuse()
         ready = [run for run in runs if run is not None]
         if not ready:
-            self._pace.skip()
+            self._step_budget.skip()
         estimates: list[tuple[float, ...]] = []
         left_s = budget_s
         while len(estimates) < len(ready):
-            blocks = self._pace.rows(left_s, 1, len(ready) - len(estimates))
+            blocks = self._step_budget.rows(left_s, 1, len(ready) - len(estimates))
             if not blocks:
                 estimates += [()] * (len(ready) - len(estimates))
                 break
@@ -136,7 +136,7 @@ class ContextDrafter:
             started = self._clock()
             estimates += self._pass(part)
             spent_s = self._clock() - started
-            self._pace.observe(len(part), spent_s)
+            self._step_budget.observe(len(part), spent_s)
             left_s -= spent_s
         told = iter(estimates)
         none = empty(self.name, self.model_id)
@@ -151,22 +151,24 @@ class ContextDrafter:
     def _pass(self, runs: Sequence[Run]) -> list[tuple[float, ...]]:
         if isinstance(self._backend, NativeBackend) and all(map(self._backend.fused.supports, runs)):
             return self._backend.fused.draft(runs)
-        asks = [BlockAsk(run.session.session_id, run.previous, run.base_len - 1, run.session.tokens) for run in runs]
-        return self._speaker.speak(self._backend.begin(asks), runs)
+        requests = [
+            BlockAsk(run.session.session_id, run.previous, run.base_len - 1, run.session.tokens) for run in runs
+        ]
+        return self._speaker.speak(self._backend.begin(requests), runs)
 
-    def _begin(self, ask: Ask, busy: Collection[str]) -> Run | None:
+    def _begin(self, request: DraftRequest, busy: Collection[str]) -> Run | None:
         """None if the context is not that of the ask, there is no room for a block, or a pass would not pay."""
-        state = self._states[ask.session_id]
+        state = self._states[request.session_id]
         session = state.session
-        complete = state.length == ask.base_len - 1 and state.length >= self._backend.least
+        complete = state.length == request.base_len - 1 and state.length >= self._backend.least
         if not complete or not self._fit(state, state.length + self._size, busy):
             return None
-        state.shaping = self._shaping.at(session, state.shaping, ask.base_len)
-        state.draft_length.begin(ask)
-        count = state.draft_length.block_length(min(ask.max_tokens, self._most))
-        if not state.draft_length.worth_starting(count, round_s=self._pace.per_row_s(len(busy))):
+        state.shaping = self._shaping.at(session, state.shaping, request.base_len)
+        state.draft_length.begin(request)
+        count = state.draft_length.block_length(min(request.max_tokens, self._most))
+        if not state.draft_length.worth_starting(count, round_s=self._step_budget.per_row_s(len(busy))):
             return None
-        return Run(session, ask.base_len, count, self._shaping.ends(session.sampling), state.shaping)
+        return Run(session, request.base_len, count, self._shaping.ends(session.sampling), state.shaping)
 
     def _follows(self, features: Features, busy: Collection[str]) -> bool:
         """Whether these features go on where the session's context ends, and there is room for them."""
@@ -225,17 +227,17 @@ class ContextDrafter:
             self._backend.append([Piece(each, 0, features, (0,))])
         curve = []
         for blocks in _WARM_BLOCKS:
-            asks = [BlockAsk(each, 0, 1, (0, 0)) for each in ids[:blocks]]
-            if len(asks) == blocks:
-                curve.append((blocks, min(self._timed(asks) for _ in range(3))))
+            requests = [BlockAsk(each, 0, 1, (0, 0)) for each in ids[:blocks]]
+            if len(requests) == blocks:
+                curve.append((blocks, min(self._timed(requests) for _ in range(3))))
         for each in ids:
             self._backend.free(each)
         return curve
 
-    def _timed(self, asks: Sequence[BlockAsk]) -> float:
+    def _timed(self, requests: Sequence[BlockAsk]) -> float:
         started = self._clock()
-        drafting = self._backend.begin(asks)
-        previous, active = torch.zeros(len(asks), dtype=torch.long, device=self._device), range(len(asks))
+        drafting = self._backend.begin(requests)
+        previous, active = torch.zeros(len(requests), dtype=torch.long, device=self._device), range(len(requests))
         for step in range(drafting.steps):
             drafting.logits(step, previous, active).argmax(-1)
         return self._clock() - started

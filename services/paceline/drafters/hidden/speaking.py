@@ -15,9 +15,9 @@ from torch import Tensor
 from paceline.drafters.hidden.backend import Drafting
 from paceline.drafters.interface import DraftSession
 from paceline.nouns.messages import Proposal, SparseDistribution
-from paceline.sampling import drawing
-from paceline.sampling.sampler import NOTHING, DrawFast, Row
-from paceline.sampling.shaping import Shaping
+from paceline.sampling import batch_sampler
+from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
 
 
 @dataclass(slots=True)
@@ -28,7 +28,7 @@ class Run:
     base_len: int
     count: int  # draft tokens wanted
     ends: frozenset[int]  # tokens after which nothing follows
-    shaping: Shaping | None  # after the first base_len tokens
+    shaping: LogitsProcessor | None  # after the first base_len tokens
     drafts: list[int] = field(default_factory=list)
     distributions: list[SparseDistribution] = field(default_factory=list)  # rejection mode: of each draft
     stuck: bool = False  # the options leave nothing to draft
@@ -62,7 +62,7 @@ class Run:
         return next(iter(self.shaping.forced(self.drafts)), None)
 
     def take(self, token: int, distribution: SparseDistribution | None = None) -> None:
-        if token == NOTHING:
+        if token == NO_TOKEN:
             self.stuck = True
             return
         self.drafts.append(token)
@@ -83,7 +83,7 @@ class Speaker:
         fast: see ``sampling.sample``.
     """
 
-    def __init__(self, target_ids: Tensor, vocab_size: int, fast: DrawFast | None = None) -> None:
+    def __init__(self, target_ids: Tensor, vocab_size: int, fast: FastSampler | None = None) -> None:
         self._ids, self._vocab_size, self._fast = target_ids, vocab_size, fast
         self._full = torch.empty(0, vocab_size)
 
@@ -106,7 +106,7 @@ class Speaker:
             for run, token in zip(runs, self._ids[logits.argmax(-1)].tolist(), strict=True):
                 run.take(token)
             return
-        drawn = drawing.draw(self._over_all(logits), [run.row() for run in runs], self._fast)
+        drawn = batch_sampler.draw(self._over_all(logits), [run.row() for run in runs], self._fast)
         for run, token, sent in zip(runs, drawn.tokens, drawn.distributions, strict=True):
             forced = run.forced()
             run.take(token if forced is None else forced, sent)

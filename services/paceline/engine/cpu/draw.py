@@ -15,7 +15,7 @@ _NOT_FINITE = -1  # of draw.cpp
 
 
 class NativeDraw:
-    """See ``sampling.DrawFast``."""
+    """See ``sampling.FastSampler``."""
 
     def __init__(self, kernels: Kernels) -> None:
         self._kernels = kernels

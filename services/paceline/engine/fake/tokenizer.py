@@ -7,7 +7,7 @@ import json
 from tokenizers import AddedToken, Tokenizer, decoders, pre_tokenizers
 from tokenizers.models import BPE
 
-from paceline.text.answer import BYTE_SYMBOLS
+from paceline.text.output_processor import BYTE_SYMBOLS
 
 IM_START = 256  # token id of <|im_start|>
 IM_END = 257  # token id of <|im_end|>, which ends an answer

@@ -11,7 +11,7 @@ from types import MappingProxyType
 from paceline.engine.files import models
 from paceline.engine.files.model_files import GENERATION, end_tokens, read_json
 from paceline.text.codec import TOKENIZER_FILE
-from paceline.text.generation_config import recommended
+from paceline.text.generation_config import sampling_defaults
 from paceline.text.tokenizer_config import (
     ADDED_TOKENS_FILE,
     CONFIG_FILE,
@@ -44,7 +44,7 @@ def tokenizer_files(folder: Path, sampling: Mapping[str, float] = NO_SAMPLING) -
         with tempfile.TemporaryDirectory() as converted:
             models.convert("tokenizer", folder, Path(converted))
             files = {**files, **_read(Path(converted))}
-    found = recommended(read_json(folder / GENERATION)) if (folder / GENERATION).is_file() else {}
+    found = sampling_defaults(read_json(folder / GENERATION)) if (folder / GENERATION).is_file() else {}
     files[GENERATION] = json.dumps({"eos_token_id": end_tokens(folder)} | dict(found or sampling)).encode()
     return files
 

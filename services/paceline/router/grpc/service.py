@@ -16,7 +16,7 @@ from paceline.router.backend import Backend
 from paceline.router.context import baggage_of, headers_of, trace_of
 from paceline.router.grpc.wire import from_generate, refuse_unknown, to_model, to_response, to_rounds
 from paceline.router.limits import longest_context
-from paceline.runtime.calls import SLOW_READER_S, Context, Gate, abort, writing
+from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.server import WorkerServer
 from paceline.v1 import generation_pb2 as generation
@@ -104,7 +104,7 @@ def grpc_ingress(
         max_calls=max_calls,
         reuse_port=shared,
         certificates=certificates,
-        interceptors=[Gate(lambda metadata: keys.caller_of(headers_of(metadata)))],
+        interceptors=[AuthInterceptor(lambda metadata: keys.caller_of(headers_of(metadata)))],
     )
 
 

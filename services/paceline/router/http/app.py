@@ -36,9 +36,9 @@ from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, Wanted
 from paceline.router.http.stream import Answering, Reply
 from paceline.router.http.tokens import Tokenizers
 from paceline.router.limits import longest_context, most_tellable, require_tellable
-from paceline.runtime.complaints import Complaints
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import Json, error_response
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
 
@@ -137,7 +137,7 @@ class _Api:
         self._backend, self._keys, self._names = backend, keys, names
         self._bodies, self._max_tokens, self._pages = Bodies(texts), max_tokens, pages
         self._tokenizers = Tokenizers(backend, texts)
-        self._complain = Complaints(log) if warn_of_unknown else None
+        self._complain = RateLimitedLogger(log) if warn_of_unknown else None
         self._created = int(time.time())
 
     async def generate(self, endpoint: _Endpoint, request: HttpRequest) -> ASGIApp:

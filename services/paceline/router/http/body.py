@@ -109,7 +109,7 @@ class Bodies:
     async def _object(self, content: bytes, most_tokens: int) -> dict[str, Any]:
         if self._texts is not None and content.count(b",") > INLINE_COMMAS:
             most = MAX_VALUES + most_tokens
-            if not await self._texts.weigh(content, most):
+            if not await self._texts.json_within_limit(content, most):
                 raise BodyTooLarge("body", expected=f"JSON of at most {most} values", got="more")
         value = parse_json(content, "body")
         if not isinstance(value, dict):

@@ -15,7 +15,7 @@ from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.nouns.params import MAX_BAD_WORDS, MAX_STOP_STRING_CHARS
 from paceline.nouns.requests import BAD_WORD_FORMS
 from paceline.router.limits import MOST, require_few
-from paceline.text.chat import TOLD
+from paceline.text.chat import RESERVED_TEMPLATE_KWARGS
 
 # Field -> the values that ask for nothing.
 _BOTH: dict[str, Sequence[object]] = {
@@ -167,7 +167,7 @@ def template_kwargs(value: Mapping[str, Any] | None) -> str:
     """``chat_template_kwargs``, as JSON; their names are the template's affair."""
     if not value:
         return ""
-    if told := sorted(value.keys() & TOLD):
+    if told := sorted(value.keys() & RESERVED_TEMPLATE_KWARGS):
         raise InvalidRequest("chat_template_kwargs", expected="what templates aren't told anyway", got=told)
     require_shallow(value, "chat_template_kwargs")
     written = text_of(json.dumps(value, ensure_ascii=False), "chat_template_kwargs")

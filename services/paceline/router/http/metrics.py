@@ -79,7 +79,7 @@ def _histogram(accepted: Sequence[int], longest: int) -> list[int]:
 
 
 def record(started: Started, completed: Completed, models: Models) -> dict[str, Any]:
-    """Our own record, in the words of DESIGN.md, section 2. Ratios without a denominator are null."""
+    """Our own record, in the terms of docs/design/architecture.md. Ratios without a denominator are null."""
     stats, waits, finish = completed.stats, completed.waits, completed.finish
     return {
         "request_id": started.request_id,

@@ -12,7 +12,7 @@ from paceline.router.http.closed import ClosedBody, validate
 from paceline.router.http.fields import text_of, token_ids
 from paceline.router.http.requests import parse_chat
 from paceline.text.codec import TextCodec
-from paceline.text.encoding import Texts, encode, require_room
+from paceline.text.encoding import RequestTexts, encode, require_text_fits
 from paceline.text.pool import TextPool
 
 _READ_AT_ONCE = 4096  # token ids; others have their turn then
@@ -58,12 +58,14 @@ class Tokenizers:
             if asked.add_special_tokens:
                 raise Unsupported("add_special_tokens", got=True, hint="a chat's template writes them")
             chat = parse_chat({"messages": asked.messages, "chat_template_kwargs": asked.chat_template_kwargs})
-            tokens = await self._encode(codec, Texts(messages=chat.messages, template_kwargs=chat.template_kwargs))
+            tokens = await self._encode(
+                codec, RequestTexts(messages=chat.messages, template_kwargs=chat.template_kwargs)
+            )
         else:
             text = text_of(asked.prompt, "prompt")
-            require_room(codec, text, context_length)
+            require_text_fits(codec, text, context_length)
             special = asked.add_special_tokens is not False
-            tokens = await self._encode(codec, Texts(text) if special and text else Texts(words=(text,)))
+            tokens = await self._encode(codec, RequestTexts(text) if special and text else RequestTexts(words=(text,)))
         return {"count": len(tokens), "max_model_len": context_length, "tokens": tokens, "token_strs": None}
 
     async def detokenize(self, body: Mapping[str, Any]) -> dict[str, str]:
@@ -89,7 +91,7 @@ class Tokenizers:
             raise Unsupported("model", got=model, hint="this model's target offers no tokenizer")
         return codec, context_length
 
-    async def _encode(self, codec: TextCodec, texts: Texts) -> list[int]:
+    async def _encode(self, codec: TextCodec, texts: RequestTexts) -> list[int]:
         if self._texts is None:
             encoded = encode(codec, texts, _ANY_LENGTH)
         else:

@@ -21,10 +21,10 @@ from paceline.router.backend import TokenReader
 from paceline.router.http.fields import require_shallow, text_of
 from paceline.router.limits import MOST, require_few
 from paceline.runtime.strict_json import parse_json
-from paceline.text.answer import StopMatcher
-from paceline.text.tools.formats import JSON, CallReader
+from paceline.text.output_processor import StopMatcher
+from paceline.text.tools.formats import JSON, ToolCallParser
 from paceline.text.tools.grammar import MAX_CALLS, SPACING, call_grammar, call_or_text_grammar, call_or_value_grammar
-from paceline.text.tools.reading import MAX_NAME_CHARS, NAME, Called, Delta, Said
+from paceline.text.tools.scanner import MAX_NAME_CHARS, NAME, Delta, ParsedCall, ParsedText
 
 MAX_DESCRIPTION_CHARS = 2**20  # of all tools together, schemas included
 MAX_ID_CHARS = 128
@@ -75,7 +75,7 @@ class ToolUse:
             return replace(self, form=native), Toolbox(listed, native), grammar
         schemas = {each["function"]["name"]: each["function"]["parameters"] for each in self.functions}
         if self.forced:  # there is no other text that a grammar could be about
-            return replace(self, form=JSON), Toolbox(listed, native), _lark(call_grammar(schemas, most=self.most))
+            return replace(self, form=JSON), Toolbox(listed, native), _lark(call_grammar(schemas, max_calls=self.most))
         if grammar is not None:
             if grammar.kind is not GrammarKind.JSON_SCHEMA:
                 hint = "use a JSON schema, or tool_choice none"
@@ -84,10 +84,10 @@ class ToolUse:
             rules = {} if schema is True else schema
             spaced = {"x-guidance": SPACING, **rules} if isinstance(rules, dict) else rules
             value = json.dumps(spaced, ensure_ascii=False)
-            source = call_or_value_grammar(schemas, value, most=self.most)
+            source = call_or_value_grammar(schemas, value, max_calls=self.most)
             return replace(self, form=JSON), Toolbox(listed, JSON), _lark(source)
         if native == JSON:
-            source = call_or_text_grammar(schemas, most=self.most)
+            source = call_or_text_grammar(schemas, max_calls=self.most)
             return replace(self, form=JSON), Toolbox(listed, JSON), _lark(source)
         return replace(self, form=native), Toolbox(listed, native), None
 
@@ -241,7 +241,7 @@ class ToolAnswer:
         stops: Sequence[str] = (),
         new_id: Callable[[], str] = lambda: f"call_{secrets.token_hex(12)}",
     ) -> None:
-        self._script = CallReader(use.form, use.names)
+        self._script = ToolCallParser(use.form, use.names)
         self._most, self._new_id = use.most, new_id
         self._text: list[str] = []
         self._begun: list[tuple[ToolCall, list[str]]] = []  # calls, and pieces of their arguments
@@ -283,12 +283,12 @@ class ToolAnswer:
 
     def _add(self, deltas: Sequence[Delta]) -> None:
         for delta in deltas:
-            if isinstance(delta, Said):
+            if isinstance(delta, ParsedText):
                 self._text.append(delta.text)
                 self._news.append({"content": delta.text})
             elif delta.index >= self._most:
                 continue
-            elif isinstance(delta, Called):
+            elif isinstance(delta, ParsedCall):
                 call = ToolCall(self._new_id(), delta.name, "")
                 self._begun.append((call, []))
                 self._news.append({"tool_calls": [{"index": delta.index, **as_openai(call)}]})

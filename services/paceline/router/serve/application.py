@@ -15,10 +15,11 @@ from typing import Any
 
 from ray import serve
 
+from paceline.config.loading import expand_env, parse
+from paceline.config.router import RouterConfig
 from paceline.nouns.errors import InvalidRequest
 from paceline.router.serve.assembly import checked, replica_of
 from paceline.router.serve.replica import Replica
-from paceline.runtime.config import RouterConfig, expanded, parse
 
 FULL = 0.6  # of its places, or of its one core: what a replica is meant to use
 SIGNALS = ("places", "cpu")
@@ -35,7 +36,7 @@ class NodeRouter:
 
     async def reconfigure(self, user_config: dict[str, Any]) -> None:
         """Serve by a configuration. The router before it leaves only once the new one listens on the same ports."""
-        config = checked(parse(RouterConfig, expanded(user_config), source="user_config"))
+        config = checked(parse(RouterConfig, expand_env(user_config), source="user_config"))
         if not (config.grpc_port and config.http_port):
             raise InvalidRequest("grpc_port, http_port", expected="ports that clients can know", got=0)
         replica = replica_of(config, config.grpc_port, config.http_port)

@@ -8,15 +8,15 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from paceline.audit.writer import prepare
-from paceline.cache.redis.address import Address
+from paceline.config.router import RouterConfig
 from paceline.guardrails.rules import read_rules
 from paceline.nouns.errors import InvalidRequest
+from paceline.redis_client.address import Address
 from paceline.router.auth import load_keys
 from paceline.router.metrics import RouterMetrics
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.runtime.certificates import Certificates
-from paceline.runtime.config import RouterConfig
 from paceline.runtime.ports import host_of
 from paceline.runtime.trust import Trust, metrics_token
 from paceline.telemetry.provider import setup

@@ -19,14 +19,14 @@ from typing import Any
 import ray
 from ray import serve
 
+from paceline.config.router import RouterConfig
 from paceline.nouns.errors import Unavailable
 from paceline.router.serve.assembly import replica_of
 from paceline.router.serve.head import lean
 from paceline.router.serve.home import Home, RayFailed
 from paceline.router.serve.replica import LISTEN_ANYWAY_S, TELL_S, Facts
-from paceline.runtime.complaints import ThrottleErrors
-from paceline.runtime.config import RouterConfig
 from paceline.runtime.ports import Reservation
+from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class RayRouter:
 
     def __init__(self, config: RouterConfig, grpc_port: Reservation, http_port: Reservation, home: Home) -> None:
         self._config, self._grpc_port, self._http_port, self._home = config, grpc_port, http_port, home
-        self._stop_s = config.leave_s + 2 * TELL_S  # what a replica may take
+        self._stop_s = config.drain_timeout_s + 2 * TELL_S  # what a replica may take
         self._daemons: list[int] = []
 
     def start(self) -> list[Facts]:
@@ -206,7 +206,7 @@ def _log_to(path: str) -> None:
     except OSError:  # a socket, or not Linux
         stream = logging.StreamHandler()
     stream.setFormatter(logging.Formatter(_LOG_FORMAT))
-    stream.addFilter(ThrottleErrors())
+    stream.addFilter(ErrorRateLimitFilter())
     logging.getLogger("paceline").setLevel(logging.INFO)
     for name in ("paceline", *_LIBRARIES):
         logger = logging.getLogger(name)

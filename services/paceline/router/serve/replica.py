@@ -8,6 +8,7 @@ import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from paceline.config.router import RouterConfig
 from paceline.nouns.errors import Unavailable
 from paceline.router.auth import Names, load_keys
 from paceline.router.backend import Backend, Connecting
@@ -15,7 +16,6 @@ from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
 from paceline.runtime.certificates import Certificates
-from paceline.runtime.config import RouterConfig
 from paceline.runtime.http.application import NO_PAGES
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
@@ -102,7 +102,7 @@ class Replica:
         await self._backend.attempted(patience_s)
         listener = shared_socket(self._config.http_host, self._http_port)
         tls = None if self._certificates is None else self._certificates.https()
-        self._http = HttpServer(self._app, listener, grace_s=self._config.leave_s + TELL_S, tls=tls)
+        self._http = HttpServer(self._app, listener, grace_s=self._config.drain_timeout_s + TELL_S, tls=tls)
         await self._http.start()
         await self._grpc.start()
         self._chores.append(asyncio.create_task(self._grpc.ended(), name="gRPC server"))
@@ -147,18 +147,18 @@ class Replica:
 
     async def stop(self) -> None:
         """Leave: listen no more, so that clients find the other replicas; let answers under way come to their end for
-        ``leave_s``; tell those that have not that they can go on elsewhere."""
+        ``drain_timeout_s``; tell those that have not that they can go on elsewhere."""
         for chore in self._chores:
             chore.cancel()
         await asyncio.gather(*self._chores, return_exceptions=True)
         for server in self._probed:
             await server.set_serving(False)
-        leave_s = self._config.leave_s
-        stops = [self._grpc.stop(leave_s + TELL_S)]
+        drain_timeout_s = self._config.drain_timeout_s
+        stops = [self._grpc.stop(drain_timeout_s + TELL_S)]
         if self._http is not None:
             stops.append(self._http.stop())
         stopping = asyncio.gather(*stops)
-        await self._backend.close(leave_s)
+        await self._backend.close(drain_timeout_s)
         self._texts.close()  # before the servers stop, so requests still being tokenized get an error response
         await self._grpc.stop(TELL_S)  # sooner than it was told: whoever watches its health would stay
         await stopping

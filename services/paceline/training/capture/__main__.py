@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from paceline.nouns.errors import InvalidRequest, PacelineError
 from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE
-from paceline.runtime.compute import wait_briefly
+from paceline.runtime.compute import limit_openmp_spinning
 from paceline.training.capture import options
 
 INTERRUPTED = 130
@@ -20,7 +20,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     before = signal.signal(signal.SIGTERM, _interrupt)
     try:
         asked = options.parse(arguments)
-        wait_briefly()
+        limit_openmp_spinning()
         from paceline.training.capture.job import run  # noqa: PLC0415  # torch, which --help needs not
 
         run(asked, _say)

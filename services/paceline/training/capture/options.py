@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from paceline.config.common import WEIGHTS
 from paceline.datasets.writer import SHARD_BYTES
 from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.command import Parser
-from paceline.runtime.config import WEIGHTS
 from paceline.training.capture.recipe import CaptureRecipe
 
 _RECIPE = CaptureRecipe()

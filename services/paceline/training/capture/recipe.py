@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import COLDEST, SamplingParams
+from paceline.nouns.params import MIN_TEMPERATURE, SamplingParams
 from paceline.training.capture.conversations import Conversation
 
 MAX_SAMPLES = 256
@@ -45,7 +45,7 @@ class CaptureRecipe:
 
     def greedy(self, conversation: Conversation) -> bool:
         """Whether a conversation is answered greedily."""
-        return self.temperature < COLDEST or self._draw(conversation, "greedy") < self.greedy_share * 2**64
+        return self.temperature < MIN_TEMPERATURE or self._draw(conversation, "greedy") < self.greedy_share * 2**64
 
     def sampling(self, conversation: Conversation, turn: int, room: int) -> SamplingParams:
         """Options of a turn's answer; ``room`` is what prompt and limits leave.

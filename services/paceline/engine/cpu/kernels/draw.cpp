@@ -1,5 +1,5 @@
 // A token per row: the likeliest, or one drawn from softmax(logits / temperature), cut or whole, by the race of
-// paceline.sampling (noise.py, sampler.py, cutting.py), looking only into blocks that can hold the winner.
+// paceline.sampling (noise.py, sampler.py, truncation.py), looking only into blocks that can hold the winner.
 //
 // What top-k, top-p and min-p leave is a beginning of the tokens by likelihood. So a race is run among all; if its winner
 // is left over, it is the winner among those that are; if not, neither are the tokens behind it, and the race is run
@@ -226,7 +226,7 @@ template <class T> class Cut {
         if (o.top_p < 1) weigh();
     }
 
-    // Whether a token is left by top-k, top-p and min-p, in this order: see cutting.py.
+    // Whether a token is left by top-k, top-p and min-p, in this order: see truncation.py.
     bool leaves(long token) const {
         long count = 0;
         const double mass = sum({logits_, token}, count);

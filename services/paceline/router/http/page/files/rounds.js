@@ -47,7 +47,7 @@ export class Pieces {
   }
 }
 
-/** Totals over rounds, in the words of Paceline's DESIGN.md, section 1. Ratios without a denominator are null. */
+/** Totals over rounds, as in docs/design/architecture.md. Ratios without a denominator are null. */
 export class Figures {
   rounds = 0;
   tokens = 0;
