@@ -35,13 +35,13 @@ from paceline.config.common import Telemetry
 from paceline.config.router import AuditConfig, RouterConfig
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.facts import RequestFact, RoundFact
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import Request, SamplingRequest
 from paceline.router.auditing import Auditor
 from paceline.router.router import Router
 from paceline.telemetry.provider import BATCH_SPANS, QUEUE_SPANS, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
+from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.params import SamplingParams
+from paceline.types.requests import Request, SamplingRequest
 from paceline_client import AsyncClient, Client, Generation, Speculation
 
 from bench import stats

@@ -33,11 +33,11 @@ from itertools import product
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from paceline.nouns.workers import Side
 from paceline.scaling.planner import Decision, Reason
 from paceline.scaling.signals import Observation, ratio
 from paceline.simulator.scenario import Scenario
 from paceline.simulator.simulation import Scaler, simulate
+from paceline.types.workers import Side
 
 from bench import stats
 from bench.arguments import plain_parser

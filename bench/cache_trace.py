@@ -38,9 +38,9 @@ from pathlib import Path
 
 from paceline.cache.eviction import EvictionPolicy
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.requests import Committed, Request, SamplingRequest
 from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
+from paceline.types.requests import Committed, Request, SamplingRequest
 
 from bench import stats
 from bench.arguments import parser

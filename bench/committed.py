@@ -13,11 +13,11 @@ import torch
 from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.nouns.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.logits_processors import GrammarState, make_logits_processor
 from paceline.sampling.sampler import Row, probabilities, processed_logits
 from paceline.text.codec import TextCodec
+from paceline.types.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
+from paceline.types.params import SamplingParams
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 from torch import Tensor

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.params import SpeculationParams
-from paceline.nouns.requests import SamplingRequest
 from paceline.router.router import Router
+from paceline.types.params import SpeculationParams
+from paceline.types.requests import SamplingRequest
 
 from bench.arguments import COMPUTE_PROMPTS, mixed, parser
 from bench.harness import OFF, Answer, answers, cluster, differing_tokens, fixed

@@ -30,8 +30,8 @@ from dataclasses import dataclass, replace
 from multiprocessing import get_context
 
 import torch
-from paceline.nouns.messages import TokenSource
-from paceline.nouns.params import SamplingParams, VerificationMode
+from paceline.types.messages import TokenSource
+from paceline.types.params import SamplingParams, VerificationMode
 from scipy import stats
 
 from bench.arguments import plain_parser

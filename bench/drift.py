@@ -33,11 +33,11 @@ from paceline.config.router import RouterConfig
 from paceline.drafters.hidden.checkpoint import read_config
 from paceline.local.child import Child, ProcessSpec
 from paceline.local.spec import SHIPPED
-from paceline.nouns.facts import RoundFact
-from paceline.nouns.params import SpeculationParams
-from paceline.nouns.requests import Request, SamplingRequest
 from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
+from paceline.types.facts import RoundFact
+from paceline.types.params import SpeculationParams
+from paceline.types.requests import Request, SamplingRequest
 from safetensors.torch import load_file, save_file
 
 from bench import stats

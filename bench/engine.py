@@ -29,7 +29,7 @@ from paceline.engine.files import models
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.loading import EngineSpec, load_engine, load_model
 from paceline.engine.torch_engine import TorchEngine
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 from bench import stats
 from bench.arguments import parser

@@ -15,8 +15,8 @@ from argparse import Namespace
 from collections.abc import Iterator, Sequence
 
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.params import SpeculationParams
-from paceline.nouns.requests import SamplingRequest
+from paceline.types.params import SpeculationParams
+from paceline.types.requests import SamplingRequest
 
 from bench.arguments import COMPUTE_PROMPTS, mixed, parser
 from bench.harness import OFF, Answer, answers, cluster, differing_tokens, first_difference, fixed

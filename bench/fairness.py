@@ -27,9 +27,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.errors import Overloaded
-from paceline.nouns.requests import Committed, Completed, Quota, Request, SamplingRequest, Started
 from paceline.router.router import Router
+from paceline.types.errors import Overloaded
+from paceline.types.requests import Committed, Completed, Quota, Request, SamplingRequest, Started
 
 from bench.arguments import plain_parser
 from bench.harness import OFF, cluster

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from paceline.config.router import RouterConfig
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.messages import RoundStats, TokenSource
-from paceline.nouns.params import SpeculationMode, SpeculationParams
-from paceline.nouns.requests import Committed, Completed, Request, SamplingRequest, Started
 from paceline.router.router import Router
+from paceline.types.messages import RoundStats, TokenSource
+from paceline.types.params import SpeculationMode, SpeculationParams
+from paceline.types.requests import Committed, Completed, Request, SamplingRequest, Started
 
 from bench.progress import Step, progress
 

@@ -28,7 +28,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from paceline.engine.files import models
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 CONTEXT = 1024  # tokens of prompt and answer, at most
 _START_LIMIT_S, _ANSWER_LIMIT_S, _STOP_LIMIT_S = 120.0, 600.0, 10.0

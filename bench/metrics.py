@@ -17,9 +17,9 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 import psutil
-from paceline.nouns.facts import RoundFact
 from paceline.router.metrics import RouterMetrics
 from paceline.telemetry.series import Book
+from paceline.types.facts import RoundFact
 from paceline_client import AsyncClient
 
 from bench import stats

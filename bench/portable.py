@@ -15,7 +15,7 @@ from argparse import Namespace
 from paceline.engine.cpu import native
 from paceline.engine.cpu.variants import PORTABLE
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.requests import SamplingRequest
+from paceline.types.requests import SamplingRequest
 
 from bench.arguments import mixed, parser
 from bench.harness import OFF, Answer, answers, cluster, differing_tokens

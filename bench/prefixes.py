@@ -29,9 +29,9 @@ from typing import NamedTuple
 import psutil
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.requests import Committed, Request, SamplingRequest
 from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
+from paceline.types.requests import Committed, Request, SamplingRequest
 
 from bench import slow_stores, stats
 from bench.arguments import parser

@@ -30,8 +30,8 @@ from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.linear import NativeLinear
 from paceline.engine.loading import EngineSpec, load_engine, load_model
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
-from paceline.nouns.params import SamplingParams
 from paceline.text.codec import TextCodec
+from paceline.types.params import SamplingParams
 from torch import Tensor, nn
 
 from bench import stats

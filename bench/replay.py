@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from paceline.config.verifier import VerifierConfig
 from paceline.engine.interface import Engine, Slice, StepPlan
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 from bench.usage import Usage, usage
 

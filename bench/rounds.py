@@ -33,8 +33,14 @@ import grpc
 import httpx
 import psutil
 from paceline.engine.files import models
-from paceline.nouns import wire
-from paceline.nouns.messages import (
+from paceline.rounds.actions import RoundObserver
+from paceline.rounds.policy import RoundPolicy
+from paceline.rounds.rounds import Rounds
+from paceline.rounds.session import SessionSpec
+from paceline.rounds.workers import Workers
+from paceline.router.grpc.wire import to_response
+from paceline.types import wire
+from paceline.types.messages import (
     DraftResult,
     DraftTask,
     Proposal,
@@ -45,15 +51,9 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.nouns.requests import Committed
-from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
-from paceline.rounds.actions import RoundObserver
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.workers import Workers
-from paceline.router.grpc.wire import to_response
+from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.types.requests import Committed
+from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier
 from paceline_client import AsyncClient, Generation, Speculation

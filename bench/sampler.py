@@ -15,9 +15,9 @@ import torch
 from paceline.engine.interface import Engine, Slice, StepPlan
 from paceline.engine.loading import EngineSpec, load_engine
 from paceline.engine.torch_engine import TorchEngine
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.sampler import Row
 from paceline.text.codec import TextCodec
+from paceline.types.params import SamplingParams
 
 from bench import stats
 from bench.arguments import mixed, parser

@@ -21,7 +21,10 @@ from paceline.cache.segments import Segments
 from paceline.cache.store import Store
 from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.engine.loading import EngineSpec, LoadedEngine, load_engine
-from paceline.nouns.messages import (
+from paceline.redis_client.client import RedisClient
+from paceline.runtime.compute import ComputeThread
+from paceline.text.codec import TextCodec
+from paceline.types.messages import (
     NO_TRACE,
     Fence,
     PrefixDigest,
@@ -30,11 +33,8 @@ from paceline.nouns.messages import (
     Verdict,
     VerifyTask,
 )
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.workers import CacheTier
-from paceline.redis_client.client import RedisClient
-from paceline.runtime.compute import ComputeThread
-from paceline.text.codec import TextCodec
+from paceline.types.params import SamplingParams
+from paceline.types.workers import CacheTier
 from paceline.verifier.kv_connector import KvConnector
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier

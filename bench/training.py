@@ -20,7 +20,6 @@ from pathlib import Path
 
 import torch
 from paceline.datasets import TargetCache
-from paceline.nouns.errors import InvalidRequest
 from paceline.training import setup
 from paceline.training.quick import Quick, prepare
 from paceline.training.recipe import Recipe
@@ -28,6 +27,7 @@ from paceline.training.replay import Replayed
 from paceline.training.state import LOG, load
 from paceline.training.trainer import Trainer
 from paceline.training.workers import ProcessGroup
+from paceline.types.errors import InvalidRequest
 
 from bench import stats
 from bench.arguments import parser

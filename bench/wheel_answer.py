@@ -12,7 +12,7 @@ import paceline
 from paceline.engine.cpu import native
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.loading import EngineSpec, load_engine
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 PROMPT = tuple(range(1000, 1040))  # some tokens
 TOKENS = 24

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from paceline.nouns.errors import Unavailable
 from paceline.redis_client.client import Lane, RedisClient
 from paceline.redis_client.local_server import LocalRedisServer, find_program
 from paceline.redis_client.resp import Pipeline, Reply, command
+from paceline.types.errors import Unavailable
 
 from tests.waiting import PATIENCE_S
 

@@ -40,7 +40,7 @@ def generate() -> str:
     code = HEADER + code[code.index("\n") :]
     for arguments in (["check", "--select", "I", "--fix-only", "--quiet"], ["format"]):
         command = [sys.executable, "-m", "ruff", *arguments, "--stdin-filename", str(OUTPUT)]
-        code = subprocess.check_output(command, input=code, encoding="utf-8", cwd=ROOT)  # noqa: S603
+        code = subprocess.check_output(command, input=code, encoding="utf-8", cwd=ROOT)
     return code
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch  # noqa: F401  # brings the OpenMP runtime
 from paceline.engine.files import models
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 _SOURCE = Path(__file__).with_name("probe.cpp")
 # No runtime is named when linking: a second one beside torch's would fight it for the processors.

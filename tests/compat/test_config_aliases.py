@@ -19,9 +19,9 @@ from paceline.config.aliases import CONFIG_KEYS, getenv
 from paceline.config.loading import load, parse
 from paceline.engine.cpu import native
 from paceline.local.spec import KINDS, ClusterSpec, Configurations
-from paceline.nouns.deprecation import PacelineDeprecationWarning
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import MIN_REPETITION_PENALTY, SamplingParams
+from paceline.types.deprecation import PacelineDeprecationWarning
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import MIN_REPETITION_PENALTY, SamplingParams
 
 from tests.deploy import helm
 
@@ -112,7 +112,7 @@ def test_both_names_are_an_error(service: str, old: str, new: str, value: Any) -
         Configurations(ClusterSpec(settings=tuple(f"{service}.{override}" for override in overrides)))
 
 
-@pytest.mark.filterwarnings("ignore::paceline.nouns.deprecation.PacelineDeprecationWarning")
+@pytest.mark.filterwarnings("ignore::paceline.types.deprecation.PacelineDeprecationWarning")
 def test_two_old_names_are_an_error() -> None:
     with pytest.raises(InvalidRequest, match="silence_ms and verify_deadline_ms"):
         parse(KINDS["router"], {"silence_ms": 1, "verify_deadline_ms": 2})

@@ -21,12 +21,12 @@ from paceline.datasets.folder import load_spec
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.engine.files import models
 from paceline.guardrails.rules import read_rules
-from paceline.nouns.errors import InvalidRequest, Unauthenticated
 from paceline.router.auth import load_keys
 from paceline.training import state
 from paceline.training.__main__ import main as train
 from paceline.training.capture import answers
 from paceline.training.recipe import Recipe
+from paceline.types.errors import InvalidRequest, Unauthenticated
 from safetensors.torch import load_file, save_file
 
 from tests.unit.provenance.test_audit_log import writer_of

@@ -11,10 +11,10 @@ from importlib import metadata
 
 import grpc
 import pytest
-from paceline.nouns.errors import Unavailable
-from paceline.nouns.messages import SAMPLER_VERSION
 from paceline.router.links import Codecs, VerifierAdapter
 from paceline.router.router import Router
+from paceline.types.errors import Unavailable
+from paceline.types.messages import SAMPLER_VERSION
 from paceline.v1 import generation_pb2, verifier_pb2, verifier_pb2_grpc
 
 from tests.waiting import PATIENCE_S

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field, replace
 from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.grammar import Grammars
-from paceline.nouns.messages import (
+from paceline.text.codec import TextCodec
+from paceline.types.messages import (
     EMPTY_PROPOSAL,
     GRAMMAR,
     Fence,
@@ -22,7 +23,6 @@ from paceline.nouns.messages import (
     Verdict,
     VerifyTask,
 )
-from paceline.text.codec import TextCodec
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 

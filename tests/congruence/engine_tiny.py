@@ -15,7 +15,7 @@ from paceline.engine.cpu.native import SWITCH, Kernels, Without, find
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.projection import Projector
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 VOCAB = 301  # odd, as nothing promises otherwise
 GREEDY = SamplingParams(temperature=0.0)

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.files.tokenizer import tokenizer_files
-from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.text.codec import TextCodec
+from paceline.types.errors import InvalidRequest, Unsupported
 from transformers import PreTrainedTokenizerFast
 
 Chat = list[dict[str, Any]]

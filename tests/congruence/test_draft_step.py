@@ -3,7 +3,7 @@
 import pytest
 import torch
 from paceline.engine.interface import DraftSequence, Slice
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 from tests.congruence.engine_tiny import GREEDY, configs, plan, tiny_engine, tokens_of
 

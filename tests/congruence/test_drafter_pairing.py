@@ -15,8 +15,8 @@ from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.local.cluster import ClusterSpec, LocalWorkers
-from paceline.nouns.vocabulary import MAX_PADDING, VocabularyDigest
-from paceline.nouns.workers import DrafterInfo, DraftInfo, VerifierInfo
+from paceline.types.vocabulary import MAX_PADDING, VocabularyDigest
+from paceline.types.workers import DrafterInfo, DraftInfo, VerifierInfo
 from paceline_client import AsyncClient, Speculation
 from transformers import LlamaConfig
 

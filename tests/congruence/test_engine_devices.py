@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from paceline.engine.torch_engine import TorchEngine
-from paceline.nouns.messages import Draft, SparseDistribution
-from paceline.nouns.params import SamplingParams, VerificationMode
+from paceline.types.messages import Draft, SparseDistribution
+from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.congruence.engine_tiny import configs, piece, plan, tiny_engine, tokens_of
 from tests.congruence.test_engine_features import ONE, WHOLE

@@ -14,7 +14,7 @@ from paceline.engine.interface import Hidden, KvRequest, Slice, StepPlan, Wanted
 from paceline.engine.kv.sizes import PAGE
 from paceline.engine.projection import Projector
 from paceline.engine.torch_engine import TorchEngine
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 from torch import Tensor
 
 from tests.congruence.engine_tiny import GREEDY, configs, piece, plan, tiny_engine, tokens_of

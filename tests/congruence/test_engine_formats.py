@@ -19,7 +19,7 @@ from paceline.engine.files.convert import main
 from paceline.engine.files.gguf import read_gguf
 from paceline.engine.files.gguf_settings import ends_of
 from paceline.engine.loading import EngineSpec, load_engine, load_model
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import COMMON, VOCAB, configs, tiny_model, tokens_of
 from tests.congruence.gguf_kit import Tensors, write_gguf

@@ -11,7 +11,7 @@ from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.features import HIDDEN_SIZE, LAYERS
 from paceline.engine.interface import Hidden, Slice, StepPlan, WantedStates
 from paceline.engine.torch_engine import TorchEngine
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 from tests.congruence.engine_tiny import GREEDY, configs, piece, tiny_engine, tiny_model, tokens_of
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import VOCAB, configs, piece, plan, tiny_engine, tiny_model, tokens_of
 

@@ -11,9 +11,9 @@ import torch
 from paceline.engine import isolation
 from paceline.engine.interface import SliceResult, StepPlan
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
-from paceline.nouns.errors import Unsupported
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.types.errors import Unsupported
+from paceline.types.params import SamplingParams
 from torch import Tensor
 
 from tests.congruence.engine_tiny import VOCAB, configs, piece, plan, tiny_engine, tiny_model, tokens_of

@@ -14,7 +14,7 @@ from paceline.engine.files import llama
 from paceline.engine.loading import load_model
 from paceline.engine.probe import ShapeProbe
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import configs, piece, plan, tiny_model, tokens_of
 

@@ -15,7 +15,7 @@ from paceline.engine.cpu import native
 from paceline.engine.cpu.fused import FusedLayer, FusedStack
 from paceline.engine.cpu.native import Kernels
 from paceline.engine.linear import NativeLinear, TiledLinear
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 from torch import Tensor
 from torch.nn import functional
 

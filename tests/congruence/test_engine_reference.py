@@ -16,7 +16,7 @@ from paceline.engine.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.files import models, reference
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 from safetensors.torch import load_file, save_file
 
 from tests.congruence.engine_tiny import COMMON, VOCAB, configs, tiny_model

@@ -16,9 +16,9 @@ from paceline.engine.cpu.variants import PORTABLE
 from paceline.engine.files.quantised import quantise, round_rows
 from paceline.engine.linear import NativeLinear
 from paceline.engine.numerics import numerics_class
-from paceline.nouns.errors import Unsupported
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.sampler import Row
+from paceline.types.errors import Unsupported
+from paceline.types.params import SamplingParams
 from torch import Tensor
 
 from tests.congruence.engine_tiny import configs, kernels_of, piece, plan, tiny_engine, tokens_of

@@ -15,13 +15,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from paceline.engine.cpu import native
 from paceline.engine.cpu.draw import NativeDraw
-from paceline.nouns import wire
-from paceline.nouns.messages import Draft, SparseDistribution
-from paceline.nouns.params import MIN_TEMPERATURE, SamplingParams, VerificationMode
 from paceline.sampling.batch_sampler import draw
 from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.sampler import Row, probabilities, processed_logits, sample
 from paceline.sampling.truncation import candidate_tokens
+from paceline.types import wire
+from paceline.types.messages import Draft, SparseDistribution
+from paceline.types.params import MIN_TEMPERATURE, SamplingParams, VerificationMode
 from torch import Tensor
 
 VOCAB = 150

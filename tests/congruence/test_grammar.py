@@ -18,7 +18,8 @@ from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
 from paceline.engine.files.tokenizer import TOKENIZER
 from paceline.engine.grammar import GrammarLimits, Grammars, grammars_of
-from paceline.nouns.messages import (
+from paceline.sampling.sampler import Row, sample
+from paceline.types.messages import (
     Fence,
     Finish,
     FinishReason,
@@ -28,8 +29,7 @@ from paceline.nouns.messages import (
     Verdict,
     VerifyTask,
 )
-from paceline.nouns.params import Grammar, GrammarKind, SamplingParams, VerificationMode
-from paceline.sampling.sampler import Row, sample
+from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
 
 from tests.congruence.answer_kit import Run
 from tests.unit.draft.draft_kit import RecordingEngine

@@ -10,8 +10,8 @@ import pytest
 from paceline.engine.files.models import resolve
 from paceline.engine.files.tokenizer import tokenizer_files
 from paceline.engine.grammar import Grammars, grammars_of
-from paceline.nouns.params import Grammar, GrammarKind
 from paceline.text.codec import TextCodec
+from paceline.types.params import Grammar, GrammarKind
 
 pytestmark = pytest.mark.model
 

@@ -16,8 +16,8 @@ import pytest
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig, HiddenDrafterConfig
 from paceline.config.verifier import VerifierConfig
-from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.trust import OPEN, Connect
+from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 from paceline_client import AsyncClient, Speculation
 

@@ -16,7 +16,7 @@ from paceline.engine.kv.capacity import KvBudget
 from paceline.engine.kv.host_memory import available_bytes
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.spec import ClusterSpec
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 
 from tests.unit.drafters.hidden_kit import write_target

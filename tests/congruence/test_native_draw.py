@@ -10,9 +10,9 @@ import pytest
 import torch
 from paceline.engine.cpu import native
 from paceline.engine.cpu.draw import NativeDraw
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import Row, sample
+from paceline.types.params import SamplingParams
 from torch import Tensor
 
 DTYPES = [torch.float32, torch.bfloat16]

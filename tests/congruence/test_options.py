@@ -12,11 +12,11 @@ from paceline.drafters.interface import Drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
-from paceline.nouns.messages import (
+from paceline.sampling.sampler import Row, sample
+from paceline.types.messages import (
     SessionOpen,
 )
-from paceline.nouns.params import SamplingParams
-from paceline.sampling.sampler import Row, sample
+from paceline.types.params import SamplingParams
 
 from tests.congruence.answer_kit import Run
 from tests.unit.sampling.logits_processors_reference import shaped_slowly

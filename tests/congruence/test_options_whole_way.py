@@ -10,8 +10,8 @@ import pytest
 import pytest_asyncio
 import torch
 from paceline.engine.fake.engine import FakeEngine
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.sampler import Row, sample
+from paceline.types.params import SamplingParams
 from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
 from tests.congruence.answer_kit import CODEC

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 from paceline.engine.files.tokenizer import tokenizer_files
-from paceline.nouns.requests import Toolbox, ToolCall, ToolCalls, ToolResult
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
+from paceline.types.requests import Toolbox, ToolCall, ToolCalls, ToolResult
 from transformers import PreTrainedTokenizerFast
 
 from tests.congruence.test_chat_templates import TOKENS, write

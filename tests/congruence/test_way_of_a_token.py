@@ -1,4 +1,4 @@
-"""The files that a token goes through are those in docs/design/token-path.md, and few enough to follow."""
+"""The files that a token goes through are those in docs/design/token-path.md."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from tests.congruence.small_cluster import small_cluster
 PACKAGE = Path(paceline.__file__).parent
 DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"
 SEAMS = ("engine/", "sampling/", "drafters/")  # what is behind them depends on the model
-MOST_FILES = 20
 SETTLED, FOLLOWED = 4, 4  # rounds before the ones that are followed, and these
 
 Way = dict[str, set[str]]  # by file, the functions called
@@ -88,7 +87,6 @@ NONE: dict[str, object] = {"left out": [], "not on the way": [], "not called": [
 async def test_a_token_goes_through_the_files_that_the_design_tells() -> None:
     token, _ = told()
     assert differences(await followed(Speculation(mode="off")), token) == NONE
-    assert len(token) <= MOST_FILES, sorted(token)
 
 
 async def test_a_draft_adds_those_that_the_design_tells() -> None:

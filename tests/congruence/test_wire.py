@@ -11,10 +11,10 @@ import pytest
 from google.protobuf.message import Message
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.features import FeatureChunk, FeatureWant, Feed
-from paceline.nouns.messages import (
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest
+from paceline.types.features import FeatureChunk, FeatureWant, Feed
+from paceline.types.messages import (
     DIGEST_BYTES,
     NO_TRACE,
     DraftResult,
@@ -36,9 +36,9 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.params import SamplingParams, VerificationMode
-from paceline.nouns.vocabulary import VocabularyDigest
-from paceline.nouns.workers import CacheTier
+from paceline.types.params import SamplingParams, VerificationMode
+from paceline.types.vocabulary import VocabularyDigest
+from paceline.types.workers import CacheTier
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier

@@ -13,7 +13,7 @@ from pathlib import Path
 from paceline.engine.cpu import native
 from paceline.engine.cpu.variants import PORTABLE, SOURCES, VARIANTS, Variant
 from paceline.engine.files import models
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 RECORDED = Path(__file__).with_name("recorded.bin")
 FOREIGN = "aarch64"

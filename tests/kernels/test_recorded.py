@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from paceline.engine.cpu.variants import NUMERICS_REVISIONS, PORTABLE, SOURCES, Variant
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 from tests.kernels import driving
 from tests.kernels.calls import file_of

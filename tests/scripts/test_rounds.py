@@ -7,8 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
-from paceline.nouns.messages import (
+from paceline.rounds.actions import Open
+from paceline.rounds.policy import RoundPolicy
+from paceline.rounds.rounds import Rounds
+from paceline.rounds.session import SessionSpec
+from paceline.rounds.workers import Workers
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
+from paceline.types.messages import (
     GRAMMAR,
     DraftResult,
     DraftTask,
@@ -23,14 +28,9 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.nouns.requests import Committed, Completed, Event, Started
-from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
-from paceline.rounds.actions import Open
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.rounds import Rounds
-from paceline.rounds.session import SessionSpec
-from paceline.rounds.workers import Workers
+from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.types.requests import Committed, Completed, Event, Started
+from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 
 from tests.scripts import check
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from paceline.nouns.errors import PacelineError
-from paceline.nouns.messages import DraftResult, StepReport, VerifyResult
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import Committed, Completed, Event, Started
-from paceline.nouns.workers import Member, Side
 from paceline.rounds.actions import Open
 from paceline.rounds.membership import MembershipChange
 from paceline.rounds.rounds import Rounds
 from paceline.rounds.session import SessionSpec
 from paceline.rounds.workers import Workers
+from paceline.types.errors import PacelineError
+from paceline.types.messages import DraftResult, StepReport, VerifyResult
+from paceline.types.params import SamplingParams
+from paceline.types.requests import Committed, Completed, Event, Started
+from paceline.types.workers import Member, Side
 from paceline.verifier.service import Heartbeats
 
 from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureLine

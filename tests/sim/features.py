@@ -11,9 +11,9 @@ from paceline.drafters.interface import DraftRequest, DraftSession, Features
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.projection import Projector
-from paceline.nouns.features import FeatureChunk
-from paceline.nouns.messages import Proposal, SparseDistribution
-from paceline.nouns.wire import from_chunk, from_want, to_chunk, to_want
+from paceline.types.features import FeatureChunk
+from paceline.types.messages import Proposal, SparseDistribution
+from paceline.types.wire import from_chunk, from_want, to_chunk, to_want
 from paceline.verifier.feeds import FeatureRange
 
 from tests.sim.workers import SimDraft, SimVerifier

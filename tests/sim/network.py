@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from paceline.nouns.errors import DeadlineExceeded, PacelineError, Unavailable
 from paceline.runtime.worker import RouterStream, Streams
+from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
 
 from tests.sim.workers import SimDraft, SimVerifier
 from tests.sim.world import World

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import SessionOpen, TokenSource
-from paceline.nouns.requests import Completed, Started
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import SessionOpen, TokenSource
+from paceline.types.requests import Completed, Started
 
 from tests.sim.cluster import Cluster
 from tests.sim.scenario import Outcome

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from paceline.nouns.errors import Overloaded, PacelineError, Unavailable
-from paceline.nouns.params import SpeculationMode, SpeculationParams
-from paceline.nouns.requests import Committed, Completed, Event
 from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.session import SessionSpec
+from paceline.types.errors import Overloaded, PacelineError, Unavailable
+from paceline.types.params import SpeculationMode, SpeculationParams
+from paceline.types.requests import Committed, Completed, Event
 
 from tests.sim.network import Weather
 from tests.sim.workers import Cost

@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from paceline.nouns.params import SpeculationMode, SpeculationParams
-from paceline.nouns.workers import Side
+from paceline.types.params import SpeculationMode, SpeculationParams
+from paceline.types.workers import Side
 
 from tests.sim.cluster import HEARTBEAT_S, LEAVE_S, Cluster
 from tests.sim.network import Weather

@@ -7,8 +7,8 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from paceline.nouns.params import SpeculationMode, SpeculationParams
-from paceline.nouns.workers import Side
+from paceline.types.params import SpeculationMode, SpeculationParams
+from paceline.types.workers import Side
 
 from tests.sim.cluster import Cluster
 from tests.sim.properties import check

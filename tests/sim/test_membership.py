@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from paceline.nouns.workers import Side
+from paceline.types.workers import Side
 
 from tests.sim.cluster import Cluster
 from tests.sim.properties import check

@@ -17,8 +17,11 @@ from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
 from paceline.engine.projection import Projector
-from paceline.nouns.errors import Overloaded
-from paceline.nouns.messages import (
+from paceline.sampling.sampler import Row, sample
+from paceline.text.codec import TextCodec
+from paceline.text.output_processor import resume
+from paceline.types.errors import Overloaded
+from paceline.types.messages import (
     DraftResult,
     DraftTask,
     Resync,
@@ -28,10 +31,7 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.workers import DrafterInfo, DraftInfo, VerifierInfo
-from paceline.sampling.sampler import Row, sample
-from paceline.text.codec import TextCodec
-from paceline.text.output_processor import resume
+from paceline.types.workers import DrafterInfo, DraftInfo, VerifierInfo
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
 from paceline.verifier.verifier import Verifier

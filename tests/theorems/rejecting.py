@@ -12,9 +12,9 @@ from fractions import Fraction
 from functools import cache
 
 import torch
-from paceline.nouns.messages import SparseDistribution
 from paceline.sampling.acceptance import agree
 from paceline.sampling.rejection import accepts, residual
+from paceline.types.messages import SparseDistribution
 
 from tests.theorems.coupling import Distribution
 

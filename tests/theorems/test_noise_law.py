@@ -6,9 +6,9 @@ import math
 
 import pytest
 import torch
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.noise import BLOCK, Noise
 from paceline.sampling.sampler import Row, probabilities, sample
+from paceline.types.params import SamplingParams
 from scipy import integrate, stats
 
 DRAWS = 20_000

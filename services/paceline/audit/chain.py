@@ -23,8 +23,8 @@ import zstandard
 from pydantic_core import PydanticSerializationError, to_json
 
 from paceline.audit.records import Record
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
+from paceline.types.errors import InvalidRequest
+from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 LOG = ".log"
 COMPRESSED = ".log.zst"

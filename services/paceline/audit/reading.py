@@ -10,7 +10,7 @@ from pathlib import Path
 
 from paceline.audit.chain import list_log_files, read_log_lines
 from paceline.audit.records import SOURCE_LETTERS, Record
-from paceline.nouns.errors import InvalidRequest, NotFound
+from paceline.types.errors import InvalidRequest, NotFound
 
 _SOURCES = {letter: source.name.lower() for source, letter in SOURCE_LETTERS.items()}
 _ROUND = b'{"kind":"round","session":"'

@@ -22,11 +22,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, fields
 from typing import Any
 
-from paceline.nouns.errors import PacelineError
-from paceline.nouns.facts import Pairing, RequestFact
-from paceline.nouns.messages import TokenSource
-from paceline.nouns.params import GrammarKind, SamplingParams
-from paceline.nouns.requests import PROMPT_VERSION, Committed, Completed, Request, SamplingRequest
+from paceline.types.errors import PacelineError
+from paceline.types.facts import Pairing, RequestFact
+from paceline.types.messages import TokenSource
+from paceline.types.params import GrammarKind, SamplingParams
+from paceline.types.requests import PROMPT_VERSION, Committed, Completed, Request, SamplingRequest
 
 Record = dict[str, Any]
 

@@ -37,9 +37,9 @@ from paceline.audit.chain import (
 )
 from paceline.audit.records import Record
 from paceline.config.router import AuditConfig
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.format_version import FORMAT_VERSION_KEY
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.errors import InvalidRequest
+from paceline.types.format_version import FORMAT_VERSION_KEY
 
 log = logging.getLogger(__name__)
 

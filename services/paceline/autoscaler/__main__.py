@@ -19,7 +19,6 @@ from paceline.autoscaler.scraping import Scraper
 from paceline.autoscaler.service import Autoscaler
 from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.config.loading import load
-from paceline.nouns.errors import InvalidRequest, PacelineError, Unauthenticated
 from paceline.registry.kube import KubeError, connected
 from paceline.runtime import command
 from paceline.runtime.http.application import Metrics, application, bearer
@@ -30,6 +29,7 @@ from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import stop_signals
 from paceline.runtime.trust import is_token, read_token
 from paceline.telemetry.provider import setup
+from paceline.types.errors import InvalidRequest, PacelineError, Unauthenticated
 
 log = logging.getLogger("paceline.autoscaler")
 

@@ -17,11 +17,11 @@ import aiohttp
 from yarl import URL
 
 from paceline.autoscaler.settings import AutoscalerConfig
-from paceline.nouns.workers import Side
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.signals import Activity
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import samples
+from paceline.types.workers import Side
 
 log = logging.getLogger(__name__)
 

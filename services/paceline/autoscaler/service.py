@@ -17,7 +17,6 @@ from opentelemetry.trace import Tracer
 
 from paceline.autoscaler.scraping import Intervals, Pages
 from paceline.autoscaler.settings import AutoscalerConfig
-from paceline.nouns.workers import Side
 from paceline.registry.kube import Kube, KubeError, Object
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.planner import Decision, Planner, Reason
@@ -26,6 +25,7 @@ from paceline.scaling.signals import Observation, PoolSize
 from paceline.telemetry import metrics, names
 from paceline.telemetry.exposition import exposition
 from paceline.telemetry.series import Book
+from paceline.types.workers import Side
 
 log = logging.getLogger(__name__)
 

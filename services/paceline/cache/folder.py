@@ -35,8 +35,8 @@ import xxhash
 from paceline.cache.blocks import Buffer, Record, record_nbytes
 from paceline.cache.pool import PAGE_BYTES, BufferPool
 from paceline.cache.store import RecordLocation
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.format_version import check_format_version
+from paceline.types.errors import InvalidRequest
+from paceline.types.format_version import check_format_version
 
 SCHEMA = 1
 ABOUT_FILE = "segments.json"

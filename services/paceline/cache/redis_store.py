@@ -11,9 +11,9 @@ from itertools import takewhile
 
 from paceline.cache.blocks import Buffer, Record
 from paceline.cache.store import RecordLocation
-from paceline.nouns.workers import CacheTier
 from paceline.redis_client.client import Lane, RedisClient
 from paceline.redis_client.keyspace import LOCATION_PREFIX, RECORD_PREFIX, Keyspace
+from paceline.types.workers import CacheTier
 
 
 class RedisStore:

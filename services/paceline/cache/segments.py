@@ -22,8 +22,8 @@ from paceline.cache.blocks import Buffer, Record, record_nbytes
 from paceline.cache.folder import Folder
 from paceline.cache.pool import PAGE_BYTES
 from paceline.cache.store import Index, RecordLocation
-from paceline.nouns.workers import CacheTier
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.workers import CacheTier
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
 from paceline.cache.blocks import Buffer, Record
-from paceline.nouns.workers import CacheTier
+from paceline.types.workers import CacheTier
 
 
 class Store(Protocol):

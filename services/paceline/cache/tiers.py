@@ -25,8 +25,8 @@ from typing import NamedTuple, TypeVar
 from paceline.cache.blocks import KEY_BYTES, Buffer, CorruptRecordError, unchecked_payload, unseal
 from paceline.cache.memory import MemoryTier
 from paceline.cache.store import Store
-from paceline.nouns.workers import CacheTier
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.workers import CacheTier
 
 log = logging.getLogger(__name__)
 

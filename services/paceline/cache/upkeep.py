@@ -10,7 +10,7 @@ from pathlib import Path
 from paceline.cache.blocks import CorruptRecordError, unseal
 from paceline.cache.folder import ABOUT_FILE, MIN_SEGMENTS, Folder, Frame
 from paceline.cache.store import RecordLocation
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 UNLIMITED_BYTES = 1 << 62
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import click
 
-from paceline.nouns.deprecation import PacelineDeprecationWarning, warn_renamed
+from paceline.types.deprecation import PacelineDeprecationWarning, warn_renamed
 
 OPTION_ALIASES: dict[str, dict[str, str]] = {
     "up": {"--targets": "--verifiers"},

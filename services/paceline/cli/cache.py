@@ -36,10 +36,10 @@ from paceline.cli.terminal.progress import Step, count_progress, percent_progres
 from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.datasets.layout import MANIFEST_FILE
 from paceline.engine.kv.sizes import PAGE, block_pages
-from paceline.nouns.errors import InvalidRequest, PacelineError
 from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import usage
 from paceline.runtime.trust import Trust
+from paceline.types.errors import InvalidRequest, PacelineError
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 

@@ -26,8 +26,8 @@ from paceline.datasets.plan import DEEPSPEC_LAYERS, DEEPSPEC_SOURCE, DEEPSPEC_TO
 from paceline.datasets.registry import TABLE, Dataset, datasets, entry_of
 from paceline.datasets.verify import IntegrityReport, verify
 from paceline.datasets.writer import SHARD_BYTES
-from paceline.nouns.errors import InvalidRequest
 from paceline.redis_client.shared_hash import RedisHash
+from paceline.types.errors import InvalidRequest
 
 _FOLDER = click.Path(path_type=Path)
 MAX_LISTED = 20  # longer lists are truncated

@@ -25,9 +25,9 @@ from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.streaming import stdout_uses_color
 from paceline.engine.files import models
 from paceline.local.cache import CacheSection, budget_of
-from paceline.nouns.errors import InvalidRequest, Unavailable
 from paceline.redis_client.local_server import find_program
 from paceline.runtime.ports import require_free
+from paceline.types.errors import InvalidRequest, Unavailable
 
 ENGINE_TIMEOUT_S = 300.0  # kernels may have to be built first
 SLOW_MATMUL_RATIO = 2.0  # warn if a matmul takes this many times its hardware bound

@@ -13,9 +13,9 @@ from paceline_client._grpc_messages import describe_grpc_error
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.options import POSITIVE
 from paceline.config.common import ClusterTls
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.workers import Side
 from paceline.runtime.trust import NO_TLS, VARIABLE, Trust
+from paceline.types.errors import InvalidRequest
+from paceline.types.workers import Side
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub

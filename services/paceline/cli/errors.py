@@ -15,7 +15,7 @@ from paceline_client import InvalidRequestError, UnavailableError
 from paceline_client import PacelineError as ClientError
 
 from paceline.local.child import StartFailed
-from paceline.nouns.errors import InvalidRequest, PacelineError
+from paceline.types.errors import InvalidRequest, PacelineError
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from paceline.cli.options import MAX_CONCURRENCY, address_option, api_key_option
 from paceline.cli.prompts import ConversationResult, PromptOptions, read_prompts, run_conversation
 from paceline.cli.streaming import parse_speculation
 from paceline.cli.terminal.progress import Step, count_progress
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 
 @click.command("eval")

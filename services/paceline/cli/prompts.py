@@ -12,8 +12,8 @@ from typing import Any, Literal
 from paceline_client import AsyncClient, Speculation
 
 from paceline.cli.errors import reading
-from paceline.nouns.errors import InvalidRequest
 from paceline.rounds.figures import AcceptanceStats, ObservedRound
+from paceline.types.errors import InvalidRequest
 
 LINE_FORMAT = '{"turns": ["user message", …]}'
 

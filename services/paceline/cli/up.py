@@ -25,10 +25,10 @@ from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
-from paceline.nouns.errors import Unavailable
 from paceline.router.auth import load_keys
 from paceline.runtime.command import exit_now
 from paceline.runtime.process import handled_signals
+from paceline.types.errors import Unavailable
 
 # The first output is hard to predict and the second is easy, which shows the range of speed-ups.
 DEMO_PROMPTS = (

@@ -16,7 +16,7 @@ from paceline.cli.options import DEFAULT_GRPC_ADDRESS
 from paceline.cli.streaming import INTERACTIVE_RETRY
 from paceline.config.draft import DraftConfig
 from paceline.drafters.selection import LOOKUPS, auto_model, default_drafter, drafter_names
-from paceline.nouns.workers import AUTO
+from paceline.types.workers import AUTO
 
 SAMPLE_TOKENS = 48
 CONNECT_TIMEOUT_S = 10.0

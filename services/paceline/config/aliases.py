@@ -9,8 +9,8 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from paceline.nouns.deprecation import warn_renamed
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.deprecation import warn_renamed
+from paceline.types.errors import InvalidRequest
 
 # Scope -> old dotted key -> new dotted key. Only the last component may differ.
 CONFIG_KEYS: dict[str, dict[str, str]] = {

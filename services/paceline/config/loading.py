@@ -19,7 +19,7 @@ from pydantic_core import ErrorDetails
 from paceline.config.aliases import rename_keys
 from paceline.config.base import StrictConfig
 from paceline.config.strict_yaml import YamlError, load_yaml
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 _MAX_DEPTH = 4  # of nested groups and lists
 

@@ -8,7 +8,7 @@ from pydantic import Field
 
 from paceline.config.base import StrictConfig
 from paceline.config.common import RedisRegistry, ServiceConfig, Tls
-from paceline.nouns.requests import ContentPolicy
+from paceline.types.requests import ContentPolicy
 
 VllmNames = Literal["beside", "within", "none"]
 

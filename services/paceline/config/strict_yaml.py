@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 
-from paceline.nouns.errors import quoted
+from paceline.types.errors import quoted
 
 _MERGE_TAG = "tag:yaml.org,2002:merge"
 

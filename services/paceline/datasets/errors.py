@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paceline.nouns.errors import PacelineError
+from paceline.types.errors import PacelineError
 
 
 class CorruptSample(PacelineError):

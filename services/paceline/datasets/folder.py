@@ -17,8 +17,8 @@ from typing import Any
 
 from paceline.datasets.layout import shard_name
 from paceline.datasets.manifest import VERSION, CacheSpec
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.format_version import check_format_version
+from paceline.types.errors import InvalidRequest
+from paceline.types.format_version import check_format_version
 
 MARK_FILE = "paceline-cache.json"
 _SHARD = re.compile(r"shard-(\d{5,})\.bin")

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from paceline.datasets.layout import INDEX, MANIFEST_FILE, SampleShape
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.format_version import check_format_version
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.format_version import check_format_version
 
 VERSION = 2
 _FIXED = {

@@ -15,7 +15,7 @@ from paceline.datasets.check import Fault, altered, misplaced
 from paceline.datasets.errors import CorruptSample
 from paceline.datasets.layout import CHECKS, CHECKS_FILE, INDEX, INDEX_FILE, PARTS, Record, Sample
 from paceline.datasets.manifest import Manifest
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 OPEN_SHARDS = 64
 

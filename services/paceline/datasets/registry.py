@@ -19,7 +19,7 @@ import numpy as np
 from paceline.datasets.folder import MARK_FILE, cache_id, shards_in
 from paceline.datasets.layout import INDEX, INDEX_FILE, MANIFEST_FILE, shard_name
 from paceline.datasets.manifest import Manifest
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 TABLE = b"pld:folders"
 """Where entries lie: one key, so that nothing has to be looked for."""

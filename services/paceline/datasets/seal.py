@@ -13,7 +13,7 @@ from paceline.datasets import journal
 from paceline.datasets.folder import load_spec, shards_in
 from paceline.datasets.layout import CHECKS_FILE, INDEX_FILE, MANIFEST_FILE, shard_name
 from paceline.datasets.manifest import Manifest, replace_file
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from paceline.datasets.check import fault
 from paceline.datasets.folder import CacheFolder
 from paceline.datasets.layout import PARTS, Sample, checks_record, index_record, shard_name
 from paceline.datasets.manifest import CacheSpec
-from paceline.nouns.errors import InvalidRequest, Unavailable
+from paceline.types.errors import InvalidRequest, Unavailable
 
 SHARD_BYTES = 64 << 30
 _DTYPES = (np.int32, np.uint8, np.uint8, np.uint16, np.uint16)

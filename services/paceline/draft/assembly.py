@@ -16,14 +16,14 @@ from paceline.drafters.continuation import CompletionHistory, ContinuationDrafte
 from paceline.drafters.interface import Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.selection import auto_model, default_drafter, draft_weights, drafter_names
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.runtime.command import Progress
 from paceline.runtime.process import WARNING
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.worker import Runner
 from paceline.text import codec as text
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 

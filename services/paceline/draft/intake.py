@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
 from paceline.drafters.interface import FEATURE_BYTES, FeatureDrafter, Features
-from paceline.nouns.features import FeatureChunk, FeatureWant
+from paceline.types.features import FeatureChunk, FeatureWant
 
 WINDOW_BYTES = 8 * 1024 * 1024  # flow-control window per stream: bytes received but not yet consumed
 MIN_CREDIT_BYTES = WINDOW_BYTES // 32

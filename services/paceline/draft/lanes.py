@@ -17,9 +17,9 @@ from paceline.drafters.interface import (
     Features,
     PrefillingDrafter,
 )
-from paceline.nouns.messages import DraftResult, DraftTask, PrefixDigest, Proposal
-from paceline.nouns.params import SamplingParams
 from paceline.runtime.failure_isolation import isolate_failures
+from paceline.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal
+from paceline.types.params import SamplingParams
 
 RoutedResult = tuple[str, DraftResult]  # (router id, result)
 MIN_FEATURE_BATCH_ROWS = 64  # fewer feature rows wait for the next draft task

@@ -5,10 +5,10 @@ from __future__ import annotations
 from importlib import metadata
 
 from paceline.draft.worker import DraftWorker
-from paceline.nouns.facts import DraftRun
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import exposition
 from paceline.telemetry.series import Book
+from paceline.types.facts import DraftRun
 
 
 class DraftMetrics:

@@ -16,15 +16,15 @@ import grpc
 from paceline.draft.intake import WINDOW_BYTES, FeatureIntake, FeatureReply
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, RoutedResult
 from paceline.draft.worker import DraftWorker
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.facts import DraftPart, DraftRun
-from paceline.nouns.messages import DraftResult
-from paceline.nouns.wire import from_chunk, to_want
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.worker import RouterStream, Runner, Streams, WorkerService, reading
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest
+from paceline.types.facts import DraftPart, DraftRun
+from paceline.types.messages import DraftResult
+from paceline.types.wire import from_chunk, to_want
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 from paceline.v1.draft_pb2_grpc import DraftServiceServicer, add_DraftServiceServicer_to_server

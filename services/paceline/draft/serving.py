@@ -11,7 +11,6 @@ from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
-from paceline.nouns.workers import Side
 from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
@@ -19,6 +18,7 @@ from paceline.runtime.ports import Reservation
 from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry.provider import both, setup
 from paceline.telemetry.worker_spans import DraftSpans
+from paceline.types.workers import Side
 
 
 async def serve(config: DraftConfig, reservation: Reservation, progress: Progress) -> int:

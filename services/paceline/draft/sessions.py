@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from paceline.drafters.interface import DraftRequest, DraftSession
-from paceline.nouns.messages import (
+from paceline.rounds.pricing import Prices
+from paceline.types.messages import (
     DraftResult,
     DraftTask,
     Fence,
@@ -17,7 +18,6 @@ from paceline.nouns.messages import (
     SessionOpen,
     Timing,
 )
-from paceline.rounds.pricing import Prices
 
 US_PER_S = 1e6
 

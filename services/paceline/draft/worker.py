@@ -14,9 +14,9 @@ from paceline.draft.intake import WAIT_S, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult, empty_proposal, run_batch
 from paceline.draft.sessions import LeasedSession, PendingTask
 from paceline.drafters.interface import Drafter, SharedDrafter
-from paceline.nouns.errors import InvalidRequest, Overloaded, StaleLease
-from paceline.nouns.features import FeatureChunk
-from paceline.nouns.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
+from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
+from paceline.types.features import FeatureChunk
+from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
 
 RETRY_AFTER_S = 1.0
 

@@ -24,7 +24,7 @@ from paceline.drafters.interface import (
     LookupDrafter,
     PrefillingDrafter,
 )
-from paceline.nouns.messages import Proposal
+from paceline.types.messages import Proposal
 
 NAME = "auto"
 _MATCH_EDGES = (3, 4, 6, 9, 17)  # between buckets of a lookup's match length

@@ -33,8 +33,8 @@ from paceline.cache.continuations import (
 )
 from paceline.drafters.completion_index import NGRAM_SIZE, CompletionIndex
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
-from paceline.nouns.messages import Proposal, SparseDistribution
-from paceline.nouns.params import SamplingParams
+from paceline.types.messages import Proposal, SparseDistribution
+from paceline.types.params import SamplingParams
 
 NAME = "continuation"
 TOKENS_PER_TENANT = 262_144

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from paceline.nouns.messages import PrefixDigest, Proposal, SessionOpen
-from paceline.nouns.params import SamplingParams
 from paceline.rounds.pricing import FREE, Prices
+from paceline.types.messages import PrefixDigest, Proposal, SessionOpen
+from paceline.types.params import SamplingParams
 
 
 @dataclass(slots=True, eq=False)

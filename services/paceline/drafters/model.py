@@ -27,10 +27,10 @@ from paceline.drafters.step_budget import StepBudget
 from paceline.engine import isolation
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
-from paceline.nouns.messages import Proposal, SparseDistribution
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN
+from paceline.types.messages import Proposal, SparseDistribution
 
 log = logging.getLogger(__name__)
 

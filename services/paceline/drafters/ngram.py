@@ -13,8 +13,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import Proposal, SparseDistribution
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import Proposal, SparseDistribution
 
 MODEL_ID = "ngram"
 WINDOW_TOKENS = 65_536  # per session; older occurrences are dropped

@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 
 from paceline.config.draft import DraftConfig
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.workers import AUTO
+from paceline.types.errors import InvalidRequest
+from paceline.types.workers import AUTO
 
 LOOKUPS = ("ngram", "continuation")  # drafters that need no model
 

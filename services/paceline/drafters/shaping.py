@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from paceline.drafters.interface import DraftSession
 from paceline.engine.grammar import Grammars
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import SamplingParams
 
 
 class DraftShaping:

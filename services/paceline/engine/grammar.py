@@ -23,9 +23,9 @@ from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 from torch import Tensor
 
 from paceline.engine.files.tokenizer import TOKENIZER
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.params import Grammar, GrammarKind
 from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import Grammar, GrammarKind
 
 _MESSAGE_CHARS = 250
 

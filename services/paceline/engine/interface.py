@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from torch import Tensor
 
-from paceline.nouns.messages import Draft, SparseDistribution, TokenLogprobs
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.logits_processors import RowLogitsProcessor
+from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
+from paceline.types.params import SamplingParams
 
 if TYPE_CHECKING:  # which is made of what is here
     from paceline.engine.kv.blocks import Blocks

@@ -18,7 +18,7 @@ from torch.nn import functional
 from paceline.engine.cpu.native import Kernels, LinearArguments
 from paceline.engine.cpu.packing import pack
 from paceline.engine.files.quantised import Quantised, round_rows
-from paceline.nouns.errors import Unsupported
+from paceline.types.errors import Unsupported
 
 _CACHE_LINE_BYTES = 64
 _FREE_HINT = 16  # the row count that weights are packed for where any may come

@@ -20,8 +20,8 @@ from paceline.engine.files.weights import Weights, cut_off, empty_model, refusin
 from paceline.engine.interface import Engine
 from paceline.engine.kv.capacity import MAX_TOKENS, KvBudget, format_bytes
 from paceline.engine.projection import Projector
-from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.runtime.process import WARNING
+from paceline.types.errors import InvalidRequest, Unsupported
 
 _ELSEWHERE = ("configuration_files", "transformers_weights")  # settings that name files nobody else looks at
 _DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}

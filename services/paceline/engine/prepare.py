@@ -39,7 +39,7 @@ from paceline.engine.linear import (
     packing_works,
     replace_linears,
 )
-from paceline.nouns.errors import Unsupported
+from paceline.types.errors import Unsupported
 
 _WITNESS_ROWS = probe.CONTEXT_MIN
 _TILE = 16  # rows, where they cannot be computed one by one

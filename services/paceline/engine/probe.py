@@ -13,8 +13,8 @@ from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv.pages import BlockTable
 from paceline.engine.kv.sizes import PAGE
 from paceline.engine.kv.store import KVStore, LayerShape
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.params import SamplingParams
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import SamplingParams
 
 CONTEXT_MIN = 16  # positions, so that a model can be tried out
 CONTEXT_MAX = 2**31 - 1  # so that they can be counted everywhere

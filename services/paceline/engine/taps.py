@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from paceline.engine.cpu.fused import FusedStack
 from paceline.engine.interface import Hidden, Slice, WantedStates
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 
 class Tapped:

@@ -36,8 +36,8 @@ from paceline.engine.outcome import draw
 from paceline.engine.prepare import prepare
 from paceline.engine.projection import Projection, Projector
 from paceline.engine.taps import Tapped, Taps
-from paceline.nouns.errors import InvalidRequest
 from paceline.sampling.sampler import Row, sample
+from paceline.types.errors import InvalidRequest
 
 _ATTENTION_BYTES = 48 << 20  # what attention may hold at once, in K and V copies
 _PROBE_ROWS = 16  # checks and measurements go by multiples of it, where rows are not tiled

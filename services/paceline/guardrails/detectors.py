@@ -16,9 +16,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from paceline.guardrails.rules import Rule
-from paceline.nouns.static_frozen import static_frozen_dataclass
 from paceline.rounds.calibration import ece
 from paceline.rounds.steering import Scope
+from paceline.types.static_frozen import static_frozen_dataclass
 
 ALARM_THRESHOLD = 36.0  # Threshold on the log likelihood ratio.
 MIN_ALARM_SESSIONS = 3  # Fewer sessions than this cannot raise an alarm.

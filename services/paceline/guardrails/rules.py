@@ -9,9 +9,9 @@ from pydantic import Field, field_validator, model_validator
 
 from paceline.config.base import StrictConfig
 from paceline.config.loading import load
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.rounds.steering import ANY
+from paceline.types.errors import InvalidRequest
+from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 FORMAT_VERSION = 1
 _NAME = r"^[\w.-]{1,64}$"

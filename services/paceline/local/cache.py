@@ -18,8 +18,8 @@ from pydantic import Field
 from paceline.config.base import StrictConfig
 from paceline.engine.files.models import cache_root
 from paceline.local.child import ChildState, Observer, Restart
-from paceline.nouns.errors import InvalidRequest, Unavailable
 from paceline.redis_client.local_server import LocalRedisServer, find_program
+from paceline.types.errors import InvalidRequest, Unavailable
 
 NAME = "cache"
 OWN = "own"

@@ -21,10 +21,10 @@ from pathlib import Path
 
 import psutil
 
-from paceline.nouns.errors import InvalidRequest, Unavailable
 from paceline.runtime.command import EXIT_RETRY
 from paceline.runtime.ports import Reservation, host_of
 from paceline.runtime.process import ReadyLine, parse_address, parse_ready, parse_warning
+from paceline.types.errors import InvalidRequest, Unavailable
 
 POLL_S = 0.02
 TAIL_BYTES = 8192

@@ -31,11 +31,11 @@ from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import check_draft_model, fetch_models
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
-from paceline.nouns.errors import NotFound, Unavailable
 from paceline.runtime import trust
 from paceline.runtime.command import Progress
 from paceline.runtime.ports import is_everywhere, require_free
 from paceline.runtime.process import ReadyLine
+from paceline.types.errors import NotFound, Unavailable
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 

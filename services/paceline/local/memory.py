@@ -17,7 +17,7 @@ from paceline.engine.files.models import LocalModel
 from paceline.engine.kv.capacity import DEVICE_FRACTION, HOST_FRACTION, MIN_TOKENS, format_bytes
 from paceline.local.cache import OWN, CacheSection
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 _PROCESS_BYTES = 256 << 20  # an interpreter with its libraries
 MemoryPlan = dict[str, dict[str, float]]  # default settings, by service

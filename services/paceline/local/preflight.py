@@ -8,9 +8,9 @@ from collections.abc import Iterable, Mapping
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.files import models
 from paceline.engine.files.tokenizer import tokenizer_files
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.vocabulary import VocabularyDigest
 from paceline.text.codec import fingerprint, token_table
+from paceline.types.errors import InvalidRequest
+from paceline.types.vocabulary import VocabularyDigest
 
 
 def fetch_models(names: Iterable[str], progress: models.Progress) -> dict[str, models.LocalModel]:

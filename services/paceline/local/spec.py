@@ -22,7 +22,7 @@ from paceline.config.verifier import VerifierConfig
 from paceline.drafters import selection
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 KINDS: dict[str, type[StrictConfig]] = {"verifier": VerifierConfig, "draft": DraftConfig, "router": RouterConfig}
 SECTIONS: dict[str, type[StrictConfig]] = {**KINDS, "cache": CacheSection}

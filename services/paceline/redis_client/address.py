@@ -10,9 +10,9 @@ from redis.connection import AbstractConnection, Connection, SSLConnection, Unix
 from redis.exceptions import AuthenticationError, RedisError
 from redis.retry import Retry
 
-from paceline.nouns.errors import InvalidRequest
 from paceline.redis_client.resp import RespConnection, TlsRespConnection
 from paceline.runtime.ports import is_loopback
+from paceline.types.errors import InvalidRequest
 
 URL_FORMS = "redis://USER:PASSWORD@HOST:PORT, rediss://… with TLS, or unix://PATH"
 

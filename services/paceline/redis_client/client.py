@@ -18,13 +18,13 @@ from enum import Enum
 
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.workers import CacheTier
 from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import Topology, discover
 from paceline.redis_client.resp import ErrorReply, Pipeline, Reply, RespConnection
 from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.errors import InvalidRequest
+from paceline.types.workers import CacheTier
 
 BUDGET_S = 0.2
 DISCOVERY_TIMEOUT_S = 2.0

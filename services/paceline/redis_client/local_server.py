@@ -17,7 +17,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import TracebackType
 
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 MIN_VERSION = (6, 2)
 START_TIMEOUT_S = 10.0

@@ -14,10 +14,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing
 from http import HTTPStatus
 
-from paceline.nouns.workers import Member, Side
 from paceline.registry.kube import KubeError, Object, connected
 from paceline.runtime.ports import authority
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.workers import Member, Side
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,6 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 
 from paceline.config.common import RedisRegistry, WorkerConfig
-from paceline.nouns.workers import Member, Side
 from paceline.redis_client.client import Lane, RedisClient
 from paceline.redis_client.resp import Pipeline, Reply, command
 from paceline.rounds.membership import MAX_MEMBERS
@@ -29,6 +28,7 @@ from paceline.runtime.ports import authority, is_everywhere
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Trust
 from paceline.runtime.worker import WorkerService
+from paceline.types.workers import Member, Side
 
 log = logging.getLogger(__name__)
 

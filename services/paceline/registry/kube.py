@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 from kubernetes.aio import client, config
 
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 TIMEOUT_S = 10.0
 WATCH_TIMEOUT_S = 60  # watches are restarted, because a silently dead connection would block forever

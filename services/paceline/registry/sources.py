@@ -11,9 +11,9 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from paceline.config.router import RouterConfig
-from paceline.nouns.workers import Member, Side
 from paceline.registry import heartbeats
 from paceline.runtime.trust import Trust
+from paceline.types.workers import Member, Side
 
 
 async def members(config: RouterConfig, trust: Trust) -> AsyncGenerator[frozenset[Member], None]:

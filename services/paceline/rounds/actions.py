@@ -6,11 +6,11 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from paceline.nouns.errors import PacelineError
-from paceline.nouns.facts import RoundFact
-from paceline.nouns.messages import DraftTask, SessionOpen, VerifyTask
-from paceline.nouns.requests import Event
-from paceline.nouns.workers import Side
+from paceline.types.errors import PacelineError
+from paceline.types.facts import RoundFact
+from paceline.types.messages import DraftTask, SessionOpen, VerifyTask
+from paceline.types.requests import Event
+from paceline.types.workers import Side
 
 RoundObserver = Callable[[RoundFact], None]
 

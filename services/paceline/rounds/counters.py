@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from paceline.nouns.workers import CacheTier, Side, UnusedDrafter
+from paceline.types.workers import CacheTier, Side, UnusedDrafter
 
 
 @dataclass(slots=True)

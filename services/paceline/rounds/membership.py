@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from paceline.nouns.workers import Member, Side
+from paceline.types.workers import Member, Side
 
 MAX_MEMBERS = 4096  # per registry update; further entries are ignored
 

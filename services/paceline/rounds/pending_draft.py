@@ -6,7 +6,7 @@ slow for all requests is handled by its circuit breaker (``runtime.breaker``).
 
 from __future__ import annotations
 
-from paceline.nouns.messages import Fence
+from paceline.types.messages import Fence
 
 
 class PendingDraft:

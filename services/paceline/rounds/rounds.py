@@ -42,7 +42,19 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import TypeVar
 
-from paceline.nouns.errors import (
+from paceline.rounds.actions import Actions, Open, Release, RoundObserver
+from paceline.rounds.affinity import Affinity
+from paceline.rounds.cohorts import Cohorts
+from paceline.rounds.controller import DraftedRound, DrafterStats, SpeculationController
+from paceline.rounds.cost import CostCurve
+from paceline.rounds.counters import LeaseState, RoundCounters
+from paceline.rounds.pending_draft import PendingDraft
+from paceline.rounds.policy import RoundPolicy
+from paceline.rounds.pricing import FREE
+from paceline.rounds.session import Lease, Phase, Session, SessionSpec
+from paceline.rounds.steering import Restriction, Scope, Steering
+from paceline.rounds.workers import KnownDraftWorker, KnownVerifier, Workers
+from paceline.types.errors import (
     DeadlineExceeded,
     InvalidRequest,
     Overloaded,
@@ -52,9 +64,9 @@ from paceline.nouns.errors import (
     dead_end,
     isolated_failure_error,
 )
-from paceline.nouns.facts import RoundFact
-from paceline.nouns.features import Feed
-from paceline.nouns.messages import (
+from paceline.types.facts import RoundFact
+from paceline.types.features import Feed
+from paceline.types.messages import (
     EMPTY_PROPOSAL,
     DraftResult,
     DraftTask,
@@ -69,21 +81,9 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.params import MAX_DRAFT_TOKENS, SpeculationMode
-from paceline.nouns.requests import Committed, Completed, Started, Waits
-from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
-from paceline.rounds.actions import Actions, Open, Release, RoundObserver
-from paceline.rounds.affinity import Affinity
-from paceline.rounds.cohorts import Cohorts
-from paceline.rounds.controller import DraftedRound, DrafterStats, SpeculationController
-from paceline.rounds.cost import CostCurve
-from paceline.rounds.counters import LeaseState, RoundCounters
-from paceline.rounds.pending_draft import PendingDraft
-from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.pricing import FREE
-from paceline.rounds.session import Lease, Phase, Session, SessionSpec
-from paceline.rounds.steering import Restriction, Scope, Steering
-from paceline.rounds.workers import KnownDraftWorker, KnownVerifier, Workers
+from paceline.types.params import MAX_DRAFT_TOKENS, SpeculationMode
+from paceline.types.requests import Committed, Completed, Started, Waits
+from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 
 log = logging.getLogger(__name__)
 

@@ -6,16 +6,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from paceline.nouns.errors import PacelineError
-from paceline.nouns.facts import UNPAIRED, Pairing
-from paceline.nouns.features import Feed
-from paceline.nouns.messages import EMPTY_PROPOSAL, NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
-from paceline.nouns.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationParams
-from paceline.nouns.requests import Waits
-from paceline.nouns.workers import DrafterInfo, Side, VerifierInfo
 from paceline.rounds.affinity import prefix_hashes
 from paceline.rounds.controller import SpeculationController
 from paceline.rounds.pending_draft import PendingDraft
+from paceline.types.errors import PacelineError
+from paceline.types.facts import UNPAIRED, Pairing
+from paceline.types.features import Feed
+from paceline.types.messages import EMPTY_PROPOSAL, NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
+from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationParams
+from paceline.types.requests import Waits
+from paceline.types.workers import DrafterInfo, Side, VerifierInfo
 
 
 class Phase(StrEnum):

@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from paceline.nouns.errors import NotFound, quoted
-from paceline.nouns.messages import StepReport
-from paceline.nouns.requests import Model
-from paceline.nouns.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
 from paceline.rounds.cohorts import DEADLINE_SLACK_S
 from paceline.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
+from paceline.types.errors import NotFound, quoted
+from paceline.types.messages import StepReport
+from paceline.types.requests import Model
+from paceline.types.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDrafter, VerifierInfo
 
 PREFILL_TOKENS_PER_SESSION = 512  # a prefill of this length costs a verifier about as much as one more session
 MAX_DEPARTED_MODELS = 64

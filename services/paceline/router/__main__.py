@@ -18,12 +18,12 @@ from typing import Any
 
 from paceline.config.loading import load
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import InvalidRequest, PacelineError
 from paceline.router.serve.assembly import checked
 from paceline.router.serve.home import Home, RayFailed
 from paceline.runtime import command, process
 from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
 from paceline.runtime.ports import Reservation
+from paceline.types.errors import InvalidRequest, PacelineError
 
 DESCRIPTION = "A router: terminates clients (gRPC, OpenAI-compatible HTTP) and runs their rounds."
 STOP_DEADLINE_S = 20.0

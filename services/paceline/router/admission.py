@@ -31,11 +31,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
-from paceline.nouns.errors import DeadlineExceeded, Overloaded
-from paceline.nouns.requests import Quota, Request
 from paceline.rounds.cost import Ema
 from paceline.rounds.counters import TenantState
 from paceline.text.encoding import RequestTexts
+from paceline.types.errors import DeadlineExceeded, Overloaded
+from paceline.types.requests import Quota, Request
 
 CHARACTERS_PER_TOKEN = 4  # of English; the charge is corrected, whatever was written
 SHORT_TOKENS = 128  # of a short request, its prompt and the longest answer it may get

@@ -17,10 +17,10 @@ from paceline.audit.records import Record, SessionRecords
 from paceline.audit.writer import AuditWriter
 from paceline.config.router import RouterConfig
 from paceline.guardrails.guardrails import GuardrailDecision
-from paceline.nouns.errors import DeadlineExceeded, Overloaded, Unavailable
-from paceline.nouns.facts import RequestFact, RoundFact
-from paceline.nouns.requests import Event, Started
 from paceline.router.rates import RateLimit
+from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
+from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.requests import Event, Started
 
 REFUSALS_A_MINUTE = 600  # that are recorded: they cost whoever causes them nothing
 

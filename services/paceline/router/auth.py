@@ -33,13 +33,13 @@ from pydantic import Field, ValidationError
 from paceline.config.base import StrictConfig
 from paceline.config.router import RouterConfig
 from paceline.config.strict_yaml import YamlError, load_yaml
-from paceline.nouns.errors import InvalidRequest, Unauthenticated
-from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
-from paceline.nouns.requests import Quota
 from paceline.router.context import bearer_key
 from paceline.router.rates import RateLimit
 from paceline.runtime.certificates import file_signature
 from paceline.runtime.ports import is_loopback
+from paceline.types.errors import InvalidRequest, Unauthenticated
+from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
+from paceline.types.requests import Quota
 
 log = logging.getLogger(__name__)
 

@@ -8,10 +8,10 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from paceline.nouns.errors import PacelineError, Unavailable
-from paceline.nouns.requests import Event, Model, Request, ToolCall
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.text.codec import TextCodec
+from paceline.types.errors import PacelineError, Unavailable
+from paceline.types.requests import Event, Model, Request, ToolCall
 
 log = logging.getLogger(__name__)
 

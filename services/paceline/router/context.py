@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable, Mapping
 from urllib.parse import unquote
 
-from paceline.nouns.errors import InvalidRequest, Unauthenticated, Unsupported
-from paceline.nouns.messages import NO_TRACE, Trace
+from paceline.types.errors import InvalidRequest, Unauthenticated, Unsupported
+from paceline.types.messages import NO_TRACE, Trace
 
 REQUEST_ID_HEADER = "x-request-id"
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}

@@ -11,10 +11,6 @@ from functools import partial
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import PacelineError, Unavailable
-from paceline.nouns.messages import DraftResult, StepReport, VerifyResult
-from paceline.nouns.requests import Event
-from paceline.nouns.workers import CacheTier, Side, UnusedDrafter, VerifierInfo
 from paceline.registry.sources import members
 from paceline.rounds.actions import Actions, Open, Release
 from paceline.rounds.counters import WorkerState
@@ -23,6 +19,10 @@ from paceline.rounds.rounds import Rounds
 from paceline.rounds.workers import KnownDraftWorker, KnownVerifier
 from paceline.router.links import Codecs, DraftAdapter, Info, Link, Task, VerifierAdapter, WorkerAdapter
 from paceline.runtime.trust import Trust
+from paceline.types.errors import PacelineError, Unavailable
+from paceline.types.messages import DraftResult, StepReport, VerifyResult
+from paceline.types.requests import Event
+from paceline.types.workers import CacheTier, Side, UnusedDrafter, VerifierInfo
 
 log = logging.getLogger(__name__)
 

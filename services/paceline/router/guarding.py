@@ -14,10 +14,10 @@ import aiohttp
 from paceline.guardrails.detectors import Reading
 from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
 from paceline.guardrails.rules import read_rules
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.facts import RequestFact, RoundFact
 from paceline.rounds.steering import Scope, Steering
 from paceline.runtime.certificates import file_signature
+from paceline.types.errors import InvalidRequest
+from paceline.types.facts import RequestFact, RoundFact
 
 log = logging.getLogger(__name__)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import MAX_BAD_WORDS, MAX_LOGIT_BIASES, MAX_STOP_STRINGS, MAX_STOP_TOKEN_IDS
-from paceline.nouns.requests import Model
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import MAX_BAD_WORDS, MAX_LOGIT_BIASES, MAX_STOP_STRINGS, MAX_STOP_TOKEN_IDS
+from paceline.types.requests import Model
 
 MOST = {
     "messages": 4096,

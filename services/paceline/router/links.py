@@ -18,9 +18,17 @@ from typing import Any, Generic, Protocol, TypeVar
 import grpc
 from paceline_client._grpc_messages import describe_grpc_error
 
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
-from paceline.nouns.messages import (
+from paceline.rounds.actions import Release
+from paceline.rounds.counters import LinkCounters
+from paceline.runtime.calls import readable
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.runtime.status import RETRY_AFTER_KEY, error_from
+from paceline.runtime.trust import Connect
+from paceline.text.codec import TextCodec, codec_fingerprint
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
+from paceline.types.messages import (
     EMPTY_PROPOSAL,
     PROTOCOL_VERSION,
     SAMPLER_VERSION,
@@ -34,15 +42,7 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.workers import CacheTier, DraftInfo, Side, VerifierInfo
-from paceline.rounds.actions import Release
-from paceline.rounds.counters import LinkCounters
-from paceline.runtime.calls import readable
-from paceline.runtime.rate_limited_log import RateLimitedLogger
-from paceline.runtime.server import MAX_MESSAGE_BYTES
-from paceline.runtime.status import RETRY_AFTER_KEY, error_from
-from paceline.runtime.trust import Connect
-from paceline.text.codec import TextCodec, codec_fingerprint
+from paceline.types.workers import CacheTier, DraftInfo, Side, VerifierInfo
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import draft_pb2_grpc as draft_grpc

@@ -14,10 +14,6 @@ from importlib import metadata
 from typing import NamedTuple
 
 from paceline.config.router import VllmNames
-from paceline.nouns.facts import RequestFact, RoundFact
-from paceline.nouns.messages import TokenSource
-from paceline.nouns.requests import Completed
-from paceline.nouns.workers import Side
 from paceline.rounds.counters import OversightCounters, RouterStats, WorkerState
 from paceline.router.router import Router
 from paceline.runtime.breaker import BreakerState
@@ -25,6 +21,10 @@ from paceline.runtime.status import status_of
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import exposition, vllm_exposition
 from paceline.telemetry.series import Book, Follower, Key, Number
+from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.messages import TokenSource
+from paceline.types.requests import Completed
+from paceline.types.workers import Side
 
 log = logging.getLogger(__name__)
 

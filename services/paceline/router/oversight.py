@@ -7,7 +7,6 @@ from collections.abc import Callable
 from paceline.audit.writer import AuditWriter
 from paceline.config.router import RouterConfig
 from paceline.guardrails.guardrails import GuardrailDecision
-from paceline.nouns.facts import RequestFact
 from paceline.rounds.actions import RoundObserver
 from paceline.rounds.counters import OversightCounters
 from paceline.rounds.steering import Steering
@@ -15,6 +14,7 @@ from paceline.router.auditing import Auditor, config_hash, header_of
 from paceline.router.guarding import Guard
 from paceline.router.spans import RouterSpans
 from paceline.text.codec import TextCodec
+from paceline.types.facts import RequestFact
 
 
 class Oversight:

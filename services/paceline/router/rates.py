@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from paceline.nouns.errors import Overloaded
+from paceline.types.errors import Overloaded
 
 MINUTE_S = 60.0
 HEADERS = tuple(

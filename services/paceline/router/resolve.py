@@ -8,16 +8,16 @@ from dataclasses import fields, replace
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.messages import Finish
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import MAX_CHOICES, SEED_BITS, Request, Resume, SamplingRequest
-from paceline.nouns.workers import VerifierInfo
 from paceline.rounds.session import SessionSpec
 from paceline.rounds.workers import Workers
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits
 from paceline.text.output_processor import resume as answer_of
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.messages import Finish
+from paceline.types.params import SamplingParams
+from paceline.types.requests import MAX_CHOICES, SEED_BITS, Request, Resume, SamplingRequest
+from paceline.types.workers import VerifierInfo
 
 SESSION_ID_BITS = 96
 MAX_SESSION_ID_CHARS = 128

@@ -17,11 +17,6 @@ from typing import Any
 
 from paceline.config.router import RouterConfig
 from paceline.guardrails.rules import read_rules
-from paceline.nouns.errors import DeadlineExceeded, Leaving, NotFound, PacelineError, StaleLease, Unavailable
-from paceline.nouns.facts import RequestFact
-from paceline.nouns.messages import Finish
-from paceline.nouns.requests import Committed, Completed, Event, Model, Request, Started, ToolCall
-from paceline.nouns.workers import Side, VerifierInfo
 from paceline.rounds.actions import RoundObserver
 from paceline.rounds.counters import RouterStats
 from paceline.rounds.policy import RoundPolicy
@@ -41,6 +36,11 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts, require_text_fits
 from paceline.text.pool import TextPool
 from paceline.text.tools.formats import JSON
+from paceline.types.errors import DeadlineExceeded, Leaving, NotFound, PacelineError, StaleLease, Unavailable
+from paceline.types.facts import RequestFact
+from paceline.types.messages import Finish
+from paceline.types.requests import Committed, Completed, Event, Model, Request, Started, ToolCall
+from paceline.types.workers import Side, VerifierInfo
 
 # Delivery -------------------------------------------------------------------------------------------------------------
 # Off the round path: rounds put events in and never wait for the client to take them.

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
-from paceline.nouns.messages import NO_TRACE, Trace
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import Completed, Request, ToolCall
 from paceline.rounds.actions import RoundObserver
+from paceline.types.messages import NO_TRACE, Trace
+from paceline.types.params import SamplingParams
+from paceline.types.requests import Completed, Request, ToolCall
 
 
 class RequestSpan(Protocol):

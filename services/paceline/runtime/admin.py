@@ -21,13 +21,13 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from paceline.config.common import WorkerConfig
-from paceline.nouns.errors import DeadlineExceeded, InvalidRequest
 from paceline.runtime.http.application import Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import Json
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import authority, is_loopback, shared_socket
 from paceline.runtime.trust import Trust, is_token, metrics_token
 from paceline.runtime.worker import WorkerService
+from paceline.types.errors import DeadlineExceeded, InvalidRequest
 
 MAX_CONNECTIONS = 256
 MAX_WAIT_S = 3600.0

@@ -12,9 +12,9 @@ from typing import Any, TypeAlias, cast
 import grpc
 from grpc_health.v1 import health
 
-from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Overloaded, PacelineError, Unauthenticated
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.status import RETRY_AFTER_KEY, status_of
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, PacelineError, Unauthenticated
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from typing import Any
 import grpc
 
 from paceline.config.common import Tls
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
 

@@ -21,8 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from paceline.nouns.errors import Unavailable
 from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.types.errors import Unavailable
 
 T = TypeVar("T")
 

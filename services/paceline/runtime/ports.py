@@ -15,7 +15,7 @@ import ipaddress
 import resource
 import socket
 
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 
 def bracketed(host: str) -> str:

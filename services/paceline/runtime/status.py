@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import grpc
 
-from paceline.nouns import errors
+from paceline.types import errors
 
 RETRY_AFTER_KEY = "paceline-retry-after-ms"
 _RETRY_AFTER = re.compile(r"(.*); retry after ([0-9.]+(?:e[+-]?[0-9]+)?) s", re.DOTALL)

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 _HINT_CHARS = 160
 

@@ -22,12 +22,12 @@ from typing import Any, cast
 import grpc
 
 from paceline.config.common import ClusterTls, ServiceConfig
-from paceline.nouns.errors import InvalidRequest, Unauthenticated
-from paceline.nouns.workers import Side
 from paceline.runtime.calls import HEALTH_CHECK, AuthInterceptor, Context, Continuation, Handler, Metadata, abort
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.ports import host_of, is_loopback
 from paceline.runtime.server import CHANNEL_OPTIONS
+from paceline.types.errors import InvalidRequest, Unauthenticated
+from paceline.types.workers import Side
 
 VARIABLE = "PACELINE_CLUSTER_TOKEN"
 FIELD = "cluster_token_file"

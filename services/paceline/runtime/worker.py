@@ -15,14 +15,14 @@ import grpc
 
 from paceline.config.common import WorkerConfig
 from paceline.config.loading import load
-from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError
-from paceline.nouns.workers import Side
 from paceline.runtime import command, process
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.ports import Reservation, authority
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import WorkerServer, health_servers, stop_signals
 from paceline.runtime.trust import Trust, metrics_token
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError
+from paceline.types.workers import Side
 from paceline.v1 import common_pb2 as common
 
 # Streams --------------------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from paceline.nouns.messages import TokenSource
+from paceline.types.messages import TokenSource
 
 
 @dataclass(frozen=True, slots=True)

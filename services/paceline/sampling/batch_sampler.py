@@ -9,10 +9,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from paceline.nouns.messages import SparseDistribution
 from paceline.sampling import rejection
 from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row, process_rows, processed_logits, sample
 from paceline.sampling.truncation import candidate_tokens
+from paceline.types.messages import SparseDistribution
 
 
 @dataclass(frozen=True, slots=True)

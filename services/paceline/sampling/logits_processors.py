@@ -24,7 +24,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 
 class GrammarState(Protocol):

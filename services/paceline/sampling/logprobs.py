@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from paceline.nouns.messages import TokenLogprobs
+from paceline.types.messages import TokenLogprobs
 
 
 def compute_logprobs(logits: Tensor, token: int, num_top: int) -> TokenLogprobs:

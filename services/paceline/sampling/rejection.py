@@ -29,10 +29,10 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from paceline.nouns.messages import MAX_SUPPORT, Draft, SparseDistribution
 from paceline.sampling.noise import STREAM_ACCEPT, STREAM_DRAFT, STREAM_RECOVERY
 from paceline.sampling.sampler import Row, make_noise, probabilities, race
 from paceline.sampling.truncation import top_candidates
+from paceline.types.messages import MAX_SUPPORT, Draft, SparseDistribution
 
 Number = TypeVar("Number", float, Fraction)
 

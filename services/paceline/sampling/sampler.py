@@ -16,11 +16,11 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from paceline.nouns import messages
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.logits_processors import RowLogitsProcessor
 from paceline.sampling.noise import BLOCK, STREAM_TARGET, Noise
 from paceline.sampling.truncation import candidate_tokens, truncates
+from paceline.types import messages
+from paceline.types.params import SamplingParams
 
 NO_TOKEN = -1  # returned instead of a token id when every token is masked
 SAMPLER_VERSION = messages.SAMPLER_VERSION

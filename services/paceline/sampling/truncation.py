@@ -13,7 +13,7 @@ import math
 import torch
 from torch import Tensor
 
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 
 def truncates(params: SamplingParams) -> bool:

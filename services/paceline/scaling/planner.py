@@ -24,10 +24,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from paceline.nouns.workers import Side
 from paceline.scaling.policies import POLICIES, Outlook, Sizes
 from paceline.scaling.settings import Goals, Profile
 from paceline.scaling.signals import Forecast, Observation, PoolSize, doubt, ratio
+from paceline.types.workers import Side
 
 MOST_GROWTH = 4  # times, in one decision: so much a metric can cost that lies plausibly
 URGENT = 1.1  # times: growth by so much waits for no cooldown

@@ -18,9 +18,9 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from paceline.nouns.workers import Side
 from paceline.scaling.settings import Curves, Goals
 from paceline.scaling.signals import Demand, Observation
+from paceline.types.workers import Side
 
 ITL_TAIL, TTFT_TAIL = 1.5, 3.0  # times the mean, which the model gives: what the slower requests see
 WORTH_A_CHANGE = 1.03  # other sizes of the draft pool must be cheaper by so much than the present one

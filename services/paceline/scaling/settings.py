@@ -9,8 +9,8 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, PositiveFloat, PositiveInt, model_validator
 
 from paceline.config.base import StrictConfig
-from paceline.nouns.workers import Side
 from paceline.rounds.cost import CostCurve
+from paceline.types.workers import Side
 
 
 class Profile(StrictConfig):

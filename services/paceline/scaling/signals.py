@@ -6,9 +6,9 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
-from paceline.nouns.workers import Side
 from paceline.rounds.cost import Ema
 from paceline.scaling.settings import Curves, Goals, Profile
+from paceline.types.workers import Side
 
 LOAD_WEIGHT, SHAPE_WEIGHT = 1 / 6, 1 / 12  # of an interval: in how many requests come, and in what they are like
 SURPRISE = 3.0  # standard deviations: beyond them the load has changed, and its past says nothing

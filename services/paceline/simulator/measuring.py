@@ -16,9 +16,9 @@ from itertools import cycle, islice, pairwise, product
 import numpy as np
 from paceline_client import AsyncClient, Speculation, SpeculationMetrics
 
-from paceline.nouns.errors import InvalidRequest
 from paceline.rounds.cost import CostCurve
 from paceline.scaling.settings import Profile
+from paceline.types.errors import InvalidRequest
 
 TOGETHER = (1, 4, 10)  # answers
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-from paceline.nouns.workers import Side
 from paceline.scaling.signals import ratio
 from paceline.simulator.simulation import Simulated
+from paceline.types.workers import Side
 
 
 def draw(answers: Mapping[str, Simulated], chosen: str, folder: Path) -> list[Path]:

@@ -11,9 +11,9 @@ from typing import Any
 from pydantic import Field
 
 from paceline.config.loading import parse, set_nested
-from paceline.nouns.errors import InvalidRequest
 from paceline.simulator.scenario import Scenario
 from paceline.simulator.simulation import Simulated
+from paceline.types.errors import InvalidRequest
 
 MAX_VARIANTS = 1000
 

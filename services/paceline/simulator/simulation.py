@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from paceline.nouns.workers import Side
 from paceline.scaling.planner import Decision, Planner
 from paceline.scaling.settings import Curves
 from paceline.scaling.signals import Activity, Observation, PoolSize, ratio
@@ -17,6 +16,7 @@ from paceline.simulator.exact import ExactCluster
 from paceline.simulator.fluid import FluidCluster
 from paceline.simulator.scenario import Latencies, Scenario, SimulatedCluster
 from paceline.simulator.workload import Arrivals, Floats, arrivals_of
+from paceline.types.workers import Side
 
 AFTER_S = 3600.0  # that answers have after the last request
 

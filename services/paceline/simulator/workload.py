@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from pydantic import Field, NonNegativeFloat
 
 from paceline.config.base import StrictConfig
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 MAX_REQUESTS = 20_000_000
 MAX_TOKENS = 1 << 20

@@ -2,7 +2,7 @@
 
 import runpy
 
-from paceline.nouns.deprecation import warn_renamed
+from paceline.types.deprecation import warn_renamed
 
 if __name__ == "__main__":
     warn_renamed("entry point", "python -m paceline.target", "python -m paceline.verifier")

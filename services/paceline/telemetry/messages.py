@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from paceline.nouns.requests import Content, Text, ToolCalls, ToolResult
+from paceline.types.requests import Content, Text, ToolCalls, ToolResult
 
 MAX_PARTS = 16
 MAX_MESSAGE_CHARS = 2048  # of all parts, six bytes each at worst: a store may refuse a span for a value's length

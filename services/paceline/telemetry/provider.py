@@ -19,8 +19,8 @@ from opentelemetry.trace import NoOpTracer, Span, SpanKind, Tracer, get_current_
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from paceline.config.common import Telemetry
-from paceline.nouns.messages import NO_TRACE, Trace
 from paceline.telemetry import names
+from paceline.types.messages import NO_TRACE, Trace
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.resources import Resource

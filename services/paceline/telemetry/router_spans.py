@@ -21,14 +21,14 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Span, SpanKind, Status, StatusCode, set_span_in_context
 from opentelemetry.util.types import AnyValue
 
-from paceline.nouns.errors import PacelineError
-from paceline.nouns.facts import RoundFact
-from paceline.nouns.messages import NO_TRACE, TokenSource, Trace
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import Committed, Completed, Request, SamplingRequest, ToolCall, ToolCalls
 from paceline.telemetry import names
 from paceline.telemetry.messages import MAX_MESSAGE_CHARS, messages
 from paceline.telemetry.provider import MAX_ROUND_TOKENS, Tracing, extract, inject, text
+from paceline.types.errors import PacelineError
+from paceline.types.facts import RoundFact
+from paceline.types.messages import NO_TRACE, TokenSource, Trace
+from paceline.types.params import SamplingParams
+from paceline.types.requests import Committed, Completed, Request, SamplingRequest, ToolCall, ToolCalls
 
 INT64_LIMIT = 2**63  # of an OTLP integer; a larger one would lose the whole batch
 TAIL_ROUNDS, MAX_AUTHORS, MAX_BAGGAGE = 256, 128, 8

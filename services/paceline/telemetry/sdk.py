@@ -16,8 +16,8 @@ from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.sdk.trace.sampling import ALWAYS_ON, ParentBased, SamplingResult, TraceIdRatioBased
 
 from paceline.config.common import Telemetry
-from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
 

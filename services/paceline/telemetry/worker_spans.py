@@ -9,9 +9,9 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Link, Span, SpanContext, SpanKind, Status, StatusCode
 from opentelemetry.util.types import AnyValue
 
-from paceline.nouns.facts import DraftPart, DraftRun, StepPart, StepRun
 from paceline.telemetry import names
 from paceline.telemetry.provider import MAX_LINKS, MAX_ROUND_TOKENS, Tracing, extract, sampled, text
+from paceline.types.facts import DraftPart, DraftRun, StepPart, StepRun
 
 
 class DraftSpans:

@@ -8,12 +8,12 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.requests import Content, Text, Toolbox, ToolCalls, ToolResult
 from paceline.text.templates import CompiledTemplate
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE, TOOL_TEMPLATE, chat_templates, short_message
 from paceline.text.tools.formats import JSON, detect_format
 from paceline.text.tools.prompts import ToolPrompt
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.requests import Content, Text, Toolbox, ToolCalls, ToolResult
 
 log = logging.getLogger(__name__)
 

@@ -12,9 +12,6 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.requests import Toolbox
-from paceline.nouns.vocabulary import VocabularyDigest
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.added_tokens import add_configured_tokens
 from paceline.text.chat import NO_KWARGS, ChatTemplate, Message
@@ -22,6 +19,9 @@ from paceline.text.generation_config import GENERATION_FILE, sampling_defaults
 from paceline.text.output_processor import Detokenizer, TokenBytes
 from paceline.text.token_length import characters_per_token
 from paceline.text.tokenizer_config import malformed_file_error, read_object
+from paceline.types.errors import InvalidRequest
+from paceline.types.requests import Toolbox
+from paceline.types.vocabulary import VocabularyDigest
 
 TOKENIZER_FILE = "tokenizer.json"
 

@@ -6,10 +6,10 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.requests import Content, Toolbox, ToolCalls, ToolResult
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
+from paceline.types.errors import InvalidRequest
+from paceline.types.requests import Content, Toolbox, ToolCalls, ToolResult
 
 
 @dataclass(frozen=True, slots=True)

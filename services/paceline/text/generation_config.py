@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import SamplingParams
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import SamplingParams
 
 GENERATION_FILE = "generation_config.json"
 _OPTIONS = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")

@@ -13,10 +13,10 @@ from itertools import islice
 
 from tokenizers import Tokenizer, pre_tokenizers
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import Finish, FinishReason
-from paceline.nouns.params import SamplingParams
 from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import Finish, FinishReason
+from paceline.types.params import SamplingParams
 
 # Detokenization works on bytes, because byte-level and byte-fallback tokenizers split characters anywhere. This way a
 # complete character is recognised at once, a literal U+FFFD is an ordinary character, and invalid bytes become U+FFFD

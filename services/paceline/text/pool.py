@@ -19,10 +19,10 @@ from dataclasses import asdict, dataclass
 from functools import lru_cache
 from typing import Any
 
-from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
 from paceline.runtime.status import Preformatted
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
 
 PROCESSES = 2
 MAX_JOBS = 256  # queued or running

@@ -12,12 +12,12 @@ from collections.abc import Mapping, Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest, Unsupported, quoted
-from paceline.nouns.requests import Content, Toolbox, ToolCall, ToolCalls, ToolResult
 from paceline.runtime.process import follow_parent
 from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
+from paceline.types.errors import InvalidRequest, Unsupported, quoted
+from paceline.types.requests import Content, Toolbox, ToolCall, ToolCalls, ToolResult
 
 NICENESS = 5  # decoding rounds take priority
 CONTAINER_VALUES = 8

@@ -12,7 +12,6 @@ from pathlib import Path
 import torch
 
 from paceline.engine.files import models
-from paceline.nouns.errors import InvalidRequest, PacelineError
 from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE, Parser
 from paceline.runtime.process import handled_signals
 from paceline.training import setup
@@ -23,6 +22,7 @@ from paceline.training.replay import Replayed
 from paceline.training.state import STATE
 from paceline.training.trainer import DRAFTER, SAVE_S, Trainer
 from paceline.training.workers import ProcessGroup
+from paceline.types.errors import InvalidRequest, PacelineError
 
 INTERRUPTED = 130
 _MINUTES = 20.0  # unless said otherwise

@@ -21,7 +21,7 @@ from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.files.models import LocalModel
 from paceline.engine.numerics import fingerprint
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 _MARKOV_STD = 0.1
 _COPIED = ("q_proj", "k_proj", "v_proj", "o_proj")

@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.nouns.errors import PacelineError, Unavailable
 from paceline.training.prompts import DOMAINS
 from paceline.training.prompts.__main__ import write
+from paceline.types.errors import PacelineError, Unavailable
 
 CACHE = "cache"
 _INTERRUPTED = 130

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
+from paceline.types.errors import InvalidRequest
+from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 RECIPE = "recipe.json"
 FORMAT_VERSION = 1

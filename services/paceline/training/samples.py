@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from paceline.datasets import CorruptSample, Sample, TargetCache
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 HELD_OUT_EVERY = 40  # one sample in so many is never trained on
 _TOLD = 3  # lost samples told by name

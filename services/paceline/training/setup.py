@@ -17,7 +17,6 @@ from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.files import models
 from paceline.engine.files.quantised import scheme_of
 from paceline.engine.numerics import fingerprint
-from paceline.nouns.errors import InvalidRequest
 from paceline.training import fresh
 from paceline.training.precision import compute_dtype
 from paceline.training.recipe import Recipe
@@ -25,6 +24,7 @@ from paceline.training.samples import SampleSet
 from paceline.training.targets import TargetDistributions
 from paceline.training.trainer import DRAFTER, Trainer
 from paceline.training.workers import ProcessGroup
+from paceline.types.errors import InvalidRequest
 
 _WEIGHTS = ("", *WEIGHTS)  # how a target keeps its own
 

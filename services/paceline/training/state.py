@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.format_version import FORMAT_VERSION_KEY, check_format_version
+from paceline.types.errors import InvalidRequest
+from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 STATE = "state.pt"
 LOG = "log.jsonl"

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.network import HiddenDrafter
-from paceline.nouns.errors import InvalidRequest
 from paceline.training import state as states
 from paceline.training.blocks import SampleBlocks, blocks_of
 from paceline.training.losses import LossWeights
@@ -24,6 +23,7 @@ from paceline.training.replay import Replayed, replay
 from paceline.training.samples import SampleSet, anchors_of
 from paceline.training.targets import TargetDistributions
 from paceline.training.workers import ProcessGroup
+from paceline.types.errors import InvalidRequest
 
 DRAFTER = "drafter"
 SAVE_S = 120.0

@@ -18,13 +18,13 @@ from paceline.engine.grammar import Grammars, grammars_of
 from paceline.engine.interface import EngineInfo
 from paceline.engine.loading import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.projection import Projector
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.command import Progress
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.text import codec as text
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.sessions import VerifierLimits

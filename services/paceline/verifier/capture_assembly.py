@@ -10,7 +10,7 @@ from paceline.datasets import CacheSpec
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.interface import Engine
 from paceline.engine.taps import require_layers
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 from paceline.verifier.capture import CapturePolicy, CapturingEngine
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from paceline.datasets import CacheSpec, Sample, TargetCacheWriter, seal
 from paceline.datasets.layout import MANIFEST_FILE
-from paceline.nouns.errors import PacelineError
+from paceline.types.errors import PacelineError
 
 log = logging.getLogger(__name__)
 

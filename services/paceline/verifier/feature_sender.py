@@ -11,11 +11,11 @@ from typing import Any
 import grpc
 
 from paceline.engine.interface import Engine
-from paceline.nouns.errors import PacelineError
-from paceline.nouns.wire import from_want, to_chunk
 from paceline.runtime.calls import readable
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import Connect
+from paceline.types.errors import PacelineError
+from paceline.types.wire import from_want, to_chunk
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.verifier.feeds import FeatureFeeds, FeatureRange
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from paceline.engine.interface import StepPlan
-from paceline.nouns.features import FeatureChunk, FeatureWant, Feed
+from paceline.types.features import FeatureChunk, FeatureWant, Feed
 
 CHUNK_BYTES = 256 * 1024
 MAX_QUEUED_OFFERS = 1024  # per draft worker

@@ -5,11 +5,11 @@ from __future__ import annotations
 import threading
 from typing import Protocol
 
-from paceline.nouns.errors import InvalidRequest, Overloaded, Unsupported
-from paceline.nouns.messages import SessionOpen
-from paceline.nouns.params import Grammar
 from paceline.runtime.compute import ComputeThread
 from paceline.sampling.logits_processors import GrammarState
+from paceline.types.errors import InvalidRequest, Overloaded, Unsupported
+from paceline.types.messages import SessionOpen
+from paceline.types.params import Grammar
 
 COMPILE_TIMEOUT_S = 5.0  # half of the router's timeout for Open
 MAX_WAITING = 64

@@ -26,8 +26,8 @@ from paceline.cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv.blocks import KV, Block, Blocks, FullBlock
 from paceline.engine.kv.pages import Incoming
-from paceline.nouns.messages import SessionOpen
 from paceline.runtime.compute import ComputeThread
+from paceline.types.messages import SessionOpen
 from paceline.verifier.verifier import Verifier
 
 log = logging.getLogger(__name__)

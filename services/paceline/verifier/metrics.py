@@ -5,10 +5,10 @@ from __future__ import annotations
 from importlib import metadata
 
 from paceline.cache.tiers import TieredCache
-from paceline.nouns.facts import StepRun
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import exposition
 from paceline.telemetry.series import Book, Follower
+from paceline.types.facts import StepRun
 from paceline.verifier.verifier import Verifier
 
 

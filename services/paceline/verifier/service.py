@@ -16,17 +16,17 @@ import grpc
 from paceline.cache.tiers import TieredCache
 from paceline.engine import isolation
 from paceline.engine.interface import Engine, StepPlan, StepResult
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest, Overloaded
-from paceline.nouns.facts import StepRun
-from paceline.nouns.messages import Resync, ResyncReason, SessionOpen, StepReport, VerifyResult
-from paceline.nouns.workers import CacheTier
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.trust import OPEN, Connect
 from paceline.runtime.worker import HOUSEKEEPING_S, RouterStream, Streams, WorkerService
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest, Overloaded
+from paceline.types.facts import StepRun
+from paceline.types.messages import Resync, ResyncReason, SessionOpen, StepReport, VerifyResult
+from paceline.types.workers import CacheTier
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server

@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 
 from paceline.config.verifier import VerifierConfig
-from paceline.nouns.workers import Side
 from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
@@ -16,6 +15,7 @@ from paceline.runtime.worker import create_worker_server, load_worker_trust, ser
 from paceline.telemetry import metering
 from paceline.telemetry.provider import both, setup
 from paceline.telemetry.worker_spans import VerifierSpans
+from paceline.types.workers import Side
 from paceline.verifier.assembly import build_cache_tiers, build_grammar_compiler, build_verifier, describe, load
 from paceline.verifier.capture_assembly import build_capture
 from paceline.verifier.capture_metrics import register_capture_metrics

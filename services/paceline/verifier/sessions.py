@@ -8,9 +8,13 @@ from itertools import takewhile
 from typing import Protocol
 
 from paceline.engine.interface import EngineInfo, KvRequest, Slice, SliceResult
-from paceline.nouns.errors import InvalidRequest, Overloaded, StaleLease, Unavailable, Unsupported
-from paceline.nouns.facts import StepPart
-from paceline.nouns.messages import (
+from paceline.sampling.acceptance import agree
+from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
+from paceline.sampling.sampler import NO_TOKEN
+from paceline.text.output_processor import Detokenizer, OutputProcessor, resume
+from paceline.types.errors import InvalidRequest, Overloaded, StaleLease, Unavailable, Unsupported
+from paceline.types.facts import StepPart
+from paceline.types.messages import (
     GRAMMAR,
     NO_TRACE,
     Draft,
@@ -26,10 +30,6 @@ from paceline.nouns.messages import (
     Verdict,
     VerifyTask,
 )
-from paceline.sampling.acceptance import agree
-from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
-from paceline.sampling.sampler import NO_TOKEN
-from paceline.text.output_processor import Detokenizer, OutputProcessor, resume
 from paceline.verifier.schedule import MIN_TOKEN_BUDGET, TokenAllocation
 
 RETRY_FULL_S = 1.0  # a running request has to finish first

@@ -18,8 +18,12 @@ from functools import partial
 from typing import NamedTuple
 
 from paceline.engine.interface import EngineInfo, SliceResult, StepPlan, StepResult
-from paceline.nouns.facts import StepPart
-from paceline.nouns.messages import (
+from paceline.rounds.cost import CostCurve
+from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.sampling.logits_processors import GrammarState
+from paceline.text.output_processor import Detokenizer
+from paceline.types.facts import StepPart
+from paceline.types.messages import (
     Fence,
     Resync,
     ResyncReason,
@@ -29,10 +33,6 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.rounds.cost import CostCurve
-from paceline.runtime.failure_isolation import panics_as_errors
-from paceline.sampling.logits_processors import GrammarState
-from paceline.text.output_processor import Detokenizer
 from paceline.verifier.feeds import FeatureFeeds
 from paceline.verifier.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
 from paceline.verifier.sessions import (

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from paceline.cache.blocks import Buffer, Record, make_key, make_layout_digest, seal
 from paceline.cache.memory import MemoryTier
 from paceline.cache.tiers import RETRY_S, ChainedKey, LatencyModel, PrefixMatch, TieredCache, WritePolicy
-from paceline.nouns.workers import CacheTier
+from paceline.types.workers import CacheTier
 
 from tests.waiting import FOREVER_S, until
 

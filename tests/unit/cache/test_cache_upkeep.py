@@ -10,7 +10,7 @@ import pytest
 from paceline.cache import upkeep
 from paceline.cache.blocks import make_key, seal
 from paceline.cache.folder import SUFFIX, Folder
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 BUDGET = 1 << 20
 KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(40)]

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 from paceline.cache.blocks import seal
 from paceline.cache.redis_store import RedisIndex, RedisStore
-from paceline.nouns.errors import InvalidRequest
 from paceline.redis_client.address import Address, ServerRejectedError
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.discovery import check_version, discover, warnings
+from paceline.types.errors import InvalidRequest
 
 from tests.redis_servers import reaching, serving
 from tests.waiting import bounded, longer_and_longer

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.nouns.errors import Unavailable
 from paceline.redis_client.local_server import LocalRedisServer, find_program
+from paceline.types.errors import Unavailable
 
 from tests.redis_servers import program, reaching, serving, tell
 from tests.waiting import bounded, until

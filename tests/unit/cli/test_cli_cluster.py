@@ -14,9 +14,9 @@ from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.local.child import NEVER, ChildState, Restart, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster, LocalWorkers
 from paceline.local.spec import LOOKUPS, SHIPPED, Configurations
-from paceline.nouns.errors import InvalidRequest, NotFound, Unavailable
 from paceline.runtime.process import ReadyLine
 from paceline.runtime.trust import VARIABLE, Trust
+from paceline.types.errors import InvalidRequest, NotFound, Unavailable
 
 from tests.unit.cli.cli_scripted import service_commands
 from tests.waiting import FOREVER_S, PATIENCE_S, POLL_S, bounded, until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from paceline.cli.prompts import read_prompts
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 
 def write(folder: Path, name: str, *lines: object) -> None:

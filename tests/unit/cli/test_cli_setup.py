@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from paceline.cli.errors import Failure, handle_cli_errors, require
 from paceline.cli.main import paceline
 from paceline.engine.files.models import built
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 from tests.unit.cli.cli_scripted import Scripted
 from tests.waiting import PATIENCE_S

@@ -22,7 +22,7 @@ from paceline.cli.main import paceline
 from paceline.cli.up import run
 from paceline.local.child import NEVER
 from paceline.local.cluster import ClusterSpec, LocalCluster
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 from tests.redis_servers import program
 from tests.signals import ignoring

@@ -12,9 +12,9 @@ import paceline_client
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import SamplingParams, SpeculationMode, SpeculationParams
-from paceline.nouns.wire import from_sampling
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
+from paceline.types.wire import from_sampling
 from paceline.v1 import common_pb2
 from paceline_client import AsyncClient, AsyncStream, Client, InvalidRequestError, Speculation, Stream
 from paceline_client._options import GenerateOptions, build_request, check_timeout, check_traceparent

@@ -8,8 +8,8 @@ from typing import Any
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.nouns.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
-from paceline.nouns.params import SamplingParams
+from paceline.types.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
+from paceline.types.params import SamplingParams
 
 INCARNATION = "worker-1"
 SAMPLED = SamplingParams(temperature=0.8, top_p=0.95, seed=7, max_tokens=4096, ignore_eos=True)

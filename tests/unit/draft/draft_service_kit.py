@@ -11,9 +11,9 @@ import grpc
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import Drafter, DraftRequest
-from paceline.nouns import wire
-from paceline.nouns.messages import DraftResult, DraftTask, Proposal, SessionOpen
 from paceline.runtime.server import WorkerServer
+from paceline.types import wire
+from paceline.types.messages import DraftResult, DraftTask, Proposal, SessionOpen
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 from paceline.v1.draft_pb2_grpc import DraftServiceStub

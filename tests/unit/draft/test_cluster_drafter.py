@@ -11,7 +11,7 @@ from paceline.config.verifier import VerifierConfig
 from paceline.draft.assembly import assemble
 from paceline.drafters.selection import auto_model, drafter_names
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 
 

@@ -9,9 +9,9 @@ from paceline.draft.intake import WAIT_S, WINDOW_BYTES
 from paceline.draft.lanes import MIN_FEATURE_BATCH_ROWS
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.interface import DraftRequest, DraftSession, Features
-from paceline.nouns.features import FeatureChunk, FeatureWant
-from paceline.nouns.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
-from paceline.nouns.params import SamplingParams
+from paceline.types.features import FeatureChunk, FeatureWant
+from paceline.types.messages import DraftTask, Fence, PrefixDigest, Proposal, SessionOpen
+from paceline.types.params import SamplingParams
 
 PROMPT = tuple(range(10, 30))
 WIDTH, ROW = 3, 6

@@ -17,11 +17,11 @@ from paceline.config.draft import DraftConfig
 from paceline.config.loading import parse
 from paceline.draft.__main__ import main
 from paceline.draft.assembly import assemble, describe
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import PROTOCOL_VERSION
 from paceline.runtime.process import parse_ready
 from paceline.sampling.sampler import SAMPLER_VERSION
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import PROTOCOL_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 

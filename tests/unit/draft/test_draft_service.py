@@ -9,8 +9,8 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from paceline.draft.service import SERVICE_NAME
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
-from paceline.nouns.facts import DraftRun
-from paceline.nouns.messages import Trace
+from paceline.types.facts import DraftRun
+from paceline.types.messages import Trace
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 

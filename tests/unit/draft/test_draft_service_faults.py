@@ -7,10 +7,10 @@ import pytest
 from paceline.draft.intake import WINDOW_BYTES
 from paceline.draft.service import DraftStream, DraftStreams
 from paceline.drafters.ngram import NgramDrafter
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.facts import DraftRun
-from paceline.nouns.messages import DraftResult, Fence, Proposal
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest
+from paceline.types.facts import DraftRun
+from paceline.types.messages import DraftResult, Fence, Proposal
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 

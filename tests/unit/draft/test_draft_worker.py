@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from paceline.draft.lanes import DrafterBatch, RoutedResult
 from paceline.draft.worker import DraftWorker
-from paceline.nouns.errors import InvalidRequest, Overloaded, StaleLease
-from paceline.nouns.messages import DraftResult, DraftTask, Proposal, Resync, ResyncReason, Timing
-from paceline.nouns.params import SamplingParams
+from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
+from paceline.types.messages import DraftResult, DraftTask, Proposal, Resync, ResyncReason, Timing
+from paceline.types.params import SamplingParams
 
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, opening, task
 

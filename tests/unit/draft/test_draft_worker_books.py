@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from paceline.draft.lanes import DrafterBatch, RoutedResult
 from paceline.draft.worker import DraftWorker
-from paceline.nouns.errors import Overloaded
+from paceline.types.errors import Overloaded
 
 from tests.unit.draft.draft_kit import INCARNATION, CountingDrafter, opening, task
 

@@ -6,9 +6,9 @@ import pytest
 from paceline.drafters.acceptance import AcceptanceTable
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.length import LengthPolicy
-from paceline.nouns.messages import Proposal
-from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.rounds.pricing import FREE, Prices
+from paceline.types.messages import Proposal
+from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import session
 

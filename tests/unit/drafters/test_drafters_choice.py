@@ -11,9 +11,9 @@ from paceline.drafters.continuation import CompletionHistory, ContinuationDrafte
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, SharedDrafter
 from paceline.drafters.length import LengthPolicy
 from paceline.drafters.ngram import NgramDrafter
-from paceline.nouns.messages import Proposal
-from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.rounds.pricing import Prices
+from paceline.types.messages import Proposal
+from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import agreeing, opening
 

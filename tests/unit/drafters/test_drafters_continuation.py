@@ -12,7 +12,7 @@ from paceline.cache.continuations import Continuation, ContinuationScope, make_c
 from paceline.drafters.completion_index import CompletionIndex
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import DraftRequest, DraftSession
-from paceline.nouns.params import SamplingParams, VerificationMode
+from paceline.types.params import SamplingParams, VerificationMode
 
 from tests.unit.draft.draft_kit import agreeing, opening
 

@@ -10,8 +10,8 @@ from paceline.drafters.model import ModelDrafter
 from paceline.drafters.step_budget import StepBudget
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan
-from paceline.nouns.params import SamplingParams
 from paceline.rounds.pricing import Prices
+from paceline.types.params import SamplingParams
 
 from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session
 

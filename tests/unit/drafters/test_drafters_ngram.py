@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.ngram import NgramDrafter, NgramIndex
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 from tests.unit.draft.draft_kit import session
 

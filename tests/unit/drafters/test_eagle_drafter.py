@@ -19,9 +19,9 @@ from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.shaping import DraftShaping
 from paceline.engine.projection import Projection
-from paceline.nouns.messages import SessionOpen
-from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.sampling.sampler import Row, sample
+from paceline.types.messages import SessionOpen
+from paceline.types.params import SamplingParams, VerificationMode
 from torch import Tensor, nn
 
 from tests.unit.drafters.eagle_kit import CONFIG, small_eagle

@@ -21,7 +21,7 @@ from paceline.drafters.hidden.layers import rotation
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.files.models import LocalModel
 from paceline.engine.numerics import fingerprint
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file
 from transformers import LlamaConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS

@@ -14,7 +14,7 @@ from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.files.model_files import INDEX
 from paceline.engine.files.models import LocalModel
 from paceline.engine.numerics import fingerprint
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file
 
 from tests.unit.drafters.eagle_kit import small_eagle

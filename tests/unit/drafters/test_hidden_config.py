@@ -9,7 +9,7 @@ import pytest
 import torch
 from paceline.drafters.hidden.config import HiddenConfig, default_layer_ids
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 from tests.unit.drafters.hidden_kit import CONFIG, dflash
 

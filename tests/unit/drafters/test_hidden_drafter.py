@@ -18,9 +18,9 @@ from paceline.drafters.hidden.speaking import Run, Speaker
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.shaping import DraftShaping
-from paceline.nouns.messages import Proposal, SessionOpen
-from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.sampling.sampler import Row, sample
+from paceline.types.messages import Proposal, SessionOpen
+from paceline.types.params import SamplingParams, VerificationMode
 from torch import Tensor
 
 from tests.unit.drafters.hidden_kit import CONFIG, HIDDEN, VOCAB, dflash, small_drafter

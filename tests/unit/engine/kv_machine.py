@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from paceline.engine.interface import KvRequest, Slice, StepPlan
 from paceline.engine.kv.pages import BlockTable
 from paceline.engine.kv.sizes import PAGE
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 NAMES = tuple("abcde")
 WHO = st.sampled_from(NAMES)

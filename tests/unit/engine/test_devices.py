@@ -15,12 +15,12 @@ from paceline.drafters.interface import DraftRequest, Features
 from paceline.drafters.shaping import DraftShaping
 from paceline.engine import outcome
 from paceline.engine.interface import Slice, StepPlan
-from paceline.nouns.messages import Draft, Proposal, SparseDistribution
-from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.sampling.batch_sampler import draw
 from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.logprobs import compute_logprobs
 from paceline.sampling.sampler import Row, probabilities, processed_logits, sample
+from paceline.types.messages import Draft, Proposal, SparseDistribution
+from paceline.types.params import SamplingParams, VerificationMode
 from torch import Tensor
 
 from tests.elsewhere import CPU, ELSEWHERE, Elsewhere

@@ -5,7 +5,7 @@ from __future__ import annotations
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import KvRequest, Slice, StepPlan
 from paceline.engine.kv.sizes import PAGE
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 TOKENS = tuple(range(97, 97 + 5 * PAGE + 3))
 SAMPLING = SamplingParams(temperature=0)

@@ -8,9 +8,9 @@ from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_
 from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE
 from paceline.engine.interface import Engine, Slice, StepPlan
 from paceline.engine.loading import EngineSpec, load_engine
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import SamplingParams
 from paceline.text.codec import TextCodec
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import SamplingParams
 
 PROMPT = tuple(b"once upon a time")
 

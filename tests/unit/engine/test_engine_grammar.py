@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import GrammarLimits, Grammars, MatcherState, grammars_of
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.params import Grammar, GrammarKind
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import Grammar, GrammarKind
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from tests.unit.text.tokenizers_kit import KINDS

@@ -11,7 +11,7 @@ from paceline.engine.interface import KvRequest, Slice, StepPlan
 from paceline.engine.kv.pages import BlockTable
 from paceline.engine.kv.sizes import PAGE
 from paceline.engine.kv.store import KVStore, LayerShape
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 SALT = b"salt"
 

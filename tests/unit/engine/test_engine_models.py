@@ -21,8 +21,8 @@ from paceline.engine.files.model_files import end_tokens
 from paceline.engine.files.quantised import scheme_of
 from paceline.engine.files.tokenizer import tokenizer_files
 from paceline.engine.loading import EngineSpec, load_engine, load_model
-from paceline.nouns.errors import InvalidRequest, Unavailable, Unsupported
 from paceline.runtime.process import WARNING
+from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
 from safetensors.torch import load_file, save_file
 
 from tests.congruence.engine_tiny import COMMON, configs, tiny_model
@@ -94,7 +94,7 @@ def test_a_folder_may_have_any_name(name: str, folder: Path, home: Path, monkeyp
 
 def test_the_hub_out_of_reach_says_so(tmp_path: Path) -> None:
     script = (
-        "from paceline.engine.files import models\nfrom paceline.nouns.errors import Unavailable\n"
+        "from paceline.engine.files import models\nfrom paceline.types.errors import Unavailable\n"
         "try: models.fetch('nobody/no-such-model')\nexcept Unavailable as error: print(error)"
     )
     environment = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path), "PATH": ""}

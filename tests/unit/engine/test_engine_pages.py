@@ -9,7 +9,7 @@ from paceline.engine.interface import KvRequest, Slice, StepPlan
 from paceline.engine.kv.pages import BlockTable
 from paceline.engine.kv.prefix import keys, salt_of
 from paceline.engine.kv.sizes import PAGE
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 SALT = salt_of("class", "tenant", page=PAGE)
 TEXT = tuple(range(100, 100 + 5 * PAGE))

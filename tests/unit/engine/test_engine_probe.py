@@ -9,7 +9,7 @@ from paceline.engine.kv.pages import BlockTable
 from paceline.engine.kv.store import KVStore
 from paceline.engine.linear import TiledLinear, packing_works
 from paceline.engine.probe import Scratch, check_invariance
-from paceline.nouns.errors import Unsupported
+from paceline.types.errors import Unsupported
 from torch import Tensor
 
 from tests.congruence.engine_tiny import VOCAB, configs, tiny_engine

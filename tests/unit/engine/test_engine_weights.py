@@ -10,7 +10,7 @@ import pytest
 import torch
 from paceline.engine.files.model_files import INDEX
 from paceline.engine.files.weights import Weights
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 from safetensors.torch import save_file
 
 

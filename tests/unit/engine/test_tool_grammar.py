@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.grammar import grammars_of
-from paceline.nouns.params import Grammar, GrammarKind
 from paceline.text.tools.grammar import call_grammar, call_or_text_grammar, call_or_value_grammar
+from paceline.types.params import Grammar, GrammarKind
 
 CITY: dict[str, Any] = {
     "$defs": {"city": {"enum": ["Oslo", "Rome"]}},

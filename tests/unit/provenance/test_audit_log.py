@@ -17,11 +17,11 @@ import pytest
 from paceline.audit.chain import ChainHead, list_log_files, verify
 from paceline.audit.writer import DAY_S, MAX_PENDING, AuditWriter, clean_up
 from paceline.config.router import AuditConfig
-from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Unavailable
-from paceline.nouns.facts import RequestFact
-from paceline.nouns.messages import NO_TRACE
-from paceline.nouns.params import SamplingParams
 from paceline.router.auditing import Auditor
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
+from paceline.types.facts import RequestFact
+from paceline.types.messages import NO_TRACE
+from paceline.types.params import SamplingParams
 
 from tests.unit.telemetry.telemetry_kit import completed, fact
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until

@@ -14,11 +14,11 @@ from paceline.audit.records import hash_tokens, sampling_options
 from paceline.cli.provenance.replay import _request_arguments, replay
 from paceline.config.loading import load
 from paceline.config.router import RouterConfig
-from paceline.nouns import wire
-from paceline.nouns.errors import NotFound
-from paceline.nouns.params import Grammar, GrammarKind, SamplingParams, VerificationMode
-from paceline.nouns.requests import Committed, Resume, Started, ToolCall
 from paceline.router.auditing import public
+from paceline.types import wire
+from paceline.types.errors import NotFound
+from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.types.requests import Committed, Resume, Started, ToolCall
 from paceline_client import Client, InvalidRequestError, Speculation
 from paceline_client._options import build_request
 

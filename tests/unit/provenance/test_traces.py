@@ -14,15 +14,15 @@ from aiohttp import test_utils, web
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from paceline.audit.reading import find_responses
 from paceline.config.common import Telemetry
-from paceline.nouns.errors import Unavailable
-from paceline.nouns.facts import Pairing
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import Resume
 from paceline.router.context import baggage_of
 from paceline.runtime.certificates import Certificates
 from paceline.telemetry import names
 from paceline.telemetry.provider import extract, sampled, setup
 from paceline.telemetry.router_spans import TAIL_ROUNDS, OtelRouterSpans
+from paceline.types.errors import Unavailable
+from paceline.types.facts import Pairing
+from paceline.types.params import SamplingParams
+from paceline.types.requests import Resume
 from paceline_client import Generation, Speculation
 
 from tests.pki import Authority

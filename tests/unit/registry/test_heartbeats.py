@@ -9,11 +9,11 @@ from paceline.config.common import RedisRegistry
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterRegistry
 from paceline.drafters.ngram import NgramDrafter
-from paceline.nouns.workers import Member, Side
 from paceline.registry.heartbeats import HeartbeatRegistry, announce
 from paceline.router.metrics import RouterMetrics
 from paceline.runtime.trust import OPEN, Trust
 from paceline.telemetry.series import Book
+from paceline.types.workers import Member, Side
 
 from tests.redis_servers import reaching, serving, tell
 from tests.unit.draft.draft_service_kit import served

@@ -7,16 +7,16 @@ import logging
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.nouns import wire
-from paceline.nouns.facts import RoundFact
-from paceline.nouns.messages import Trace
-from paceline.nouns.params import SpeculationMode
 from paceline.rounds import rounds
 from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.rounds import round_trace
 from paceline.rounds.session import Phase
 from paceline.router.links import from_draft_results, from_verify_results
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types import wire
+from paceline.types.facts import RoundFact
+from paceline.types.messages import Trace
+from paceline.types.params import SpeculationMode
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from paceline.nouns.errors import NotFound
-from paceline.nouns.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 from paceline.rounds.workers import Workers
+from paceline.types.errors import NotFound
+from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 
 
 def target(model: str = "m", numerics: str = "a", **fields: object) -> VerifierInfo:

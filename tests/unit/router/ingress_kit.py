@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
-from paceline.nouns import wire
-from paceline.nouns.messages import (
+from paceline.runtime.server import WorkerServer
+from paceline.types import wire
+from paceline.types.messages import (
     PROTOCOL_VERSION,
     SAMPLER_VERSION,
     Finish,
@@ -18,7 +19,6 @@ from paceline.nouns.messages import (
     Verdict,
     VerifyResult,
 )
-from paceline.runtime.server import WorkerServer
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as verifier
 from paceline.v1 import verifier_pb2_grpc as verifier_grpc

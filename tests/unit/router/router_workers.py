@@ -11,8 +11,11 @@ from typing import Any
 
 import grpc
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.nouns import wire
-from paceline.nouns.messages import (
+from paceline.runtime.server import CHANNEL_OPTIONS
+from paceline.sampling.acceptance import agree
+from paceline.text import codec as text
+from paceline.types import wire
+from paceline.types.messages import (
     PROTOCOL_VERSION,
     DraftResult,
     Fence,
@@ -28,9 +31,6 @@ from paceline.nouns.messages import (
     Verdict,
     VerifyResult,
 )
-from paceline.runtime.server import CHANNEL_OPTIONS
-from paceline.sampling.acceptance import agree
-from paceline.text import codec as text
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import draft_pb2_grpc as draft_grpc

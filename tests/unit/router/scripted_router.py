@@ -8,8 +8,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.nouns.messages import Finish, FinishReason, RoundStats, TokenLogprobs, TokenSource, Verdict
-from paceline.nouns.requests import (
+from paceline.router.backend import TokenReader
+from paceline.text.codec import TextCodec
+from paceline.types.messages import Finish, FinishReason, RoundStats, TokenLogprobs, TokenSource, Verdict
+from paceline.types.requests import (
     Committed,
     Completed,
     Event,
@@ -20,8 +22,6 @@ from paceline.nouns.requests import (
     ToolCall,
     Waits,
 )
-from paceline.router.backend import TokenReader
-from paceline.text.codec import TextCodec
 
 MODEL = Model("fake", "f" * 64, "c" * 64, 4096, ("ngram",), verifiers=1, drafts=1)
 STOPPED = Finish(FinishReason.STOP, stop_token_id=2)

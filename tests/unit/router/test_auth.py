@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import InvalidRequest, Unauthenticated
-from paceline.nouns.requests import Quota
 from paceline.router.auth import EVERYBODY, OPEN, Caller, Names, load_keys
 from paceline.runtime.ports import is_loopback
+from paceline.types.errors import InvalidRequest, Unauthenticated
+from paceline.types.requests import Quota
 
 from tests.waiting import until
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 from bench.hostile.bodies import SOUND
 from tests.unit.router.test_http_api_table import BOTH, ENDPOINTS, rows

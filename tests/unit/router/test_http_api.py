@@ -12,14 +12,14 @@ from typing import Any
 import httpx
 import openai
 import pytest
-from paceline.nouns import errors
-from paceline.nouns.messages import Finish, FinishReason
-from paceline.nouns.params import SpeculationMode
-from paceline.nouns.requests import Quota
 from paceline.router.auth import OPEN, Caller, Keys
 from paceline.router.http.app import http_app
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
+from paceline.types import errors
+from paceline.types.messages import Finish, FinishReason
+from paceline.types.params import SpeculationMode
+from paceline.types.requests import Quota
 
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.waiting import PATIENCE_S, bounded

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from paceline.nouns.errors import InvalidRequest
 from paceline.router.http import responses
 from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, parse_chat, parse_completion
+from paceline.types.errors import InvalidRequest
 
 TABLES = Path(__file__).parents[3] / "docs" / "api.md"
 _ROW = re.compile(r"\| `(\w+)` \| `(.+?)` \| (same|refused) \| .*\|")

@@ -8,11 +8,11 @@ from typing import Any
 
 import httpx
 import pytest
-from paceline.nouns.errors import Overloaded
 from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
 from paceline.router.http.body import MAX_BODY_BYTES, SMALL_BYTES, Bodies
 from paceline.text.pool import TextPool
+from paceline.types.errors import Overloaded
 from starlette.requests import Request
 
 from tests.unit.router.scripted_router import ScriptedRouter

@@ -9,9 +9,9 @@ from typing import Any
 
 import openai
 import pytest
-from paceline.nouns.errors import Overloaded
-from paceline.nouns.messages import RoundStats, TokenSource, Verdict
-from paceline.nouns.requests import Committed, Completed, Event, Request, Started
+from paceline.types.errors import Overloaded
+from paceline.types.messages import RoundStats, TokenSource, Verdict
+from paceline.types.requests import Committed, Completed, Event, Request, Started
 
 from tests.unit.router.scripted_router import MODEL, STOPPED, ScriptedRouter
 from tests.unit.router.test_http_api import TEXT, client_of

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from paceline.nouns.messages import TokenLogprobs
 from paceline.router.http.logprobs import Transcript, chat_logprobs, completion_logprobs, prompt_logprobs
 from paceline.text.output_processor import BYTE_SYMBOLS
+from paceline.types.messages import TokenLogprobs
 
 from tests.unit.text.tokenizers_kit import KINDS
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.nouns.messages import RoundStats
-from paceline.nouns.requests import Committed, Completed, Request, Started
 from paceline.router.http.metrics import Models, record, speculative_decoding
+from paceline.types.messages import RoundStats
+from paceline.types.requests import Committed, Completed, Request, Started
 
 from tests.unit.router.scripted_router import ROUNDS, STOPPED, Round, ScriptedRouter
 

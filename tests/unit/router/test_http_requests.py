@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.params import SpeculationMode, VerificationMode
 from paceline.router.http.requests import COMPLETION_MAX_TOKENS, parse_chat, parse_completion
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import SpeculationMode, VerificationMode
 
 COMPLETION = {"prompt": "x"}
 CHAT = {"messages": [{"role": "user", "content": "x"}]}

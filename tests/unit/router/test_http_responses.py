@@ -7,13 +7,13 @@ from typing import Any
 import openai
 import pytest
 from openai.types.responses import ResponseStreamEvent
-from paceline.nouns import errors
-from paceline.nouns.messages import Finish, FinishReason
-from paceline.nouns.params import Grammar, GrammarKind
-from paceline.nouns.requests import Event
 from paceline.router.http.answers import CHAT, CompletionReply
 from paceline.router.http.requests import parse_chat
 from paceline.router.http.responses import Response, parse_response
+from paceline.types import errors
+from paceline.types.messages import Finish, FinishReason
+from paceline.types.params import Grammar, GrammarKind
+from paceline.types.requests import Event
 from pydantic import TypeAdapter
 
 from tests.unit.router.scripted_router import ScriptedRouter

@@ -11,10 +11,12 @@ from typing import Any
 import openai
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.messages import Finish, FinishReason, RoundStats, TokenSource, Verdict
-from paceline.nouns.params import MAX_GRAMMAR_CHARS, GrammarKind
-from paceline.nouns.requests import (
+from paceline.router.backend import TokenReader
+from paceline.router.http.requests import parse_chat
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.messages import Finish, FinishReason, RoundStats, TokenSource, Verdict
+from paceline.types.params import MAX_GRAMMAR_CHARS, GrammarKind
+from paceline.types.requests import (
     Committed,
     Completed,
     Event,
@@ -25,8 +27,6 @@ from paceline.nouns.requests import (
     ToolCalls,
     ToolResult,
 )
-from paceline.router.backend import TokenReader
-from paceline.router.http.requests import parse_chat
 
 from tests.unit.router.scripted_router import MODEL, ScriptedRouter
 from tests.unit.router.test_http_api import client_of

@@ -10,12 +10,12 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.nouns import errors
-from paceline.nouns.params import SpeculationMode, VerificationMode
-from paceline.nouns.requests import Quota, Resume
 from paceline.router.auth import OPEN, Caller, Keys
 from paceline.router.grpc.service import SERVICE_NAME, GenerationService, grpc_ingress
 from paceline.runtime.status import RETRY_AFTER_KEY
+from paceline.types import errors
+from paceline.types.params import SpeculationMode, VerificationMode
+from paceline.types.requests import Quota, Resume
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc

@@ -15,14 +15,14 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import InvalidRequest, Unavailable
-from paceline.nouns.requests import Completed, Request
 from paceline.router.backend import Backend, Connecting
 from paceline.router.serve import janitor
 from paceline.router.serve.home import Home
 from paceline.router.serve.replica import Replica
 from paceline.runtime.ports import Reservation, bracketed, shared_socket
 from paceline.text.pool import TextPool
+from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.types.requests import Completed, Request
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 

@@ -8,10 +8,10 @@ import grpc
 import httpx
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import Overloaded
 from paceline.router import auth
 from paceline.router.http.app import http_app
 from paceline.router.rates import RateLimit
+from paceline.types.errors import Overloaded
 from paceline.v1.generation_pb2 import GenerateRequest
 
 from tests.unit.router.router_kit import cluster

@@ -8,11 +8,11 @@ import time
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.nouns.errors import DeadlineExceeded, Overloaded, Unavailable
-from paceline.nouns.messages import TokenSource, Verdict
-from paceline.nouns.requests import Committed, Quota
 from paceline.router.admission import Admission, Places, Ticket, Work
 from paceline.router.router import FULL, READ, Mailbox
+from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
+from paceline.types.messages import TokenSource, Verdict
+from paceline.types.requests import Committed, Quota
 
 from tests.waiting import PATIENCE_S, bounded
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import httpx
 import pytest
 from paceline.config.router import AuditConfig, RouterConfig
-from paceline.nouns.errors import InvalidRequest, Unavailable
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
 from paceline.runtime.ports import Reservation
 from paceline.text.pool import INLINE_CHARACTERS, TextPool
+from paceline.types.errors import InvalidRequest, Unavailable
 
 from tests.unit.router.router_workers import ScriptedVerifier
 from tests.waiting import FOREVER_S, PATIENCE_S, PATIENT_ROUTER

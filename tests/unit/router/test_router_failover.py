@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from paceline.nouns.errors import InvalidRequest, NotFound, StaleLease, Unavailable
-from paceline.nouns.params import SpeculationMode, SpeculationParams
-from paceline.nouns.requests import Committed, Event, Request, Resume, SamplingRequest, Started
+from paceline.types.errors import InvalidRequest, NotFound, StaleLease, Unavailable
+from paceline.types.params import SpeculationMode, SpeculationParams
+from paceline.types.requests import Committed, Event, Request, Resume, SamplingRequest, Started
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed, tokens_of
 from tests.unit.router.router_workers import (

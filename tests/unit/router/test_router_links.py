@@ -11,10 +11,10 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.nouns import wire
-from paceline.nouns.workers import DraftInfo, Side
 from paceline.router.links import Info, Link, Task
 from paceline.runtime.trust import OPEN
+from paceline.types import wire
+from paceline.types.workers import DraftInfo, Side
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 

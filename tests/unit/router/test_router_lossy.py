@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from paceline.nouns.messages import Finish, FinishReason, RoundStats, TokenSource, Verdict
-from paceline.nouns.requests import Committed, Completed, Started
 from paceline.router.grpc.wire import to_response
 from paceline.router.http.metrics import Models, record
+from paceline.types.messages import Finish, FinishReason, RoundStats, TokenSource, Verdict
+from paceline.types.requests import Committed, Completed, Started
 
 STARTED = Started("r", "s", "m", "f", "c", (1,), 7, 1)
 

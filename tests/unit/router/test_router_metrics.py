@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.facts import RequestFact, RoundFact
-from paceline.nouns.messages import NO_TRACE, Finish, FinishReason, TokenSource, Verdict
-from paceline.nouns.requests import Committed, Completed, Waits
 from paceline.router.metrics import RouterMetrics
 from paceline.telemetry.metrics import VLLM, of
 from paceline.telemetry.series import Book
+from paceline.types.errors import InvalidRequest
+from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.messages import NO_TRACE, Finish, FinishReason, TokenSource, Verdict
+from paceline.types.requests import Committed, Completed, Waits
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.promtool import checked

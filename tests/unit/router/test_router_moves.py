@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import httpx
 import pytest
-from paceline.nouns.requests import Committed, Event, Request, Started
 from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
+from paceline.types.requests import Committed, Event, Request, Started
 
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.waiting import PATIENCE_S

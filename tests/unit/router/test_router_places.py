@@ -11,7 +11,6 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.nouns.requests import Quota, Request, Resume, SamplingRequest
 from paceline.router.admission import (
     AHEAD_TOKENS,
     KEPT_SHARE,
@@ -23,6 +22,7 @@ from paceline.router.admission import (
     most_work,
 )
 from paceline.text.encoding import NO_TEXTS, RequestTexts
+from paceline.types.requests import Quota, Request, Resume, SamplingRequest
 
 TOKEN_S = 0.01
 PLACES = 8

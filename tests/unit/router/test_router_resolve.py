@@ -11,14 +11,14 @@ import pytest
 from paceline.config.router import RouterConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.files.tokenizer import tokenizer_files
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import Request, SamplingRequest
-from paceline.nouns.workers import VerifierInfo
 from paceline.rounds.workers import Workers
 from paceline.router.resolve import resolve
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import SamplingParams
+from paceline.types.requests import Request, SamplingRequest
+from paceline.types.workers import VerifierInfo
 
 MODEL = VerifierInfo("here", "m", "f", "c", 258, 1000, "t")
 ADVICE = {"temperature": 0.6, "top_k": 20, "top_p": 0.95, "do_sample": True, "transformers_version": "5"}

@@ -9,11 +9,11 @@ from dataclasses import replace
 import psutil
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, NotFound, Overloaded, Unavailable, Unsupported
-from paceline.nouns.messages import FinishReason, TokenSource
-from paceline.nouns.params import SpeculationMode, SpeculationParams
-from paceline.nouns.requests import Committed, Request, SamplingRequest, Started
 from paceline.router.router import Router
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, NotFound, Overloaded, Unavailable, Unsupported
+from paceline.types.messages import FinishReason, TokenSource
+from paceline.types.params import SpeculationMode, SpeculationParams
+from paceline.types.requests import Committed, Request, SamplingRequest, Started
 
 from tests.unit.router.router_kit import PROMPT, ask, cluster, collect, completed, tokens_of
 from tests.unit.router.router_workers import CONTEXT, FILES, ScriptedDraft, ScriptedVerifier, VerifierScript, plain

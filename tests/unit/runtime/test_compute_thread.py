@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from paceline.nouns.errors import Unavailable
 from paceline.runtime.compute import ComputeThread
+from paceline.types.errors import Unavailable
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from paceline.config.draft import DraftConfig
 from paceline.config.loading import field_help, load, parse
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 from pydantic import ValidationError
 
 KINDS: list[type[StrictConfig]] = [DraftConfig, VerifierConfig, RouterConfig]

@@ -14,11 +14,11 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.runtime.calls import abort
 from paceline.runtime.ports import authority
 from paceline.runtime.server import CHANNEL_OPTIONS, MAX_MESSAGE_BYTES, WorkerServer, stop_signals
 from paceline.runtime.status import RETRY_AFTER_KEY, error_from
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import draft_pb2_grpc as draft_grpc

@@ -8,9 +8,9 @@ import grpc
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.nouns import errors
-from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.runtime.status import error_from, status_of
+from paceline.types import errors
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 
 ERRORS: list[tuple[PacelineError, grpc.StatusCode, int]] = [
     (InvalidRequest("top_p", expected="a number", got="x", hint="try 1"), grpc.StatusCode.INVALID_ARGUMENT, 400),

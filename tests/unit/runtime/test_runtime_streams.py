@@ -8,8 +8,8 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.nouns.errors import InvalidRequest, Overloaded
 from paceline.runtime.worker import RouterStream, reading
+from paceline.types.errors import InvalidRequest, Overloaded
 
 from tests.waiting import PATIENCE_S
 

@@ -11,7 +11,7 @@ from paceline.config.router import RouterConfig
 from paceline.config.strict_yaml import YamlError, load_yaml
 from paceline.guardrails.rules import read_rules
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 
 def test_a_repeated_section_cannot_turn_authentication_off(tmp_path: Path) -> None:

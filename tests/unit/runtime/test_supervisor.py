@@ -14,9 +14,9 @@ import psutil
 import pytest
 from paceline.local.child import NEVER, ChildState, ProcessSpec, Restart, StartFailed
 from paceline.local.supervisor import Supervisor
-from paceline.nouns.errors import Unavailable
 from paceline.runtime.command import EXIT_RETRY
 from paceline.runtime.process import ADDRESS_PREFIX, READY_PREFIX
+from paceline.types.errors import Unavailable
 
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, longer_and_longer, until_gone
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from paceline.nouns.params import SamplingParams
+from paceline.types.params import SamplingParams
 
 
 def shaped_slowly(

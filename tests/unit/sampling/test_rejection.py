@@ -9,14 +9,14 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.nouns import wire
-from paceline.nouns.messages import MAX_SUPPORT, Draft, SparseDistribution
-from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.sampling.batch_sampler import SampledTokens, draw
 from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.noise import STREAM_ACCEPT, STREAM_DRAFT, STREAM_RECOVERY, STREAM_TARGET, Noise
 from paceline.sampling.rejection import normalised, serialised
 from paceline.sampling.sampler import NO_TOKEN, Row, probabilities, sample
+from paceline.types import wire
+from paceline.types.messages import MAX_SUPPORT, Draft, SparseDistribution
+from paceline.types.params import SamplingParams, VerificationMode
 from scipy import stats
 from torch import Tensor
 

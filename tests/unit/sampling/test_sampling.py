@@ -10,10 +10,10 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.noise import Noise
 from paceline.sampling.sampler import Row, probabilities, sample
 from paceline.sampling.truncation import candidate_tokens
+from paceline.types.params import SamplingParams
 from torch import Tensor
 
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import PrefixDigest, RoundStats, TokenSource, Verdict
-from paceline.nouns.params import SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
 from paceline.sampling.acceptance import agree
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import PrefixDigest, RoundStats, TokenSource, Verdict
+from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams, VerificationMode
 
 WRONG = [
     ("temperature", math.nan),

@@ -11,11 +11,11 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.workers import Side
 from paceline.simulator.scenario import Scenario
 from paceline.simulator.simulation import Simulated, simulate
 from paceline.simulator.workload import Arrivals, read_trace
+from paceline.types.errors import InvalidRequest
+from paceline.types.workers import Side
 
 from tests.deploy import helm
 

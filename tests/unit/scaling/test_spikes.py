@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from paceline.nouns.workers import Side
 from paceline.scaling.settings import Goals, Profile
 from paceline.scaling.signals import Activity, Forecast, Observation, PoolSize
 from paceline.simulator.scenario import Scenario
 from paceline.simulator.simulation import simulate
+from paceline.types.workers import Side
 
 
 def expected_rate(first_token_s: float) -> float:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from paceline.nouns.facts import DraftPart, DraftRun, RoundFact, StepPart, StepRun
-from paceline.nouns.messages import Finish, FinishReason, RoundStats, StepReport, TokenSource, Trace, Verdict
-from paceline.nouns.requests import Committed, Completed, Request, SamplingRequest, Waits
 from paceline.rounds.rounds import round_trace
+from paceline.types.facts import DraftPart, DraftRun, RoundFact, StepPart, StepRun
+from paceline.types.messages import Finish, FinishReason, RoundStats, StepReport, TokenSource, Trace, Verdict
+from paceline.types.requests import Committed, Completed, Request, SamplingRequest, Waits
 
 A, C, B = TokenSource.ACCEPTED, TokenSource.CORRECTED, TokenSource.BONUS
 REQUEST = Request(

@@ -14,14 +14,14 @@ from opentelemetry import trace as otel
 from opentelemetry.context import Context
 from paceline.config.common import Telemetry
 from paceline.config.loading import parse
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import NO_TRACE, Trace
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import Request
 from paceline.telemetry import provider
 from paceline.telemetry.provider import QUEUE_SPANS, Quiet, Tracing, extract, inject, sampled, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.telemetry.worker_spans import DraftSpans, VerifierSpans
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import NO_TRACE, Trace
+from paceline.types.params import SamplingParams
+from paceline.types.requests import Request
 
 from tests.unit.telemetry.telemetry_collector import collecting
 from tests.unit.telemetry.telemetry_kit import CALLER, REQUEST, UNSAMPLED, completed, fact, part, run, step

@@ -13,7 +13,7 @@ from paceline.datasets import TargetCache, TargetCacheWriter, seal
 from paceline.datasets import writer as writing
 from paceline.datasets.journal import PAIR
 from paceline.datasets.verify import verify
-from paceline.nouns.errors import Unavailable
+from paceline.types.errors import Unavailable
 
 from tests.unit.training.target_cache_kit import SPEC, deepspec_read, same, sample
 

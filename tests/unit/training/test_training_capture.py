@@ -15,14 +15,14 @@ from paceline.engine.bits import bf16_bits
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.tokenizer import IM_END
 from paceline.engine.interface import Slice, StepPlan, StepResult, WantedStates
-from paceline.nouns.errors import InvalidRequest, Unavailable
-from paceline.nouns.params import SamplingParams
 from paceline.training.capture.__main__ import main
 from paceline.training.capture.answers import AnswerLog, CapturedAnswer, load
 from paceline.training.capture.conversations import Conversation, read_conversations
 from paceline.training.capture.options import parse
 from paceline.training.capture.recipe import CaptureRecipe
 from paceline.training.capture.states import scripts
+from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.types.params import SamplingParams
 
 from tests.unit.training.target_cache_kit import deepspec_read, same
 

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from paceline.nouns.errors import Unavailable
 from paceline.training.__main__ import main
 from paceline.training.capture.options import parse
 from paceline.training.prompts import DOMAINS
 from paceline.training.quick import Interrupted, Quick, prepare
+from paceline.types.errors import Unavailable
 
 from tests.unit.training.training_kit import recipe_for, write_cache
 

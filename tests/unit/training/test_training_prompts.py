@@ -9,10 +9,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from paceline.nouns.errors import InvalidRequest
 from paceline.training.prompts import DOMAINS, prompts
 from paceline.training.prompts.__main__ import main
 from paceline.training.prompts.mixing import blocks, lines, mixed, shuffled
+from paceline.types.errors import InvalidRequest
 
 COUNT = 600
 BENCH = Path(__file__).parents[3] / "bench" / "prompts"

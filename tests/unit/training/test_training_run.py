@@ -13,11 +13,11 @@ from paceline.drafters.hidden import checkpoint
 from paceline.engine.files import models
 from paceline.engine.files.quantised import scheme_of
 from paceline.engine.numerics import fingerprint
-from paceline.nouns.errors import InvalidRequest
 from paceline.training import setup
 from paceline.training.recipe import Recipe
 from paceline.training.samples import SampleSet, anchors_of
 from paceline.training.trainer import DRAFTER, TrainingReport, weights_at
+from paceline.types.errors import InvalidRequest
 
 from tests.unit.training.training_kit import losses, recipe_for, surroundings, write_cache
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from paceline.datasets import Sample
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
-from paceline.nouns.messages import SessionOpen, Verdict
+from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.capture import CapturePolicy, CapturingEngine
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from paceline.nouns.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, TokenSource, Verdict
-from paceline.nouns.params import SamplingParams
+from paceline.types.messages import Fence, PrefixDigest, Resync, ResyncReason, SessionOpen, TokenSource, Verdict
+from paceline.types.params import SamplingParams
 from paceline.verifier.sessions import FRESH, Repeat, SessionLedger, unknown_session_resync
 
 OPENING = SessionOpen("s", 7, "r", (1, 2, 3, 4), 3, SamplingParams())

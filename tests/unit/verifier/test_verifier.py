@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from paceline.nouns.messages import (
+from paceline.types.messages import (
     Finish,
     FinishReason,
     Resync,

@@ -16,8 +16,8 @@ from paceline.datasets import Sample, TargetCache, TargetCacheWriter
 from paceline.datasets.verify import verify
 from paceline.engine.bits import bf16_bits
 from paceline.engine.interface import Slice, StepPlan, WantedStates
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import SamplingParams
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import SamplingParams
 from paceline.verifier.capture import CapturePolicy
 from paceline.verifier.capture_assembly import build_capture
 from paceline.verifier.capture_store import CacheRotation, CaptureStore

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from paceline.engine.interface import Slice, StepPlan
-from paceline.nouns.features import FeatureChunk, FeatureWant, Feed
-from paceline.nouns.params import SamplingParams
+from paceline.types.features import FeatureChunk, FeatureWant, Feed
+from paceline.types.params import SamplingParams
 from paceline.verifier.feeds import CHUNK_BYTES, FeatureFeeds, FeatureRange
 
 ROW = 4

@@ -11,12 +11,12 @@ import pytest
 import torch
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.grammar import grammars_of
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest, Overloaded, Unsupported
-from paceline.nouns.messages import SessionOpen
-from paceline.nouns.params import Grammar, GrammarKind, SamplingParams
 from paceline.runtime.server import WorkerServer
 from paceline.text.codec import TextCodec
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest, Overloaded, Unsupported
+from paceline.types.messages import SessionOpen
+from paceline.types.params import Grammar, GrammarKind, SamplingParams
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier import grammars

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from paceline.nouns.errors import InvalidRequest, Overloaded, StaleLease, Unavailable
-from paceline.nouns.messages import (
+from paceline.types.errors import InvalidRequest, Overloaded, StaleLease, Unavailable
+from paceline.types.messages import (
     NO_TRACE,
     Trace,
 )

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from paceline.cache.memory import MemoryTier
 from paceline.cache.tiers import TieredCache
-from paceline.nouns.facts import StepRun
-from paceline.nouns.messages import StepReport
+from paceline.types.facts import StepRun
+from paceline.types.messages import StepReport
 from paceline.verifier.metrics import VerifierMetrics
 
 from tests.unit.verifier.verifier_kit import make_verifier, opening, run_step, task

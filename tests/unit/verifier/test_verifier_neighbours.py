@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import StepPlan
-from paceline.nouns.messages import (
+from paceline.text.codec import TextCodec
+from paceline.types.messages import (
     Fence,
     PrefixDigest,
     Proposal,
@@ -23,8 +24,7 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.params import SamplingParams, VerificationMode
-from paceline.text.codec import TextCodec
+from paceline.types.params import SamplingParams, VerificationMode
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 from torch import Tensor

@@ -7,10 +7,10 @@ from typing import Any, cast
 
 import grpc
 import pytest
-from paceline.nouns.messages import Resync, ResyncReason, VerifyResult
-from paceline.nouns.params import SamplingParams
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.text.output_processor import Detokenizer
+from paceline.types.messages import Resync, ResyncReason, VerifyResult
+from paceline.types.params import SamplingParams
 from paceline.verifier.sessions import VerifierSession
 from paceline.verifier.verifier import Verifier
 

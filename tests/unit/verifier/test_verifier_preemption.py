@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.nouns.messages import SessionOpen, Verdict
+from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 from paceline.verifier.verifier import Verifier
 

@@ -18,9 +18,9 @@ from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv.sizes import PAGE
 from paceline.engine.projection import Projector
-from paceline.nouns.messages import SessionOpen, Verdict
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec
+from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.kv_connector import KvConnector
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier

@@ -9,8 +9,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from paceline.engine.interface import StepPlan
-from paceline.nouns.errors import Overloaded, StaleLease
-from paceline.nouns.messages import Resync, SessionOpen, Verdict, VerifyResult, VerifyTask
+from paceline.types.errors import Overloaded, StaleLease
+from paceline.types.messages import Resync, SessionOpen, Verdict, VerifyResult, VerifyTask
 from paceline.verifier.verifier import RoundOutput, Verifier
 
 from tests.unit.verifier.verifier_kit import EOS, VOCAB, ScriptedEngine, make_verifier, opening, plain, task

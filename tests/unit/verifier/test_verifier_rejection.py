@@ -11,11 +11,11 @@ from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.nouns import wire
-from paceline.nouns.messages import DraftResult, Fence, PrefixDigest, Proposal, SparseDistribution, Verdict, VerifyTask
-from paceline.nouns.params import SamplingParams, VerificationMode
 from paceline.rounds.rounds import truncate_to_vocab
 from paceline.text.codec import TextCodec
+from paceline.types import wire
+from paceline.types.messages import DraftResult, Fence, PrefixDigest, Proposal, SparseDistribution, Verdict, VerifyTask
+from paceline.types.params import SamplingParams, VerificationMode
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 

@@ -11,16 +11,16 @@ from paceline.cache.memory import MemoryTier
 from paceline.cache.tiers import ChainedKey, TieredCache
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.kv.blocks import Blocks
-from paceline.nouns import wire
-from paceline.nouns.facts import StepRun
-from paceline.nouns.messages import (
+from paceline.runtime.worker import DRAIN_SESSION_TTL_S
+from paceline.types import wire
+from paceline.types.facts import StepRun
+from paceline.types.messages import (
     Resync,
     ResyncReason,
     StepReport,
     TokenSource,
     Verdict,
 )
-from paceline.runtime.worker import DRAIN_SESSION_TTL_S
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.service import FILE_CHUNK_BYTES, SERVICE_NAME

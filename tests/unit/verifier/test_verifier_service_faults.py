@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from paceline.nouns import wire
-from paceline.nouns.errors import InvalidRequest, Overloaded
-from paceline.nouns.facts import StepRun
-from paceline.nouns.messages import (
+from paceline.runtime.server import MAX_MESSAGE_BYTES
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest, Overloaded
+from paceline.types.facts import StepRun
+from paceline.types.messages import (
     Resync,
     ResyncReason,
     StepReport,
@@ -15,7 +16,6 @@ from paceline.nouns.messages import (
     Verdict,
     VerifyResult,
 )
-from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.verifier.service import VerdictStream, VerdictStreams

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from paceline.nouns.messages import SessionOpen, Verdict
+from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.verifier import RoundOutput, Verifier
 
 from tests.unit.verifier.verifier_kit import VOCAB, ScriptedEngine, make_verifier, opening, plain, task

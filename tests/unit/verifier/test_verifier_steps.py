@@ -11,9 +11,9 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from paceline.engine.interface import Slice, StepPlan, StepResult
-from paceline.nouns.messages import StepReport, VerifyResult
-from paceline.nouns.params import SamplingParams
 from paceline.runtime.compute import ComputeThread
+from paceline.types.messages import StepReport, VerifyResult
+from paceline.types.params import SamplingParams
 from paceline.verifier.service import StepLoop
 
 from tests.waiting import PATIENCE_S, until

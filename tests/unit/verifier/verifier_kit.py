@@ -14,7 +14,9 @@ from paceline.engine.kv.blocks import Blocks
 from paceline.engine.kv.pages import BlockTable
 from paceline.engine.kv.prefix import salt_of
 from paceline.engine.kv.sizes import PAGE
-from paceline.nouns.messages import (
+from paceline.sampling.sampler import Row, sample
+from paceline.text.output_processor import Detokenizer
+from paceline.types.messages import (
     Fence,
     PrefixDigest,
     Proposal,
@@ -24,9 +26,7 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.params import SamplingParams
-from paceline.sampling.sampler import Row, sample
-from paceline.text.output_processor import Detokenizer
+from paceline.types.params import SamplingParams
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 

@@ -11,15 +11,15 @@ from typing import Any
 import grpc
 import pytest
 from paceline.engine.interface import StepPlan, StepResult
-from paceline.nouns import wire
-from paceline.nouns.messages import (
+from paceline.runtime.server import WorkerServer
+from paceline.types import wire
+from paceline.types.messages import (
     SessionOpen,
     StepReport,
     Verdict,
     VerifyResult,
     VerifyTask,
 )
-from paceline.runtime.server import WorkerServer
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier.service import FILE_CHUNK_BYTES, SERVICE_NAME, VerifierService, add_to

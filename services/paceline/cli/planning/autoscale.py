@@ -12,7 +12,7 @@ from paceline.autoscaler.followers import followers
 from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.cli.errors import handle_cli_errors
 from paceline.config.loading import load
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 
 @click.command("autoscale")

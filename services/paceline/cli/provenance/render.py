@@ -18,7 +18,7 @@ from paceline_client import TokenSource
 from paceline.audit.reading import AuditedResponse, AuditedToken, read_events
 from paceline.cli.terminal.paint import COLORS, legend
 from paceline.cli.terminal.table import printable, table
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 COLUMNS = ("index", "id", "text", "model", "fingerprint", "source", "drafter", "position", "confidence", "round")
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,8 @@ import torch
 
 from paceline.drafters.hidden import checkpoint, exchange
 from paceline.engine.files import models
-from paceline.nouns.errors import InvalidRequest, PacelineError
 from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE, Parser
+from paceline.types.errors import InvalidRequest, PacelineError
 
 _DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 

@@ -27,7 +27,7 @@ from paceline.engine.files.model_files import CONFIG, pickled_files
 from paceline.engine.files.models import LocalModel
 from paceline.engine.files.weights import Weights, refusing, unpickled
 from paceline.engine.numerics import fingerprint
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 WEIGHTS = "model.safetensors"
 _SCALE = ".int8_scale"  # beside an int8 matrix [rows, columns]: float32 [rows]

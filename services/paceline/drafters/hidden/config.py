@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.format_version import check_format_version
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.format_version import check_format_version
 
 DSPARK = "dspark"
 DFLASH = "dflash"

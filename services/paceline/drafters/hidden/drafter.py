@@ -26,9 +26,9 @@ from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSessio
 from paceline.drafters.length import DraftLength, LengthPolicy
 from paceline.drafters.shaping import DraftShaping
 from paceline.drafters.step_budget import StepBudget
-from paceline.nouns.messages import Proposal
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import FastSampler
+from paceline.types.messages import Proposal
 
 RESERVE_TOKENS = 64
 _DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16, "float32": torch.float32}

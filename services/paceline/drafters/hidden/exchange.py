@@ -27,7 +27,7 @@ from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.files.models import LocalModel
 from paceline.engine.files.weights import refusing
 from paceline.engine.numerics import fingerprint
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 SPECULATORS = "speculators"
 DEEPSPEC = "deepspec"

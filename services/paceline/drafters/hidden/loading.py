@@ -32,7 +32,7 @@ from paceline.engine.files.tokenizer import tokenizer_files
 from paceline.engine.files.weights import refusing
 from paceline.engine.grammar import grammars_of
 from paceline.engine.projection import Projector
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 CPU = torch.device("cpu")
 _MATRIX, _NORM = "fc.weight", "hidden_norm.weight"

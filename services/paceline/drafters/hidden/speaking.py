@@ -14,10 +14,10 @@ from torch import Tensor
 
 from paceline.drafters.hidden.backend import Drafting
 from paceline.drafters.interface import DraftSession
-from paceline.nouns.messages import Proposal, SparseDistribution
 from paceline.sampling import batch_sampler
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
+from paceline.types.messages import Proposal, SparseDistribution
 
 
 @dataclass(slots=True)

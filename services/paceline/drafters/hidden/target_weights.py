@@ -8,7 +8,7 @@ from torch import Tensor
 
 from paceline.engine.files.model_files import CONFIG, read_json
 from paceline.engine.files.weights import Weights
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 _EMBEDDING = "embed_tokens.weight"
 _HEAD = "lm_head.weight"

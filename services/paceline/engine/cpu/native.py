@@ -22,7 +22,7 @@ from paceline.engine.cpu.machine import processor
 from paceline.engine.cpu.team import ThreadTeam
 from paceline.engine.cpu.variants import NATIVE, PORTABLE, Variant, runnable
 from paceline.engine.files import models
-from paceline.nouns.errors import InvalidRequest, Unavailable
+from paceline.types.errors import InvalidRequest, Unavailable
 
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
 SWITCH = "PACELINE_KERNELS"

@@ -29,8 +29,8 @@ from paceline.engine.kv.sizes import PAGE
 from paceline.engine.outcome import draw
 from paceline.engine.projection import Projector
 from paceline.engine.taps import require_layers
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import SAMPLER_VERSION
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import SAMPLER_VERSION
 
 __all__ = ["NAME", "FakeEngine", "FakeOptions", "fake_tokenizer_files", "parse_options"]
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from paceline.engine.interface import FeatureRows, Hidden, Slice, WantedStates
 from paceline.engine.projection import Projection, Projector
 from paceline.engine.taps import require_layers
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 LAYERS = 4
 HIDDEN_SIZE = 8

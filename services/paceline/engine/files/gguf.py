@@ -21,7 +21,7 @@ from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
 from paceline.engine.files.gguf_settings import config_of, ends_of, require_tokenizer
 from paceline.engine.files.weights import empty_model, refusing, require_accounted
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}  # others are dequantised to bfloat16
 _HEAD, _FACTORS = "output.weight", "rope_freqs.weight"  # by which a rotary embedding's frequencies are divided

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 _HARMLESS = {"rope.scaling.finetuned", "tensor_data_layout"}
 _TOKENIZER = "tokenizer.ggml."

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from paceline.engine.attention import attention_function
 from paceline.engine.files.model_files import CONFIG, end_tokens, read_json
 from paceline.engine.files.weights import Weights, cut_off, require_accounted
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 _AS_EXPECTED = {  # the only values known here; a key that is left out means the same
     "hidden_act": ("silu",),

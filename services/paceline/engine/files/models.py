@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 
 from paceline.engine.files.model_files import BESIDE, beside, pickled_files
-from paceline.nouns.errors import InvalidRequest, PacelineError, Unavailable
+from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
 Progress = Callable[[str], None]
 

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 GROUP = 32  # inputs that share a scale in int4
 # Of a group's range, about its middle: what is lost at the ends may be won inside.

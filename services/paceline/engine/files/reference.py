@@ -26,7 +26,7 @@ from paceline.engine.files import models
 from paceline.engine.files.weights import refusing
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.probe import GREEDY
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from paceline.engine.torch_engine import TorchEngine

@@ -21,7 +21,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from paceline.engine.files.model_files import weight_files
-from paceline.nouns.errors import InvalidRequest, PacelineError, Unsupported
+from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
 
 _FLOATS = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32, "F64": torch.float64}
 _OTHERS = {  # of masks, positions and the like

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from paceline.engine.kv.sizes import PAGE
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 MAX_TOKENS = 65536  # every page is touched eventually, so without a cap a small model would fill the machine
 MIN_TOKENS = 256

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from paceline.engine.interface import KvRequest, StepPlan
 from paceline.engine.kv.prefix import PrefixIndex, extend
 from paceline.engine.kv.sizes import PAGE
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 
 def context_exceeded(max_len: int, context_length: int) -> InvalidRequest:

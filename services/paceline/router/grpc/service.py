@@ -9,8 +9,6 @@ from dataclasses import replace
 import grpc
 from paceline_client._config import ROUNDS_KEY
 
-from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, PacelineError
-from paceline.nouns.requests import Committed, Event, Request
 from paceline.router.auth import Keys
 from paceline.router.backend import Backend
 from paceline.router.context import baggage_of, headers_of, trace_of
@@ -19,6 +17,8 @@ from paceline.router.limits import longest_context
 from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.server import WorkerServer
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, PacelineError
+from paceline.types.requests import Committed, Event, Request
 from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 

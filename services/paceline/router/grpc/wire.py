@@ -1,4 +1,4 @@
-"""The public messages ↔ the nouns of ``nouns.requests``. Raises InvalidRequest naming the field."""
+"""The public messages ↔ the nouns of ``types.requests``. Raises InvalidRequest naming the field."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from collections.abc import Iterable
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.messages import TokenSource as Source
-from paceline.nouns.messages import Trace
-from paceline.nouns.params import MAX_BAD_WORD_TOKENS, SpeculationMode, SpeculationParams, VerificationMode
-from paceline.nouns.requests import Committed, Completed, Event, Model, Request, Resume, SamplingRequest, Started
-from paceline.nouns.wire import SAMPLING_FIELDS, biases_of, from_grammar, to_finish, to_logprobs
 from paceline.router.auth import Caller
 from paceline.router.context import checked_id, role_of
 from paceline.router.limits import UNKNOWN_CONTEXT, require_few
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import TokenSource as Source
+from paceline.types.messages import Trace
+from paceline.types.params import MAX_BAD_WORD_TOKENS, SpeculationMode, SpeculationParams, VerificationMode
+from paceline.types.requests import Committed, Completed, Event, Model, Request, Resume, SamplingRequest, Started
+from paceline.types.wire import SAMPLING_FIELDS, biases_of, from_grammar, to_finish, to_logprobs
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 
@@ -204,7 +204,7 @@ def _started(event: Started) -> generation.Started:
 
 
 def _committed(event: Committed, tokens: generation.Tokens) -> None:
-    """Field by field, as in ``nouns.wire``: there is one for every round."""
+    """Field by field, as in ``types.wire``: there is one for every round."""
     verdict = event.verdict
     tokens.index = event.index
     tokens.token_ids.extend(verdict.tokens)

@@ -7,8 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from paceline.nouns.messages import FinishReason, TokenLogprobs
-from paceline.nouns.requests import Committed, Completed, Event, Started, ToolCall
 from paceline.router.backend import TokenReader
 from paceline.router.http.logprobs import (
     FIRST,
@@ -25,6 +23,8 @@ from paceline.router.http.tools import ToolAnswer
 from paceline.router.limits import require_tellable
 from paceline.runtime.http.errors import error_body
 from paceline.text.tools.formats import JSON
+from paceline.types.messages import FinishReason, TokenLogprobs
+from paceline.types.requests import Committed, Completed, Event, Started, ToolCall
 
 _FINISH = {FinishReason.STOP: "stop", FinishReason.LENGTH: "length"}
 _FINGERPRINT_CHARS = 16

@@ -19,8 +19,6 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
-from paceline.nouns.errors import InvalidRequest, NotFound, Unauthenticated, quoted
-from paceline.nouns.requests import Model, Request, Toolbox
 from paceline.router import rates
 from paceline.router.auth import Caller, Keys, Names
 from paceline.router.backend import Backend
@@ -41,6 +39,8 @@ from paceline.runtime.http.errors import Json, error_response
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
+from paceline.types.errors import InvalidRequest, NotFound, Unauthenticated, quoted
+from paceline.types.requests import Model, Request, Toolbox
 
 log = logging.getLogger(__name__)
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from starlette.requests import Request as HttpRequest
 
-from paceline.nouns.errors import DeadlineExceeded, InvalidRequest, Overloaded
 from paceline.runtime.http.errors import BodyTooLarge
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.runtime.strict_json import parse_json
 from paceline.text.pool import TextPool
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded
 
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES
 BODY_TIMEOUT_S = 30.0

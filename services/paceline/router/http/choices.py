@@ -8,9 +8,9 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 
-from paceline.nouns.requests import MAX_CHOICES, SEED_BITS, Event, Request
 from paceline.router.backend import Backend
 from paceline.router.http.requests import Wanted
+from paceline.types.requests import MAX_CHOICES, SEED_BITS, Event, Request
 
 ChoiceEvent = tuple[int, Event]
 _UNREAD = 4  # events a choice may be ahead of the reader

@@ -11,11 +11,11 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.params import MAX_BAD_WORDS, MAX_STOP_STRING_CHARS
-from paceline.nouns.requests import BAD_WORD_FORMS
 from paceline.router.limits import MOST, require_few
 from paceline.text.chat import RESERVED_TEMPLATE_KWARGS
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import MAX_BAD_WORDS, MAX_STOP_STRING_CHARS
+from paceline.types.requests import BAD_WORD_FORMS
 
 # Field -> the values that ask for nothing.
 _BOTH: dict[str, Sequence[object]] = {

@@ -10,9 +10,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.params import Grammar, GrammarKind
 from paceline.router.http.fields import text_of
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import Grammar, GrammarKind
 
 MAX_CHOICE_STRINGS = 1024
 _FORMATS = ("text", "json_object", "json_schema")

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.nouns.messages import TokenLogprobs
 from paceline.router.backend import TokenReader
+from paceline.types.messages import TokenLogprobs
 
 LEAST = -9999.0  # stands for minus infinity, which JSON does not have; OpenAI's number
 FIRST = TokenLogprobs(0.0, 0, (), ())  # of a text's first token, which nothing comes before: told as null

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from paceline.nouns.messages import RoundStats, TokenSource
-from paceline.nouns.requests import Committed, Completed, Started
+from paceline.types.messages import RoundStats, TokenSource
+from paceline.types.requests import Committed, Completed, Started
 
 _SAMPLING = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")  # what a model may recommend
 

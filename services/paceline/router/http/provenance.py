@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from paceline.nouns.requests import Committed
 from paceline.router.backend import TokenReader
+from paceline.types.requests import Committed
 
 _DIGITS = 4  # of a confidence, which is an estimate
 

@@ -16,9 +16,6 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.params import SpeculationMode, SpeculationParams, VerificationMode
-from paceline.nouns.requests import MAX_CHOICES, Content, SamplingRequest, Text, ToolCalls, ToolResult
 from paceline.router.context import checked_id, role_of
 from paceline.router.http.closed import ClosedBody, validate
 from paceline.router.http.fields import (
@@ -34,6 +31,9 @@ from paceline.router.http.fields import (
 )
 from paceline.router.http.grammar import grammar_of
 from paceline.router.http.tools import ToolUse, calls_of, result_of, tool_use
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import SpeculationMode, SpeculationParams, VerificationMode
+from paceline.types.requests import MAX_CHOICES, Content, SamplingRequest, Text, ToolCalls, ToolResult
 
 COMPLETION_MAX_TOKENS = 16  # OpenAI's default for completions; chats run to the server's limit
 MAX_ANSWERS = 1024  # to one request, of all its prompts

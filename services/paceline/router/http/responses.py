@@ -11,14 +11,14 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.requests import Event, ToolCall
 from paceline.router.http.answers import CompletionReply
 from paceline.router.http.closed import ClosedBody, validate
 from paceline.router.http.fields import without_neutral
 from paceline.router.http.requests import Wanted, parse_chat
 from paceline.router.limits import require_few
 from paceline.runtime.http.errors import error_body
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.requests import Event, ToolCall
 
 # Field -> the values that ask for nothing.
 NEUTRAL: dict[str, Sequence[object]] = {

@@ -10,13 +10,13 @@ from typing import Any, Protocol
 
 from starlette.types import Receive, Scope, Send
 
-from paceline.nouns.errors import PacelineError
-from paceline.nouns.requests import Completed, Event, Request, ToolCall
 from paceline.router.backend import Backend
 from paceline.router.context import REQUEST_ID_HEADER
 from paceline.router.http.choices import ChoiceEvent, events_of
 from paceline.router.rates import RateLimit
 from paceline.runtime.http.errors import Json, dump, error_response
+from paceline.types.errors import PacelineError
+from paceline.types.requests import Completed, Event, Request, ToolCall
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
 from paceline.router.backend import Backend
 from paceline.router.http.closed import ClosedBody, validate
 from paceline.router.http.fields import text_of, token_ids
@@ -14,6 +13,7 @@ from paceline.router.http.requests import parse_chat
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode, require_text_fits
 from paceline.text.pool import TextPool
+from paceline.types.errors import InvalidRequest, Unsupported
 
 _READ_AT_ONCE = 4096  # token ids; others have their turn then
 _ANY_LENGTH = 2**31  # what doesn't fit into a context may be counted all the same

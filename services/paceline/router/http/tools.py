@@ -13,10 +13,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.messages import Verdict
-from paceline.nouns.params import MAX_GRAMMAR_CHARS, Grammar, GrammarKind
-from paceline.nouns.requests import Text, Toolbox, ToolCall, ToolCalls, ToolResult
 from paceline.router.backend import TokenReader
 from paceline.router.http.fields import require_shallow, text_of
 from paceline.router.limits import MOST, require_few
@@ -25,6 +21,10 @@ from paceline.text.output_processor import StopMatcher
 from paceline.text.tools.formats import JSON, ToolCallParser
 from paceline.text.tools.grammar import MAX_CALLS, SPACING, call_grammar, call_or_text_grammar, call_or_value_grammar
 from paceline.text.tools.scanner import MAX_NAME_CHARS, NAME, Delta, ParsedCall, ParsedText
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.messages import Verdict
+from paceline.types.params import MAX_GRAMMAR_CHARS, Grammar, GrammarKind
+from paceline.types.requests import Text, Toolbox, ToolCall, ToolCalls, ToolResult
 
 MAX_DESCRIPTION_CHARS = 2**20  # of all tools together, schemas included
 MAX_ID_CHARS = 128

@@ -17,9 +17,9 @@ from ray import serve
 
 from paceline.config.loading import expand_env, parse
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import InvalidRequest
 from paceline.router.serve.assembly import checked, replica_of
 from paceline.router.serve.replica import Replica
+from paceline.types.errors import InvalidRequest
 
 FULL = 0.6  # of its places, or of its one core: what a replica is meant to use
 SIGNALS = ("places", "cpu")

@@ -10,7 +10,6 @@ from pathlib import Path
 from paceline.audit.writer import prepare
 from paceline.config.router import RouterConfig
 from paceline.guardrails.rules import read_rules
-from paceline.nouns.errors import InvalidRequest
 from paceline.redis_client.address import Address
 from paceline.router.auth import load_keys
 from paceline.router.metrics import RouterMetrics
@@ -23,6 +22,7 @@ from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.telemetry.series import Book
 from paceline.text.pool import TextPool
+from paceline.types.errors import InvalidRequest
 
 _YOUNG_OBJECTS = 20_000  # before garbage is looked for: more than a batch of rounds makes, and frees by itself
 

@@ -20,13 +20,13 @@ import ray
 from ray import serve
 
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import Unavailable
 from paceline.router.serve.assembly import replica_of
 from paceline.router.serve.head import lean
 from paceline.router.serve.home import Home, RayFailed
 from paceline.router.serve.replica import LISTEN_ANYWAY_S, TELL_S, Facts
 from paceline.runtime.ports import Reservation
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
+from paceline.types.errors import Unavailable
 
 log = logging.getLogger(__name__)
 

@@ -9,8 +9,8 @@ import sys
 import tempfile
 from types import TracebackType
 
-from paceline.nouns.errors import Unavailable
 from paceline.router.serve import janitor
+from paceline.types.errors import Unavailable
 
 _MAX_FOLDER_CHARS = 29  # Ray's unix sockets have up to 78 characters more, and their paths end at 107
 

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from paceline.config.router import RouterConfig
-from paceline.nouns.errors import Unavailable
 from paceline.router.auth import Names, load_keys
 from paceline.router.backend import Backend, Connecting
 from paceline.router.grpc.service import grpc_ingress
@@ -22,6 +21,7 @@ from paceline.runtime.ports import shared_socket
 from paceline.runtime.server import health_servers
 from paceline.runtime.trust import metrics_token
 from paceline.text.pool import TextPool
+from paceline.types.errors import Unavailable
 
 log = logging.getLogger(__name__)
 

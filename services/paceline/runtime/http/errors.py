@@ -10,9 +10,9 @@ from typing import Any
 
 from starlette.responses import Response
 
-from paceline.nouns import errors
 from paceline.runtime.calls import MAX_DETAILS_CHARS
 from paceline.runtime.status import status_of
+from paceline.types import errors
 
 log = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from urllib.parse import unquote
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from paceline.nouns.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 from paceline.runtime.http.connections import MAX_HEAD_BYTES, Connection, ConnectionTracker
 from paceline.runtime.http.errors import error_response
 from paceline.runtime.ports import cap_by_open_files
+from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, Unavailable
 
 MAX_CONNECTIONS = 4096  # capped at half of the open-file limit
 SPARE_CONNECTIONS = 64  # reserved for health checks

@@ -15,8 +15,8 @@ from functools import cached_property
 from itertools import product
 from typing import Any
 
-from paceline.nouns.requests import Toolbox
 from paceline.text.tools.formats import FORMATS, JSON, RawCall
+from paceline.types.requests import Toolbox
 
 Message = Mapping[str, Any]  # in transformers' format
 Render = Callable[[Sequence[Message], Sequence[Any] | None], str]

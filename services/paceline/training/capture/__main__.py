@@ -7,10 +7,10 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from paceline.nouns.errors import InvalidRequest, PacelineError
 from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE
 from paceline.runtime.compute import limit_openmp_spinning
 from paceline.training.capture import options
+from paceline.types.errors import InvalidRequest, PacelineError
 
 INTERRUPTED = 130
 

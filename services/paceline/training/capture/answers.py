@@ -14,8 +14,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from paceline.nouns.errors import InvalidRequest, Unavailable
-from paceline.nouns.format_version import check_format_version
+from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.types.format_version import check_format_version
 
 FORMAT = 1
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from paceline.engine.interface import Engine, KvRequest, Slice, StepPlan
-from paceline.nouns.errors import InvalidRequest
 from paceline.training.capture.dialogue import TurnRequest
+from paceline.types.errors import InvalidRequest
 
 
 @dataclass(slots=True)

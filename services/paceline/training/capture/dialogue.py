@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from paceline.nouns.params import SamplingParams
 from paceline.text.codec import TextCodec
 from paceline.training.capture.answers import CapturedAnswer
 from paceline.training.capture.conversations import Conversation
 from paceline.training.capture.recipe import CaptureRecipe
+from paceline.types.params import SamplingParams
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,6 @@ from paceline.datasets import CacheSpec, Sample, TargetCacheWriter, seal
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.interface import Engine, EngineInfo
 from paceline.engine.loading import EngineSpec, LoadedEngine, load_engine
-from paceline.nouns.errors import InvalidRequest
 from paceline.text.codec import TextCodec
 from paceline.training.capture.answers import AnswerLog, CapturedAnswer, load
 from paceline.training.capture.batching import Batcher
@@ -19,6 +18,7 @@ from paceline.training.capture.dialogue import Dialogue, TurnRequest
 from paceline.training.capture.meter import Meter
 from paceline.training.capture.options import Options
 from paceline.training.capture.states import Reader, SampleTokens, scripts
+from paceline.types.errors import InvalidRequest
 
 LAYERS = 5  # as many as DeepSpec keeps
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from paceline.config.common import WEIGHTS
 from paceline.datasets.writer import SHARD_BYTES
-from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.command import Parser
 from paceline.training.capture.recipe import CaptureRecipe
+from paceline.types.errors import InvalidRequest
 
 _RECIPE = CaptureRecipe()
 _KV_TOKENS = 98304  # 128 answers of the default length with their prompts

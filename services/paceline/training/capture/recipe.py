@@ -6,9 +6,9 @@ import hashlib
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import MIN_TEMPERATURE, SamplingParams
 from paceline.training.capture.conversations import Conversation
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import MIN_TEMPERATURE, SamplingParams
 
 MAX_SAMPLES = 256
 

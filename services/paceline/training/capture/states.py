@@ -14,9 +14,9 @@ from torch import Tensor
 from paceline.datasets import Sample
 from paceline.engine.bits import bf16_bits
 from paceline.engine.interface import Engine, Hidden, Slice, StepPlan, WantedStates
-from paceline.nouns.errors import InvalidRequest
-from paceline.nouns.params import SamplingParams
 from paceline.training.capture.answers import CapturedAnswer
+from paceline.types.errors import InvalidRequest
+from paceline.types.params import SamplingParams
 
 _GREEDY = SamplingParams(temperature=0)
 PART_BITS = 40  # of a key: the answer's place in its file; the file's number is above them

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import TypedDict
 
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 _MODULES = {
     "code": "paceline.training.prompts.code",

@@ -7,9 +7,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from paceline.nouns.errors import InvalidRequest
 from paceline.runtime.command import Parser
 from paceline.training.prompts import DOMAINS, prompts
+from paceline.types.errors import InvalidRequest
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

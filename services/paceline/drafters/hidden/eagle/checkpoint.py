@@ -13,7 +13,7 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.files.models import LocalModel
 from paceline.engine.files.weights import refusing
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 EMBEDDING = "embed_tokens.weight"
 

@@ -23,7 +23,7 @@ from paceline.drafters.hidden.config import (
     speculators_block,
     verifier_of,
 )
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 EAGLE3 = "eagle3"
 LLAMA, QWEN3 = "llama", "qwen3"  # whose decoder layer it is made from; qwen3's norms each query and key head

@@ -23,7 +23,7 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.engine.files.models import LocalModel
 from paceline.engine.numerics import fingerprint
-from paceline.nouns.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, Unsupported
 
 _FAMILY = "eagle"
 _HEAD = "lm_head.weight"

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from paceline.nouns.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
-from paceline.nouns.messages import NO_TRACE, StepReport, Trace
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.requests import NO_WAITS, Committed, Completed, Request, ToolCall, Waits
-from paceline.nouns.static_frozen import static_frozen_dataclass
+from paceline.types.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
+from paceline.types.messages import NO_TRACE, StepReport, Trace
+from paceline.types.params import SamplingParams
+from paceline.types.requests import NO_WAITS, Committed, Completed, Request, ToolCall, Waits
+from paceline.types.static_frozen import static_frozen_dataclass
 
 
 @dataclass(slots=True)

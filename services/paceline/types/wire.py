@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import TypeVar
 
-from paceline.nouns.errors import InvalidRequest, Unsupported
-from paceline.nouns.features import FeatureChunk, FeatureWant, Feed
-from paceline.nouns.messages import (
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.features import FeatureChunk, FeatureWant, Feed
+from paceline.types.messages import (
     DIGEST_BYTES,
     MAX_SUPPORT,
     NO_TRACE,
@@ -38,9 +38,9 @@ from paceline.nouns.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.nouns.params import Grammar, GrammarKind, SamplingParams, VerificationMode
-from paceline.nouns.vocabulary import VocabularyDigest
-from paceline.nouns.workers import CacheTier, DrafterInfo, DraftInfo, VerifierInfo
+from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.types.vocabulary import VocabularyDigest
+from paceline.types.workers import CacheTier, DrafterInfo, DraftInfo, VerifierInfo
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 
-from paceline.nouns.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest
 
 SEED_LIMIT = 2**64
 MAX_STOP_STRINGS = 16

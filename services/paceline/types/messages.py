@@ -1,4 +1,4 @@
-"""The messages of a round. ``paceline.nouns.wire`` translates them to and from protobuf.
+"""The messages of a round. ``paceline.types.wire`` translates them to and from protobuf.
 
 A round is draft → verify → commit for one session:
 
@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple
 
-from paceline.nouns.features import Feed
-from paceline.nouns.params import SamplingParams
-from paceline.nouns.static_frozen import static_frozen_dataclass
+from paceline.types.features import Feed
+from paceline.types.params import SamplingParams
+from paceline.types.static_frozen import static_frozen_dataclass
 
 PROTOCOL_VERSION = "1"
 SAMPLER_VERSION = "3"  # defined here so that negotiating it does not import torch

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from paceline.nouns.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
-from paceline.nouns.params import Grammar, SamplingParams, SpeculationParams, VerificationMode
-from paceline.nouns.static_frozen import static_frozen_dataclass
+from paceline.types.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
+from paceline.types.params import Grammar, SamplingParams, SpeculationParams, VerificationMode
+from paceline.types.static_frozen import static_frozen_dataclass
 
 ContentPolicy = Literal["text", "ids", "hashes"]
 DOMAIN, PROMPT_VERSION = "paceline.domain", "paceline.prompt_version"  # keys of baggage
