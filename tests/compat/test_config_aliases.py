@@ -147,8 +147,7 @@ def test_paceline_native(monkeypatch: pytest.MonkeyPatch) -> None:
     with warns_once("PACELINE_NATIVE=1", "PACELINE_KERNELS"):
         assert getenv("PACELINE_KERNELS") == ""
     monkeypatch.setenv("PACELINE_KERNELS", "avx2")
-    with pytest.raises(InvalidRequest, match="keep only PACELINE_KERNELS"):
-        getenv("PACELINE_KERNELS")
+    assert getenv("PACELINE_KERNELS") == "avx2"
 
 
 def test_any_positive_repetition_penalty_is_accepted() -> None:

@@ -1,6 +1,6 @@
 """Deprecated configuration keys and environment variables.
 
-An old name keeps working and warns once. Giving a setting under two of its names is an error.
+An old name keeps working and warns once. Giving a key under two of its names is an error.
 """
 
 from __future__ import annotations
@@ -80,10 +80,8 @@ def getenv(name: str) -> str:
     old, translations = ENVIRONMENT_VARIABLES[name]
     value = os.environ.get(name, "")
     old_value = os.environ.get(old, "")
-    if not old_value:
+    if value or not old_value:  # the last release ignored the old variable, so both may be set
         return value
-    if value:
-        raise _conflict(old, name, name)
     value = translations.get(old_value, "")
     warn_renamed("environment variable", f"{old}={old_value}", f"{name}={value}" if value else name)
     return value
