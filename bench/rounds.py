@@ -7,7 +7,7 @@ checkout of another commit, the two take turns. Clients want their answers whole
 which takes a message for every round.
 
 The parts of this checkout's are measured by themselves: the core (``rounds``), given workers that answer at once; the
-mapping of its nouns to protobuf and back, the bytes included; and a bare gRPC server that sends as many clients a
+mapping of its messages to protobuf and back, the bytes included; and a bare gRPC server that sends as many clients a
 message of the same size each. What is left is asyncio's, gRPC's to the workers, and the router's around the core.
 
 The bars: 2.5 times the other commit's rounds a second for whole answers, at both sizes; a tenth of its CPU for the

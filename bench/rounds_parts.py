@@ -1,7 +1,7 @@
 """CPU seconds that two parts of a session's round take, as JSON: for ``bench.rounds``, which runs it in each checkout.
 
 *Payoff* is what ``auto`` does for a session among 64: choosing K, and learning from the verdict. *Mapping* is of the
-four messages of a round, from nouns to protobuf and back, as all three processes do it together.
+four messages of a round, from dataclasses to protobuf and back, as all three processes do it together.
 """
 
 from __future__ import annotations
@@ -68,8 +68,9 @@ def payoff_seconds() -> float:
     """With steps whose rows are cheap, as a GPU's are, so that every round asks."""
     curve = module("rounds", "cost").CostCurve([(1, 0.02), (512, 0.03)])
     cohorts = module("rounds", "cohorts").Cohorts(draft_deadline_s=0.1, curve=curve)
+    begin_round = getattr(cohorts, "begin_round", None) or cohorts.begin  # its name in released checkouts
     for name in NAMES:
-        cohorts.begin(name, 0.0, None, alone=False)
+        begin_round(name, 0.0, None, alone=False)
     cohorts.draft_s.add(0.002)
     one_round = _controller_round(cohorts) if hasattr(cohorts, "costs") else _payoff_round(cohorts)
     luck = iter(random.Random(1).choices(range(5), k=SESSIONS * ROUNDS))  # noqa: S311  # which drafts are accepted
@@ -84,12 +85,13 @@ def payoff_seconds() -> float:
 
 def mapping_seconds() -> float:
     """Of a round with four drafts, of which two are accepted."""
-    nouns, wire = module("nouns", "messages"), module("nouns", "wire", before="runtime")
-    fence, timing = nouns.Fence("s" * 34, "i" * 32, 1, 2, 300, bytes(8)), nouns.Timing(1, 2, 3)
-    proposal = nouns.Proposal((5, 6, 7, 8), "ngram", "copies")
-    verdict = nouns.Verdict((5, 6, 9), tuple(map(nouns.TokenSource, (1, 1, 2))), 4, 2, "a b c")
-    question, drafts = nouns.DraftTask(fence, (1, 2, 3), 297, 4), nouns.DraftResult(fence, proposal, timing)
-    task, result = nouns.VerifyTask(fence, proposal), nouns.VerifyResult(fence, verdict, timing)
+    package = "types" if (Path(paceline.__file__).parent / "types").exists() else "nouns"
+    messages, wire = module(package, "messages"), module(package, "wire", before="runtime")
+    fence, timing = messages.Fence("s" * 34, "i" * 32, 1, 2, 300, bytes(8)), messages.Timing(1, 2, 3)
+    proposal = messages.Proposal((5, 6, 7, 8), "ngram", "copies")
+    verdict = messages.Verdict((5, 6, 9), tuple(map(messages.TokenSource, (1, 1, 2))), 4, 2, "a b c")
+    question, drafts = messages.DraftTask(fence, (1, 2, 3), 297, 4), messages.DraftResult(fence, proposal, timing)
+    task, result = messages.VerifyTask(fence, proposal), messages.VerifyResult(fence, verdict, timing)
     began = time.process_time()
     for _ in range(SESSIONS * ROUNDS):
         wire.from_draft_task(wire.to_draft_task(question))

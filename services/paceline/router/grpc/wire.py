@@ -1,4 +1,4 @@
-"""The public messages ↔ the nouns of ``types.requests``. Raises InvalidRequest naming the field."""
+"""Converts between the public protobuf messages and ``types.requests``. Raises InvalidRequest naming the field."""
 
 from __future__ import annotations
 
