@@ -28,7 +28,7 @@ async def test_a_router_tells_what_is_used_and_why_not_all(tmp_path: Path) -> No
         async def told() -> bool:
             nonlocal line
             line = format_cache_tiers(parse_cache_tiers((await http.get(STATUS_PATH)).json()) or ())
-            return "127.0.0.1:1: " in line and "discovery in progress" not in line
+            return "127.0.0.1:1 unavailable: " in line and "discovery in progress" not in line
 
         await until(told, "the verifier to tell", lambda: line)
     assert line.startswith(f"cache: memory, folder {tmp_path / 'kept'}; redis 127.0.0.1:1 unavailable: ")

@@ -95,7 +95,7 @@ async def test_a_target_keeps_what_it_serves(tmp_path: Path) -> None:
     finally:
         told = await asyncio.to_thread(ended_by, child, signal.SIGTERM)
     cache = TargetCache.open(folder / "000000")
-    assert f"captured 3 sessions of {cache.lengths.sum()} tokens; gave up 0" in told
+    assert f"captured 3 sessions ({cache.lengths.sum()} tokens); dropped 0" in told
     prompts = [tuple(text.encode()) for text in texts]
     wanted = {prompt + tuple(each.token_ids[:-1]) for prompt, each in zip(prompts, served, strict=True)}
     assert {tuple(each.input_ids.tolist()) for each in cache} == wanted

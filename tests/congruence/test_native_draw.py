@@ -74,7 +74,7 @@ def test_cut_tokens_are_the_samplers(
 def test_shaped_rows_are_drawn_so_too(draw: NativeDraw) -> None:
     logits = logits_of(draw, 3000, 2.0, seed=6)
     params = SamplingParams(temperature=0.8, top_p=0.9, repetition_penalty=1.3)
-    shaping = LogitsProcessor(params, (1, 2, 3, 5, 700, 2999), prompt_len=3, vocab_size=3000, ends=())
+    shaping = LogitsProcessor(params, (1, 2, 3, 5, 700, 2999), prompt_len=3, vocab_size=3000, stop_token_ids=())
     rows = [Row(replace(params, seed=i), i, shaping=shaping.row() if i % 2 else None) for i in range(ROWS)]
     drawn: list[Tensor] = []
 

@@ -32,11 +32,11 @@ def test_generated_pages_are_fresh(capsys: pytest.CaptureFixture[str]) -> None:
     assert generated.main(["--check"]) == 0, capsys.readouterr().out
 
 
-def test_an_old_page_is_told_of_and_written_anew(tmp_path: Path) -> None:
+def test_a_stale_page_is_reported_and_rewritten(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
-    assert generated._old(page, "new", write=False)
-    assert generated._old(page, "new", write=True)
-    assert not generated._old(page, "new", write=False)
+    assert generated._is_stale(page, "new", write=False)
+    assert generated._is_stale(page, "new", write=True)
+    assert not generated._is_stale(page, "new", write=False)
 
 
 def test_every_setting_is_in_the_reference() -> None:

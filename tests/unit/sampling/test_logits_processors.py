@@ -162,7 +162,7 @@ def test_processed_rows_are_batch_invariant(dtype: torch.dtype, cuts: dict[str, 
     described = []
     for i in range(12):
         params = SamplingParams(seed=i, repetition_penalty=1.4, frequency_penalty=0.3, **cuts)  # type: ignore[arg-type]
-        shaping = LogitsProcessor(params, range(i, 2000 + i), prompt_len=1000, vocab_size=wide, ends=())
+        shaping = LogitsProcessor(params, range(i, 2000 + i), prompt_len=1000, vocab_size=wide, stop_token_ids=())
         described.append(Row(params, i, 0, shaping.row(range(40 * i)) if i % 3 else None))
     together = sample(logits, described).tolist()
     assert together == [int(sample(logits[i : i + 1], [row])[0]) for i, row in enumerate(described)]

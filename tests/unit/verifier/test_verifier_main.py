@@ -67,7 +67,8 @@ def test_help_lists_the_fields(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["--help"])
     shown = capsys.readouterr().out
-    assert "step_tokens  Tokens of one step at most; longer prompts are prefilled in chunks. [256]" in shown
+    assert "step_tokens  Token budget of one step" in shown
+    assert "Longer prompts are prefilled in chunks. [256]" in shown
     assert "engine.model  A Hugging Face id" in shown
 
 
