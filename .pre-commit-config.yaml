@@ -26,13 +26,13 @@ repos:
         types: [python]
       - id: pages
         name: generated pages
-        entry: .venv/bin/python -m documentation.generated --check
+        entry: .venv/bin/python -m tools.docs.generated --check
         language: system
         pass_filenames: false
         files: ^(docs/|bench/results/|services/paceline/config/)
       - id: protos
         name: protos
-        entry: bash -c '(cd proto && ../.venv/bin/buf lint) && .venv/bin/python -m bench.stub_drift'
+        entry: bash -c '(cd proto && ../.venv/bin/buf lint) && .venv/bin/python -m tools.stub_drift'
         language: system
         pass_filenames: false
         files: ^(proto|services/paceline/v1)/

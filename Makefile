@@ -46,7 +46,7 @@ proto: install ## regenerate the protobuf stubs
 	  --grpc_python_out=services $(PROTOS)
 
 pages: install ## write the pages of docs that are made of code and reports
-	$(BIN)/python -m documentation.generated
+	$(BIN)/python -m tools.docs.generated
 
 docs: pages ## the documentation's site, into site/; fails over a broken link (in .venv-docs, made for it)
 	test -x .venv-docs/bin/python || $(PYTHON) -m venv .venv-docs
@@ -62,8 +62,8 @@ check: install ## lint, types, boundaries, wire, generated pages
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/82cfeeb.binpb
 	cd proto && ../$(BIN)/buf breaking --against ../$(RELEASES)/6cae906.binpb --config $(WIRE_ONLY)
 	$(BIN)/python -m tools.unasync_client --check
-	$(BIN)/python -m bench.stub_drift
-	$(BIN)/python -m documentation.generated --check
+	$(BIN)/python -m tools.stub_drift
+	$(BIN)/python -m tools.docs.generated --check
 
 page: ## types and format of the page's files (needs npx)
 	npx --yes --package typescript@7 tsc --project jsconfig.json
@@ -81,7 +81,7 @@ sim: install ## 2,000 simulated clusters, each with faults of its own
 
 lowest: ## do the unit tests pass with the oldest versions that pyproject.toml allows? (in .venv-lowest, made for it)
 	test -x .venv-lowest/bin/python || $(PYTHON) -m venv .venv-lowest
-	.venv-lowest/bin/python -m bench.floors > .venv-lowest/floors.txt
+	.venv-lowest/bin/python -m tools.lowest_versions > .venv-lowest/floors.txt
 	.venv-lowest/bin/python -m pip install --progress-bar off -q -c .venv-lowest/floors.txt -e '.[all,eval]' $(TESTERS)
 	.venv-lowest/bin/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model' tests/unit tests/sim tests/theorems
 	.venv-lowest/bin/python -m pytest tests/unit/router/test_ingress_host.py
@@ -96,10 +96,10 @@ e2e: install ## the tests that start real processes
 
 tools: .tools/helm .tools/fleet ## Helm, a Kubernetes control plane and docker-compose, into .tools (needs micromamba)
 
-fleet: install tools ## the chart against schemas (CRDS=FOLDER for custom ones), compose, three Ray nodes, bench.fleet
+fleet: install tools ## the chart against schemas (CRDS=FOLDER for custom ones), compose, three Ray nodes, bench fleet
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest --fleet $(addprefix --crds=,$(CRDS)) tests/deploy --ignore tests/deploy/test_kubernetes.py
-	$(BIN)/python -m bench.fleet --check --report
+	$(BIN)/python -m bench fleet --check --report
 
 kubernetes: install tools ## helm install and upgrade on a real control plane, in a network namespace of its own
 	unshare --map-root-user --net sh -c 'ip link set lo up && ip address add 10.88.0.1/24 dev lo \
@@ -107,73 +107,73 @@ kubernetes: install tools ## helm install and upgrade on a real control plane, i
 
 images: install ## lint the Dockerfile (needs npx), weigh what the images hold, and write their SBOMs into dist/
 	npx --yes dockerfile-utils@0.16.3 lint deploy/docker/Dockerfile
-	$(BIN)/python -m bench.images --report --sbom dist
+	$(BIN)/python -m tools.images --report --sbom dist
 
 traces: install .tools/jaeger ## a real trace in Phoenix (in .venv-phoenix, made for it) and in Jaeger; needs chromium
 	test -x .venv-phoenix/bin/python || $(PYTHON) -m venv .venv-phoenix
 	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1 opentelemetry-sdk==1.45.2  # it fails with a newer one
-	$(BIN)/python -m bench.traces --check --report --phoenix .venv-phoenix/bin/phoenix --jaeger .tools/jaeger/bin/jaeger-all-in-one
+	$(BIN)/python -m bench traces --check --report --phoenix .venv-phoenix/bin/phoenix --jaeger .tools/jaeger/bin/jaeger-all-in-one
 
 chaos: install ## does anybody lose an answer while parts of a cluster are killed? up to 15 minutes, into bench/results too
-	$(BIN)/python -m bench.chaos --check --report
+	$(BIN)/python -m bench chaos --check --report
 
 clients: install ## does the client people have work? (in .venv-clients, made for it; MODEL=fake: is quick, ONLY=name tries one)
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
-	.venv-clients/bin/python -m pip install --progress-bar off -q -r bench/clients/requirements.txt
-	$(BIN)/python -m bench.clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY))
+	.venv-clients/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements.txt
+	$(BIN)/python -m bench clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY))
 
 bench-pair: install ## measure the speedup of the 1.7B and 135M pair, into bench/results too
-	$(BIN)/python -m bench.pair --check --report
+	$(BIN)/python -m bench pair --check --report
 
 bench: install ## print every figure the README quotes, into bench/results too
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
 	$(BIN)/paceline models fetch demo
-	$(BIN)/python -m bench.pair --check --report
-	$(BIN)/python -m bench.engine --check --report
-	$(BIN)/python -m bench.sampler --check --report
-	$(BIN)/python -m bench.quantised --check --report
-	$(BIN)/python -m bench.distribution --check --report
-	$(BIN)/python -m bench.exact --check --report
-	$(BIN)/python -m bench.quick --check --report
-	$(BIN)/python -m bench.speedup --check --report
-	$(BIN)/python -m bench.continuation --check --report
-	$(BIN)/python -m bench.from_nothing --check --report
-	$(BIN)/python -m bench.peers --check --report
-	$(BIN)/python -m bench.deterministic --check --report
-	$(BIN)/python -m bench.portable --check --report
-	$(BIN)/python -m bench.memory --check --report
-	$(BIN)/python -m bench.training --check --report
-	$(BIN)/python -m bench.start --check --report
-	$(BIN)/python -m bench.hostile --check --report
-	$(BIN)/python -m bench.fairness --check --report
-	$(BIN)/python -m bench.pressure --check --report
-	$(BIN)/python -m bench.metrics --check --report
-	$(BIN)/python -m bench.cache_trace --check --report $(if $(TRACE),--trace $(TRACE))
-	$(BIN)/python -m bench.segments --check --report
-	$(BIN)/python -m bench.cache --check --report
-	$(BIN)/python -m bench.cache_faults --check --report
-	$(BIN)/python -m bench.simulator --check --report
-	$(BIN)/python -m bench.autoscale --check --report $(if $(REQUESTS),--trace $(REQUESTS))
-	$(BIN)/python -m bench.autoscale_fleet --check --report
-	$(BIN)/python -m bench.audit --check --report
-	$(BIN)/python -m bench.drift --check --report
+	$(BIN)/python -m bench pair --check --report
+	$(BIN)/python -m bench engine --check --report
+	$(BIN)/python -m bench sampler --check --report
+	$(BIN)/python -m bench quantised --check --report
+	$(BIN)/python -m bench distribution --check --report
+	$(BIN)/python -m bench exact --check --report
+	$(BIN)/python -m bench quick --check --report
+	$(BIN)/python -m bench speedup --check --report
+	$(BIN)/python -m bench continuation --check --report
+	$(BIN)/python -m bench from_nothing --check --report
+	$(BIN)/python -m bench peers --check --report
+	$(BIN)/python -m bench deterministic --check --report
+	$(BIN)/python -m bench portable --check --report
+	$(BIN)/python -m bench memory --check --report
+	$(BIN)/python -m bench training --check --report
+	$(BIN)/python -m bench start --check --report
+	$(BIN)/python -m bench hostile --check --report
+	$(BIN)/python -m bench fairness --check --report
+	$(BIN)/python -m bench pressure --check --report
+	$(BIN)/python -m bench metrics --check --report
+	$(BIN)/python -m bench cache_trace --check --report $(if $(TRACE),--trace $(TRACE))
+	$(BIN)/python -m bench segments --check --report
+	$(BIN)/python -m bench cache --check --report
+	$(BIN)/python -m bench cache_faults --check --report
+	$(BIN)/python -m bench simulator --check --report
+	$(BIN)/python -m bench autoscale --check --report $(if $(REQUESTS),--trace $(REQUESTS))
+	$(BIN)/python -m bench autoscale_fleet --check --report
+	$(BIN)/python -m bench audit --check --report
+	$(BIN)/python -m bench drift --check --report
 
 wheel: install ## a wheel for this kind of machine into dist/, with the kernels compiled
 	$(BIN)/python -m hatchling build -t wheel
 
 wheel-test: install ## does a wheel's kernels load where there is no compiler? into bench/results too
 	$(BIN)/paceline models fetch demo
-	$(BIN)/python -m bench.wheel --check --report
+	$(BIN)/python -m bench wheel --check --report
 
 arm: install ## do the kernels' Arm variants compute the same bits, emulated? into bench/results too
-	$(BIN)/python -m bench.arm --check --report
+	$(BIN)/python -m bench arm --check --report
 
 interchange: install ## does vLLM's speculators compute what we compute? (in .venv-speculators, made for it)
 	test -x .venv-speculators/bin/python || $(PYTHON) -m venv .venv-speculators
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])' \
 	  > "$$(.venv-speculators/bin/python -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])')/beside.pth"
 	.venv-speculators/bin/python -m pip install --progress-bar off -q --no-deps $(SPECULATORS)
-	PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench.interchange --check
+	PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench interchange --check
 
 clean: ## remove the virtual environments, wheels and caches
 	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

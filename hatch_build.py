@@ -21,8 +21,8 @@ from typing import Any
 from hatchling.builders.config import BuilderConfig
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-VARIANTS = "services/paceline/engine/cpu/variants.py"
-CARRIED = "paceline/engine/cpu/kernels/built"  # where a wheel has them
+VARIANTS = "services/paceline/engine/backends/cpu/variants.py"
+CARRIED = "paceline/engine/backends/cpu/kernels/built"  # where a wheel has them
 _LIMIT_S = 600.0  # of one run of the compiler
 
 # What a wheel may ask of the machines its tag names (PEP 600; pypa/auditwheel's policies): the latest symbols of the C

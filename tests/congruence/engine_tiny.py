@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from paceline.engine.cpu.native import SWITCH, Kernels, Without, find
+from paceline.engine.backends.cpu.native import SWITCH, Kernels, Without, find
 from paceline.engine.interface import Slice, StepPlan
-from paceline.engine.projection import Projector
+from paceline.engine.layers.projection import Projector
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
 from paceline.types.params import SamplingParams
 

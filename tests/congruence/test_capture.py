@@ -18,8 +18,8 @@ from paceline.datasets import TargetCache
 from paceline.datasets.journal import journals
 from paceline.datasets.journal import load as load_journal
 from paceline.datasets.verify import verify
-from paceline.engine.files.models import fetch
-from paceline.engine.loading import load_model
+from paceline.engine.loader.loading import load_model
+from paceline.engine.loader.models import fetch
 from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.training.capture.__main__ import main

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.files.tokenizer import tokenizer_files
+from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest, Unsupported
 from transformers import PreTrainedTokenizerFast

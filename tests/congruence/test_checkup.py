@@ -6,10 +6,10 @@ import json
 
 import pytest
 import torch
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.limits import PeakRates
 from paceline.engine.checkup import DEMO, ROWS, measured
-from paceline.engine.cpu import native
-from paceline.engine.cpu.limits import PeakRates
-from paceline.engine.files import models
+from paceline.engine.loader import models
 
 from tests.congruence.engine_tiny import kernels_of
 from tests.waiting import until_blocking

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 from paceline.engine.interface import KvRequest
-from paceline.engine.kv.blocks import Blocks
-from paceline.engine.kv.sizes import PAGE
-from paceline.engine.projection import Projector
+from paceline.engine.kv_cache.blocks import Blocks
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.layers.projection import Projector
 from paceline.engine.torch_engine import TorchEngine
 
 from tests.congruence.engine_tiny import configs, piece, plan, tiny_engine, tokens_of

@@ -11,8 +11,8 @@ import torch
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.interface import Hidden, KvRequest, Slice, StepPlan, WantedStates
-from paceline.engine.kv.sizes import PAGE
-from paceline.engine.projection import Projector
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.layers.projection import Projector
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest, Unsupported
 from torch import Tensor

@@ -14,11 +14,11 @@ import torch
 import transformers
 from huggingface_hub import split_torch_state_dict_into_shards
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.files import model_files, models
-from paceline.engine.files.convert import main
-from paceline.engine.files.gguf import read_gguf
-from paceline.engine.files.gguf_settings import ends_of
-from paceline.engine.loading import EngineSpec, load_engine, load_model
+from paceline.engine.loader import model_files, models
+from paceline.engine.loader.convert import main
+from paceline.engine.loader.gguf import read_gguf
+from paceline.engine.loader.gguf_settings import ends_of
+from paceline.engine.loader.loading import EngineSpec, load_engine, load_model
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import COMMON, VOCAB, configs, tiny_model, tokens_of

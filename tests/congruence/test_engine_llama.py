@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from paceline.engine import attention
-from paceline.engine.files import llama
-from paceline.engine.loading import load_model
-from paceline.engine.probe import ShapeProbe
+from paceline.engine.layers import attention
+from paceline.engine.loader.loading import load_model
+from paceline.engine.loader.probe import ShapeProbe
+from paceline.engine.models import llama
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
 from paceline.types.errors import InvalidRequest
 

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from paceline.engine.cpu import native
-from paceline.engine.cpu.fused import FusedLayer, FusedStack
-from paceline.engine.cpu.native import Kernels
-from paceline.engine.linear import NativeLinear, TiledLinear
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.fused import FusedLayer, FusedStack
+from paceline.engine.backends.cpu.native import Kernels
+from paceline.engine.layers.linear import NativeLinear, TiledLinear
 from paceline.types.errors import InvalidRequest, Unsupported
 from torch import Tensor
 from torch.nn import functional

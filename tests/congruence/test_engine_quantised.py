@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 from paceline.config.common import EngineConfig
-from paceline.engine.cpu import native
-from paceline.engine.cpu.fused import FusedStack
-from paceline.engine.cpu.native import Kernels
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.fused import FusedStack
+from paceline.engine.backends.cpu.native import Kernels
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.files.quantised import quantise
-from paceline.engine.linear import NativeLinear
+from paceline.engine.layers.linear import NativeLinear
+from paceline.engine.layers.quantisation import quantise
 from paceline.engine.torch_engine import TorchEngine
 from paceline_client import Speculation
 from torch import Tensor

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from paceline.engine.cpu import native
+from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.files import models, reference
+from paceline.engine.loader import models, reference
 from paceline.engine.torch_engine import TorchEngine, TorchOptions
 from paceline.types.errors import InvalidRequest
 from safetensors.torch import load_file, save_file
@@ -79,7 +79,7 @@ def test_logits_that_are_kept_spare_the_import(tmp_path: Path, monkeypatch: pyte
         (tmp_path / name).write_bytes(content)
     reference.kept(tmp_path, dtype=torch.bfloat16, layers=1)
     code = (
-        "import sys\nfrom paceline.engine.loading import EngineSpec, load_engine\n"
+        "import sys\nfrom paceline.engine.loader.loading import EngineSpec, load_engine\n"
         "engine = load_engine(EngineSpec(sys.argv[1] + '@layers=1', kv_tokens=64)).engine\n"
         "print([name for name in sys.modules if name in ('transformers.modeling_utils', 'torch._dynamo')])\n"
         f"assert engine.info.vocab_size == {VOCAB}\n"

@@ -8,7 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant
 from paceline.engine.interface import KvRequest, Slice
-from paceline.engine.kv.sizes import PAGE
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.torch_engine import TorchEngine
 
 from tests.congruence.engine_tiny import configs, piece, plan, tiny_engine, tokens_of

@@ -9,12 +9,12 @@ import math
 
 import pytest
 import torch
-from paceline.engine.cpu import native
-from paceline.engine.cpu.draw import NativeDraw
-from paceline.engine.cpu.native import Kernels
-from paceline.engine.cpu.variants import PORTABLE
-from paceline.engine.files.quantised import quantise, round_rows
-from paceline.engine.linear import NativeLinear
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.draw import NativeDraw
+from paceline.engine.backends.cpu.native import Kernels
+from paceline.engine.backends.cpu.variants import PORTABLE
+from paceline.engine.layers.linear import NativeLinear
+from paceline.engine.layers.quantisation import quantise, round_rows
 from paceline.engine.numerics import numerics_class
 from paceline.sampling.sampler import Row
 from paceline.types.errors import Unsupported

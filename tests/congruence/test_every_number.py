@@ -13,8 +13,8 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.engine.cpu import native
-from paceline.engine.cpu.draw import NativeDraw
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.draw import NativeDraw
 from paceline.sampling.batch_sampler import draw
 from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.sampler import Row, probabilities, processed_logits, sample

@@ -16,8 +16,8 @@ from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
-from paceline.engine.files.tokenizer import TOKENIZER
 from paceline.engine.grammar import GrammarLimits, Grammars, grammars_of
+from paceline.engine.loader.tokenizer import TOKENIZER
 from paceline.sampling.sampler import Row, sample
 from paceline.types.messages import (
     Fence,

@@ -7,9 +7,9 @@ import random
 import re
 
 import pytest
-from paceline.engine.files.models import resolve
-from paceline.engine.files.tokenizer import tokenizer_files
 from paceline.engine.grammar import Grammars, grammars_of
+from paceline.engine.loader.models import resolve
+from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.types.params import Grammar, GrammarKind
 

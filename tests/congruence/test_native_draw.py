@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from paceline.engine.cpu import native
-from paceline.engine.cpu.draw import NativeDraw
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.draw import NativeDraw
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import Row, sample
 from paceline.types.params import SamplingParams

@@ -4,8 +4,8 @@ import time
 
 import pytest
 import torch
-from paceline.engine.cpu import native
-from paceline.engine.linear import NativeLinear
+from paceline.engine.backends.cpu import native
+from paceline.engine.layers.linear import NativeLinear
 
 
 @pytest.fixture(params=[1, 2, 3])

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.engine.files.tokenizer import tokenizer_files
+from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
 from paceline.types.requests import Toolbox, ToolCall, ToolCalls, ToolResult

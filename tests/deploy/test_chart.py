@@ -25,11 +25,11 @@ from paceline.registry import rollout
 from paceline.runtime.command import service_parser
 from paceline.telemetry.metrics import METRICS
 
-from documentation import chart
-from documentation.generated import SERVICES
 from tests.deploy import helm
 from tests.deploy.helm import CHART, Object, Refusal, containers, named, objects_of, pod_specs, rendered, values_of
 from tests.unit.documentation.test_documentation import understood
+from tools.docs import chart
+from tools.docs.generated import SERVICES
 
 KUBERNETES = ("1.35", "1.36", "1.37")
 CUSTOM = ("cert-manager.io", "gateway.networking.k8s.io", "keda.sh", "monitoring.coreos.com", "ray.io", "inference.")

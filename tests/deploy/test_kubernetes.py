@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from paceline_client import AsyncClient
 
-from bench.chaos.riders import End, Rider, over_sdk
+from tests.acceptance.chaos.riders import End, Rider, over_sdk
 from tests.deploy import helm
 from tests.deploy.control_plane import NETWORK, Kubelet, control_plane
 from tests.deploy.helm import CHART, Object

@@ -14,9 +14,9 @@ from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient
 
-from bench.cache_faults.faults import FAULTS, Victim
-from bench.cache_faults.ordeal import ordeal, questions, streams_of
-from bench.chaos.riders import End
+from tests.acceptance.cache_faults.faults import FAULTS, Victim
+from tests.acceptance.cache_faults.ordeal import ordeal, questions, streams_of
+from tests.acceptance.chaos.riders import End
 from tests.e2e.hosting import PATIENT, on_failure, tails
 from tests.redis_servers import program
 from tests.waiting import PATIENCE_S, bounded, until

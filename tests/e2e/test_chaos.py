@@ -14,8 +14,8 @@ from collections.abc import Callable
 import pytest
 from paceline_client import Speculation
 
-from bench.chaos.faults import busiest, replica, signal_all
-from bench.chaos.riders import End, riders
+from tests.acceptance.chaos.faults import busiest, replica, signal_all
+from tests.acceptance.chaos.riders import End, riders
 from tests.e2e.answers import drafted_by, options_of
 from tests.e2e.hosting import Hosted, on_failure
 from tests.waiting import bounded

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from bench.hostile.canaries import canaries
-from bench.hostile.fleet import Standing, facts_of, fleet_of
-from bench.hostile.requests import request
-from bench.hostile.sending import Came, Sender, distinct_faults
+from tests.acceptance.hostile.canaries import canaries
+from tests.acceptance.hostile.fleet import Standing, facts_of, fleet_of
+from tests.acceptance.hostile.requests import request
+from tests.acceptance.hostile.sending import Came, Sender, distinct_faults
 from tests.e2e.hosting import Hosted
 
 pytestmark = [pytest.mark.e2e, pytest.mark.model]

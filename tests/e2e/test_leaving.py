@@ -16,7 +16,7 @@ import pytest
 from paceline.local.cluster import ClusterSpec, ProcessInfo
 from paceline_client import AsyncClient, Speculation
 
-from bench.chaos.riders import End, riders
+from tests.acceptance.chaos.riders import End, riders
 from tests.e2e.answers import PROMPT, SAMPLINGS, drafted_by, options_of
 from tests.e2e.conftest import FAKE
 from tests.e2e.hosting import ENDLESS, KILLABLE, PATIENT, Hosted, hosting, on_failure

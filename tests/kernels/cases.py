@@ -7,8 +7,8 @@ import random
 from dataclasses import dataclass
 
 import torch
-from paceline.engine.cpu.attention import layer_arguments
-from paceline.engine.cpu.native import (
+from paceline.engine.backends.cpu.attention import layer_arguments
+from paceline.engine.backends.cpu.native import (
     DecoderArguments,
     InjectedArguments,
     InputArguments,
@@ -16,9 +16,9 @@ from paceline.engine.cpu.native import (
     LinearArguments,
     StepArguments,
 )
-from paceline.engine.cpu.packing import pack
-from paceline.engine.files.quantised import quantise
-from paceline.engine.kv.store import LayerShape
+from paceline.engine.backends.cpu.packing import pack
+from paceline.engine.kv_cache.store import LayerShape
+from paceline.engine.layers.quantisation import quantise
 from torch import Tensor
 
 from tests.kernels.calls import Case, Place

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.engine.cpu import native
-from paceline.engine.cpu.variants import PORTABLE, SOURCES, VARIANTS, Variant
-from paceline.engine.files import models
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.variants import PORTABLE, SOURCES, VARIANTS, Variant
+from paceline.engine.loader import models
 from paceline.types.errors import Unavailable
 
 RECORDED = Path(__file__).with_name("recorded.bin")

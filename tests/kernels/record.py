@@ -10,8 +10,8 @@ from __future__ import annotations
 import ctypes
 import sys
 
-from paceline.engine.cpu import native
-from paceline.engine.cpu.variants import Variant
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.variants import Variant
 
 from tests.kernels.calls import Case, file_of
 from tests.kernels.cases import all_cases

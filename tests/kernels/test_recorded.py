@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
-from paceline.engine.cpu.variants import NUMERICS_REVISIONS, PORTABLE, SOURCES, Variant
+from paceline.engine.backends.cpu.variants import NUMERICS_REVISIONS, PORTABLE, SOURCES, Variant
 from paceline.types.errors import Unavailable
 
 from tests.kernels import driving

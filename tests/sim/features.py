@@ -10,7 +10,7 @@ import torch
 from paceline.drafters.interface import DraftRequest, DraftSession, Features
 from paceline.engine.fake.engine import FakeEngine
 from paceline.engine.fake.features import HIDDEN_SIZE
-from paceline.engine.projection import Projector
+from paceline.engine.layers.projection import Projector
 from paceline.types.features import FeatureChunk
 from paceline.types.messages import Proposal, SparseDistribution
 from paceline.types.wire import from_chunk, from_want, to_chunk, to_want

@@ -16,7 +16,7 @@ from paceline.drafters.ngram import NgramDrafter
 from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
-from paceline.engine.projection import Projector
+from paceline.engine.layers.projection import Projector
 from paceline.sampling.sampler import Row, sample
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume

@@ -6,12 +6,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.config.draft import DraftConfig
 from paceline.config.loading import load
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
 from paceline.local.spec import ClusterSpec, Configurations
+from paceline.scaling.autoscaler.settings import AutoscalerConfig
 
 _SERVICES: dict[str, Any] = {
     "target": VerifierConfig,

@@ -1,1 +1,1 @@
-"""The service that scales both pools: it looks, has ``scaling`` decide, and applies it."""
+"""Entry point of the autoscaler, which lives in ``paceline.scaling.autoscaler``."""

@@ -35,7 +35,7 @@ from paceline.cli.status import (
 from paceline.cli.terminal.progress import Step, count_progress, percent_progress
 from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.datasets.layout import MANIFEST_FILE
-from paceline.engine.kv.sizes import PAGE, block_pages
+from paceline.engine.kv_cache.sizes import PAGE, block_pages
 from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import usage
 from paceline.runtime.trust import Trust

@@ -23,7 +23,7 @@ import grpc
 
 from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.streaming import stdout_uses_color
-from paceline.engine.files import models
+from paceline.engine.loader import models
 from paceline.local.cache import CacheSection, budget_of
 from paceline.redis_client.local_server import find_program
 from paceline.runtime.ports import require_free

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from paceline.cli.errors import handle_cli_errors
-from paceline.engine.files import models
+from paceline.engine.loader import models
 
 
 @click.group("models")

@@ -159,7 +159,7 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     # Importing torch takes seconds, and lookup-only workers do not need it.
     from paceline.drafters.model import ModelDrafter  # noqa: PLC0415
     from paceline.engine.grammar import grammars_of  # noqa: PLC0415
-    from paceline.engine.loading import EngineSpec, load_engine  # noqa: PLC0415
+    from paceline.engine.loader.loading import EngineSpec, load_engine  # noqa: PLC0415
 
     spec = EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes)
     loaded = load_engine(replace(spec, preferred_weights=draft_weights(config)), progress)
@@ -188,8 +188,8 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
 
     from paceline.drafters.hidden.checkpoint import WEIGHTS, read_config  # noqa: PLC0415
     from paceline.drafters.hidden.loading import load_drafter  # noqa: PLC0415
-    from paceline.engine.cpu import native  # noqa: PLC0415
-    from paceline.engine.files import models  # noqa: PLC0415
+    from paceline.engine.backends.cpu import native  # noqa: PLC0415
+    from paceline.engine.loader import models  # noqa: PLC0415
 
     folder = Path(os.path.expanduser(settings.checkpoint))
     checkpoint = read_config(folder)

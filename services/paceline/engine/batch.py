@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from paceline.engine.interface import StepPlan
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.kv.sizes import PAGE
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.sizes import PAGE
 
 KV_BLOCK = 128  # KV positions per product: the reduction over V runs block by block
 PAGES_PER_BLOCK = KV_BLOCK // PAGE

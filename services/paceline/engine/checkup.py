@@ -15,11 +15,11 @@ from dataclasses import asdict, dataclass
 import torch
 from torch import Tensor
 
-from paceline.engine.cpu import native
-from paceline.engine.cpu.limits import PeakRates
-from paceline.engine.cpu.machine import processor
-from paceline.engine.cpu.native import Kernels
-from paceline.engine.cpu.packing import Packed
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.limits import PeakRates
+from paceline.engine.backends.cpu.machine import processor
+from paceline.engine.backends.cpu.native import Kernels
+from paceline.engine.backends.cpu.packing import Packed
 
 DTYPE = torch.bfloat16  # as models run unless told otherwise
 ROWS = (1, 64)

@@ -22,7 +22,7 @@ import torch
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 from torch import Tensor
 
-from paceline.engine.files.tokenizer import TOKENIZER
+from paceline.engine.loader.tokenizer import TOKENIZER
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import Grammar, GrammarKind

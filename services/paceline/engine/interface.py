@@ -20,7 +20,7 @@ from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
 
 if TYPE_CHECKING:  # which is made of what is here
-    from paceline.engine.kv.blocks import Blocks
+    from paceline.engine.kv_cache.blocks import Blocks
 
 
 @dataclass(frozen=True, slots=True)

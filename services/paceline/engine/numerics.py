@@ -10,11 +10,11 @@ from pathlib import Path
 
 import torch
 
-from paceline.engine.cpu.machine import processor
-from paceline.engine.files import models
-from paceline.engine.files.model_files import CONFIG, read_json, weight_files
-from paceline.engine.files.quantised import Scheme
+from paceline.engine.backends.cpu.machine import processor
 from paceline.engine.grammar import VERSION as GRAMMAR_VERSION
+from paceline.engine.layers.quantisation import Scheme
+from paceline.engine.loader import models
+from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
 from paceline.sampling.sampler import SAMPLER_VERSION
 
 _NOT_NUMERIC = {"transformers_version", "_name_or_path", "_model_name_or_path", "_commit_hash"}

@@ -18,24 +18,26 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.engine import attention, numerics, probe, timing
+from paceline.engine import numerics, timing
+from paceline.engine.backends.cpu.attention import NativeAttention
+from paceline.engine.backends.cpu.draft_step import NativeDraftStepper
+from paceline.engine.backends.cpu.draw import NativeDraw
 from paceline.engine.batch import KV_BLOCK, Batch, Layout
-from paceline.engine.cpu.attention import NativeAttention
-from paceline.engine.cpu.draft_step import NativeDraftStepper
-from paceline.engine.cpu.draw import NativeDraw
-from paceline.engine.files.quantised import scheme_of
 from paceline.engine.interface import EngineInfo, FeatureRows, Hidden, KvRequest, StepPlan, StepResult
-from paceline.engine.kv.blocks import Blocks
-from paceline.engine.kv.capacity import KvBudget
-from paceline.engine.kv.host_memory import available_bytes
-from paceline.engine.kv.pages import BlockTable, context_exceeded
-from paceline.engine.kv.prefix import salt_of
-from paceline.engine.kv.sizes import PAGE
-from paceline.engine.kv.store import KVStore
+from paceline.engine.kv_cache.blocks import Blocks
+from paceline.engine.kv_cache.capacity import KvBudget
+from paceline.engine.kv_cache.host_memory import available_bytes
+from paceline.engine.kv_cache.pages import BlockTable, context_exceeded
+from paceline.engine.kv_cache.prefix import salt_of
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.kv_cache.store import KVStore
+from paceline.engine.layers import attention
+from paceline.engine.layers.projection import Projection, Projector
+from paceline.engine.layers.quantisation import scheme_of
+from paceline.engine.loader import probe
+from paceline.engine.models.prepare import prepare
+from paceline.engine.models.taps import Tapped, Taps
 from paceline.engine.outcome import draw
-from paceline.engine.prepare import prepare
-from paceline.engine.projection import Projection, Projector
-from paceline.engine.taps import Tapped, Taps
 from paceline.sampling.sampler import Row, sample
 from paceline.types.errors import InvalidRequest
 

@@ -23,8 +23,8 @@ from typing import Any, Self
 import yaml
 
 from paceline.config.router import RouterConfig
-from paceline.engine.files.footprint import file_bytes
-from paceline.engine.kv.host_memory import available_bytes
+from paceline.engine.kv_cache.host_memory import available_bytes
+from paceline.engine.loader.footprint import file_bytes
 from paceline.local.cache import CacheSection, Keeping
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.memory import MemoryPlan, plan_memory

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import cast
 
 from paceline.config.common import EngineConfig
-from paceline.engine.files.footprint import footprint
-from paceline.engine.files.models import LocalModel
-from paceline.engine.kv.capacity import DEVICE_FRACTION, HOST_FRACTION, MIN_TOKENS, format_bytes
+from paceline.engine.kv_cache.capacity import DEVICE_FRACTION, HOST_FRACTION, MIN_TOKENS, format_bytes
+from paceline.engine.loader.footprint import footprint
+from paceline.engine.loader.models import LocalModel
 from paceline.local.cache import OWN, CacheSection
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.types.errors import InvalidRequest

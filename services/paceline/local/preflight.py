@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterable, Mapping
 
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.engine.files import models
-from paceline.engine.files.tokenizer import tokenizer_files
+from paceline.engine.loader import models
+from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import fingerprint, token_table
 from paceline.types.errors import InvalidRequest
 from paceline.types.vocabulary import VocabularyDigest

@@ -1,1 +1,1 @@
-"""How large the two pools should be, and when they are changed. Pure: time and what was seen are arguments."""
+"""Capacity planning, the autoscaler that applies it, and a cluster simulator."""

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 
-from paceline.engine.files import models
+from paceline.engine.loader import models
 from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE, Parser
 from paceline.runtime.process import handled_signals
 from paceline.training import setup

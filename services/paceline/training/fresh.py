@@ -19,7 +19,7 @@ from paceline.drafters.hidden.layers import DrafterRMSNorm
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.files.models import LocalModel
+from paceline.engine.loader.models import LocalModel
 from paceline.engine.numerics import fingerprint
 from paceline.types.errors import InvalidRequest, Unsupported
 

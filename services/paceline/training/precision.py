@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from paceline.engine.cpu.machine import processor
+from paceline.engine.backends.cpu.machine import processor
 
 _BFLOAT16_FLAGS = frozenset({"avx512_bf16", "amx_bf16", "bf16"})
 

@@ -14,8 +14,8 @@ from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.files import models
-from paceline.engine.files.quantised import scheme_of
+from paceline.engine.layers.quantisation import scheme_of
+from paceline.engine.loader import models
 from paceline.engine.numerics import fingerprint
 from paceline.training import fresh
 from paceline.training.precision import compute_dtype

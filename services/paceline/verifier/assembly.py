@@ -16,8 +16,8 @@ from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.drafters.hidden.loading import read_projector
 from paceline.engine.grammar import Grammars, grammars_of
 from paceline.engine.interface import EngineInfo
-from paceline.engine.loading import EngineSpec, LoadedEngine, load_engine
-from paceline.engine.projection import Projector
+from paceline.engine.layers.projection import Projector
+from paceline.engine.loader.loading import EngineSpec, LoadedEngine, load_engine
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.command import Progress
 from paceline.runtime.server import MAX_MESSAGE_BYTES

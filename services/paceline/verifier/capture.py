@@ -27,7 +27,7 @@ from paceline.engine.interface import (
     StepResult,
     WantedStates,
 )
-from paceline.engine.kv.blocks import Blocks
+from paceline.engine.kv_cache.blocks import Blocks
 
 ALL_TENANTS = "*"
 Bf16Array = NDArray[np.uint16]

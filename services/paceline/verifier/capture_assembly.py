@@ -9,7 +9,7 @@ from paceline.config.verifier import VerifierConfig
 from paceline.datasets import CacheSpec
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.interface import Engine
-from paceline.engine.taps import require_layers
+from paceline.engine.models.taps import require_layers
 from paceline.types.errors import InvalidRequest
 from paceline.verifier.capture import CapturePolicy, CapturingEngine
 from paceline.verifier.capture_store import CacheRotation, CaptureStore

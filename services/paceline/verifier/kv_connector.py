@@ -24,8 +24,8 @@ from functools import partial
 from paceline.cache.blocks import HEADER_BYTES, make_key, make_layout_digest, seal_in_place
 from paceline.cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache
 from paceline.engine.interface import StepPlan
-from paceline.engine.kv.blocks import KV, Block, Blocks, FullBlock
-from paceline.engine.kv.pages import Incoming
+from paceline.engine.kv_cache.blocks import KV, Block, Blocks, FullBlock
+from paceline.engine.kv_cache.pages import Incoming
 from paceline.runtime.compute import ComputeThread
 from paceline.types.messages import SessionOpen
 from paceline.verifier.verifier import Verifier

@@ -1,4 +1,4 @@
-"""The clients of ``bench.chaos`` notice what its bars are about."""
+"""The clients of ``bench chaos`` notice what its bars are about."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import httpx
 import pytest
 from paceline_client import UnavailableError
 
-from bench.chaos.riders import Answer, Ask, End, Rider, over_http
+from tests.acceptance.chaos.riders import Answer, Ask, End, Rider, over_http
 
 
 def event(**changes: Any) -> str:

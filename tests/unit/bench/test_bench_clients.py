@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.clients.__main__ import EXAMPLES, Tried, attempt, clients
+from tests.acceptance.clients.__main__ import EXAMPLES, Tried, attempt, clients
 
 REQUIREMENTS = EXAMPLES.with_name("requirements.txt")
 EXAMPLE = """

@@ -8,9 +8,9 @@ import pytest
 from paceline.v1 import common_pb2 as common
 from pydantic import BaseModel, ConfigDict, FiniteFloat
 
-from bench.hostile import bodies, messages, over_grpc
-from bench.hostile.requests import KINDS, request, valid
-from bench.hostile.sent import Calls, Facts, Maker, Octets
+from tests.acceptance.hostile import bodies, messages, over_grpc
+from tests.acceptance.hostile.requests import KINDS, request, valid
+from tests.acceptance.hostile.sent import Calls, Facts, Maker, Octets
 
 NOBODY = Facts()
 

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from bench import report
-from bench.arguments import prompts
-from bench.pair import workload
-from bench.pair.__main__ import main
-from bench.pair.ceiling import excuses, oracle_rate
-from bench.pair.client import Answer, decode_rate
-from bench.pair.pairs import alternating, identical
+from bench.lib import report
+from bench.lib.arguments import prompts
+from bench.speculation.pair import workload
+from bench.speculation.pair.__main__ import main
+from bench.speculation.pair.ceiling import excuses, oracle_rate
+from bench.speculation.pair.client import Answer, decode_rate
+from bench.speculation.pair.pairs import alternating, identical
 
 
 def test_decode_rate_leaves_out_the_whole_first_chunk() -> None:

@@ -8,9 +8,9 @@ from typing import Any, cast
 import pytest
 from paceline.runtime.compute import ComputeThread
 
-from bench.in_process import HuggingFace
-from bench.peers import OURS, Undisturbed, over_llama
-from bench.reference import Reference
+from bench.lib.in_process import HuggingFace
+from bench.lib.reference import Reference
+from bench.serving.peers import OURS, Undisturbed, over_llama
 
 
 class Scripted:

@@ -6,11 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.engine.cpu.machine import processor
+from paceline.engine.backends.cpu.machine import processor
 
-from bench import machine
-from bench.arguments import parser, plain_parser
-from bench.report import begun
+from bench.lib import machine
+from bench.lib.arguments import parser, plain_parser
+from bench.lib.report import begun
 
 
 def test_a_report_holds_what_was_printed_and_where(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,12 +6,12 @@ import math
 import shutil
 
 import pytest
-from paceline.engine.cpu import native
-from paceline.engine.cpu.variants import VARIANTS
+from paceline.engine.backends.cpu import native
+from paceline.engine.backends.cpu.variants import VARIANTS
 
-from bench.floor import Product
-from bench.roofline.probe import Probe, Stream
-from bench.roofline.products import PEAKS, Pass
+from bench.engine.floor import Product
+from bench.engine.roofline.probe import Probe, Stream
+from bench.engine.roofline.products import PEAKS, Pass
 
 WHOLE = Pass.of([Product(10, 4), Product(4, 10)], bytes_each=2)
 

@@ -6,8 +6,8 @@ import math
 
 import pytest
 
-from bench import stats
-from bench.stats import Interval
+from bench.lib import stats
+from bench.lib.stats import Interval
 
 
 @pytest.mark.parametrize(

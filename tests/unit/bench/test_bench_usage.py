@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from paceline.config.verifier import VerifierConfig
 
-from bench.replay import plans
-from bench.usage import Spent, Usage, usage
+from bench.lib.replay import plans
+from bench.lib.usage import Spent, Usage, usage
 
 STATUS = "Name:\tx\nvoluntary_ctxt_switches:\t{}\nnonvoluntary_ctxt_switches:\t{}\n"
 

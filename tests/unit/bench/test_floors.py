@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.floors import floors
+from tools.lowest_versions import floors
 
 ROOT = Path(__file__).parents[3]
 STUBS = ROOT / "services" / "paceline" / "v1"

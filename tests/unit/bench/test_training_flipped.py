@@ -10,7 +10,7 @@ from paceline.datasets import TargetCache
 from paceline.datasets.verify import verify
 from paceline.training import setup
 
-from bench.flipped import flip, goes_on
+from bench.speculation.flipped import flip, goes_on
 from tests.unit.training.training_kit import losses, recipe_for, surroundings, write_cache
 
 

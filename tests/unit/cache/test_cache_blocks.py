@@ -25,7 +25,7 @@ LAYOUT = make_layout_digest("bfloat16", (3, 64), 4)
 KEY = make_key(b"c" * 32, LAYOUT)
 KEY_OF_A_PROMPT = """
 from paceline.cache.blocks import make_key, make_layout_digest
-from paceline.engine.kv.prefix import keys, salt_of
+from paceline.engine.kv_cache.prefix import keys, salt_of
 
 *_, chain = keys(salt_of("class", "tenant", page=16), range(64), page=16)
 print(make_key(chain, make_layout_digest("bfloat16", None, ("kernels", (3, 64)), 4), "projector").hex())

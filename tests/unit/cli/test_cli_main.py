@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from paceline.cli import doctor
 from paceline.cli.doctor import Check, Severity
 from paceline.cli.main import COMMANDS, paceline
-from paceline.engine.files.models import demo_folder
+from paceline.engine.loader.models import demo_folder
 
 from tests.waiting import PATIENCE_S, bounded
 

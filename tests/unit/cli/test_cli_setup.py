@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 from paceline.cli.errors import Failure, handle_cli_errors, require
 from paceline.cli.main import paceline
-from paceline.engine.files.models import built
+from paceline.engine.loader.models import built
 from paceline.types.errors import Unavailable
 
 from tests.unit.cli.cli_scripted import Scripted

@@ -15,8 +15,8 @@ from paceline.drafters.hidden import __main__ as drafter_command
 from paceline.training import __main__ as train_command
 from paceline.training.capture import options as capture_command
 
-from documentation import generated
 from tests.unit.documentation.pages import PAGES, README, ROOT, blocks, rows
+from tools.docs import generated
 
 DOCS = ROOT / "docs"
 ELSEWHERE: dict[tuple[str, ...], ArgumentParser] = {  # commands that are processes of their own

@@ -13,7 +13,7 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine import numerics
-from paceline.engine.files import models
+from paceline.engine.loader import models
 
 from tests.unit.drafters import eagle_kit, hidden_kit
 

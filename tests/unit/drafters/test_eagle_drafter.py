@@ -18,7 +18,7 @@ from paceline.drafters.hidden.eagle.products import put_on_kernels
 from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.shaping import DraftShaping
-from paceline.engine.projection import Projection
+from paceline.engine.layers.projection import Projection
 from paceline.sampling.sampler import Row, sample
 from paceline.types.messages import SessionOpen
 from paceline.types.params import SamplingParams, VerificationMode

@@ -1,5 +1,5 @@
 """EAGLE-3 checkpoints of others become drafters of ours. That ``speculators`` computes the same is for
-``bench.interchange``."""
+``bench interchange``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from paceline.drafters.hidden.eagle.foreign import config_of
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import rotation
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.files.models import LocalModel
+from paceline.engine.loader.models import LocalModel
 from paceline.engine.numerics import fingerprint
 from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file

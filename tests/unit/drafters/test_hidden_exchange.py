@@ -1,4 +1,4 @@
-"""Drafters to and from others' folders. That ``speculators`` computes the same is for ``bench.interchange``."""
+"""Drafters to and from others' folders. That ``speculators`` computes the same is for ``bench interchange``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paceline.drafters.hidden.__main__ import main
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.files.models import LocalModel
+from paceline.engine.loader.models import LocalModel
 from paceline.engine.numerics import fingerprint
 from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from paceline.engine.interface import KvRequest, Slice, StepPlan
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.kv.sizes import PAGE
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.types.params import SamplingParams
 
 NAMES = tuple("abcde")

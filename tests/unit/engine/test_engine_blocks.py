@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import KvRequest, Slice, StepPlan
-from paceline.engine.kv.sizes import PAGE
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.types.params import SamplingParams
 
 TOKENS = tuple(range(97, 97 + 5 * PAGE + 3))

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from paceline.engine.batch import padded_blocks
 from paceline.engine.interface import KvRequest, Slice, StepPlan
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.kv.sizes import PAGE
-from paceline.engine.kv.store import KVStore, LayerShape
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.kv_cache.store import KVStore, LayerShape
 from paceline.types.params import SamplingParams
 
 SALT = b"salt"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from platform import machine
 
 import pytest
-from paceline.engine.cpu.machine import parse
+from paceline.engine.backends.cpu.machine import parse
 
 X86 = """processor\t: 0
 vendor_id\t: AuthenticAMD

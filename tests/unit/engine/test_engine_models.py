@@ -14,13 +14,13 @@ import pytest
 import torch
 import transformers
 from paceline.engine import numerics
-from paceline.engine.cpu import native
+from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.files import models
-from paceline.engine.files.model_files import end_tokens
-from paceline.engine.files.quantised import scheme_of
-from paceline.engine.files.tokenizer import tokenizer_files
-from paceline.engine.loading import EngineSpec, load_engine, load_model
+from paceline.engine.layers.quantisation import scheme_of
+from paceline.engine.loader import models
+from paceline.engine.loader.loading import EngineSpec, load_engine, load_model
+from paceline.engine.loader.model_files import end_tokens
+from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.runtime.process import WARNING
 from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
 from safetensors.torch import load_file, save_file
@@ -94,7 +94,7 @@ def test_a_folder_may_have_any_name(name: str, folder: Path, home: Path, monkeyp
 
 def test_the_hub_out_of_reach_says_so(tmp_path: Path) -> None:
     script = (
-        "from paceline.engine.files import models\nfrom paceline.types.errors import Unavailable\n"
+        "from paceline.engine.loader import models\nfrom paceline.types.errors import Unavailable\n"
         "try: models.fetch('nobody/no-such-model')\nexcept Unavailable as error: print(error)"
     )
     environment = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path), "PATH": ""}
@@ -103,7 +103,7 @@ def test_the_hub_out_of_reach_says_so(tmp_path: Path) -> None:
 
 
 def test_the_module_is_light() -> None:
-    script = "import sys, paceline.engine.files.models; assert not {'torch', 'transformers'} & set(sys.modules)"
+    script = "import sys, paceline.engine.loader.models; assert not {'torch', 'transformers'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)
 
 

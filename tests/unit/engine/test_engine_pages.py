@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from paceline.engine.interface import KvRequest, Slice, StepPlan
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.kv.prefix import keys, salt_of
-from paceline.engine.kv.sizes import PAGE
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.prefix import keys, salt_of
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.types.params import SamplingParams
 
 SALT = salt_of("class", "tenant", page=PAGE)

@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import KvRequest, Slice
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.kv.prefix import salt_of
-from paceline.engine.kv.sizes import PAGE
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.prefix import salt_of
+from paceline.engine.kv_cache.sizes import PAGE
 
 from tests.unit.engine.kv_machine import KvMachine, plan_of
 

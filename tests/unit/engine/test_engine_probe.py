@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 from paceline.engine.interface import StepPlan
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.kv.store import KVStore
-from paceline.engine.linear import TiledLinear, packing_works
-from paceline.engine.probe import Scratch, check_invariance
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.store import KVStore
+from paceline.engine.layers.linear import TiledLinear, packing_works
+from paceline.engine.loader.probe import Scratch, check_invariance
 from paceline.types.errors import Unsupported
 from torch import Tensor
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from paceline.engine.files.quantised import GROUP, quantise
+from paceline.engine.layers.quantisation import GROUP, quantise
 from torch import Tensor
 
 
@@ -48,7 +48,7 @@ def test_int4_errs_by_little_more_than_half_a_step(inputs: int) -> None:
 def test_searching_the_range_never_errs_more_than_the_range_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     weight = weights(64, 96) ** 3  # a few far from the others
     searched = (quantise(weight, 4).dequantised(torch.float32) - weight).square().view(64, 3, GROUP).sum(2)
-    monkeypatch.setattr("paceline.engine.files.quantised._SHRINKS", (1.0,))
+    monkeypatch.setattr("paceline.engine.layers.quantisation._SHRINKS", (1.0,))
     plain = (quantise(weight, 4).dequantised(torch.float32) - weight).square().view(64, 3, GROUP).sum(2)
     assert (searched <= plain * 1.0001).all()
     assert searched.sum() < 0.97 * plain.sum()
@@ -58,7 +58,7 @@ def test_searching_the_range_never_errs_more_than_the_range_itself(monkeypatch: 
 def test_an_output_does_not_mind_the_others(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     weight = weights(50, 96)
     whole = quantise(weight, bits)
-    monkeypatch.setattr("paceline.engine.files.quantised._BLOCK", 7 * 96)
+    monkeypatch.setattr("paceline.engine.layers.quantisation._BLOCK", 7 * 96)
     for begin, end in ((0, 50), (3, 11)):
         part = quantise(weight[begin:end], bits)
         assert torch.equal(part.integers, whole.integers[begin:end])

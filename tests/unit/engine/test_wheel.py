@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from paceline.engine.cpu import variants
+from paceline.engine.backends.cpu import variants
 
 import hatch_build
 from hatch_build import CannotBuild, KernelsHook, compiled, platform_tag

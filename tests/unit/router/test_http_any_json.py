@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from paceline.types.errors import InvalidRequest
 
-from bench.hostile.bodies import SOUND
+from tests.acceptance.hostile.bodies import SOUND
 from tests.unit.router.test_http_api_table import BOTH, ENDPOINTS, rows
 from tests.unit.router.test_http_around import client_of
 

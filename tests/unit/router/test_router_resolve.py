@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from paceline.config.router import RouterConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.engine.files.tokenizer import tokenizer_files
+from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.rounds.workers import Workers
 from paceline.router.resolve import resolve
 from paceline.text.codec import TextCodec

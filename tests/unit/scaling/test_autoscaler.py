@@ -13,17 +13,17 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from opentelemetry.trace import NoOpTracer
-from paceline.autoscaler.leader import DURATION_S, Candidate
-from paceline.autoscaler.scraping import Intervals, Pages, Scraper
-from paceline.autoscaler.service import OTHER_OWNER_S, Autoscaler
-from paceline.autoscaler.settings import AutoscalerConfig, ScaledPool
 from paceline.cli.main import paceline
 from paceline.registry.kube import Kube, KubeError, connected
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.application import Metrics
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
-from paceline.scaling.planner import Decision
+from paceline.scaling.autoscaler.leader import DURATION_S, Candidate
+from paceline.scaling.autoscaler.scraping import Intervals, Pages, Scraper
+from paceline.scaling.autoscaler.service import OTHER_OWNER_S, Autoscaler
+from paceline.scaling.autoscaler.settings import AutoscalerConfig, ScaledPool
+from paceline.scaling.planning.planner import Decision
 
 from tests.kube_api import KubeApi, kube_api
 from tests.pki import Authority

@@ -11,9 +11,9 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from paceline.cli.main import paceline
-from paceline.simulator.scenario import Scenario
-from paceline.simulator.simulation import Simulated, simulate
-from paceline.simulator.workload import Arrivals, read_trace
+from paceline.scaling.simulator.scenario import Scenario
+from paceline.scaling.simulator.simulation import Simulated, simulate
+from paceline.scaling.simulator.workload import Arrivals, read_trace
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import Side
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from paceline.scaling.settings import Goals, Profile
-from paceline.scaling.signals import Activity, Forecast, Observation, PoolSize
-from paceline.simulator.scenario import Scenario
-from paceline.simulator.simulation import simulate
+from paceline.scaling.planning.settings import Goals, Profile
+from paceline.scaling.planning.signals import Activity, Forecast, Observation, PoolSize
+from paceline.scaling.simulator.scenario import Scenario
+from paceline.scaling.simulator.simulation import simulate
 from paceline.types.workers import Side
 
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import torch
 from paceline.drafters.hidden import checkpoint
-from paceline.engine.files import models
-from paceline.engine.files.quantised import scheme_of
+from paceline.engine.layers.quantisation import scheme_of
+from paceline.engine.loader import models
 from paceline.engine.numerics import fingerprint
 from paceline.training import setup
 from paceline.training.recipe import Recipe

@@ -16,8 +16,8 @@ from paceline.cache.tiers import ChainedKey, TieredCache, WritePolicy
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.fake.features import HIDDEN_SIZE
 from paceline.engine.interface import StepPlan
-from paceline.engine.kv.sizes import PAGE
-from paceline.engine.projection import Projector
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.layers.projection import Projector
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import SessionOpen, Verdict

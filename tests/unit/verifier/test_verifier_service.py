@@ -10,7 +10,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from paceline.cache.memory import MemoryTier
 from paceline.cache.tiers import ChainedKey, TieredCache
 from paceline.engine.fake.engine import FakeEngine
-from paceline.engine.kv.blocks import Blocks
+from paceline.engine.kv_cache.blocks import Blocks
 from paceline.runtime.worker import DRAIN_SESSION_TTL_S
 from paceline.types import wire
 from paceline.types.facts import StepRun

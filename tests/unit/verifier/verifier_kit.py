@@ -10,10 +10,10 @@ from typing import Any
 
 import torch
 from paceline.engine.interface import EngineInfo, FeatureRows, KvRequest, Slice, StepPlan, StepResult
-from paceline.engine.kv.blocks import Blocks
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.kv.prefix import salt_of
-from paceline.engine.kv.sizes import PAGE
+from paceline.engine.kv_cache.blocks import Blocks
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.prefix import salt_of
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.sampling.sampler import Row, sample
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import (

@@ -7,11 +7,11 @@ import sys
 import click
 import yaml
 
-from paceline.autoscaler.__main__ import main
-from paceline.autoscaler.followers import followers
-from paceline.autoscaler.settings import AutoscalerConfig
 from paceline.cli.errors import handle_cli_errors
 from paceline.config.loading import load
+from paceline.scaling.autoscaler.followers import followers
+from paceline.scaling.autoscaler.main import main
+from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.types.errors import InvalidRequest
 
 

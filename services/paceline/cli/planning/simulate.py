@@ -19,10 +19,10 @@ from paceline.cli.prompts import read_prompts
 from paceline.cli.terminal.progress import percent_progress
 from paceline.cli.terminal.table import table
 from paceline.config.loading import field_help, load
-from paceline.scaling.settings import Profile
-from paceline.simulator.measuring import measure
-from paceline.simulator.questions import WhatIf, helm_values
-from paceline.simulator.simulation import Simulated, simulate
+from paceline.scaling.planning.settings import Profile
+from paceline.scaling.simulator.measuring import measure
+from paceline.scaling.simulator.questions import WhatIf, helm_values
+from paceline.scaling.simulator.simulation import Simulated, simulate
 
 COLUMNS = {
     "attainment_%": "met %",
@@ -101,7 +101,9 @@ def command(
     shown = chosen or max(results, key=lambda name: results[name].figures()["attainment_%"])
     for time_s, decision in results[shown].decisions if explain else ():
         click.echo(f"{time_s:6.0f} s  {decision}", err=as_json)
-    for path in importlib.import_module("paceline.simulator.plots").draw(results, shown, plots) if plots else ():
+    for path in (
+        importlib.import_module("paceline.scaling.simulator.plots").draw(results, shown, plots) if plots else ()
+    ):
         click.echo(f"written: {path}", err=True)
     click.echo(f"cheapest variant with {what_if.attainment:g} % SLO attainment: {chosen or 'none'}", err=True)
     if values is not None:

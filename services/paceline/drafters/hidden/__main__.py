@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 from paceline.drafters.hidden import checkpoint, exchange
-from paceline.engine.files import models
+from paceline.engine.loader import models
 from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE, Parser
 from paceline.types.errors import InvalidRequest, PacelineError
 

@@ -22,10 +22,10 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.files import model_files
-from paceline.engine.files.model_files import CONFIG, pickled_files
-from paceline.engine.files.models import LocalModel
-from paceline.engine.files.weights import Weights, refusing, unpickled
+from paceline.engine.loader import model_files
+from paceline.engine.loader.model_files import CONFIG, pickled_files
+from paceline.engine.loader.models import LocalModel
+from paceline.engine.loader.weights import Weights, refusing, unpickled
 from paceline.engine.numerics import fingerprint
 from paceline.types.errors import InvalidRequest, Unsupported
 

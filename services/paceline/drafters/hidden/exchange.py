@@ -24,8 +24,8 @@ from paceline.drafters.hidden.eagle.config import EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.files.models import LocalModel
-from paceline.engine.files.weights import refusing
+from paceline.engine.loader.models import LocalModel
+from paceline.engine.loader.weights import refusing
 from paceline.engine.numerics import fingerprint
 from paceline.types.errors import InvalidRequest, Unsupported
 

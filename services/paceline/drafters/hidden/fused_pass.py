@@ -13,11 +13,11 @@ import torch
 from paceline.drafters.hidden.layers import frequencies
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.speaking import Run
-from paceline.engine.cpu.draft_step import DraftBuffers
-from paceline.engine.cpu.native import BlockHeadsArguments, DecoderArguments, Kernels, ModelArguments
+from paceline.engine.backends.cpu.draft_step import DraftBuffers
+from paceline.engine.backends.cpu.native import BlockHeadsArguments, DecoderArguments, Kernels, ModelArguments
 from paceline.engine.interface import DraftSequence
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.linear import NativeLinear
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.layers.linear import NativeLinear
 
 MAX_BLOCKS = 64  # of one pass
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from pathlib import Path
 
-from paceline.engine.files import models
+from paceline.engine.loader import models
 from paceline.engine.numerics import fingerprint
 
 FINGERPRINT = "2ccd8c43678b4f0fc8bca538434177e31e52f805c00da2d9db328aad57411514"

@@ -24,14 +24,14 @@ from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.shaping import DraftShaping
-from paceline.engine.cpu.draw import NativeDraw
-from paceline.engine.cpu.native import Kernels
-from paceline.engine.files.model_files import GENERATION
-from paceline.engine.files.models import LocalModel
-from paceline.engine.files.tokenizer import tokenizer_files
-from paceline.engine.files.weights import refusing
+from paceline.engine.backends.cpu.draw import NativeDraw
+from paceline.engine.backends.cpu.native import Kernels
 from paceline.engine.grammar import grammars_of
-from paceline.engine.projection import Projector
+from paceline.engine.layers.projection import Projector
+from paceline.engine.loader.model_files import GENERATION
+from paceline.engine.loader.models import LocalModel
+from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.engine.loader.weights import refusing
 from paceline.types.errors import InvalidRequest
 
 CPU = torch.device("cpu")

@@ -19,9 +19,8 @@ from paceline.drafters.hidden.backend import BlockAsk, BlockDrafting, Drafting, 
 from paceline.drafters.hidden.fused_pass import FusedPass
 from paceline.drafters.hidden.layers import DrafterLayer, DrafterRMSNorm, frequencies
 from paceline.drafters.hidden.network import HiddenDrafter
-from paceline.engine.batch import RAGGED_PAGES
-from paceline.engine.cpu.attention import place
-from paceline.engine.cpu.native import (
+from paceline.engine.backends.cpu.attention import place
+from paceline.engine.backends.cpu.native import (
     MAX_KEY_DIM,
     DecoderArguments,
     InjectedArguments,
@@ -30,11 +29,12 @@ from paceline.engine.cpu.native import (
     StepArguments,
     kernels,
 )
-from paceline.engine.files.quantised import quantise
-from paceline.engine.kv.pages import BlockTable
-from paceline.engine.kv.sizes import PAGE
-from paceline.engine.kv.store import KVStore, LayerShape
-from paceline.engine.linear import NativeLinear
+from paceline.engine.batch import RAGGED_PAGES
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.kv_cache.store import KVStore, LayerShape
+from paceline.engine.layers.linear import NativeLinear
+from paceline.engine.layers.quantisation import quantise
 
 _TILE = 8  # context rows of a session one thread writes
 _SERIAL_ROWS = 12  # so few context rows are written before a second thread has woken up

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from torch import Tensor
 
-from paceline.engine.files.model_files import CONFIG, read_json
-from paceline.engine.files.weights import Weights
+from paceline.engine.loader.model_files import CONFIG, read_json
+from paceline.engine.loader.weights import Weights
 from paceline.types.errors import InvalidRequest
 
 _EMBEDDING = "embed_tokens.weight"

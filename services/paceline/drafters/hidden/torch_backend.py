@@ -10,7 +10,7 @@ from torch import Tensor
 from paceline.drafters.hidden.attention import ContextCache
 from paceline.drafters.hidden.backend import BlockAsk, BlockDrafting, Drafting, Piece
 from paceline.drafters.hidden.network import HiddenDrafter
-from paceline.engine.kv.pages import BlockTable
+from paceline.engine.kv_cache.pages import BlockTable
 
 
 class TorchBackend:

@@ -22,13 +22,13 @@ from paceline.engine import grammar
 from paceline.engine.fake.features import HIDDEN_SIZE, LAYERS, FakeStates
 from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE, fake_tokenizer_files
 from paceline.engine.interface import EngineInfo, FeatureRows, KvRequest, StepPlan, StepResult
-from paceline.engine.kv.blocks import KV, Blocks
-from paceline.engine.kv.pages import BlockTable, context_exceeded
-from paceline.engine.kv.prefix import salt_of
-from paceline.engine.kv.sizes import PAGE
+from paceline.engine.kv_cache.blocks import KV, Blocks
+from paceline.engine.kv_cache.pages import BlockTable, context_exceeded
+from paceline.engine.kv_cache.prefix import salt_of
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.layers.projection import Projector
+from paceline.engine.models.taps import require_layers
 from paceline.engine.outcome import draw
-from paceline.engine.projection import Projector
-from paceline.engine.taps import require_layers
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import SAMPLER_VERSION
 

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from paceline.engine.interface import FeatureRows, Hidden, Slice, WantedStates
-from paceline.engine.projection import Projection, Projector
-from paceline.engine.taps import require_layers
+from paceline.engine.layers.projection import Projection, Projector
+from paceline.engine.models.taps import require_layers
 from paceline.types.errors import InvalidRequest
 
 LAYERS = 4

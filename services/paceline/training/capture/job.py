@@ -9,7 +9,7 @@ from pathlib import Path
 from paceline.datasets import CacheSpec, Sample, TargetCacheWriter, seal
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.interface import Engine, EngineInfo
-from paceline.engine.loading import EngineSpec, LoadedEngine, load_engine
+from paceline.engine.loader.loading import EngineSpec, LoadedEngine, load_engine
 from paceline.text.codec import TextCodec
 from paceline.training.capture.answers import AnswerLog, CapturedAnswer, load
 from paceline.training.capture.batching import Batcher

@@ -18,7 +18,7 @@ from paceline.drafters.hidden.attention import ContextCache
 from paceline.drafters.hidden.backend import BlockAsk, Drafting, Piece
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import Attend
-from paceline.engine.kv.pages import BlockTable
+from paceline.engine.kv_cache.pages import BlockTable
 
 
 @dataclass(slots=True)

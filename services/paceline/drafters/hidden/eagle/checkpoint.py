@@ -11,8 +11,8 @@ from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.eagle.config import EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.files.models import LocalModel
-from paceline.engine.files.weights import refusing
+from paceline.engine.loader.models import LocalModel
+from paceline.engine.loader.weights import refusing
 from paceline.types.errors import InvalidRequest
 
 EMBEDDING = "embed_tokens.weight"

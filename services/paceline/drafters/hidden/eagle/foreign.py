@@ -21,7 +21,7 @@ from paceline.drafters.hidden.eagle.checkpoint import EMBEDDING, filled
 from paceline.drafters.hidden.eagle.config import DEFAULT_DRAFT_TOKENS, EAGLE3, LLAMA, QWEN3, EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.files.models import LocalModel
+from paceline.engine.loader.models import LocalModel
 from paceline.engine.numerics import fingerprint
 from paceline.types.errors import InvalidRequest, Unsupported
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from torch import nn
 
 from paceline.drafters.hidden.eagle.network import EagleDrafter
-from paceline.engine.cpu.native import Kernels, kernels
-from paceline.engine.linear import NativeLinear
+from paceline.engine.backends.cpu.native import Kernels, kernels
+from paceline.engine.layers.linear import NativeLinear
 
 
 def put_on_kernels(network: EagleDrafter) -> Kernels | None:

@@ -1,0 +1,1 @@
+"""Helpers shared by benchmarks, acceptance runs and tests."""

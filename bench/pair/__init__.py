@@ -1,1 +1,0 @@
-"""Speculation on a real model pair with default settings; see ``python -m bench.pair --help``."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the autoscaler and the simulator."""

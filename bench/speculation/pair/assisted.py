@@ -1,0 +1,82 @@
+"""Default settings beside transformers' plain and assisted generation. Reported without a bar."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import os
+import time
+from concurrent.futures import ProcessPoolExecutor
+from functools import cache, partial
+from typing import Any
+
+import torch
+import transformers
+from paceline.engine.loader import models
+
+from bench.lib import machine, stats
+from bench.speculation.pair.client import DEFAULT, PLAIN, Answer
+from bench.speculation.pair.memory import peak_mb
+from bench.speculation.pair.pairs import alternating, progress
+from bench.speculation.pair.testbed import Testbed
+
+
+async def beside_transformers(bed: Testbed) -> bool:
+    """transformers runs in its own process, which keeps its memory and thread pool out of later cases."""
+    # Without bfloat16 dot products, torch's bfloat16 is slow on the several rows of a verify step.
+    dtype = "bfloat16" if machine.has_bf16_dots() else "float32"
+    generate = partial(_generate, model=bed.arguments.model, dtype=dtype, threads=bed.engine("verifier")["threads"])
+    drafts = {"transformers plain": None, "transformers assisted": bed.arguments.draft_model}
+    rates: dict[str, list[float]] = {side: [] for side in (*drafts, "Paceline")}
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        progress("loading transformers")
+        await asyncio.wrap_future(pool.submit(generate, bed.arguments.draft_model, [1], 3))
+        for turn, prompt in enumerate(bed.small_sample):
+            ids = (await bed.client.answer(prompt, PLAIN, 1)).prompt_tokens
+            for side in alternating(turn, rates):
+                if side in drafts:
+                    answer = await asyncio.wrap_future(pool.submit(generate, drafts[side], ids, bed.short_tokens))
+                else:
+                    answer = await bed.client.answer(prompt, DEFAULT, bed.short_tokens)
+                rates[side].append(answer.rate)
+                progress(f"{prompt.kind}: {side} {answer.rate:.1f} tokens/s")
+        peak = peak_mb(pool.submit(os.getpid).result())
+    print(f"{len(bed.small_sample)} prompts x {bed.short_tokens} tokens")
+    print(f"transformers {transformers.__version__} in {dtype}, peak memory {peak:.0f} MB")
+    print(f"Paceline: {stats.spread(rates['Paceline'])} tokens/s")
+    for side in drafts:
+        ratios = [ours / theirs for ours, theirs in zip(rates["Paceline"], rates[side], strict=True)]
+        print(f"{side}: {stats.spread(rates[side])} tokens/s; Paceline over it {stats.spread(ratios)}")
+    return True
+
+
+class _Streamer:
+    """Records when each token arrives, the prompt's included."""
+
+    def __init__(self) -> None:
+        self.arrivals: list[float] = []
+
+    def put(self, tokens: torch.Tensor) -> None:
+        self.arrivals += [time.perf_counter()] * tokens.numel()
+
+    def end(self) -> None:
+        pass
+
+
+@cache
+def _load(name: str, dtype: str) -> Any:
+    return transformers.AutoModelForCausalLM.from_pretrained(models.fetch(name), dtype=getattr(torch, dtype))
+
+
+def _generate(draft: str | None, prompt: list[int], tokens: int, *, model: str, dtype: str, threads: int) -> Answer:
+    torch.set_num_threads(threads)
+    ids, streamer, sent = torch.tensor([prompt]), _Streamer(), time.perf_counter()
+    _load(model, dtype).generate(
+        ids,
+        attention_mask=torch.ones_like(ids),
+        assistant_model=_load(draft, dtype) if draft else None,
+        max_new_tokens=tokens,
+        do_sample=False,
+        streamer=streamer,
+    )
+    return Answer(sent, streamer.arrivals[len(prompt) :])

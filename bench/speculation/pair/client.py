@@ -1,0 +1,148 @@
+"""Timed, streamed chat completions over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Any
+
+import httpx
+
+from bench.speculation.pair.workload import Prompt
+
+Speculation = Mapping[str, object]
+PLAIN: Speculation = {"mode": "off"}
+DEFAULT: Speculation = {}
+_COUNTERS = (
+    "rounds", "committed_tokens", "drafted_tokens", "verified_tokens", "missed_drafts", "draft_wait_us",
+    "verify_wait_us",
+)  # fmt: skip
+_SETTLING_ROUNDS = 2
+
+
+def fixed(k: int, drafter: str = "model") -> Speculation:
+    """``k`` draft tokens in every round."""
+    return {"mode": "fixed", "max_draft_tokens": k, "drafter": drafter} if k else PLAIN
+
+
+@dataclass(slots=True)
+class Answer:
+    """A streamed answer. Each round is one chunk."""
+
+    sent: float
+    arrivals: list[float] = field(default_factory=list)  # of each token
+    tokens: list[int] = field(default_factory=list)
+    prompt_tokens: list[int] = field(default_factory=list)
+    cached_tokens: int = 0
+    counters: Counter[str] = field(default_factory=Counter)  # the router's, after the first chunk
+
+    @property
+    def first_token_s(self) -> float:
+        return self.arrivals[0] - self.sent
+
+    @property
+    def rate(self) -> float:
+        return decode_rate([self])
+
+
+def decode_rate(answers: Sequence[Answer]) -> float:
+    """Total tokens per second from the moment every stream has its first chunk, which leaves out all prefill."""
+    start = max(each.arrivals[0] for each in answers)
+    later = [moment for each in answers for moment in each.arrivals if moment > start]
+    if not later:
+        raise ValueError("the answer ended with its first chunk, so it has no decode rate")
+    return len(later) / (max(later) - start)
+
+
+class Client:
+    """The only client of a cluster, so that the router's counters describe its requests."""
+
+    def __init__(self, http: httpx.AsyncClient, model: str) -> None:
+        self._http, self._model = http, model
+
+    async def answer(
+        self, prompt: Prompt, speculation: Speculation, max_tokens: int, *, counters: bool = False, **options: object
+    ) -> Answer:
+        """One answer, greedy unless ``options`` say otherwise.
+
+        The waits in an answer's own record include its prefill; ``counters`` reads the router's after that instead.
+        """
+        out, before = Answer(time.perf_counter()), None
+        async for chunk in self._stream(prompt, speculation, max_tokens, options):
+            out.prompt_tokens += chunk.get("prompt_token_ids", [])
+            if tokens := _tokens(chunk):
+                out.arrivals += [time.perf_counter()] * len(tokens)
+                out.tokens += tokens
+                if counters and before is None:
+                    before = asyncio.create_task(self._counters())
+            if chunk.get("usage"):
+                out.cached_tokens = chunk["usage"]["prompt_tokens_details"]["cached_tokens"]
+        if before is not None:
+            first = await before
+            out.counters = await self._counters() - first
+        return out
+
+    async def steady_rounds(self, prompt: Prompt, k: int, rounds: int, drafter: str = "model") -> Counter[str]:
+        """The router's counters over rounds at a fixed K, clear of the prefill and of the shortened last round."""
+        last = _SETTLING_ROUNDS + rounds
+        seen, before = 0, Counter[str]()
+        chunks = self._stream(prompt, fixed(k, drafter), 2 * last * (k + 1), {"ignore_eos": True})
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                seen += bool(_tokens(chunk))
+                if seen == _SETTLING_ROUNDS:
+                    before = await self._counters()
+                elif seen == last:
+                    return await self._counters() - before
+        raise RuntimeError(f"expected {last} rounds, got {seen}")
+
+    async def draft_hits(self, prompt: Prompt, max_tokens: int, temperature: float) -> list[bool]:
+        """For each token, False if the draft model was seen to propose another one."""
+        options = {"temperature": temperature, "stream_options": {"include_provenance": True}}
+        return [
+            source != "corrected"
+            async for chunk in self._stream(prompt, fixed(7), max_tokens, options)
+            for choice in chunk["choices"]
+            for source in choice.get("provenance", {}).get("sources", [])
+        ]
+
+    async def _counters(self) -> Counter[str]:
+        status = (await self._http.get("/internal/status")).raise_for_status().json()
+        return Counter({name: status["stats"]["rounds"][name] for name in _COUNTERS})
+
+    async def _stream(
+        self, prompt: Prompt, speculation: Speculation, max_tokens: int, options: Mapping[str, object]
+    ) -> AsyncGenerator[Any, None]:
+        body = {
+            "model": self._model,
+            "messages": prompt.messages,
+            "max_tokens": max_tokens,
+            "temperature": 0,
+            "seed": prompt.seed,
+            "speculation": {**speculation, "continuations": False},
+            "return_token_ids": True,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+            **options,
+        }
+        async with self._http.stream("POST", "/v1/chat/completions", json=body) as response:
+            if response.is_error:
+                raise RuntimeError(f"HTTP {response.status_code}: {(await response.aread()).decode()}")
+            async for line in response.aiter_lines():
+                if line == "data: [DONE]":
+                    return
+                if line.startswith("data: "):
+                    chunk = json.loads(line.removeprefix("data: "))
+                    if "error" in chunk:
+                        raise RuntimeError(f"the stream failed: {chunk['error']}")
+                    yield chunk
+        raise RuntimeError("the stream was cut off")
+
+
+def _tokens(chunk: Any) -> list[int]:
+    return [token for choice in chunk["choices"] for token in choice["token_ids"]]

@@ -1,0 +1,95 @@
+"""Default settings over llama.cpp's best setting, on the same prompt tokens and threads."""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from bench.lib import stats
+from bench.lib.usage import usage
+from bench.serving import llama
+from bench.serving.llama import Drafting, LlamaCpp
+from bench.speculation.pair import ceiling
+from bench.speculation.pair.client import DEFAULT, PLAIN
+from bench.speculation.pair.gguf_files import converted
+from bench.speculation.pair.memory import peak_mb
+from bench.speculation.pair.pairs import alternating, progress
+from bench.speculation.pair.testbed import Testbed
+from bench.speculation.pair.workload import WARM_UP, Prompt, lengthened
+
+BAR = 2.0
+DRAFTING = ((3, 0.0), (7, 0.4), (7, 0.75))  # n-max and p-min
+_CONTENDED = 0.1
+
+
+async def over_llama(bed: Testbed, *, quantisation: str) -> bool:
+    """Screen its settings, then measure the best anew: the best of noisy rates is high by chance."""
+    name = f"median over llama.cpp's best {quantisation} setting"
+    if not llama.installed():
+        print("llama.cpp is not installed: pip install -c constraints.txt -e '.[bench]'")
+        return stats.at_least(name, None, BAR)
+    progress("preparing GGUF files")
+    target = await asyncio.to_thread(converted, bed.arguments.model, quantisation)
+    draft = await asyncio.to_thread(converted, bed.arguments.draft_model, "Q8_0")
+    ids = {prompt: (await bed.client.answer(prompt, PLAIN, 1)).prompt_tokens for prompt in bed.sample}
+    best = await _screen(bed, target, draft, [ids[prompt] for prompt in bed.small_sample])
+    ours: dict[Prompt, float] = {}
+    theirs: dict[Prompt, float] = {}
+    async with _server(bed, target, best) as server:
+        for turn, prompt in enumerate(bed.sample):
+            for side in alternating(turn, ("ours", "theirs")):
+                if side == "ours":
+                    ours[prompt] = (await bed.client.answer(prompt, DEFAULT, bed.max_tokens)).rate
+                else:
+                    theirs[prompt] = (await server.complete(ids[prompt], bed.max_tokens)).rate
+            progress(f"{prompt.kind}: Paceline {ours[prompt]:.1f}, llama.cpp {theirs[prompt]:.1f} tokens/s")
+        print(f"paired, {len(ours)} prompts x {bed.max_tokens} tokens; llama.cpp is timed by itself, without HTTP")
+        print(f"  Paceline: {stats.spread(list(ours.values()))} tokens/s")
+        print(f"  llama.cpp, {_label(best)}: {stats.spread(list(theirs.values()))} tokens/s")
+        print(f"  llama.cpp's peak memory: {peak_mb(server.pid):.0f} MB")
+    await _prefill(bed, target)
+    gains = {prompt: ours[prompt] / theirs[prompt] for prompt in ours}
+    return await ceiling.judge(bed, name, gains, BAR, baseline_rate=statistics.median(theirs.values()))
+
+
+async def _screen(bed: Testbed, target: str, draft: str, prompts: list[list[int]]) -> Drafting | None:
+    print(f"screening llama.cpp, {len(prompts)} prompts x {bed.short_tokens} tokens")
+    rates, total_drafted = {}, 0
+    for drafting in (None, *(Drafting(draft, *each) for each in DRAFTING)):
+        async with _server(bed, target, drafting) as server:
+            answers = [await server.complete(prompt, bed.short_tokens) for prompt in prompts]
+        rates[drafting] = statistics.geometric_mean(each.rate for each in answers)
+        drafted, accepted = sum(each.drafted for each in answers), sum(each.accepted for each in answers)
+        total_drafted += drafted
+        print(f"  {_label(drafting)}: {rates[drafting]:.3g} tokens/s, {accepted} of {drafted} accepted", flush=True)
+    if not total_drafted:
+        raise RuntimeError("llama.cpp did not draft in any setting")
+    return max(rates, key=rates.__getitem__)
+
+
+async def _prefill(bed: Testbed, target: str) -> None:
+    ours = await bed.client.answer(lengthened(WARM_UP, bed.arguments.long_words // 2), PLAIN, 1)
+    async with _server(bed, target, None) as server:
+        theirs = await server.complete(ours.prompt_tokens, 1)
+    count = len(ours.prompt_tokens)
+    rates = f"Paceline {count / ours.first_token_s:.1f}, llama.cpp {count / theirs.prefill_s:.1f} tokens/s"
+    print(f"prefill of one {count}-token prompt ({ours.cached_tokens} cached), no drafting: {rates}")
+
+
+@asynccontextmanager
+async def _server(bed: Testbed, target: str, drafting: Drafting | None) -> AsyncIterator[LlamaCpp]:
+    async with LlamaCpp(target, threads=bed.engine("verifier")["threads"], slots=1, drafting=drafting) as server:
+        await server.speed([[1]], 4)  # pages in the weights
+        before = usage([server.pid])
+        yield server
+        spent = (usage([server.pid]) - before).spent
+    # Its threads spin at barriers, so a busy machine slows it many times more than it slows Paceline.
+    if spent.waited_ms > _CONTENDED * spent.cpu_ms:
+        waited = f"waited {spent.waited_ms:.0f} ms for a CPU and ran {spent.cpu_ms:.0f} ms"
+        print(f"  WARNING: llama.cpp ({_label(drafting)}) {waited}; rerun on an idle machine")
+
+
+def _label(drafting: Drafting | None) -> str:
+    return "plain" if drafting is None else f"Q8_0 draft, n-max {drafting.n_max}, p-min {drafting.p_min:g}"

@@ -1,0 +1,49 @@
+"""The benchmark's prompts. ``held_out`` and ``background.txt`` are model-written; do not tune on them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+
+from bench.lib.arguments import prompts
+
+HELD_OUT = Path(__file__).with_name("held_out")
+_BACKGROUND = Path(__file__).with_name("background.txt")
+_SERIALS = count(101)
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """One chat request, and the seed it is sampled with."""
+
+    kind: str
+    text: str
+    seed: int = 0
+    system: str = ""
+
+    @property
+    def messages(self) -> list[dict[str, str]]:
+        system = [{"role": "system", "content": self.system}] if self.system else []
+        return [*system, {"role": "user", "content": self.text}]
+
+
+WARM_UP = Prompt("warm-up", "Describe how bread is made.")
+
+
+def load(folder: Path, per_kind: int) -> list[Prompt]:
+    """Prompts with the kinds interleaved, so that any leading sample is even."""
+    kinds = prompts(folder)
+    if min(map(len, kinds.values()), default=0) < per_kind:
+        raise ValueError(f"{folder}: expected .jsonl files with at least {per_kind} prompts each")
+    texts = [(kind, each[index]) for index in range(per_kind) for kind, each in kinds.items()]
+    return [Prompt(kind, text, seed) for seed, (kind, text) in enumerate(texts)]
+
+
+def lengthened(prompt: Prompt, words: int) -> Prompt:
+    """The same request after an unrelated article, so that the answer is like text and cannot be copied from it.
+
+    Prefix caches chain their keys, so a new serial number in the first page makes every page miss.
+    """
+    article = " ".join(_BACKGROUND.read_text(encoding="utf-8").split(" ")[:words])
+    return replace(prompt, system=f"{next(_SERIALS)}. Background reading:\n\n{article}\n\nYou are a helpful assistant.")

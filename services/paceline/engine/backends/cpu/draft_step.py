@@ -1,0 +1,131 @@
+"""A draft step as one native call, from token ids to sampled tokens, over buffers that are allocated once.
+
+A draft model's forward pass takes a few milliseconds, so building tensors and waking the thread team for each operation
+would be a large part of it.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from paceline.engine.backends.cpu.fused import FusedStack, workspace_width
+from paceline.engine.backends.cpu.native import DecoderArguments, DraftStepArguments, Kernels, ModelArguments
+from paceline.engine.batch import RAGGED_PAGES
+from paceline.engine.interface import DraftSequence
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.store import KVStore
+
+_QUERY_TILE = 8
+_WORD = 0xFFFFFFFF
+
+
+def _array(element: Any, length: int) -> Any:
+    """A ctypes array; its type stubs do not know that tuples and ranges can be assigned to it."""
+    return (element * length)()
+
+
+class DraftBuffers:
+    """The inputs, activations and results of a native draft call."""
+
+    def __init__(
+        self, decoders: Sequence[DecoderArguments], vocab_size: int, dtype: torch.dtype, max_rows: int
+    ) -> None:
+        self._tokens = _array(ctypes.c_int64, max_rows)
+        self._positions = _array(ctypes.c_int64, max_rows)
+        self._last_rows = _array(ctypes.c_int64, max_rows)
+        self.sampled = _array(ctypes.c_int64, max_rows)
+        self.confidences = _array(ctypes.c_double, max_rows)
+        self._tiles = _array(ctypes.c_int64 * 4, max_rows)
+        self._places = _array(ctypes.c_int64 * 4, max_rows)
+        self._options = _array(ctypes.c_double * 4, max_rows)
+        self._pages = _array(ctypes.c_int64, 0)
+        layer = decoders[0]
+        widths = {
+            "states": layer.width,
+            "cos": layer.attention.key_dim,
+            "sin": layer.attention.key_dim,
+            "room": max(map(workspace_width, decoders)),
+            "logits": vocab_size,
+        }
+        self._activations = {name: torch.empty(max_rows, width, dtype=dtype) for name, width in widths.items()}
+        self._step = DraftStepArguments(
+            tokens=ctypes.addressof(self._tokens),
+            positions=ctypes.addressof(self._positions),
+            last_rows=ctypes.addressof(self._last_rows),
+            places=ctypes.addressof(self._places),
+            options=ctypes.addressof(self._options),
+            sampled=ctypes.addressof(self.sampled),
+            confidences=ctypes.addressof(self.confidences),
+            **{name: tensor.data_ptr() for name, tensor in self._activations.items()},
+        )
+        self._step.attention.tiles = ctypes.addressof(self._tiles)
+        self._step.attention.threads = torch.get_num_threads()
+        self.address = ctypes.addressof(self._step)
+
+    def fill(self, sequences: Sequence[DraftSequence], table: BlockTable, *, blocks: bool = False) -> None:
+        """Lay out the pending tokens. With ``blocks`` they are an anchor and masks, which all attend to each other."""
+        num_rows = num_tiles = 0
+        pages: list[int] = []
+        for index, sequence in enumerate(sequences):
+            holding, sampling = table.holding(sequence.session_id), sequence.sampling
+            start, count = sequence.start, len(sequence.pending)
+            assert start + count <= holding.reserved, sequence  # the kernels check no bounds
+            tile = count if blocks else _QUERY_TILE
+            for offset in range(0, count, tile):
+                self._tiles[num_tiles] = num_rows + offset, min(tile, count - offset), start + offset, len(pages)
+                num_tiles += 1
+            self._tokens[num_rows : num_rows + count] = sequence.pending
+            self._positions[num_rows : num_rows + count] = range(start, start + count)
+            num_rows += count
+            self._last_rows[index] = num_rows - 1
+            output_position = start + (1 if blocks else count) - sequence.prompt_len
+            self._places[index] = sampling.seed & _WORD, sampling.seed >> 32, output_position, sequence.choice
+            self._options[index] = sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p
+            pages += holding.pages
+            pages += [0] * (-len(pages) % RAGGED_PAGES)
+        if len(pages) > len(self._pages):
+            self._pages = _array(ctypes.c_int64, 2 * len(pages))
+            self._step.attention.pages = ctypes.addressof(self._pages)
+        self._pages[: len(pages)] = pages
+        self._step.rows, self._step.sequences, self._step.attention.count = num_rows, len(sequences), num_tiles
+
+
+class NativeDraftStepper:
+    """See DraftStepper."""
+
+    def __init__(
+        self,
+        model: ModelArguments,
+        stack: FusedStack,
+        kernels: Kernels,
+        table: BlockTable,
+        store: KVStore,
+        *,
+        max_rows: int,
+    ) -> None:
+        self._model, self._stack, self._kernels, self._table, self._store = model, stack, kernels, table, store
+        self._buffers = DraftBuffers(list(stack.decoders), model.vocab, kernels.dtype, max_rows)
+
+    def run_consecutively(self, steps: Callable[[], None]) -> None:
+        """See DraftStepper."""
+        self._kernels.team.hold(steps)
+
+    def step(self, sequences: Sequence[DraftSequence]) -> float:
+        """See DraftStepper."""
+        started, buffers = time.perf_counter(), self._buffers
+        buffers.fill(sequences, self._table)
+        for sequence in sequences:
+            holding = self._table.holding(sequence.session_id)
+            assert holding.published <= sequence.start <= holding.length, sequence
+            assert max(sequence.pending) < self._model.vocab, sequence
+            holding.length = sequence.start + len(sequence.pending)
+        self._stack.bind(self._store)
+        self._kernels.draft_step(ctypes.addressof(self._model), buffers.address)
+        for index, sequence in enumerate(sequences):
+            sequence.sampled, sequence.confidence = buffers.sampled[index], buffers.confidences[index]
+        return time.perf_counter() - started

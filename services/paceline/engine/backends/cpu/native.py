@@ -1,0 +1,340 @@
+"""ctypes bindings for the engine's C++ CPU kernels, which take tensor addresses.
+
+Kernels exist for float32 and bfloat16 on the CPUs listed in ``variants``. Without them the engine falls back to torch,
+which is several times slower. The variant is part of the numerics class unless it is portable. ``PACELINE_KERNELS``
+forces one variant, or ``torch`` for none.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from paceline.config.aliases import getenv
+from paceline.engine.backends.cpu.machine import processor
+from paceline.engine.backends.cpu.team import ThreadTeam
+from paceline.engine.backends.cpu.variants import NATIVE, PORTABLE, Variant, runnable
+from paceline.engine.loader import models
+from paceline.types.errors import InvalidRequest, Unavailable
+
+_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
+SWITCH = "PACELINE_KERNELS"
+AUTO = "auto"
+MAX_KEY_DIM = 1024  # size of the kernels' buffer for one rotated key
+
+
+class LayerArguments(ctypes.Structure):
+    """``Layer`` of kernels.h."""
+
+    _fields_ = [
+        ("pages", ctypes.c_void_p), ("page_stride", ctypes.c_long),
+        ("heads", ctypes.c_long), ("kv_heads", ctypes.c_long), ("key_dim", ctypes.c_long),
+        ("value_dim", ctypes.c_long), ("window", ctypes.c_long),
+        ("scaling", ctypes.c_double), ("softcap", ctypes.c_double),
+        ("query_norm", ctypes.c_void_p), ("key_norm", ctypes.c_void_p), ("eps", ctypes.c_double),
+        ("whole", ctypes.c_long),
+    ]  # fmt: skip
+
+
+class LinearArguments(ctypes.Structure):
+    """``Linear`` of kernels.h."""
+
+    _fields_ = [
+        ("weights", ctypes.c_void_p), ("scales", ctypes.c_void_p), ("bias", ctypes.c_void_p),
+        ("bits", ctypes.c_long), ("group", ctypes.c_long), ("inputs", ctypes.c_long),
+    ]  # fmt: skip
+
+
+class DecoderArguments(ctypes.Structure):
+    """``Decoder`` of kernels.h."""
+
+    _fields_ = [
+        ("attention", LayerArguments),
+        ("inward", LinearArguments), ("outward", LinearArguments),
+        ("widen", LinearArguments), ("narrow", LinearArguments),
+        ("norms", ctypes.c_void_p * 2), ("eps", ctypes.c_double * 2),
+        ("width", ctypes.c_long), ("inner", ctypes.c_long),
+    ]  # fmt: skip
+
+
+class InjectedArguments(ctypes.Structure):
+    """``Injected`` of layers.cpp."""
+
+    _fields_ = [("attention", LayerArguments), ("inward", LinearArguments)]
+
+
+class StepArguments(ctypes.Structure):
+    """``Step`` of kernels.h."""
+
+    _fields_ = [
+        ("tiles", ctypes.c_void_p), ("pages", ctypes.c_void_p), ("count", ctypes.c_long), ("threads", ctypes.c_long),
+    ]  # fmt: skip
+
+
+class ModelArguments(ctypes.Structure):
+    """``Model`` of draft.cpp."""
+
+    _fields_ = [
+        ("decoders", ctypes.c_void_p), ("layers", ctypes.c_long),
+        ("embedding", ctypes.c_void_p), ("norm", ctypes.c_void_p), ("eps", ctypes.c_double),
+        ("head", LinearArguments), ("vocab", ctypes.c_long),
+        ("frequencies", ctypes.c_void_p), ("scaling", ctypes.c_double),
+    ]  # fmt: skip
+
+
+class DraftStepArguments(ctypes.Structure):
+    """``DraftStep`` of draft.cpp."""
+
+    _fields_ = [
+        ("attention", StepArguments), ("rows", ctypes.c_long), ("sequences", ctypes.c_long),
+        ("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("last_rows", ctypes.c_void_p),
+        ("places", ctypes.c_void_p), ("options", ctypes.c_void_p),
+        ("sampled", ctypes.c_void_p), ("confidences", ctypes.c_void_p),
+        ("states", ctypes.c_void_p), ("cos", ctypes.c_void_p), ("sin", ctypes.c_void_p), ("room", ctypes.c_void_p),
+        ("logits", ctypes.c_void_p),
+    ]  # fmt: skip
+
+
+class BlockHeadsArguments(ctypes.Structure):
+    """``BlockHeads`` of draft.cpp."""
+
+    _fields_ = [
+        ("steps", ctypes.c_long), ("target_ids", ctypes.c_void_p), ("target_vocab", ctypes.c_long),
+        ("markov_embedding", ctypes.c_void_p), ("markov", LinearArguments), ("rank", ctypes.c_long),
+        ("confidence", ctypes.c_void_p),
+    ]  # fmt: skip
+
+
+class InputArguments(ctypes.Structure):
+    """``Inputs`` of kernels.h."""
+
+    _fields_ = [
+        ("query", ctypes.c_void_p), ("key", ctypes.c_void_p), ("value", ctypes.c_void_p),
+        ("query_row", ctypes.c_long), ("query_head", ctypes.c_long), ("key_row", ctypes.c_long),
+        ("key_head", ctypes.c_long), ("value_row", ctypes.c_long), ("value_head", ctypes.c_long),
+        ("cos", ctypes.c_void_p), ("sin", ctypes.c_void_p), ("rotated", ctypes.c_void_p), ("out", ctypes.c_void_p),
+    ]  # fmt: skip
+
+
+class Kernels:
+    """The kernels for one dtype. Tensor arguments are contiguous and of that dtype unless stated otherwise."""
+
+    def __init__(self, library: ctypes.CDLL, variant: Variant, dtype: torch.dtype) -> None:
+        self.variant = variant
+        self.identity = variant.identity  # equal identities give bitwise identical results
+        self.dtype = dtype
+        name = _NAMES[dtype]
+        pointer, long, double = ctypes.c_void_p, ctypes.c_long, ctypes.c_double
+        self._norm = _function(library, f"norm_{name}", pointer, pointer, double, pointer, long, long, long)
+        self._gate = _function(library, f"gate_{name}", pointer, pointer, long, long, long)
+        self._rotary = _function(library, f"rotary_{name}", pointer, pointer, double, pointer, pointer, long, long)
+        self._draw = {kind: _function(library, f"draw_{_NAMES[kind]}", *[pointer] * 4, *[long] * 3) for kind in _NAMES}
+        self._product = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
+        self.attend = _function(library, f"attend_{name}", pointer, pointer, pointer)
+        self.layers = _function(library, f"layers_{name}", pointer, long, *[pointer] * 5, long)
+        self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)
+        self.draft_block = _function(library, f"draft_block_{name}", pointer, pointer, pointer)
+        self.inject = _function(library, f"inject_{name}", pointer, long, *[pointer] * 5, long, long)
+        self.team = ThreadTeam(_function(library, "hold_team", pointer, ctypes.py_object, long))
+
+    @property
+    def portable(self) -> bool:
+        """Whether results are bitwise identical to those on other CPUs."""
+        return self.variant.numerics == PORTABLE
+
+    @property
+    def multiplies_pairs(self) -> bool:
+        """Whether matmuls use the hardware's bfloat16 pair dot product, which needs its own integer weight packing."""
+        return self.dtype == torch.bfloat16 and not self.portable
+
+    @property
+    def multiplies(self) -> bool:
+        """Whether the target should use these matmuls. With AMX, oneDNN is faster for many rows, but not portable."""
+        return self.portable or "amx_bf16" not in processor().flags
+
+    def product(self, rows: Tensor, linear: LinearArguments, residual: Tensor | None, out: Tensor) -> None:
+        """out = residual + (rows · weightsᵀ + bias). rows: [N, k]; linear: packed weights; out: [N, n]."""
+        assert rows.is_contiguous(), rows.stride()
+        self._product(
+            rows.data_ptr(), ctypes.addressof(linear), None if residual is None else residual.data_ptr(),
+            out.data_ptr(), rows.shape[0], rows.shape[1], out.shape[1], torch.get_num_threads(),
+        )  # fmt: skip
+
+    def norm(self, rows: Tensor, weight: Tensor, eps: float) -> Tensor:
+        """Llama's RMSNorm of rows [N, width]."""
+        out = torch.empty_like(rows)
+        self._norm(
+            rows.data_ptr(), weight.data_ptr(), eps, out.data_ptr(), rows.shape[0], rows.shape[1],
+            torch.get_num_threads(),
+        )  # fmt: skip
+        return out
+
+    def gate(self, gate_up: Tensor) -> Tensor:
+        """silu(gate) · up, of rows [N, 2 * width] that hold gates, then ups → [N, width]."""
+        rows, width = gate_up.shape[0], gate_up.shape[1] // 2
+        out = gate_up.new_empty(rows, width)
+        self._gate(gate_up.data_ptr(), out.data_ptr(), rows, width, torch.get_num_threads())
+        return out
+
+    def rotary(self, positions: Tensor, frequencies: Tensor, scaling: float) -> tuple[Tensor, Tensor]:
+        """Rotary cosines and sines, times ``scaling``, each [N, dim].
+
+        ``positions`` is int64 [N]; ``frequencies`` is float32 [dim / 2], in radians per position.
+        """
+        cos, sin = (torch.empty(len(positions), 2 * len(frequencies), dtype=self.dtype) for _ in range(2))
+        self._rotary(
+            positions.data_ptr(), frequencies.data_ptr(), scaling, cos.data_ptr(), sin.data_ptr(), len(positions),
+            len(frequencies),
+        )  # fmt: skip
+        return cos, sin
+
+    def draw(self, logits: Tensor, places: Tensor, options: Tensor) -> Tensor:
+        """Sample one token per row, as int64 [R].
+
+        ``logits`` is bfloat16 or float32 [R, V]; ``places`` (int64) and ``options`` (float64) are [R, 4], see draw.cpp.
+        """
+        rows, vocab = logits.shape
+        assert logits.is_contiguous(), logits.stride()
+        tokens = torch.empty(rows, dtype=torch.int64)
+        self._draw[logits.dtype](
+            logits.data_ptr(), places.data_ptr(), options.data_ptr(), tokens.data_ptr(), rows, vocab,
+            torch.get_num_threads(),
+        )  # fmt: skip
+        return tokens
+
+
+@dataclass(frozen=True, slots=True)
+class Without:
+    """The reason why kernels are unavailable, and a remedy."""
+
+    why: str
+    hint: str
+
+    def __str__(self) -> str:
+        return " ".join(f"{self.why}; {self.hint}".split())
+
+
+def kernels(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kernels | None:
+    """Like ``find``, but returns None if kernels are unavailable."""
+    found = find(dtype, device, numerics)
+    return found if isinstance(found, Kernels) else None
+
+
+def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kernels | Without:
+    """Find the kernels for a dtype, building them if necessary.
+
+    ``numerics`` is ``portable``, ``native`` or ``auto``; anything else raises InvalidRequest. ``auto`` prefers native
+    for bfloat16 only, since float32 has no faster native path.
+    """
+    if numerics not in {AUTO, PORTABLE, NATIVE}:
+        raise InvalidRequest("numerics", expected=f"{AUTO}, {PORTABLE} or {NATIVE}", got=numerics)
+    if device.type != "cpu" or dtype not in _NAMES:
+        on = str(dtype).removeprefix("torch.") if device.type == "cpu" else device.type
+        return Without(f"there are no kernels for {on}", "none is needed on a GPU; on a CPU use bfloat16 or float32")
+    only = getenv(SWITCH)
+    if only == "torch":
+        return Without(f"{SWITCH}=torch switches them off", f"unset {SWITCH}")
+    if dtype != torch.bfloat16 and numerics == AUTO:
+        numerics = PORTABLE
+    candidates = [v for v in variants() if numerics in {AUTO, v.numerics} and only in {"", v.name}]
+    if not candidates:
+        runs = ", ".join(f"{variant.name} ({variant.numerics})" for variant in variants()) or "none"
+        asked = f"{SWITCH}={only}" if only else "kernels" if numerics == AUTO else f"{numerics} kernels"
+        return Without(
+            f"{asked}: this processor runs {runs}",
+            f"unset {SWITCH}" if only else "use a processor with AVX512-BF16" if numerics == NATIVE else
+            "use one with AVX2 and FMA, or 64-bit Arm",
+        )  # fmt: skip
+    library = load(candidates[0])
+    return library if isinstance(library, Without) else Kernels(library, candidates[0], dtype)
+
+
+def slow(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> str | None:
+    """Return a warning for the user if a CPU engine has to run without kernels, else None."""
+    found = find(dtype, device, numerics)
+    if device.type != "cpu" or isinstance(found, Kernels):
+        return None
+    return f"models run on torch alone, several times slower than on kernels of Paceline's own: {found}"
+
+
+def variants() -> tuple[Variant, ...]:
+    """The variants this machine can run, best first."""
+    return runnable(processor().flags)
+
+
+@cache  # bounded by the number of variants
+def load(variant: Variant) -> ctypes.CDLL | Without:
+    """Load a variant's library: the bundled one, a cached build, or a new build."""
+    runtimes = _openmp_runtimes()
+    if [path.name.startswith("libgomp") for path in runtimes] != [True]:
+        names = ", ".join(path.name for path in runtimes) or "none"
+        return Without(
+            f"they share libgomp with torch, and this process has {names}",
+            "a second OpenMP runtime would fight torch's for the processors: install a torch built with libgomp, and "
+            "load nothing that brings its own",
+        )
+    try:
+        ctypes.CDLL(str(runtimes[0]), mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # exposes its symbols to the kernels
+        if variant.carried.is_file():
+            return ctypes.CDLL(str(variant.carried))
+        library = _build(variant).resolve()
+        exposed = _writable_by_others(library)
+        if exposed is not None:
+            return Without(
+                f"others than this user could have changed {exposed}, from which code would be loaded",
+                "if all in it is yours, `chmod go-w` it; else remove it, or name another folder in PACELINE_HOME",
+            )
+        return ctypes.CDLL(str(library))
+    except (Unavailable, OSError) as error:
+        return Without(str(error), "install a C++ compiler (g++), or a wheel of Paceline for this platform")
+
+
+def _build(variant: Variant) -> Path:
+    """Build the library unless it is cached. Raises Unavailable if the compiler is missing or fails."""
+    compiler = shutil.which(os.environ.get("CXX", "c++"))
+    if compiler is None:
+        raise Unavailable("no C++ compiler was found to build the kernels with")
+
+    def build(staging: Path) -> Path:
+        target = staging / "built"
+        target.mkdir(mode=0o755)
+        variant.build(
+            compiler, target / "kernels.so", lambda command: models.run_tool(list(command), "cannot build the kernels")
+        )
+        for object_file in target.glob("*.o"):
+            object_file.unlink()
+        (target / "kernels.so").chmod(0o755)  # regardless of the umask
+        return target
+
+    folder = models.cache_root() / f"kernels-{variant.name}-{variant.key}"
+    return models.built(folder, build, lambda line: None) / "kernels.so"
+
+
+def _writable_by_others(library: Path) -> Path | None:
+    """Return the first of cache root, folder and library that a user other than this one or root could modify."""
+    for path in (library.parent.parent, library.parent, library):
+        status = path.lstat()
+        if status.st_uid not in {0, os.geteuid()} or status.st_mode & 0o022:
+            return path
+    return None
+
+
+def _openmp_runtimes() -> list[Path]:
+    """List the OpenMP runtimes loaded in this process."""
+    maps = Path("/proc/self/maps")
+    found = {Path(line.split(maxsplit=5)[-1]) for line in (maps.read_text().splitlines() if maps.is_file() else [])}
+    return sorted(path for path in found if path.name.startswith(("libgomp", "libomp", "libiomp")))
+
+
+def _function(library: ctypes.CDLL, name: str, *types: type) -> ctypes._NamedFuncPointer:
+    function: ctypes._NamedFuncPointer = library[f"paceline_{name}"]
+    function.argtypes = types
+    function.restype = None
+    return function

@@ -1,0 +1,1 @@
+"""Batch-invariant layers: linear, attention and quantised weights."""

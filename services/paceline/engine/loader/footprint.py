@@ -1,0 +1,52 @@
+"""Estimates a model's memory use from its files, without loading it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
+from paceline.engine.loader.models import LocalModel
+
+_QUANTISED_BYTES = {"int8": 1.1, "w8a8": 1.1, "int4": 0.65}  # per weight, with scales
+
+
+@dataclass(frozen=True, slots=True)
+class Footprint:
+    """Approximate sizes in bytes."""
+
+    weights: int
+    kv_per_token: int
+    features_per_token: int  # for each projector
+
+
+def file_bytes(model: LocalModel) -> int:
+    """Size of the weights on disk."""
+    return sum(path.stat().st_size for path in weight_files(model.folder))
+
+
+def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprint:
+    """For a language model or a drafter checkpoint. Dimensions under unknown names are assumed to be an 8B model's."""
+    config = read_json(model.folder / CONFIG)
+    parameters = file_bytes(model) / _item_bytes(config.get("dtype") or config.get("torch_dtype"))
+    nested = config.get("text_config") or config.get("transformer_layer_config")
+    config = nested if isinstance(nested, dict) else config
+    layers = _dimension(config, "num_hidden_layers", "n_layer", "num_layers", default=32)
+    hidden = _dimension(config, "hidden_size", "n_embd", "d_model", default=4096)
+    heads = _dimension(config, "num_attention_heads", "n_head", default=32)
+    kv_heads = _dimension(config, "num_key_value_heads", default=heads)
+    head_dim = _dimension(config, "head_dim", default=max(1, hidden // heads))
+    kept, item = min(model.layers or layers, layers), _item_bytes(dtype)
+    return Footprint(
+        weights=int(parameters * kept / layers * _QUANTISED_BYTES.get(quantisation, item)),
+        kv_per_token=2 * kept * kv_heads * head_dim * item,
+        features_per_token=hidden * item,
+    )
+
+
+def _item_bytes(dtype: object) -> int:
+    return 4 if dtype == "float32" else 2
+
+
+def _dimension(config: dict[str, Any], *names: str, default: int) -> int:
+    return next((value for name in names if isinstance(value := config.get(name), int) and value > 0), default)

@@ -1,0 +1,1 @@
+"""Model definitions and their preparation for serving."""

@@ -1,0 +1,1 @@
+"""The Kubernetes service that applies the planner's decisions."""

@@ -1,0 +1,1 @@
+"""Sizes the worker pools. Sans-I/O: time and observations are arguments."""

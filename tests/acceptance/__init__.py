@@ -1,0 +1,1 @@
+"""Long correctness runs, started with ``python -m bench NAME``."""

@@ -1,0 +1,46 @@
+"""A language model so small that a step costs next to nothing, with all that serves a real one around it: the demo
+model's tokenizer and chat template, the engine's own kernels, a draft model and a drafter on hidden states."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from paceline.drafters.hidden import checkpoint
+from paceline.drafters.hidden.vocabulary import DraftVocabulary
+from paceline.engine.loader import models
+from paceline.training.fresh import DrafterShape, config_for, fresh
+
+_LAYERS = (-1, 0, 1)
+_SHAPE = {
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_hidden_layers": 3,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 16,
+    "initializer_range": 0.3,  # wide enough that some tokens are much likelier than others
+}
+
+
+def make(folder: Path) -> tuple[Path, Path]:
+    """Write the model and a drafter for it, untrained both; their folders."""
+    model, drafter = folder / "tiny", folder / "tiny-dspark"
+    demo = models.fetch(models.DEMO)
+    config: Any = transformers.AutoConfig.from_pretrained(str(demo))
+    config.update(_SHAPE)
+    torch.manual_seed(0)
+    auto: Any = transformers.AutoModelForCausalLM
+    auto.from_config(config, dtype=torch.bfloat16).save_pretrained(model)
+    for path in demo.iterdir():
+        if path.suffix != ".safetensors" and not (model / path.name).exists():
+            shutil.copy(path, model)
+    target = models.resolve(str(model))
+    shape = DrafterShape(layers=1, draft_vocab=4096, markov_rank=16)
+    asked = config_for(target, shape, _LAYERS, mask_token_id=0)
+    vocabulary = DraftVocabulary(torch.arange(asked.draft_vocab_size), asked.vocab_size)
+    checkpoint.save(drafter, fresh(asked, vocabulary, target, copied=None, seed=0))
+    return model, drafter

@@ -1,0 +1,332 @@
+"""The Helm chart's values, from which ``values.yaml``, ``values.schema.json`` and the chart's README are generated.
+
+Each ``config`` is the service's own schema, so Helm rejects a misspelt setting before a pod starts.
+"""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from collections.abc import Iterator
+from typing import Annotated, Any, Literal
+
+from paceline.config.aliases import CONFIG_KEYS
+from paceline.config.base import StrictConfig
+from paceline.config.draft import DraftConfig
+from paceline.config.router import RouterConfig
+from paceline.config.verifier import VerifierConfig
+from paceline.guardrails.rules import RuleBook
+from paceline.scaling.autoscaler.settings import AutoscalerConfig
+from pydantic import ConfigDict, Field
+from pydantic.alias_generators import to_camel
+
+Native = dict[str, Any]  # a Kubernetes object, validated by the API server
+PoolName = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9-]{0,14}[a-z0-9])?$")]
+Pinned = Annotated[str, Field(json_schema_extra={"not": {"pattern": "(^|:)latest"}})]
+
+
+class Group(StrictConfig):
+    """A group of chart values, with camelCase keys."""
+
+    model_config = ConfigDict(alias_generator=to_camel)
+
+
+def resources(cpu: str, memory: str) -> Any:
+    """Default resources. If they were empty, a namespace's LimitRange could set a limit too small for any model."""
+    return Field({"requests": {"cpu": cpu, "memory": memory}, "limits": {"memory": memory}})
+
+
+class Image(Group):
+    repository: str = "localhost/paceline"
+    """Registry path of the images; /router, /verifier and /draft are appended."""
+    tag: Pinned = ""
+    """Defaults to the chart's appVersion. Pools with a `device` append -cuda."""
+    pull_policy: Literal["IfNotPresent", "Always", "Never"] = "IfNotPresent"
+    """Image pull policy of all pods."""
+    pull_secrets: tuple[str, ...] = ()
+    """Names of image pull Secrets."""
+
+
+class Scaling(Group):
+    owner: Literal["fixed", "hpa", "keda", "autoscaler"] = "fixed"
+    """What controls the replica count. `hpa` needs a custom metrics API and `keda` needs monitoring.prometheusUrl.
+    `autoscaler` is Paceline's own, for one verifier pool and at most one draft pool."""
+    replicas: int = Field(1, ge=0)
+    """Replica count when `owner` is `fixed`."""
+    min: int = Field(1, ge=0)
+    """Minimum replicas when autoscaled. `hpa` and `keda` read the pods' metrics, so they need at least 1."""
+    max: int = Field(8, ge=1)
+    """Maximum replicas when autoscaled."""
+    sessions: int = Field(64, ge=1)
+    """Target sessions per pod for `hpa` and `keda`."""
+
+
+class Scheduling(Group):
+    node_selector: dict[str, str] = Field({})
+    """Node selector of the pods."""
+    tolerations: tuple[Native, ...] = ()
+    """Tolerations of the pods."""
+    affinity: Native = Field({})
+    """Affinity rules of the pods."""
+    topology_spread_constraints: tuple[Native, ...] = ()
+    """Spread constraints. One without a labelSelector selects these pods."""
+    priority_class_name: str = ""
+    """PriorityClass of the pods."""
+
+
+class Pods(Scheduling):
+    digest: str = Field("", pattern=r"^(sha256:[0-9a-f]{64})?$")
+    """Image digest, which overrides the tag."""
+    scaling: Scaling = Scaling()
+    strategy: Native = Field({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}})
+    """Rollout strategy. Without a spare GPU, or with a single-node volume, use maxSurge 0 and maxUnavailable 1."""
+    disruptions: int = Field(1, ge=0)
+    """Maximum number of pods that may be evicted at once."""
+    startup_seconds: int = Field(1800, ge=600)
+    """Time allowed for a pod to load its model."""
+    pre_stop_seconds: int = Field(5, ge=1)
+    """Delay between removal from the endpoints and SIGTERM."""
+    drain_seconds: int = Field(40, ge=1)
+    """Time after SIGTERM for sessions to finish or migrate. The grace period covers this and preStopSeconds."""
+    pod_annotations: dict[str, str] = Field({})
+    """Extra pod annotations."""
+    env: tuple[Native, ...] = ()
+    """Extra environment variables."""
+    volumes: tuple[Native, ...] = ()
+    """Extra volumes."""
+    volume_mounts: tuple[Native, ...] = ()
+    """Extra volume mounts."""
+
+
+class Drafter(Group):
+    checkpoint: str = ""
+    """Folder of a hidden-state drafter, such as /models/eagle3. Set it for both verifiers and drafts."""
+    kind: Literal["dspark", "dflash", "eagle3"] = "dspark"
+    """Architecture of that checkpoint."""
+
+
+class Models(Group):
+    claim: str = ""
+    """Existing PersistentVolumeClaim to mount at /models. Without one, each pod gets an empty folder."""
+    fetch: bool = True
+    """Download a missing model in an init container. `false` works offline and mounts the claim read-only."""
+    token_secret: str = ""
+    """Secret with a Hugging Face token under the key `token`."""
+
+
+class Pool(Pods):
+    model: str = "demo"
+    """Target model: a Hugging Face id or a folder under /models. A draft pool needs it only for a `drafter`."""
+    drafter: Drafter = Drafter()
+    device: str = ""
+    """Device resource, one per pod, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs."""
+    runtime_class_name: str = ""
+    """RuntimeClass of the pods."""
+    resources: Native = resources("2", "6Gi")
+    """Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit."""
+    models: Models = Models()
+
+
+class VerifierPool(Pool):
+    config: VerifierConfig = VerifierConfig()
+
+
+class DraftPool(Pool):
+    config: DraftConfig = DraftConfig()
+
+
+class Router(Pods):
+    mode: Literal["deployment", "rayservice"] = "deployment"
+    """`rayservice` needs KubeRay; Serve then scales between scaling.min and scaling.max."""
+    resources: Native = resources("1", "2Gi")
+    """Container resources."""
+    wait_for_workers_seconds: int = Field(900, ge=0)
+    """Maximum time a new router waits for worker rollouts, so that old routers outlive old workers."""
+    service_type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "ClusterIP"
+    """Type of the router's Service."""
+    tls_secret: str = ""
+    """TLS Secret for the HTTP and gRPC APIs. Empty serves plaintext, for use behind a TLS-terminating gateway."""
+    tls_server_name: str = ""
+    """Name in that certificate that Prometheus and `helm test` verify. Defaults to the Service's name."""
+    audit_claim: str = ""
+    """Existing PersistentVolumeClaim for the audit log (ReadWriteMany for several nodes). Empty disables the log."""
+    guardrails: RuleBook = RuleBook()
+    """See docs/guides/guardrails.md. Changes apply without a restart. Quote `off` and the version."""
+    config: RouterConfig = RouterConfig()
+    """Any router setting of docs/configuration.md. Overrides what the chart sets."""
+
+
+class Autoscaler(Scheduling):
+    replicas: int = Field(2, ge=1)
+    """Replicas, of which one is the leader. They run only if a pool's scaling.owner is `autoscaler`."""
+    resources: Native = resources("100m", "256Mi")
+    """Container resources."""
+    config: AutoscalerConfig = AutoscalerConfig()
+    """The autoscaler's `profile` and `goals`, as written by `paceline simulate --values`."""
+
+
+class Tls(Group):
+    mode: Literal["none", "certManager", "secrets"] = "none"
+    """Mutual TLS between the services. With `none` they authenticate with the cluster token only."""
+    issuer_ref: Native = Field({})
+    """Issuer for `certManager`. By default the release creates its own CA."""
+    secret_prefix: str = ""
+    """Prefix of the Secrets PREFIX-router, -verifier and -draft, each with tls.crt, tls.key and ca.crt. Defaults to
+    NAME-tls."""
+
+
+class Redis(Group):
+    mode: Literal["none", "trial", "external"] = "none"
+    """`trial` runs a single pod without persistence."""
+    url_secret: str = ""
+    """For `external`: Secret with a redis:// or rediss:// URL, including credentials, under the key `url`."""
+    image: Pinned = "valkey/valkey:8.1.3"
+    """Image for `trial`."""
+    memory_mib: int = Field(1024, ge=64)
+    """Cache capacity for `trial`."""
+
+
+class Blobs(Group):
+    gib: int = Field(0, ge=0)
+    """Volume size of each verifier pool's disk prefix cache. 0 disables it."""
+    storage_class: str = ""
+    """Defaults to the cluster's default StorageClass."""
+    shared: bool = False
+    """Use one persistent ReadWriteMany claim per pool instead of an ephemeral volume per pod."""
+
+
+class Jaeger(Group):
+    enabled: bool = False
+    """Run a single Jaeger pod with in-memory storage, for trials."""
+    image: Pinned = "jaegertracing/jaeger:2.20.0"
+    """Image of that pod."""
+
+
+class Ingress(Group):
+    host: str = ""
+    """Host of an Ingress for the HTTP API. Empty creates none."""
+    class_name: str = ""
+    """Defaults to the cluster's default IngressClass."""
+    tls_secret: str = ""
+    """TLS Secret for that host."""
+    annotations: dict[str, str] = Field({})
+    """Ingress annotations. Use them to disable buffering and allow long responses."""
+
+
+class Gateway(Group):
+    parent_refs: tuple[Native, ...] = ()
+    """Gateways to attach an HTTPRoute to. Empty creates none."""
+    hostnames: tuple[str, ...] = ()
+    """Hostnames of the HTTPRoute."""
+    grpc_hostnames: tuple[str, ...] = ()
+    """Hostnames of a GRPCRoute, which must differ from `hostnames`. Empty creates none."""
+    endpoint_picker: str = ""
+    """Service of an endpoint picker on port 9002. If set, the HTTPRoute targets an InferencePool of the routers."""
+
+
+class Monitoring(Group):
+    enabled: bool = False
+    """Create a ServiceMonitor, a PodMonitor, a PrometheusRule and a dashboard ConfigMap."""
+    labels: dict[str, str] = Field({})
+    """Labels by which your Prometheus selects them."""
+    prometheus_url: str = ""
+    """Prometheus URL that KEDA queries."""
+    otlp_endpoint: str = ""
+    """OTLP endpoint for traces. Defaults to the trial Jaeger, if enabled."""
+
+
+class NetworkPolicy(Group):
+    enabled: bool = True
+    """Allow only routers to reach workers, verifiers to reach draft workers, and this release to reach Redis and
+    Jaeger."""
+    clients: tuple[Native, ...] = ()
+    """Peers allowed to reach the routers. Empty allows all."""
+    scrapers: tuple[Native, ...] = (
+        {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}},
+    )
+    """Peers allowed to scrape metrics."""
+
+
+class Values(Group):
+    image: Image = Image()
+    verifiers: dict[PoolName, VerifierPool | None] = Field({"main": {}}, json_schema_extra={"minProperties": 1})  # type: ignore[dict-item]
+    """Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/configuration.md."""
+    drafts: dict[PoolName, DraftPool | None] = Field({"main": {}})  # type: ignore[dict-item]
+    """Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or
+    config.engine."""
+    pool: Pool = Pool()
+    """Defaults for all pools."""
+    router: Router = Router()
+    autoscaler: Autoscaler = Autoscaler()
+    registry: Literal["kubernetes", "redis"] = "kubernetes"
+    """How routers discover workers."""
+    existing_secret: str = ""
+    """Secret with cluster-token, metrics-token, api-keys.yaml, api-key (one of the keys, for `helm test`) and, for a
+    trial Redis, redis-password. Generated by default; provide one where Helm cannot use lookup, as under Argo CD."""
+    tls: Tls = Tls()
+    redis: Redis = Redis()
+    blobs: Blobs = Blobs()
+    jaeger: Jaeger = Jaeger()
+    ingress: Ingress = Ingress()
+    gateway: Gateway = Gateway()
+    monitoring: Monitoring = Monitoring()
+    network_policy: NetworkPolicy = NetworkPolicy()
+
+
+def fields(group: type[Group] = Values, above: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str, Any]]:
+    """Yield the path, description and default of every value, each group before its members."""
+    for name, field in group.model_fields.items():
+        path, default = (*above, to_camel(name)), field.default
+        is_service_config = isinstance(default, StrictConfig) and not isinstance(default, Group)
+        yield path, " ".join((field.description or "").split()), {} if is_service_config else default
+        if isinstance(default, Group):
+            yield from fields(type(default), path)
+
+
+def values() -> str:
+    lines = ["# Generated by `make pages` from tools/docs/chart.py."]
+    for path, description, default in fields():
+        indent = "  " * (len(path) - 1)
+        lines += [""] * (not indent)
+        lines += textwrap.wrap(description, 120, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
+        lines.append(f"{indent}{path[-1]}:" + ("" if isinstance(default, Group) else f" {json.dumps(default)}"))
+    return "\n".join(lines) + "\n"
+
+
+def schema() -> str:
+    root = Values.model_json_schema()
+    root["properties"]["global"] = {"type": "object"}  # Helm adds it where this is a subchart
+    for pools in ("verifiers", "drafts"):
+        root["properties"][pools]["additionalProperties"] = False
+    for group in (root, *root["$defs"].values()):
+        for field in group["properties"].values():
+            field.pop("default", None)
+            field.pop("title", None)
+    for service in (VerifierConfig, DraftConfig, RouterConfig):
+        _allow_deprecated_keys(root["$defs"], service)
+    return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **root}, indent=1) + "\n"
+
+
+def _allow_deprecated_keys(definitions: dict[str, Any], service: type[StrictConfig]) -> None:
+    """Let old keys pass Helm's validation. The service renames them and warns."""
+    for old, new in CONFIG_KEYS[service.alias_scope].items():
+        *groups, new_key = new.split(".")
+        properties = definitions[service.__name__]["properties"]
+        for group in groups:
+            properties = definitions[properties[group]["$ref"].rpartition("/")[2]]["properties"]
+        deprecation = {"deprecated": True, "description": f"Deprecated name of `{new_key}`."}
+        properties[old.rpartition(".")[2]] = properties[new_key] | deprecation
+
+
+def readme() -> str:
+    rows = (
+        f"| `{'.'.join(path)}` | {description} | `{json.dumps(default)}` |\n"
+        for path, description, default in fields()
+        if not isinstance(default, Group)
+    )
+    return (
+        "<!-- Generated by `make pages` from tools/docs/chart.py. -->\n\n# The chart's values\n\n"
+        "[Kubernetes](../../../docs/guides/kubernetes.md) explains installation. `pool` sets defaults for all\n"
+        "`verifiers` and `drafts`. Values not listed here are rejected.\n\n"
+        "| value | description | default |\n| --- | --- | --- |\n" + "".join(rows)
+    )
