@@ -2,7 +2,7 @@
 
 Products of a whole forward pass, beside their roofline: reading the weights at a stream's rate, or multiplying and
 adding at the peak of the variant's instructions, whichever takes longer. Both rates are measured just before each of
-the products, by code that shares nothing with the kernels (``bench/engine/roofline/probe.cpp``). The bars: 1.3 rooflines at 1
+the products, by code that shares nothing with the kernels (``roofline/probe.cpp``). The bars: 1.3 rooflines at 1
 and 64 rows, 1.8 at 4, 8 and 16, where both limits meet. The scalar variant, there to be compared with, has none.
 
 Steps (a forward pass up to the logits of all its rows), beside their floor: their bare products, as few as can be, and
