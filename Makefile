@@ -8,9 +8,9 @@ SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.2.0 pandas==3
   multiprocess==0.70.19 xxhash==4.1.0 loguru==0.7.3 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
 SITE := zensical==0.1.6 zensical-ui==0.0.45 mmdr==0.4.0
 TESTERS := $(shell grep -E '^(hatchling|hypothesis|openai|pytest[a-z-]*|scipy)==' constraints.txt)
-# Three processes keep two cores busy: tests of real processes wait much of their time.
+# Three processes keep two cores busy: end-to-end tests spend much of their time waiting.
 PARALLEL ?= -n 3 --dist loadgroup
-# Programs that tests of deploy/ use, from conda-forge; those on the PATH do as well.
+# Programs that tests of deploy/ use, from conda-forge; copies on the PATH also work.
 TOOLS_helm := kubernetes-helm=4.2
 TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
 TOOLS_jaeger := jaeger-all-in-one=1.31
@@ -23,7 +23,7 @@ WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 .DEFAULT_GOAL := help
 .PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair wheel wheel-test arm interchange clean
 
-help: ## list the targets
+help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
 $(STAMP): pyproject.toml constraints.txt
@@ -32,28 +32,28 @@ $(STAMP): pyproject.toml constraints.txt
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[dev]'
 	touch $@
 
-install: $(STAMP) ## make .venv with everything in it
+install: $(STAMP) ## Create .venv with all dependencies
 
-run: install ## the demo model with and without speculation, side by side
+run: install ## Run the demo model with and without speculation, side by side
 	$(BIN)/paceline models fetch demo
 	$(BIN)/paceline up --demo
 
-run-large: install ## the same with a 1.7B target and a 135M draft model (downloads 3.7 GB)
+run-large: install ## The same with a 1.7B target and a 135M draft model (downloads 3.7 GB)
 	$(BIN)/paceline up --demo --model HuggingFaceTB/SmolLM2-1.7B-Instruct --draft-model HuggingFaceTB/SmolLM2-135M-Instruct
 
-proto: install ## regenerate the protobuf stubs
+proto: install ## Regenerate the protobuf stubs
 	$(BIN)/python -m grpc_tools.protoc --proto_path=proto --python_out=services --pyi_out=services \
 	  --grpc_python_out=services $(PROTOS)
 
-pages: install ## write the pages of docs that are made of code and reports
+pages: install ## Regenerate the reference pages and the Helm values
 	$(BIN)/python -m tools.docs.generated
 
-docs: pages ## the documentation's site, into site/; fails over a broken link (in .venv-docs, made for it)
+docs: pages ## Build the documentation site into site/; fails on a broken link
 	test -x .venv-docs/bin/python || $(PYTHON) -m venv .venv-docs
 	.venv-docs/bin/python -m pip install --progress-bar off -q $(SITE)
 	PYTHONPATH=. .venv-docs/bin/zensical build --clean --strict
 
-check: install ## lint, types, boundaries, wire, generated pages
+check: install ## Check lint, types, import layers, protocol compatibility and generated files
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
@@ -65,115 +65,87 @@ check: install ## lint, types, boundaries, wire, generated pages
 	$(BIN)/python -m tools.stub_drift
 	$(BIN)/python -m tools.docs.generated --check
 
-page: ## types and format of the page's files (needs npx)
+page: ## Check the types and formatting of the web page (needs npx)
 	npx --yes --package typescript@7 tsc --project jsconfig.json
 	npx --yes prettier@3 --check --print-width 120 services/paceline/router/http/page/files/*.{js,css,html}
 
-test: install .tools/helm ## every test but those of `fleet`, end-to-end ones included
+test: install .tools/helm ## Run all tests, including end-to-end ones, except those of `fleet`
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest $(PARALLEL)
 
-unit: install ## the tests that start no process and load no model
+unit: install ## Run the tests that start no process and load no model
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model'
 
-sim: install ## 2,000 simulated clusters, each with faults of its own
+sim: install ## Simulate 2,000 clusters with random faults
 	$(BIN)/python -m pytest -q -n auto tests/sim --seeds 2000
 
-lowest: ## do the unit tests pass with the oldest versions that pyproject.toml allows? (in .venv-lowest, made for it)
+lowest: ## Run the unit tests with the oldest dependency versions that pyproject.toml allows
 	test -x .venv-lowest/bin/python || $(PYTHON) -m venv .venv-lowest
 	.venv-lowest/bin/python -m tools.lowest_versions > .venv-lowest/floors.txt
 	.venv-lowest/bin/python -m pip install --progress-bar off -q -c .venv-lowest/floors.txt -e '.[all,eval]' $(TESTERS)
 	.venv-lowest/bin/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model' tests/unit tests/sim tests/theorems
 	.venv-lowest/bin/python -m pytest tests/unit/router/test_ingress_host.py
 
-e2e: install ## the tests that start real processes
+e2e: install ## Run the tests that start real processes
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest -m 'e2e or chaos'
 
 .tools/%:
 	@command -v micromamba > /dev/null && micromamba create -q -y -p $(CURDIR)/$@ -c conda-forge $(TOOLS_$*) \
-	  || { rm -rf $@; echo "micromamba did not bring $(TOOLS_$*): tests that miss a program are skipped"; }
+	  || { rm -rf $@; echo "Could not install $(TOOLS_$*) with micromamba; tests that need it will be skipped"; }
 
-tools: .tools/helm .tools/fleet ## Helm, a Kubernetes control plane and docker-compose, into .tools (needs micromamba)
+tools: .tools/helm .tools/fleet ## Install Helm, a Kubernetes control plane and docker-compose into .tools (needs micromamba)
 
-fleet: install tools ## the chart against schemas (CRDS=FOLDER for custom ones), compose, three Ray nodes, bench fleet
+fleet: install tools ## Test the chart's schemas (CRDS=FOLDER adds custom ones), Compose, three Ray nodes and a changing fleet
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m pytest --fleet $(addprefix --crds=,$(CRDS)) tests/deploy --ignore tests/deploy/test_kubernetes.py
 	$(BIN)/python -m bench fleet --check --report
 
-kubernetes: install tools ## helm install and upgrade on a real control plane, in a network namespace of its own
+kubernetes: install tools ## Test helm install and upgrade on a real control plane, in a separate network namespace
 	unshare --map-root-user --net sh -c 'ip link set lo up && ip address add 10.88.0.1/24 dev lo \
 	  && $(BIN)/python -m pytest --fleet tests/deploy/test_kubernetes.py'
 
-images: install ## lint the Dockerfile (needs npx), weigh what the images hold, and write their SBOMs into dist/
+images: install ## Lint the Dockerfile (needs npx), measure the images' packages and write their SBOMs to dist/
 	npx --yes dockerfile-utils@0.16.3 lint deploy/docker/Dockerfile
-	$(BIN)/python -m tools.images --report --sbom dist
+	$(BIN)/python -m bench images --report --sbom dist
 
-traces: install .tools/jaeger ## a real trace in Phoenix (in .venv-phoenix, made for it) and in Jaeger; needs chromium
+traces: install .tools/jaeger ## Send a real trace to Phoenix and Jaeger and read it back (needs chromium)
 	test -x .venv-phoenix/bin/python || $(PYTHON) -m venv .venv-phoenix
-	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1 opentelemetry-sdk==1.45.2  # it fails with a newer one
+	.venv-phoenix/bin/python -m pip install --progress-bar off -q arize-phoenix==20.26.1 opentelemetry-sdk==1.45.2  # Phoenix fails with a newer SDK
 	$(BIN)/python -m bench traces --check --report --phoenix .venv-phoenix/bin/phoenix --jaeger .tools/jaeger/bin/jaeger-all-in-one
 
-chaos: install ## does anybody lose an answer while parts of a cluster are killed? up to 15 minutes, into bench/results too
+chaos: install ## Check that no response is lost while processes are killed (up to 15 minutes)
 	$(BIN)/python -m bench chaos --check --report
 
-clients: install ## does the client people have work? (in .venv-clients, made for it; MODEL=fake: is quick, ONLY=name tries one)
+clients: install ## Test third-party OpenAI clients (MODEL=fake: is faster; ONLY=name selects one)
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
 	.venv-clients/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements.txt
 	$(BIN)/python -m bench clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY))
 
-bench-pair: install ## measure the speedup of the 1.7B and 135M pair, into bench/results too
+bench-pair: install ## Measure the speedup of the 1.7B and 135M pair
 	$(BIN)/python -m bench pair --check --report
 
-bench: install ## print every figure the README quotes, into bench/results too
+bench: install ## Run all self-contained benchmarks and store their reports (hours); QUICK=1 uses fewer samples and stores none
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
 	$(BIN)/paceline models fetch demo
-	$(BIN)/python -m bench pair --check --report
-	$(BIN)/python -m bench engine --check --report
-	$(BIN)/python -m bench sampler --check --report
-	$(BIN)/python -m bench quantised --check --report
-	$(BIN)/python -m bench distribution --check --report
-	$(BIN)/python -m bench exact --check --report
-	$(BIN)/python -m bench quick --check --report
-	$(BIN)/python -m bench speedup --check --report
-	$(BIN)/python -m bench continuation --check --report
-	$(BIN)/python -m bench from_nothing --check --report
-	$(BIN)/python -m bench peers --check --report
-	$(BIN)/python -m bench deterministic --check --report
-	$(BIN)/python -m bench portable --check --report
-	$(BIN)/python -m bench memory --check --report
-	$(BIN)/python -m bench training --check --report
-	$(BIN)/python -m bench start --check --report
-	$(BIN)/python -m bench hostile --check --report
-	$(BIN)/python -m bench fairness --check --report
-	$(BIN)/python -m bench pressure --check --report
-	$(BIN)/python -m bench metrics --check --report
-	$(BIN)/python -m bench cache_trace --check --report $(if $(TRACE),--trace $(TRACE))
-	$(BIN)/python -m bench segments --check --report
-	$(BIN)/python -m bench cache --check --report
-	$(BIN)/python -m bench cache_faults --check --report
-	$(BIN)/python -m bench simulator --check --report
-	$(BIN)/python -m bench autoscale --check --report $(if $(REQUESTS),--trace $(REQUESTS))
-	$(BIN)/python -m bench autoscale_fleet --check --report
-	$(BIN)/python -m bench audit --check --report
-	$(BIN)/python -m bench drift --check --report
+	$(BIN)/python -m bench all --check $(if $(QUICK),--quick,--report)
 
-wheel: install ## a wheel for this kind of machine into dist/, with the kernels compiled
+wheel: install ## Build a wheel with compiled kernels into dist/
 	$(BIN)/python -m hatchling build -t wheel
 
-wheel-test: install ## does a wheel's kernels load where there is no compiler? into bench/results too
+wheel-test: install ## Check that a wheel's kernels load without a compiler
 	$(BIN)/paceline models fetch demo
 	$(BIN)/python -m bench wheel --check --report
 
-arm: install ## do the kernels' Arm variants compute the same bits, emulated? into bench/results too
+arm: install ## Check under emulation that the Arm kernels reproduce the recorded bits
 	$(BIN)/python -m bench arm --check --report
 
-interchange: install ## does vLLM's speculators compute what we compute? (in .venv-speculators, made for it)
+interchange: install ## Check that vLLM's speculators library computes the same logits for our drafters
 	test -x .venv-speculators/bin/python || $(PYTHON) -m venv .venv-speculators
 	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])' \
 	  > "$$(.venv-speculators/bin/python -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])')/beside.pth"
 	.venv-speculators/bin/python -m pip install --progress-bar off -q --no-deps $(SPECULATORS)
 	PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench interchange --check
 
-clean: ## remove the virtual environments, wheels and caches
+clean: ## Remove the virtual environments, wheels and caches
 	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -1,1 +1,1 @@
-"""Benchmarks: every figure quoted anywhere is printed by something here."""
+"""Benchmarks: the source of every figure in the documentation. ``python -m bench`` lists them."""

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 
 ROOT = Path(__file__).parents[1]
 
@@ -50,9 +50,9 @@ def sbom(packages: dict[str, metadata.Distribution]) -> str:
 
 
 def main() -> None:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--sbom", type=Path, metavar="FOLDER", help="write STAGE.cdx.json there")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         stages = (ROOT / "deploy/docker/Dockerfile").read_text()
         for stage, extras in re.findall(r"(?s)FROM base AS (\w+).*?whl\)(\[.*?\])", stages):
             packages = closure(f"paceline{extras}")

@@ -37,7 +37,7 @@ from bench.cache import slow_stores
 from bench.lib import stats
 from bench.lib.arguments import parser
 from bench.lib.harness import OFF, connected
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from tests.waiting import until
 
 BARS = {"memory": 0.03, "redis": 0.1, "folder": 0.1}
@@ -61,7 +61,7 @@ def main() -> int:
     options.add_argument("--requests", type=int, default=stats.MIN_REPEATS, help="prompts (default: %(default)s)")
     options.add_argument("--settle", type=float, default=5.0, help="seconds for writing (default: %(default)s)")
     options.add_argument("--part", choices=PARTS, action="append", help="by default all")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = [asyncio.run(PARTS[name](arguments)) for name in arguments.part or PARTS]
     return 0 if all(met) or not arguments.check else 1
 

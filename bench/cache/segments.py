@@ -24,9 +24,9 @@ import psutil
 from paceline.cache.folder import MAX_SEGMENT_BYTES, MIN_SEGMENTS, SEGMENTS, SUFFIX
 
 from bench.cache.segments_work import RECORD_BYTES
-from bench.lib.arguments import plain_parser
+from bench.lib.arguments import base_parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from bench.serving.start import held
 
 MEMORY_BAR_MB = 300
@@ -35,10 +35,10 @@ LEAST_BUDGET = SEGMENTS * MAX_SEGMENT_BYTES  # so that segments are as large as 
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--gib", type=float, default=2.0, help="how much is written (default: %(default)s)")
     options.add_argument("--folder", type=Path, help="on which disk (default: that of the system's temporary files)")
-    with begun(options) as arguments, tempfile.TemporaryDirectory(dir=arguments.folder) as folder:
+    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory(dir=arguments.folder) as folder:
         met = measure(Path(folder), max(1, round(arguments.gib * 2**30 / RECORD_BYTES)))
     return 0 if met or not arguments.check else 1
 

@@ -46,7 +46,7 @@ from bench.lib import stats
 from bench.lib.arguments import parser
 from bench.lib.harness import OFF, cluster
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 BUDGET = 0.25  # of the workload's different blocks, one-off prompts not counted
 REQUESTS = 4000  # of the workloads made here
@@ -70,7 +70,7 @@ def main() -> int:
     options.add_argument("--requests", type=int, default=0, help="answered by a model, too (default: none)")
     options.add_argument("--tokens", type=int, default=48, help="of a block then (default: %(default)s)")
     options.add_argument("--together", type=int, default=4, help="of these requests (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         workloads = {"documents": (documents(), 0.0), "conversations": (conversations(), -3.0)}
         if arguments.trace:
             workloads = {"trace": (traced(arguments.trace), 0.0), **workloads}

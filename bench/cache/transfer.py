@@ -27,9 +27,9 @@ from paceline.redis_client.local_server import LocalRedisServer
 from redis.asyncio import BlockingConnectionPool, Redis
 
 from bench.lib import stats
-from bench.lib.arguments import plain_parser
+from bench.lib.arguments import base_parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 SIZES_MIB = (1, 4)
 MOVED_BYTES = 128 << 20
@@ -48,9 +48,9 @@ Move = Callable[[bool, int, int], Awaitable[float]]
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--repeats", type=int, default=stats.MIN_REPEATS, help="5 or more (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         if arguments.repeats < stats.MIN_REPEATS:
             options.error(f"expected --repeats {stats.MIN_REPEATS} or more")
         program = shutil.which("valkey-benchmark") or shutil.which("redis-benchmark")

@@ -22,7 +22,7 @@ from paceline_client import AsyncClient, Speculation
 from bench.lib import stats
 from bench.lib.arguments import parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 OFF = Speculation(mode="off")
 BAR = 0.02
@@ -121,7 +121,7 @@ def main() -> int:
     options.add_argument("--early", type=int, default=200, help="requests before the first look (default: %(default)s)")
     options.add_argument("--tokens", type=int, default=3, help="tokens of an answer (default: %(default)s)")
     options.add_argument("--pairs", type=int, default=8, help="pairs of part (b), 5 or more (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         if not 0 < arguments.early < arguments.requests or arguments.pairs < stats.MIN_REPEATS:
             options.error(f"expected 0 < --early < --requests and --pairs {stats.MIN_REPEATS} or more")
         met = asyncio.run(measure(arguments))

@@ -39,7 +39,7 @@ from bench.engine.steps import Shape, step_of
 from bench.lib import stats
 from bench.lib.arguments import mixed, parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 GREEDY = SamplingParams(temperature=0)
 SHAPES = (Shape(1, 1, 256, 0), Shape(1, 8, 256, 0), Shape(8, 8, 256, 0))
@@ -251,7 +251,7 @@ def main() -> int:
     options.add_argument("--prompts", type=int, default=24, help="prompts (default: 24)")
     options.add_argument("--tokens", type=int, default=96, help="tokens per answer (default: 96)")
     options.add_argument("--repeats", type=int, default=15, help="interleaved timings of each work (default: 15)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = measure(arguments)
     return 0 if met or not arguments.check else 1
 

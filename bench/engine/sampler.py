@@ -21,7 +21,7 @@ from paceline.types.params import SamplingParams
 
 from bench.lib import stats
 from bench.lib.arguments import mixed, parser
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 REPEATS = 15
 ROWS = 16  # of the steps compared with
@@ -88,7 +88,7 @@ def measure(arguments: Namespace) -> bool:
 
 
 def main() -> int:
-    with begun(parser(__doc__)) as arguments:
+    with benchmark_run(parser(__doc__)) as arguments:
         met = measure(arguments)
     return 0 if met or not arguments.check else 1
 

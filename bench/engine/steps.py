@@ -35,8 +35,8 @@ from bench.engine.floor import Copy, KernelProducts, Work, products_of, torch_pr
 from bench.engine.roofline.products import UNBOUND, Roofline
 from bench.lib import stats
 from bench.lib.arguments import parser
-from bench.lib.machine import TORCH, only
-from bench.lib.report import begun
+from bench.lib.machine import TORCH, forced_kernels
+from bench.lib.report import benchmark_run
 
 GREEDY = SamplingParams(temperature=0)
 DTYPE = torch.bfloat16
@@ -89,7 +89,7 @@ class Bench:
         self.products = products_of(self.model)
         self.roofline = Roofline(self.products, DTYPE.itemsize, arguments.threads)
         self.copy = Copy()
-        with only(TORCH):
+        with forced_kernels(TORCH):
             self.torchs = self.load()
 
     def load(self) -> TorchEngine:
@@ -112,7 +112,7 @@ class Bench:
 
     def variant(self, name: str, *, best: bool) -> bool:
         """Print one variant's products and steps; whether its bars are met."""
-        with only(name):
+        with forced_kernels(name):
             kernels = native.find(DTYPE, torch.device("cpu"))
             if not isinstance(kernels, native.Kernels):
                 print(f"{name}: {kernels.why}")
@@ -193,7 +193,7 @@ def main() -> int:
     options = parser(__doc__)
     options.add_argument("--repeats", type=int, default=9, help="timings of each work, in turn (default: 9)")
     options.add_argument("--variant", action="append", help="of the kernels; may be repeated (default: all)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = Bench(arguments).run()
     return 0 if met or not arguments.check else 1
 

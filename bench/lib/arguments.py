@@ -1,56 +1,78 @@
-"""What every bench understands on its command line, and the prompts it runs on."""
+"""Command-line options and prompts that the benchmarks share."""
 
 from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
-COMPUTE_PROMPTS = "verifier.share_prefixes=false"
-"""A setting for benches that ask the same prompt again and mean to see it computed again."""
-DRAFTS_COME = "router.draft_deadline_ms=1000"
-"""A setting for benches of drafts: a machine others use holds one up now and then."""
-WHOLE_DISTRIBUTION = "router.generation_config=false"
-"""A setting for benches that name a temperature and mean nothing to be cut."""
+NO_PREFIX_CACHING = "verifier.share_prefixes=false"
+"""For benchmarks that repeat a prompt and need it prefilled each time."""
+LONG_DRAFT_DEADLINE = "router.draft_deadline_ms=1000"
+"""For benchmarks of drafts, which a shared machine delays now and then."""
+NO_GENERATION_CONFIG = "router.generation_config=false"
+"""For benchmarks that set a temperature and must not inherit the model's top-k or top-p."""
 PROMPTS = Path(__file__).parents[1] / "prompts"
 
 
-def plain_parser(doc: str | None) -> argparse.ArgumentParser:
-    """A parser with ``--check`` and ``--report``; a bench adds its own."""
-    out = argparse.ArgumentParser(description=doc, formatter_class=argparse.RawDescriptionHelpFormatter)
-    out.add_argument("--check", action="store_true", help="exit non-zero when a bar is missed")
-    out.add_argument("--report", action="store_true", help="keep what is printed, in bench/results")
-    return out
+@dataclass(frozen=True, slots=True)
+class SampleSize:
+    """The default of an option that ``--quick`` reduces. A value given on the command line overrides both."""
+
+    full: object
+    quick: object
+
+    def __str__(self) -> str:
+        return f"{self.full}, or {self.quick} with --quick"
+
+
+def base_parser(doc: str | None) -> argparse.ArgumentParser:
+    """Return a parser with the options of every run. Parse with ``parse``."""
+    options = argparse.ArgumentParser(description=doc, formatter_class=argparse.RawDescriptionHelpFormatter)
+    options.add_argument("--check", action="store_true", help="exit with status 1 if a bar is missed")
+    # A quick run must not replace a stored report.
+    mode = options.add_mutually_exclusive_group()
+    mode.add_argument("--quick", action="store_true", help="run every case with fewer samples, in about three minutes")
+    mode.add_argument("--report", action="store_true", help="also write the output to bench/results")
+    return options
 
 
 def parser(doc: str | None) -> argparse.ArgumentParser:
-    """A parser with ``--model`` and ``--threads`` besides, for benches of a target."""
-    out = plain_parser(doc)
-    out.add_argument("--model", default="demo", help="the target (default: demo)")
-    out.add_argument("--threads", type=int, default=2, help="CPU threads of every engine (default: 2)")
-    return out
+    """Return a parser that also has ``--model`` and ``--threads``."""
+    options = base_parser(doc)
+    options.add_argument("--model", default="demo", help="target model (default: demo)")
+    options.add_argument("--threads", type=int, default=2, help="CPU threads per engine (default: 2)")
+    return options
+
+
+def parse(options: argparse.ArgumentParser, name: str, argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of run ``name`` and resolve its ``SampleSize`` defaults."""
+    options.prog = f"python -m bench {name}"
+    arguments = options.parse_args(argv)
+    for key, value in vars(arguments).items():
+        if isinstance(value, SampleSize):
+            setattr(arguments, key, value.quick if arguments.quick else value.full)
+    return arguments
 
 
 def prompts(folder: Path = PROMPTS) -> dict[str, list[str]]:
-    """Kind -> first turns, from a folder of JSONL files with ``{"turns": […]}`` lines."""
-    return {path.stem: list(_turns(path)) for path in sorted(folder.glob("*.jsonl"))}
+    """Return the first turns by category, from one JSONL file of ``{"turns": […]}`` lines per category."""
+    return {path.stem: list(_first_turns(path)) for path in sorted(folder.glob("*.jsonl"))}
 
 
-def _turns(path: Path) -> Iterator[str]:
+def _first_turns(path: Path) -> Iterator[str]:
     for line in path.read_text(encoding="utf-8").splitlines():
         if line.strip():
             yield json.loads(line)["turns"][0]
 
 
 def mixed(count: int, folder: Path = PROMPTS) -> list[str]:
-    """The first ``count`` prompts, taking one of each kind in turn.
-
-    Raises ValueError if the folder holds fewer.
-    """
-    kinds = list(prompts(folder).values())
-    longest = max((len(kind) for kind in kinds), default=0)
-    out = [kind[i] for i in range(longest) for kind in kinds if i < len(kind)]
-    if len(out) < count:
-        raise ValueError(f"{folder}: expected at least {count} prompts, got {len(out)}")
-    return out[:count]
+    """Return ``count`` prompts, taken from the categories in turn. Raises ValueError if the folder has fewer."""
+    categories = list(prompts(folder).values())
+    longest = max(map(len, categories), default=0)
+    interleaved = [category[i] for i in range(longest) for category in categories if i < len(category)]
+    if len(interleaved) < count:
+        raise ValueError(f"{folder}: expected at least {count} prompts, got {len(interleaved)}")
+    return interleaved[:count]

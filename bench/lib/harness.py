@@ -28,7 +28,7 @@ def fixed(drafter: str, k: int) -> SpeculationParams:
 
 
 @dataclass(slots=True)
-class Answer:
+class Completion:
     """One answer, and where its time went."""
 
     prompt_tokens: tuple[int, ...] = ()
@@ -50,7 +50,7 @@ def first_difference(ours: Sequence[int], reference: Sequence[int]) -> int | Non
     return next((index for index, (a, b) in enumerate(pairs) if a != b), None)
 
 
-def differing_tokens(got: Sequence[Answer], expected: Sequence[Answer]) -> int:
+def differing_tokens(got: Sequence[Completion], expected: Sequence[Completion]) -> int:
     """Tokens that differ between answers to the same prompts; prints where each answer begins to."""
     differing = 0
     for number, (ours, plain) in enumerate(zip(got, expected, strict=True)):
@@ -81,9 +81,9 @@ async def connected(workers: LocalWorkers, **router: object) -> AsyncIterator[Ro
         await made.close()
 
 
-async def answer(router: Router, request: Request) -> Answer:
+async def complete(router: Router, request: Request) -> Completion:
     """Generate one answer."""
-    out = Answer()
+    out = Completion()
     started = time.perf_counter()
     async for event in router.generate(request):
         match event:
@@ -99,7 +99,7 @@ async def answer(router: Router, request: Request) -> Answer:
     return out
 
 
-async def answers(
+async def complete_all(
     router: Router,
     texts: Sequence[str],
     sampling: SamplingRequest,
@@ -107,14 +107,14 @@ async def answers(
     *,
     concurrency: int = 1,
     label: str = "",
-) -> list[Answer]:
+) -> list[Completion]:
     """Answer chat prompts, ``concurrency`` at a time, in the order of the prompts."""
     places = asyncio.Semaphore(concurrency)
 
-    async def one(text: str, done: Step) -> Answer:
+    async def one(text: str, done: Step) -> Completion:
         async with places:
             messages = (("user", text),)
-            out = await answer(router, Request(messages=messages, sampling=sampling, speculation=speculation))
+            out = await complete(router, Request(messages=messages, sampling=sampling, speculation=speculation))
             done()
             return out
 

@@ -44,7 +44,7 @@ def kernels() -> str:
 
 
 @contextmanager
-def only(kernels: str) -> Iterator[None]:
+def forced_kernels(kernels: str) -> Iterator[None]:
     """What loads an engine in the block finds no kernels but those of a variant, or ``TORCH``'s, which are none."""
     before = os.environ.get(native.SWITCH)
     os.environ[native.SWITCH] = kernels

@@ -1,20 +1,37 @@
-"""Progress of long work on standard error, for people: nothing where nobody watches."""
+"""Progress lines on standard error. A live bar would need a thread, which disturbs timings on a small machine."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import sys
+import time
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-
-from rich.console import Console
-from rich.progress import Progress
+from typing import TypeVar
 
 Step = Callable[[], None]
+T = TypeVar("T")
+LINE_INTERVAL_S = 10.0
 
 
 @contextmanager
-def progress(label: str, total: int) -> Iterator[Step]:
-    """A bar while the block runs; call what it yields once for each of ``total`` things done."""
-    console = Console(stderr=True)
-    with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
-        task = bar.add_task(label, total=total)
-        yield lambda: bar.advance(task)
+def progress(label: str, total: int, clock: Callable[[], float] = time.monotonic) -> Iterator[Step]:
+    """Report progress at most every ``LINE_INTERVAL_S``. Call the yielded function after each of ``total`` items."""
+    num_done = 0
+    last_line_at = clock()
+
+    def step() -> None:
+        nonlocal num_done, last_line_at
+        num_done += 1
+        if clock() - last_line_at >= LINE_INTERVAL_S:
+            last_line_at = clock()
+            print(f"{label}: {num_done} of {total}", file=sys.stderr, flush=True)
+
+    yield step
+
+
+def track(items: Collection[T], label: str) -> Iterator[T]:
+    """Iterate over ``items`` and report progress."""
+    with progress(label, len(items)) as step:
+        for item in items:
+            yield item
+            step()

@@ -1,10 +1,9 @@
-"""How a bench begins, and where its report goes.
+"""The frame of a run: argument parsing, the header that describes the machine, and the stored report.
 
-    with begun(parser(__doc__)) as arguments:
+    with benchmark_run(parser(__doc__)) as arguments:
         met = measure(arguments)
 
-It says first what it runs on. With ``--report`` whatever it prints goes into ``bench/results`` too: a file for every
-bench and processor, written once the bench has come to its end.
+With ``--report``, the output also goes to ``bench/results``, one file per run and processor.
 """
 
 from __future__ import annotations
@@ -19,49 +18,57 @@ from typing import TextIO
 
 from paceline.engine.backends.cpu.machine import processor
 
+from bench import catalogue
 from bench.lib import machine
+from bench.lib.arguments import parse
 
 RESULTS = Path(__file__).parents[1] / "results"
 
 
 @contextmanager
-def begun(
+def benchmark_run(
     options: ArgumentParser, *, argv: Sequence[str] | None = None, results: Path = RESULTS
 ) -> Iterator[Namespace]:
-    """The arguments of a bench, whose work is the block. ``argv``: its own path, then what it was given."""
-    path, *given = sys.argv if argv is None else argv
-    arguments = options.parse_args(given)
-    name = Path(path).parent.name if Path(path).stem == "__main__" else Path(path).stem
-    with copied(file_of(name, results)) if arguments.report else nullcontext():
+    """Parse the arguments, print the header, and run the block. ``argv`` is the run's name and its arguments."""
+    name, *given = argv or [_running_name(), *sys.argv[1:]]
+    arguments = parse(options, name, given)
+    with tee_stdout(report_path(name, results)) if arguments.report else nullcontext():
         print(header(name, given, getattr(arguments, "threads", None)), flush=True)
         yield arguments
 
 
-def file_of(name: str, results: Path = RESULTS) -> Path:
-    """Where a report from this processor is stored."""
+def _running_name() -> str:
+    spec = sys.modules["__main__"].__spec__
+    if spec is None:
+        raise SystemExit("Start benchmarks with `python -m bench NAME`.")
+    return catalogue.name_of(spec.name)
+
+
+def report_path(name: str, results: Path = RESULTS) -> Path:
+    """Return the path of a report measured on this processor."""
     return results / f"{name}-{machine.slug(processor().name)}.txt"
 
 
 def header(name: str, given: Sequence[str], threads: int | None = None) -> str:
-    """The command and the machine. Paths outside the repository are cut to their names: nobody else has them."""
-    words = (Path(each).name if each.startswith(("../", "/")) else each for each in given)
-    return "\n".join([" ".join(["python -m", f"bench.{name}", *words]), *machine.description(threads)])
+    """Describe the command and the machine. Paths outside the repository are reduced to their last component."""
+    words = (Path(word).name if word.startswith(("../", "/")) else word for word in given)
+    return "\n".join([" ".join(["python -m bench", name, *words]), *machine.description(threads)])
 
 
 @contextmanager
-def copied(file: Path) -> Iterator[None]:
-    """What the block prints, in a file too, which is left as it was if the block fails."""
+def tee_stdout(file: Path) -> Iterator[None]:
+    """Copy the block's output to ``file``, which is left unchanged if the block raises."""
     copy = io.StringIO()
     assert sys.stdout is not None
-    with redirect_stdout(_Both(sys.stdout, copy)):
+    with redirect_stdout(_Tee(sys.stdout, copy)):
         yield
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(copy.getvalue(), encoding="utf-8")
 
 
-class _Both(io.TextIOBase):
-    def __init__(self, first: TextIO, second: TextIO) -> None:
-        self._files = (first, second)
+class _Tee(io.TextIOBase):
+    def __init__(self, *files: TextIO) -> None:
+        self._files = files
 
     def write(self, text: str) -> int:
         for file in self._files:

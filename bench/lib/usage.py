@@ -17,7 +17,7 @@ _NANOS = 1e6  # per millisecond
 _SHOWN = 4  # threads of a process
 
 
-class Spent(NamedTuple):
+class CpuTime(NamedTuple):
     """By one thread or several, since they began or between two readings."""
 
     cpu_ms: float = 0.0
@@ -25,41 +25,41 @@ class Spent(NamedTuple):
     voluntary: float = 0.0  # switches because there was nothing to do
     involuntary: float = 0.0  # switches because somebody else's turn came
 
-    def __sub__(self, other: Spent) -> Spent:
-        return Spent(*(a - b for a, b in zip(self, other, strict=True)))
+    def __sub__(self, other: CpuTime) -> CpuTime:
+        return CpuTime(*(a - b for a, b in zip(self, other, strict=True)))
 
-    def over(self, count: float) -> Spent:
+    def over(self, count: float) -> CpuTime:
         """One of ``count`` equal shares."""
-        return Spent(*(value / count for value in self))
+        return CpuTime(*(value / count for value in self))
 
 
-def total(parts: Iterable[Spent]) -> Spent:
+def total(parts: Iterable[CpuTime]) -> CpuTime:
     """The sum."""
     columns = zip(*parts, strict=True)
-    return Spent(*map(sum, columns))
+    return CpuTime(*map(sum, columns))
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
     """Of some processes. By thread, whose name need not be its own."""
 
-    threads: Mapping[int, tuple[str, Spent]]
+    threads: Mapping[int, tuple[str, CpuTime]]
 
     def __sub__(self, earlier: Usage) -> Usage:
         """What was spent since; threads that have ended since are not in it."""
-        nothing = ("", Spent())
+        nothing = ("", CpuTime())
         spent = {tid: (name, now - earlier.threads.get(tid, nothing)[1]) for tid, (name, now) in self.threads.items()}
         return Usage(spent)
 
     def __add__(self, other: Usage) -> Usage:
         """Both together, of the same processes at different times."""
-        nothing = ("", Spent())
+        nothing = ("", CpuTime())
         found = {**self.threads, **other.threads}
         summed = {tid: total(each.threads.get(tid, nothing)[1] for each in (self, other)) for tid in found}
         return Usage({tid: (found[tid][0], spent) for tid, spent in summed.items()})
 
     @property
-    def spent(self) -> Spent:
+    def spent(self) -> CpuTime:
         """By all threads."""
         return total(spent for _, spent in self.threads.values())
 
@@ -81,7 +81,7 @@ def usage(pids: Iterable[int], proc: Path = PROC) -> Usage:
     """
     if not (proc / "self").exists():
         raise FileNotFoundError(f"{proc}: expected Linux's, which tells what threads cost")
-    threads: dict[int, tuple[str, Spent]] = {}
+    threads: dict[int, tuple[str, CpuTime]] = {}
     for pid in pids:
         with suppress(FileNotFoundError, ProcessLookupError):
             for folder in (proc / str(pid) / "task").iterdir():
@@ -90,11 +90,11 @@ def usage(pids: Iterable[int], proc: Path = PROC) -> Usage:
     return Usage(threads)
 
 
-def _spent(folder: Path) -> Spent:
+def _spent(folder: Path) -> CpuTime:
     cpu, waited, _ = map(int, (folder / "schedstat").read_text().split())
     lines = dict(line.split(":", 1) for line in (folder / "status").read_text().splitlines())
     switches = (int(lines[f"{kind}_ctxt_switches"]) for kind in ("voluntary", "nonvoluntary"))
-    return Spent(cpu / _NANOS, waited / _NANOS, *switches)
+    return CpuTime(cpu / _NANOS, waited / _NANOS, *switches)
 
 
 def processes(cluster: LocalCluster) -> dict[str, tuple[int, ...]]:

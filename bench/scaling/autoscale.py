@@ -40,8 +40,8 @@ from paceline.scaling.simulator.simulation import Scaler, simulate
 from paceline.types.workers import Side
 
 from bench.lib import stats
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 
 HALF_S = 1740
 MOST = 32
@@ -175,10 +175,10 @@ def compared(name: str, cases: list[Scenario], processes: ProcessPoolExecutor) -
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--trace", default="", metavar="CSV", help="an hour of time, prompt tokens, answer tokens")
     options.add_argument("--tuning", action="store_true", help="on the half that defaults may be chosen on")
-    with begun(options) as arguments, ProcessPoolExecutor() as processes:
+    with benchmark_run(options) as arguments, ProcessPoolExecutor() as processes:
         pairs = [
             compared(name, [scenario_of(each, arguments.trace, tuning=arguments.tuning) for each in cases], processes)
             for name, cases in SCENARIOS.items()

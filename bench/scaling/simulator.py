@@ -27,11 +27,11 @@ from paceline.scaling.simulator.simulation import simulate
 from paceline.scaling.simulator.workload import Arrivals
 from paceline_client import AsyncClient, Speculation
 
-from bench.lib.arguments import COMPUTE_PROMPTS, DRAFTS_COME, mixed, plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, NO_PREFIX_CACHING, base_parser, mixed
+from bench.lib.report import benchmark_run
 
 K, TOKENS = 4, 96
-SETTINGS = (COMPUTE_PROMPTS, DRAFTS_COME, "router.cohorts=1")
+SETTINGS = (NO_PREFIX_CACHING, LONG_DRAFT_DEADLINE, "router.cohorts=1")
 SLEEPING = ClusterSpec(
     model="fake:step_ms=30,row_ms=0.3,eos=0,order=8", draft_model="fake:quality=0.9,step_ms=2,eos=0,order=8", threads=1,
     settings=SETTINGS,
@@ -111,9 +111,9 @@ def large() -> bool:
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--only", choices=("large", *CLUSTERS), help="one part")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         parts = [arguments.only] if arguments.only else ["large", *CLUSTERS]
         met = [large() if part == "large" else asyncio.run(near(part)) for part in parts]
     return 0 if all(met) or not arguments.check else 1

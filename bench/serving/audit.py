@@ -45,9 +45,9 @@ from paceline.types.requests import Request, SamplingRequest
 from paceline_client import AsyncClient, Client, Generation, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import DRAFTS_COME, mixed, plain_parser
-from bench.lib.harness import answer
-from bench.lib.report import begun
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, base_parser, mixed
+from bench.lib.harness import complete
+from bench.lib.report import benchmark_run
 from bench.serving.rounds import Loop, replica
 from bench.serving.start import HERE, cpu, running
 from tests.e2e.collector import Collecting
@@ -109,7 +109,7 @@ async def cost(folder: Path) -> bool:
         on = [f"audit.folder={folder}", f"telemetry={{otlp_endpoint: '{collector.endpoint}', level: round}}"]
         clusters = [
             stack.enter_context(
-                running(HERE, ["--cache=none", f"--set={DRAFTS_COME}", *(f"--set=router.{s}" for s in each)])
+                running(HERE, ["--cache=none", f"--set={LONG_DRAFT_DEADLINE}", *(f"--set=router.{s}" for s in each)])
             )
             for each in (on, ["telemetry.metrics=false"])
         ]
@@ -211,7 +211,7 @@ async def exporter(folder: Path) -> bool:
             stack.push_async_callback(routers[does].close)
         seconds: dict[str, list[float]] = {does: [] for does in routers}
         for does, router in list(routers.items()) * turns:
-            got = await asyncio.gather(*(answer(router, asked) for _ in range(streams)))
+            got = await asyncio.gather(*(complete(router, asked) for _ in range(streams)))
             seconds[does].append(sum(each.seconds for each in got))
         for does, router in list(routers.items())[1:]:
             made, lost = turns * streams * (tokens + 1), router.snapshot().oversight.spans_lost
@@ -221,9 +221,9 @@ async def exporter(folder: Path) -> bool:
 
 
 def main() -> int:
-    options, parts = plain_parser(__doc__), {"log": log, "cost": cost, "kill": kill, "exporter": exporter}
+    options, parts = base_parser(__doc__), {"log": log, "cost": cost, "kill": kill, "exporter": exporter}
     options.add_argument("--only", choices=parts, action="append", help="some parts; may be repeated")
-    with begun(options) as arguments, tempfile.TemporaryDirectory() as folder:
+    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as folder:
         met = [asyncio.run(parts[name](Path(folder, name))) for name in arguments.only or parts]
     return 0 if all(met) or not arguments.check else 1
 

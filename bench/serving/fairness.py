@@ -31,9 +31,9 @@ from paceline.router.router import Router
 from paceline.types.errors import Overloaded
 from paceline.types.requests import Committed, Completed, Quota, Request, SamplingRequest, Started
 
-from bench.lib.arguments import plain_parser
+from bench.lib.arguments import base_parser
 from bench.lib.harness import OFF, cluster
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 PLACES, WAITING = 32, 64
 TARGET = "fake:row_ms=8,eos=0"
@@ -200,9 +200,9 @@ def bar(name: str, got: str, met: bool) -> bool:
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--seconds", type=float, default=90.0, help="under overload (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1
 

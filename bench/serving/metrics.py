@@ -23,8 +23,8 @@ from paceline.types.facts import RoundFact
 from paceline_client import AsyncClient
 
 from bench.lib import stats
-from bench.lib.arguments import DRAFTS_COME, mixed, parser
-from bench.lib.report import begun
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, mixed, parser
+from bench.lib.report import benchmark_run
 from bench.serving.rounds import Loop
 from bench.serving.start import HERE, cpu, running
 
@@ -37,8 +37,8 @@ COUNTS = "router.telemetry.metrics={}"
 def main() -> int:
     options = parser(__doc__)
     options.add_argument("--repeats", type=int, default=9, help="pairs of each, 5 or more (default: %(default)s)")
-    with begun(options) as arguments:
-        asked = ["--model", arguments.model, "--threads", str(arguments.threads), "--set", DRAFTS_COME]
+    with benchmark_run(options) as arguments:
+        asked = ["--model", arguments.model, "--threads", str(arguments.threads), "--set", LONG_DRAFT_DEADLINE]
         counting, plain = clusters(asked, arguments.repeats)
         per_token = statistics.median(plain)
         print(

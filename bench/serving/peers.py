@@ -29,10 +29,10 @@ from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import machine, stats
-from bench.lib.arguments import COMPUTE_PROMPTS, mixed, parser
+from bench.lib.arguments import NO_PREFIX_CACHING, mixed, parser
 from bench.lib.in_process import BFLOAT16, HuggingFace
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from bench.serving import llama
 from bench.serving.llama import LlamaCpp
 
@@ -114,7 +114,7 @@ class Peers:
         """Time one of our settings, named by its weights, and everybody it is compared with."""
         arguments = self.arguments
         spec = ClusterSpec(
-            model=arguments.model, drafter_checkpoint="none", threads=arguments.threads, settings=(COMPUTE_PROMPTS,),
+            model=arguments.model, drafter_checkpoint="none", threads=arguments.threads, settings=(NO_PREFIX_CACHING,),
             weights=None if weights == BFLOAT16 else weights,
         )  # fmt: skip
         async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
@@ -241,7 +241,7 @@ def main() -> int:
     options.add_argument("--tokens", type=int, default=64, help="tokens per answer (default: 64)")
     options.add_argument("--repeats", type=int, default=5, help="of 16 sessions (default: 5)")
     options.add_argument("--gguf", metavar="FILE", help="model for llama.cpp (default: the demo model's)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1
 

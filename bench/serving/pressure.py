@@ -32,9 +32,9 @@ from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient, Generation, Speculation
 
-from bench.lib.arguments import COMPUTE_PROMPTS, parser
+from bench.lib.arguments import NO_PREFIX_CACHING, parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from tests.e2e.test_leaks import leave_nothing_behind
 
 TABLE = "fake:step_ms=5,row_ms=0.7,eos=0.01"
@@ -205,7 +205,7 @@ async def equal_prompts(cluster: LocalCluster) -> bool:
 
 async def measure(arguments: Namespace) -> bool:
     met = await full_house(arguments.chats, arguments.threads)
-    async with house(arguments.model, arguments.threads, COMPUTE_PROMPTS) as cluster:
+    async with house(arguments.model, arguments.threads, NO_PREFIX_CACHING) as cluster:
         met &= await beside_long_prompts(cluster)
         met &= await equal_prompts(cluster)
     print(await leave_nothing_behind(arguments.requests), flush=True)
@@ -216,7 +216,7 @@ def main() -> int:
     options = parser(__doc__)
     options.add_argument("--chats", type=int, default=200, help="at once (default: %(default)s)")
     options.add_argument("--requests", type=int, default=5000, help="of clients that leave (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1
 

@@ -59,8 +59,8 @@ from paceline.v1 import verifier_pb2 as verifier
 from paceline_client import AsyncClient, Generation, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import DRAFTS_COME, parser
-from bench.lib.report import begun
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, parser
+from bench.lib.report import benchmark_run
 from bench.serving import peers
 from bench.serving.start import HERE, environment_of, running
 
@@ -83,7 +83,7 @@ def main() -> int:
     options.add_argument(
         "--sessions", type=int, action="append", help=f"at once; may be repeated (default: {SESSIONS})"
     )
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         trees = {"this": HERE} | ({"the other": arguments.against.resolve()} if arguments.against else {})
         met = True
         for sessions in arguments.sessions or SESSIONS:
@@ -146,7 +146,7 @@ def leaner(trees: dict[str, Path], repeats: int) -> bool:
 def options_of(tree: Path) -> list[str]:
     """Of a checkout's ``paceline up``. One from before there were metrics knows no setting for them."""
     counts = (tree / "services/paceline/telemetry/metrics.py").exists()
-    return [*ENGINES, "--set", DRAFTS_COME, *(("--set", "router.telemetry.metrics=false") if counts else ())]
+    return [*ENGINES, "--set", LONG_DRAFT_DEADLINE, *(("--set", "router.telemetry.metrics=false") if counts else ())]
 
 
 def micros(seconds: Sequence[float]) -> str:

@@ -26,7 +26,7 @@ from paceline_client import Client
 from bench.lib import stats
 from bench.lib.arguments import parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 HERE = Path(__file__).parents[2]
 READY = "paceline ready "
@@ -64,7 +64,7 @@ def main() -> int:
     options = parser(__doc__)
     options.add_argument("--against", type=Path, metavar="FOLDER", help="a checkout of another commit")
     options.add_argument("--repeats", type=int, default=5, help="starts of each, 5 or more (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         if arguments.repeats < stats.MIN_REPEATS:
             options.error(f"expected --repeats {stats.MIN_REPEATS} or more")
         asked = ["--model", arguments.model, "--threads", str(arguments.threads)]

@@ -24,9 +24,9 @@ from paceline.local.spec import NO_MODEL, ClusterSpec
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import DRAFTS_COME, mixed, parser
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, mixed, parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from bench.lib.usage import processes, usages
 
 PLAIN = Speculation("off")
@@ -127,7 +127,7 @@ def requests(count: int) -> Iterator[str]:
 
 async def measure(arguments: Namespace) -> bool:
     spec = ClusterSpec(
-        model=arguments.model, drafter_checkpoint=NO_MODEL, threads=arguments.threads, settings=(DRAFTS_COME,)
+        model=arguments.model, drafter_checkpoint=NO_MODEL, threads=arguments.threads, settings=(LONG_DRAFT_DEADLINE,)
     )
     count = arguments.requests
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
@@ -153,7 +153,7 @@ def main() -> int:
     options.add_argument("--tokens", type=int, default=128, help="tokens per answer (default: %(default)s)")
     options.add_argument("--requests", type=int, default=6, help="of the template, 5 or more (default: %(default)s)")
     options.add_argument("--unseen", type=int, default=12, help="other prompts, 5 or more (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         if min(arguments.requests, arguments.unseen) < stats.MIN_REPEATS:
             options.error(f"expected --requests and --unseen {stats.MIN_REPEATS} or more")
         met = asyncio.run(measure(arguments))

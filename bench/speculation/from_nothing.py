@@ -21,9 +21,9 @@ from paceline.local.spec import ClusterSpec
 from paceline.rounds.figures import AcceptanceStats, ObservedRound
 from paceline_client import AsyncClient, Speculation
 
-from bench.lib.arguments import DRAFTS_COME, PROMPTS, parser
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, PROMPTS, parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from bench.speculation.speedup import bar, shipped_of
 
 MINUTES_BAR, TAU_BAR = 25.0, 1.5
@@ -44,7 +44,7 @@ def train(out: Path, arguments: Namespace) -> bool:
 async def measure(drafter: Path, arguments: Namespace) -> bool:
     """Print τ by set; whether each is long enough."""
     spec = ClusterSpec(
-        model=arguments.model, drafter_checkpoint=drafter, threads=arguments.threads, settings=(DRAFTS_COME,)
+        model=arguments.model, drafter_checkpoint=drafter, threads=arguments.threads, settings=(LONG_DRAFT_DEADLINE,)
     )
     met = True
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
@@ -73,7 +73,7 @@ def main() -> int:
     options.add_argument("--prompts", type=Path, default=PROMPTS, metavar="FOLDER", help="default: bench/prompts")
     options.add_argument("--limit", type=int, default=12, help="prompts of each set (default: 12)")
     options.add_argument("--out", type=Path, metavar="FOLDER", help="of the run (default: none is kept)")
-    with begun(options) as arguments, tempfile.TemporaryDirectory() as scratch:
+    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as scratch:
         out = arguments.out or Path(scratch)
         drafter = out / "drafter"
         met = drafter.exists() or train(out, arguments)

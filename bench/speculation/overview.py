@@ -24,9 +24,9 @@ from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient, Generation, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import COMPUTE_PROMPTS, mixed, parser, prompts
+from bench.lib.arguments import NO_PREFIX_CACHING, mixed, parser, prompts
 from bench.lib.in_process import InProcess
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from bench.lib.usage import Usage, processes, usages
 
 WAYS = {
@@ -213,7 +213,7 @@ async def together(cluster: LocalCluster, client: AsyncClient, texts: Sequence[s
 
 
 async def measure(tokens: int, per_kind: int, model: str, threads: int) -> bool:
-    spec = ClusterSpec(model=model, threads=threads, settings=("router.draft_deadline_ms=1000", COMPUTE_PROMPTS))
+    spec = ClusterSpec(model=model, threads=threads, settings=("router.draft_deadline_ms=1000", NO_PREFIX_CACHING))
     rivals = await InProcess.load(model, threads)
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
         everything = []
@@ -238,7 +238,7 @@ def main() -> int:
     options = parser(__doc__)
     options.add_argument("--tokens", type=int, default=64, help="tokens per answer (default: 64)")
     options.add_argument("--per-kind", type=int, default=4, help="prompts of each kind (default: 4)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments.tokens, arguments.per_kind, arguments.model, arguments.threads))
     return 0 if met or not arguments.check else 1
 

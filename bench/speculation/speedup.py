@@ -26,11 +26,11 @@ from paceline.rounds.figures import AcceptanceStats, mean
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import machine, stats
-from bench.lib.arguments import COMPUTE_PROMPTS, DRAFTS_COME, PROMPTS, WHOLE_DISTRIBUTION, parser
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, NO_GENERATION_CONFIG, NO_PREFIX_CACHING, PROMPTS, parser
 from bench.lib.harness import first_difference
 from bench.lib.in_process import HuggingFace
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 # Prompts are asked again and again here, and earlier answers would be drafted from (see ``bench continuation``).
 PLAIN, AUTO = Speculation(mode="off"), Speculation(mode="auto", drafter="auto", continuations=False)
@@ -263,7 +263,7 @@ def shipped_of(drafters: Sequence[str]) -> str:
 async def measure(arguments: Namespace) -> bool:
     read = read_prompts(arguments.prompts, arguments.limit)
     cases = [Case(domain, turns) for domain, prompts in read.items() for turns in prompts]
-    settings = (COMPUTE_PROMPTS, DRAFTS_COME, WHOLE_DISTRIBUTION, *arguments.set)
+    settings = (NO_PREFIX_CACHING, LONG_DRAFT_DEADLINE, NO_GENERATION_CONFIG, *arguments.set)
     spec = ClusterSpec(
         model=arguments.model,
         drafter_checkpoint=arguments.drafter_checkpoint,
@@ -300,7 +300,7 @@ def main() -> int:
     options.add_argument("--sampled-limit", type=int, default=10, help="prompts of each set (default: 10; 0 for none)")
     options.add_argument("--together", type=int, default=4, help="sessions at once, where time is not measured")
     options.add_argument("--set", action="append", default=[], metavar="SERVICE.KEY=VALUE", help="of the cluster")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1
 

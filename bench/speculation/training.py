@@ -31,7 +31,7 @@ from paceline.types.errors import InvalidRequest
 
 from bench.lib import stats
 from bench.lib.arguments import parser
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from bench.speculation.flipped import flip, goes_on, named_samples
 
 _POLL_S = 0.2
@@ -214,7 +214,7 @@ def main() -> int:
     options.add_argument("--minutes", type=float, default=5.0, help="of training, about (default: 5)")
     options.add_argument("--steps", type=int, help="of training, instead")
     options.add_argument("--draft-vocab", type=int, default=8192, help="tokens the drafter knows (default: 8192)")
-    with begun(options) as arguments, tempfile.TemporaryDirectory(prefix="paceline-training-") as scratch:
+    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory(prefix="paceline-training-") as scratch:
         torch.set_num_threads(arguments.threads)
         met = measure(arguments, Path(scratch))
     return 0 if met or not arguments.check else 1

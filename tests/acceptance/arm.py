@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import sys
 
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 from tests.kernels import driving
 
 
 def main() -> int:
     """Replay what was recorded on every variant."""
-    with begun(plain_parser(__doc__)) as arguments:
+    with benchmark_run(base_parser(__doc__)) as arguments:
         lacking = driving.lacking_to_emulate()
         if lacking:
             print(f"cannot emulate Arm: {lacking}")

@@ -32,8 +32,8 @@ from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline_client import AsyncClient
 
 from bench.lib import stats
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 from tests.acceptance.chaos.riders import End, Rider, over_sdk
 from tests.kube_api import KubeApi, kube_api
 
@@ -171,7 +171,7 @@ async def measure() -> bool:
 
 
 def main() -> int:
-    with begun(plain_parser(__doc__)) as arguments:
+    with benchmark_run(base_parser(__doc__)) as arguments:
         met = asyncio.run(measure())
     return 0 if met or not arguments.check else 1
 

@@ -19,9 +19,9 @@ from paceline.router.router import Router
 from paceline.types.params import SpeculationParams
 from paceline.types.requests import SamplingRequest
 
-from bench.lib.arguments import COMPUTE_PROMPTS, mixed, parser
-from bench.lib.harness import OFF, Answer, answers, cluster, differing_tokens, fixed
-from bench.lib.report import begun
+from bench.lib.arguments import NO_PREFIX_CACHING, mixed, parser
+from bench.lib.harness import OFF, Completion, cluster, complete_all, differing_tokens, fixed
+from bench.lib.report import benchmark_run
 
 PATIENT = {"draft_deadline_ms": 10_000.0, "heartbeat_timeout_ms": 60_000.0}
 WHOLE, CHUNK = 1024, 24  # rows of a step; no prompt is longer than the first
@@ -51,7 +51,7 @@ async def run_mode(arguments: Namespace, *, deterministic: bool) -> tuple[int, i
     """Differing tokens, all tokens, and seconds, over all settings."""
     texts = mixed(arguments.prompts)
     sampling = SamplingRequest(temperature=0.0, max_tokens=arguments.tokens)
-    expected: list[Answer] = []
+    expected: list[Completion] = []
     differing = tokens = 0
     seconds = 0.0
     mode = "deterministic" if deterministic else "other mode"
@@ -60,7 +60,7 @@ async def run_mode(arguments: Namespace, *, deterministic: bool) -> tuple[int, i
         changes = (
             f"verifier.step_tokens={settings[0].step_tokens}",
             f"verifier.engine.deterministic={flag}",
-            COMPUTE_PROMPTS,
+            NO_PREFIX_CACHING,
         )
         spec = ClusterSpec(
             model=arguments.model,
@@ -82,10 +82,12 @@ async def run_mode(arguments: Namespace, *, deterministic: bool) -> tuple[int, i
 
 async def timed(
     router: Router, texts: list[str], sampling: SamplingRequest, setting: Setting
-) -> tuple[list[Answer], float]:
+) -> tuple[list[Completion], float]:
     """All answers in one setting, and the seconds they took."""
     started = time.perf_counter()
-    got = await answers(router, texts, sampling, setting.speculation, concurrency=setting.together, label=str(setting))
+    got = await complete_all(
+        router, texts, sampling, setting.speculation, concurrency=setting.together, label=str(setting)
+    )
     return got, time.perf_counter() - started
 
 
@@ -100,7 +102,7 @@ def main() -> int:
     options.add_argument("--prompts", type=int, default=50, help="prompts (default: 50)")
     options.add_argument("--tokens", type=int, default=128, help="tokens per answer (default: 128)")
     options.add_argument("--one-mode", action="store_true", help="leave the other mode out; it takes as long again")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         differing, tokens, seconds = asyncio.run(run_mode(arguments, deterministic=True))
         if not arguments.one_mode:
             others, all_tokens, other_seconds = asyncio.run(run_mode(arguments, deterministic=False))

@@ -34,9 +34,9 @@ from paceline.types.messages import TokenSource
 from paceline.types.params import SamplingParams, VerificationMode
 from scipy import stats
 
-from bench.lib.arguments import plain_parser
+from bench.lib.arguments import base_parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from tests.acceptance.committed import (
     LENGTH,
     Answer,
@@ -207,11 +207,11 @@ def measure(arguments: Namespace) -> int:
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--draws", type=int, default=200_000, help="committed tokens per option and mode")
     options.add_argument("--only", action="append", default=[], choices=CASES, help="these options; may be repeated")
     options.add_argument("--jobs", type=int, default=min(2, os.cpu_count() or 1), help="processes (default: 2)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         bad = measure(arguments)
     return 1 if bad and arguments.check else 0
 

@@ -41,9 +41,9 @@ from paceline.types.requests import Request, SamplingRequest
 from safetensors.torch import load_file, save_file
 
 from bench.lib import stats
-from bench.lib.arguments import mixed, plain_parser
-from bench.lib.harness import OFF, answer, fixed
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser, mixed
+from bench.lib.harness import OFF, complete, fixed
+from bench.lib.report import benchmark_run
 
 SOUND = SHIPPED["demo"]
 RULE = {"name": "drift", "signal": "drift", "limit": 0.1, "window": 200, "action": "off", "reprobe_s": 40}
@@ -115,7 +115,7 @@ class Stage(logging.Handler):
         """One of so many prompts, whose answer must be as ever; its tokens a second."""
         sampling = SamplingRequest(temperature=0.0, max_tokens=TOKENS, ignore_eos=True)
         chat = (("user", PROMPTS[number % of]),)
-        got = await answer(self.router, Request(messages=chat, sampling=sampling, speculation=speculation))
+        got = await complete(self.router, Request(messages=chat, sampling=sampling, speculation=speculation))
         self.differing += self._known.setdefault(number % of, got.tokens) != got.tokens
         return TOKENS / got.seconds
 
@@ -231,7 +231,7 @@ async def calm(stage: Stage, rounds: int) -> dict[str, bool]:
             seed = next(seeds)
             sampling = SamplingRequest(temperature=(0.0, 0.7, 1.0)[seed % 3], seed=seed, max_tokens=128)
             chat = (("user", PROMPTS[seed % len(PROMPTS)]),)
-            await answer(stage.router, Request(messages=chat, sampling=sampling, speculation=first))
+            await complete(stage.router, Request(messages=chat, sampling=sampling, speculation=first))
 
     await asyncio.gather(*(client() for _ in range(16)))
     alarms = len(stage.events.get("fired", ()))
@@ -251,10 +251,10 @@ async def shown(part: str, rounds: int) -> bool:
 
 
 def main() -> int:
-    options, parts = plain_parser(__doc__), ("drift", "canary", "loop", "calm")
+    options, parts = base_parser(__doc__), ("drift", "canary", "loop", "calm")
     options.add_argument("--only", choices=parts, action="append", help="some parts; may be repeated")
     options.add_argument("--rounds", type=int, default=100_000, help="of calm (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = [asyncio.run(shown(part, arguments.rounds)) for part in arguments.only or parts]
     return 0 if all(met) or not arguments.check else 1
 

@@ -18,11 +18,11 @@ from paceline.local.spec import ClusterSpec
 from paceline.types.params import SpeculationParams
 from paceline.types.requests import SamplingRequest
 
-from bench.lib.arguments import COMPUTE_PROMPTS, mixed, parser
-from bench.lib.harness import OFF, Answer, answers, cluster, differing_tokens, first_difference, fixed
+from bench.lib.arguments import NO_PREFIX_CACHING, mixed, parser
+from bench.lib.harness import OFF, Completion, cluster, complete_all, differing_tokens, first_difference, fixed
 from bench.lib.progress import progress
 from bench.lib.reference import Reference
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 
 TIE = 1e-3
 MAX_TIES = 2
@@ -30,7 +30,7 @@ PATIENT = {"draft_deadline_ms": 10_000.0, "heartbeat_timeout_ms": 60_000.0}  # d
 SAMPLINGS = {"greedy": {"temperature": 0.0}, "sampled": {"temperature": 0.8, "top_p": 0.95, "seed": 20_261_122}}
 
 
-def references(reference: Reference, ours: Sequence[Answer], tokens: int) -> Iterator[list[int]]:
+def references(reference: Reference, ours: Sequence[Completion], tokens: int) -> Iterator[list[int]]:
     """What transformers says to the same prompts."""
     with progress("(a) transformers", len(ours)) as done:
         for answer in ours:
@@ -46,11 +46,11 @@ async def against_reference(arguments: Namespace) -> bool:
         drafter_checkpoint="none",
         dtype="float32",
         threads=arguments.threads,
-        settings=(COMPUTE_PROMPTS,),
+        settings=(NO_PREFIX_CACHING,),
     )
     sampling = SamplingRequest(temperature=0.0, max_tokens=arguments.tokens)
     async with cluster(spec, **PATIENT) as router:
-        ours = await answers(router, texts, sampling, fixed("ngram", 6), concurrency=8, label="(a) ours")
+        ours = await complete_all(router, texts, sampling, fixed("ngram", 6), concurrency=8, label="(a) ours")
     reference = Reference(arguments.model, "float32", arguments.threads)
     ties = differences = tokens = 0
     for number, (answer, expected) in enumerate(zip(ours, references(reference, ours, arguments.tokens), strict=True)):
@@ -78,7 +78,7 @@ def settings() -> list[tuple[str, SpeculationParams, int]]:
     return [(f"{name}, {together} at once", kind, together) for together in (1, 8) for name, kind in kinds]
 
 
-def report(name: str, got: list[Answer], expected: list[Answer]) -> int:
+def report(name: str, got: list[Completion], expected: list[Completion]) -> int:
     """Print one setting's line; returns the number of differing tokens."""
     differing = differing_tokens(got, expected)
     tokens = sum(len(answer.tokens) for answer in got)
@@ -96,15 +96,15 @@ async def between_settings(arguments: Namespace) -> bool:
         draft_model=arguments.draft_model,
         dtype="bfloat16",
         threads=arguments.threads,
-        settings=(COMPUTE_PROMPTS,),
+        settings=(NO_PREFIX_CACHING,),
     )
     total = tokens = 0
     async with cluster(spec, **PATIENT) as router:
         for kind, options in SAMPLINGS.items():
             sampling = SamplingRequest(max_tokens=arguments.setting_tokens, **options)  # type: ignore[arg-type]
-            expected: list[Answer] = []
+            expected: list[Completion] = []
             for name, speculation, together in settings():
-                got = await answers(router, texts, sampling, speculation, concurrency=together, label=name)
+                got = await complete_all(router, texts, sampling, speculation, concurrency=together, label=name)
                 expected = expected or got
                 total += report(f"{kind}, {name}", got, expected)
                 tokens += sum(len(answer.tokens) for answer in got)
@@ -121,7 +121,7 @@ def main() -> int:
     options.add_argument("--setting-prompts", type=int, default=12, help="prompts of part (b) (default: 12)")
     options.add_argument("--setting-tokens", type=int, default=64, help="tokens of part (b) (default: 64)")
     options.add_argument("--part", choices=("a", "b", "both"), default="both", help="which part (default: both)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         started = time.monotonic()
         same = True
         if arguments.part in ("a", "both"):

@@ -39,8 +39,8 @@ from paceline_client import AsyncClient
 from redis import Redis
 
 from bench.lib import stats
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 from tests.acceptance.chaos.__main__ import Span, came, judge, lasting, questions, tell
 from tests.acceptance.chaos.riders import DEADLINE_S, Rider, over_http, over_sdk
 from tests.pki import Authority, https_client
@@ -261,9 +261,9 @@ async def measure(requests: int) -> bool:
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--requests", type=int, default=1000, help="answers, at least (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments.requests))
     return 0 if met or not arguments.check else 1
 

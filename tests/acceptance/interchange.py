@@ -23,8 +23,8 @@ from paceline.training.blocks import SampleBlocks, forward
 from paceline.training.samples import anchors_of
 from torch import Tensor
 
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 from tests.acceptance import interchange_eagle
 from tests.acceptance.interchange_model import agree, speculators_model
 from tests.unit.drafters.hidden_kit import CONFIG, VOCAB, dflash, small_drafter, write_target
@@ -33,10 +33,10 @@ LENGTH = 60
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--drafter", type=Path, help="a trained drafter's folder")
     options.add_argument("--model", default=models.DEMO, help="its target")
-    with begun(options) as arguments, tempfile.TemporaryDirectory() as scratch:
+    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as scratch:
         whole = dataclasses.replace(CONFIG, draft_vocab_size=VOCAB)
         drafters: dict[str, HiddenDrafter | EagleDrafter]
         if arguments.drafter:

@@ -18,24 +18,24 @@ from paceline.local.spec import ClusterSpec
 from paceline.types.requests import SamplingRequest
 
 from bench.lib.arguments import mixed, parser
-from bench.lib.harness import OFF, Answer, answers, cluster, differing_tokens
-from bench.lib.machine import only
-from bench.lib.report import begun
+from bench.lib.harness import OFF, Completion, cluster, complete_all, differing_tokens
+from bench.lib.machine import forced_kernels
+from bench.lib.report import benchmark_run
 
 PATIENT = {"heartbeat_timeout_ms": 600_000.0}
 SETTINGS = ("verifier.engine.numerics=portable",)
 
 
-async def written(arguments: Namespace, variant: str) -> list[Answer]:
+async def written(arguments: Namespace, variant: str) -> list[Completion]:
     """All answers of one variant: half of them greedy, all under way at once."""
     texts = mixed(arguments.prompts)
     spec = ClusterSpec(
         model=arguments.model, drafter_checkpoint="none", dtype="bfloat16", threads=arguments.threads, settings=SETTINGS
     )
-    with only(variant):
+    with forced_kernels(variant):
         async with cluster(spec, **PATIENT) as router:
             parts = (
-                answers(
+                complete_all(
                     router,
                     texts[half::2],
                     SamplingRequest(temperature=temperature, seed=half, max_tokens=arguments.tokens, ignore_eos=True),
@@ -52,9 +52,9 @@ def main() -> int:
     options = parser(__doc__)
     options.add_argument("--prompts", type=int, default=20, help="prompts (default: %(default)s)")
     options.add_argument("--tokens", type=int, default=128, help="tokens per answer (default: %(default)s)")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         names = [variant.name for variant in native.variants() if variant.numerics == PORTABLE]
-        expected: list[Answer] = []
+        expected: list[Completion] = []
         differing = 0
         for name in names:
             started = time.perf_counter()

@@ -26,8 +26,8 @@ from paceline_client import Client, Speculation
 from playwright.sync_api import sync_playwright
 
 from bench.lib import stats
-from bench.lib.arguments import DRAFTS_COME, plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, base_parser
+from bench.lib.report import benchmark_run
 from bench.serving.start import HERE, running
 
 PHOENIX, JAEGER, ZIPKIN = (f"http://127.0.0.1:{port}" for port in (6006, 16686, 9411))
@@ -76,7 +76,7 @@ def measure(phoenix: Path, jaeger: Path, stack: ExitStack) -> bool:
     fetched(f"{PHOENIX}/v1/projects")
     sent = f"router.telemetry={{otlp_endpoint: '{PHOENIX}', otlp_protocol: http, level: round}}"
     _, addresses = stack.enter_context(
-        running(HERE, [f"--set={each}" for each in (sent, DRAFTS_COME, "router.content=text")])
+        running(HERE, [f"--set={each}" for each in (sent, LONG_DRAFT_DEADLINE, "router.content=text")])
     )
     with Client(addresses["grpc"]) as client:
         chat = [{"role": "user", "content": "What is the capital of France? Say a little about it."}]
@@ -101,10 +101,10 @@ def measure(phoenix: Path, jaeger: Path, stack: ExitStack) -> bool:
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     for name in ("phoenix", "jaeger"):
         options.add_argument(f"--{name}", type=Path, required=True, metavar="PROGRAM", help="its path")
-    with begun(options) as arguments, ExitStack() as stack:
+    with benchmark_run(options) as arguments, ExitStack() as stack:
         met = measure(arguments.phoenix, arguments.jaeger, stack)
     return 0 if met or not arguments.check else 1
 

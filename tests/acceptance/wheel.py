@@ -23,8 +23,8 @@ from typing import Any
 
 from paceline.engine.loader import models
 
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 
 ROOT = Path(__file__).parents[2]
 PROGRAM = Path(__file__).with_name("wheel_answer.py")
@@ -93,7 +93,7 @@ def differences(wheels: Mapping[str, Any], sources: Mapping[str, Any], folder: P
 
 def main() -> int:
     """Build, install, compare."""
-    with begun(plain_parser(__doc__)) as arguments, tempfile.TemporaryDirectory() as name:
+    with benchmark_run(base_parser(__doc__)) as arguments, tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         python = installed(folder / "environment", built(folder / "dist"))
         home = folder / "home"

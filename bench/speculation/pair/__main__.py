@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from bench.lib import report, stats
-from bench.lib.arguments import plain_parser
+from bench.lib.arguments import base_parser, parse
 from bench.speculation.pair import workload
 from bench.speculation.pair.assisted import beside_transformers
 from bench.speculation.pair.draft_cost import draft_token
@@ -59,7 +59,7 @@ async def run_cases(target: str, arguments: Namespace, header: str, results: Pat
         for name in (name for name in CASES[target] if name in arguments.cases):
             began = time.monotonic()
             print()
-            with report.copied(report.file_of(f"pair_{name}", results)) if arguments.report else nullcontext():
+            with report.tee_stdout(report.report_path(f"pair_{name}", results)) if arguments.report else nullcontext():
                 print(f"{header}\n\ncase {name}, {target} target", flush=True)
                 try:
                     if bed is None:
@@ -84,7 +84,7 @@ def positive(text: str) -> int:
 
 
 def parser() -> ArgumentParser:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     add = options.add_argument
     add("--cases", type=lambda text: text.split(","), default=NAMES, metavar="A,B", help=f"of {', '.join(NAMES)}")
     add("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct", help="default: %(default)s")
@@ -101,7 +101,7 @@ def parser() -> ArgumentParser:
 
 def main(argv: Sequence[str], results: Path = report.RESULTS) -> int:
     options = parser()
-    arguments = options.parse_args(argv)
+    arguments = parse(options, "pair", argv)
     if unknown := [name for name in arguments.cases if name not in NAMES]:
         options.error(f"unknown cases {unknown}; expected some of {', '.join(NAMES)}")
     try:

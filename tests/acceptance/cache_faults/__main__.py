@@ -21,7 +21,7 @@ from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient
 
 from bench.lib.arguments import parser
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from tests.acceptance.cache_faults.faults import FAULTS, Victim
 from tests.acceptance.cache_faults.ordeal import Phase, Stream, ordeal, questions, streams_of
 from tests.acceptance.chaos.riders import End
@@ -97,7 +97,7 @@ def main() -> int:
     options.add_argument(
         "--memory", type=int, default=4 << 20, metavar="BYTES", help="a verifier's own (default: %(default)s)"
     )
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1
 

@@ -25,8 +25,8 @@ from paceline.local.spec import ClusterSpec
 from paceline_client import GenerateOptions, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 from tests.acceptance.chaos.faults import FAULTS, Fault
 from tests.acceptance.chaos.riders import Answer, End, Rider, riders
 from tests.e2e.answers import drafted_by, options_of
@@ -148,7 +148,7 @@ def judge(crowd: Sequence[Rider], wanted: int, faults: int, *, all_struck: bool)
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--requests", type=int, default=2000, help="answers, at least (default: %(default)s)")
     options.add_argument("--minutes", type=float, default=14, help="at most (default: %(default)s)")
     options.add_argument(
@@ -156,7 +156,7 @@ def main() -> int:
         help="how many of them strike (default: all %(default)s)",
     )  # fmt: skip
     options.add_argument("--seed", type=int, default=0, help="which, and in what order (default: %(default)s)")
-    with begun(options) as arguments, hosting(CLUSTER) as hosted:
+    with benchmark_run(options) as arguments, hosting(CLUSTER) as hosted:
         met = asyncio.run(measure(arguments, hosted))
     return 0 if met or not arguments.check else 1
 

@@ -27,8 +27,8 @@ from paceline.engine.fake.engine import NAME as FAKE
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.models import resolve
 
-from bench.lib.arguments import plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser
+from bench.lib.report import benchmark_run
 from tests.e2e.programs import up
 
 EXAMPLES = Path(__file__).parent / "examples"
@@ -154,13 +154,13 @@ async def measure(arguments: argparse.Namespace) -> bool:
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--model", default="demo", help="the target; fake: answers at once (default: %(default)s)")
     options.add_argument("--only", action="append", choices=clients(), metavar="NAME", help="a client; may be repeated")
     options.add_argument(
         "--deadline", type=float, default=600, metavar="SECONDS", help="of each (default: %(default)s)"
     )
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         works = asyncio.run(measure(arguments))
     return 0 if works else 1
 

@@ -31,9 +31,9 @@ from pathlib import Path
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 
-from bench.lib.arguments import plain_parser
+from bench.lib.arguments import base_parser
 from bench.lib.progress import progress
-from bench.lib.report import begun
+from bench.lib.report import benchmark_run
 from tests.acceptance.hostile import tiny
 from tests.acceptance.hostile.canaries import Heard, sing_apart
 from tests.acceptance.hostile.fleet import Standing, facts_of, fleet_of, processes_of
@@ -195,14 +195,14 @@ MAX_TOKENS = 512
 
 
 def main() -> int:
-    options = plain_parser(__doc__)
+    options = base_parser(__doc__)
     options.add_argument("--requests", type=int, default=100_000, help="hostile requests (default: %(default)s)")
     options.add_argument(
         "--rate", type=float, default=100, help="requests a second, of either sort (default: %(default)s)"
     )
     options.add_argument("--seed", type=int, default=0, help="which requests there are (default: %(default)s)")
     options.add_argument("--only", type=int, nargs="+", metavar="NUMBER", help="send these again and nothing else")
-    with begun(options) as arguments:
+    with benchmark_run(options) as arguments:
         met = asyncio.run(run(arguments))
     return 0 if met or not arguments.check else 1
 

@@ -77,9 +77,9 @@ def test_bad_options_are_refused(option: str) -> None:
 
 
 def test_a_crash_fails_its_case_and_keeps_the_others(tmp_path: Path) -> None:
-    kept = report.file_of("pair_demo", tmp_path)
+    kept = report.report_path("pair_demo", tmp_path)
     kept.write_text("earlier")
     assert main(["--check", "--report", "--cases=greedy,long", "--set=router.unknown=1"], tmp_path) == 1
     assert kept.read_text() == "earlier"
     for name in ("greedy", "long"):
-        assert "InvalidRequest MISSED" in report.file_of(f"pair_{name}", tmp_path).read_text()
+        assert "InvalidRequest MISSED" in report.report_path(f"pair_{name}", tmp_path).read_text()

@@ -9,25 +9,25 @@ import pytest
 from paceline.engine.backends.cpu.machine import processor
 
 from bench.lib import machine
-from bench.lib.arguments import parser, plain_parser
-from bench.lib.report import begun
+from bench.lib.arguments import base_parser, parser
+from bench.lib.report import benchmark_run
 
 
 def test_a_report_holds_what_was_printed_and_where(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with begun(parser("doc"), argv=["bench/speed.py", "--report", "--threads", "3"], results=tmp_path):
+    with benchmark_run(parser("doc"), argv=["speed", "--report", "--threads", "3"], results=tmp_path):
         sys.stdout.write("ratio 1.5\n")
     [file] = tmp_path.iterdir()
     assert file.name == f"speed-{machine.slug(processor().name)}.txt"
     told = file.read_text()
     assert told == capsys.readouterr().out
-    assert told.splitlines()[0] == "python -m bench.speed --report --threads 3"
+    assert told.splitlines()[0] == "python -m bench speed --report --threads 3"
     assert told.splitlines()[-1] == "ratio 1.5"
     for words in (f"commit {machine.commit()}", processor().name, "3 threads"):
         assert words in told
 
 
 def test_a_bench_that_fails_leaves_the_report_there_was(tmp_path: Path) -> None:
-    with begun(plain_parser("doc"), argv=["speed.py", "--report"], results=tmp_path):
+    with benchmark_run(base_parser("doc"), argv=["speed", "--report"], results=tmp_path):
         sys.stdout.write("whole")
     [file] = tmp_path.iterdir()
     before = file.read_text()
@@ -37,12 +37,12 @@ def test_a_bench_that_fails_leaves_the_report_there_was(tmp_path: Path) -> None:
 
 
 def _fail(results: Path) -> None:
-    with begun(plain_parser("doc"), argv=["speed.py", "--report"], results=results):
+    with benchmark_run(base_parser("doc"), argv=["speed", "--report"], results=results):
         raise RuntimeError("halfway")
 
 
 def test_nothing_is_kept_unasked(tmp_path: Path) -> None:
-    with begun(plain_parser("doc"), argv=["speed.py"], results=tmp_path / "results") as arguments:
+    with benchmark_run(base_parser("doc"), argv=["speed"], results=tmp_path / "results") as arguments:
         assert not arguments.check
     assert not list(tmp_path.iterdir())
 

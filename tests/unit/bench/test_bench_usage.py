@@ -11,12 +11,12 @@ import pytest
 from paceline.config.verifier import VerifierConfig
 
 from bench.lib.replay import plans
-from bench.lib.usage import Spent, Usage, usage
+from bench.lib.usage import CpuTime, Usage, usage
 
 STATUS = "Name:\tx\nvoluntary_ctxt_switches:\t{}\nnonvoluntary_ctxt_switches:\t{}\n"
 
 
-def thread(proc: Path, pid: int, tid: int, name: str, spent: Spent) -> None:
+def thread(proc: Path, pid: int, tid: int, name: str, spent: CpuTime) -> None:
     """What /proc holds of a thread."""
     folder = proc / str(pid) / "task" / str(tid)
     folder.mkdir(parents=True, exist_ok=True)
@@ -27,21 +27,21 @@ def thread(proc: Path, pid: int, tid: int, name: str, spent: Spent) -> None:
 
 def test_usage_is_the_difference_of_two_readings_thread_by_thread(tmp_path: Path) -> None:
     (tmp_path / "self").mkdir()
-    thread(tmp_path, 4, 4, "python", Spent(10, 1, 5, 2))
+    thread(tmp_path, 4, 4, "python", CpuTime(10, 1, 5, 2))
     before = usage([4, 5], tmp_path)
-    thread(tmp_path, 4, 4, "python", Spent(16, 1.5, 9, 4))
-    thread(tmp_path, 5, 6, "engine", Spent(30, 0, 1, 1))  # of a process that was not there before
+    thread(tmp_path, 4, 4, "python", CpuTime(16, 1.5, 9, 4))
+    thread(tmp_path, 5, 6, "engine", CpuTime(30, 0, 1, 1))  # of a process that was not there before
     spent = usage([4, 5], tmp_path) - before
-    assert spent.threads == {4: ("python", Spent(6, 0.5, 4, 2)), 6: ("engine", Spent(30, 0, 1, 1))}
-    assert spent.spent == Spent(36, 0.5, 5, 3)
-    assert (spent + spent).spent == Spent(72, 1, 10, 6)
+    assert spent.threads == {4: ("python", CpuTime(6, 0.5, 4, 2)), 6: ("engine", CpuTime(30, 0, 1, 1))}
+    assert spent.spent == CpuTime(36, 0.5, 5, 3)
+    assert (spent + spent).spent == CpuTime(72, 1, 10, 6)
     assert spent.line(2).startswith(" 18.00 ms of CPU (engine 15.00, python 3.00), 0.25 ms waiting")
 
 
 def test_processes_that_are_gone_have_cost_nothing(tmp_path: Path) -> None:
     (tmp_path / "self").mkdir()
     assert usage([17], tmp_path) == Usage({})
-    assert usage([17], tmp_path).spent == Spent()
+    assert usage([17], tmp_path).spent == CpuTime()
 
 
 def test_a_machine_without_proc_says_so(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from paceline.drafters.hidden import __main__ as drafter_command
 from paceline.training import __main__ as train_command
 from paceline.training.capture import options as capture_command
 
+from bench.catalogue import RUNS
 from tests.unit.documentation.pages import PAGES, README, ROOT, blocks, rows
 from tools.docs import generated
 
@@ -68,6 +69,8 @@ def test_commands_are_understood(page: Path) -> None:
         elif program == "python":
             assert arguments[0] == "-m"
             assert importlib.util.find_spec(arguments[1]), arguments
+            if arguments[1] == "bench" and len(arguments) > 2:
+                assert arguments[2] in {*RUNS, "all", "NAME"}, arguments
 
 
 def understood(arguments: list[str]) -> None:

@@ -1,0 +1,74 @@
+"""Every benchmark and acceptance run, by the name that ``python -m bench`` and the stored reports use."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    module: str
+    summary: str
+    make_target: str | None = None
+    """The make target that installs the programs or packages that the run needs, if it needs any."""
+
+
+GROUPS: dict[str, dict[str, Run]] = {
+    "Speculation": {
+        "pair": Run("bench.speculation.pair", "Speedup of a 1.7B target with a 135M draft model"),
+        "speedup": Run("bench.speculation.speedup", "Speedup and accepted length on a folder of prompts"),
+        "quick": Run("bench.speculation.overview", "Plain and speculative decoding against transformers"),
+        "continuation": Run("bench.speculation.continuation", "Speedup from drafting out of earlier responses"),
+        "training": Run("bench.speculation.training", "Drafter training: gain, resumption and corrupt data"),
+        "from_nothing": Run("bench.speculation.from_nothing", "Accepted length of a drafter trained from scratch"),
+    },
+    "Engine": {
+        "engine": Run("bench.engine.steps", "Matmul and step times against the machine's roofline"),
+        "sampler": Run("bench.engine.sampler", "Sampling time as a share of a step"),
+        "quantised": Run("bench.engine.quantised", "Quality and speed of quantised weights"),
+        "memory": Run("bench.engine.memory", "Verifier memory growth, and the gain from shared prefixes"),
+    },
+    "Serving": {
+        "peers": Run("bench.serving.peers", "Plain decoding against llama.cpp and transformers"),
+        "rounds": Run("bench.serving.rounds", "Router CPU time per round"),
+        "fairness": Run("bench.serving.fairness", "Tenant shares under overload"),
+        "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),
+        "metrics": Run("bench.serving.metrics", "CPU overhead of Prometheus metrics"),
+        "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),
+        "start": Run("bench.serving.start", "Start-up time and idle memory"),
+    },
+    "Prefix cache": {
+        "cache": Run("bench.cache.transfer", "KV transfer rate and lookup latency with Redis"),
+        "prefixes": Run("bench.cache.prefixes", "Time to first token from each cache tier"),
+        "cache_trace": Run("bench.cache.trace", "Hit rate of the eviction policy on a request trace"),
+        "segments": Run("bench.cache.segments", "Crash recovery of the disk tier"),
+    },
+    "Scaling": {
+        "autoscale": Run("bench.scaling.autoscale", "SLO attainment and GPU-hours against an HPA, simulated"),
+        "simulator": Run("bench.scaling.simulator", "Accuracy and speed of the cluster simulator"),
+    },
+    "Acceptance": {
+        "exact": Run("tests.acceptance.exact", "Output equals the target's, whatever is drafted"),
+        "distribution": Run("tests.acceptance.distribution", "Sampled tokens follow the target's distribution"),
+        "deterministic": Run("tests.acceptance.deterministic", "Batching and chunking change no token"),
+        "portable": Run("tests.acceptance.portable", "Portable kernel variants generate the same tokens"),
+        "chaos": Run("tests.acceptance.chaos", "No response is lost while processes are killed"),
+        "cache_faults": Run("tests.acceptance.cache_faults", "A failing Redis costs only time"),
+        "hostile": Run("tests.acceptance.hostile", "Malformed and abusive requests affect no other client"),
+        "fleet": Run("tests.acceptance.fleet", "No token is lost while a mutual-TLS fleet changes"),
+        "autoscale_fleet": Run("tests.acceptance.autoscale_fleet", "The autoscaler follows load on real processes"),
+        "drift": Run("tests.acceptance.drift", "Guardrails detect a degraded drafter"),
+        "clients": Run("tests.acceptance.clients", "Third-party OpenAI clients work unchanged", "clients"),
+        "traces": Run("tests.acceptance.traces", "Jaeger and Phoenix return per-token provenance", "traces"),
+        "interchange": Run("tests.acceptance.interchange", "speculators computes our drafters' logits", "interchange"),
+        "arm": Run("tests.acceptance.arm", "Emulated Arm kernels reproduce the recorded bits", "arm"),
+        "wheel": Run("tests.acceptance.wheel", "A wheel's kernels load without a compiler", "wheel-test"),
+        "images": Run("tools.images", "Package sizes and SBOMs of the container images", "images"),
+    },
+}
+RUNS = {name: run for group in GROUPS.values() for name, run in group.items()}
+
+
+def name_of(module: str) -> str:
+    """Return the catalogue name of a module that is running as ``__main__``."""
+    return {run.module: name for name, run in RUNS.items()}[module.removesuffix(".__main__")]
