@@ -29,7 +29,7 @@ from tests.deploy import helm
 from tests.deploy.helm import CHART, Object, Refusal, containers, named, objects_of, pod_specs, rendered, values_of
 from tests.unit.documentation.test_documentation import understood
 from tools.docs import chart
-from tools.docs.generated import SERVICES
+from tools.docs.config_reference import SERVICES
 
 KUBERNETES = ("1.35", "1.36", "1.37")
 CUSTOM = ("cert-manager.io", "gateway.networking.k8s.io", "keda.sh", "monitoring.coreos.com", "ray.io", "inference.")

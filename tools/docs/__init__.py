@@ -1,1 +1,1 @@
-"""What the documentation's site is made with, beside its pages in ``docs``: ``make docs``."""
+"""Generators of the reference pages and the Helm values, and the diagram renderer of the documentation site."""
