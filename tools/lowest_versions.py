@@ -1,6 +1,6 @@
 """The oldest versions that pyproject.toml allows, as constraints for pip: what ``make lowest`` installs and tests.
 
-The tools of the extras `bench` and `dev` are left out: nobody who uses Paceline installs them.
+The extras `bench` and `dev` are omitted, because users do not install them.
 """
 
 from __future__ import annotations
@@ -9,20 +9,20 @@ import re
 import tomllib
 from pathlib import Path
 
-_FLOOR = re.compile(r"([A-Za-z0-9._-]+)(?:\[[a-z,]+\])?>=([0-9.]+)")
+_FLOOR = re.compile(r"([A-Za-z0-9._-]+)(?:\[[a-z,]+\])?>=([0-9.]+)(?:,<[0-9.]+)?")
 
 
 def floors(pyproject: str) -> dict[str, str]:
-    """Lowest version by distribution. Raises ValueError for a requirement that has none."""
+    """Return the lowest allowed version of each distribution. Raises ValueError for a requirement that has none."""
     project = tomllib.loads(pyproject)["project"]
-    extras = [wants for extra, wants in project["optional-dependencies"].items() if extra not in {"bench", "dev"}]
+    extras = [items for extra, items in project["optional-dependencies"].items() if extra not in {"bench", "dev"}]
     found: dict[str, str] = {}
-    for requirement in (*project["dependencies"], *(each for wants in extras for each in wants)):
+    for requirement in (*project["dependencies"], *(item for items in extras for item in items)):
         if requirement.startswith(f"{project['name']}["):
             continue
         floor = _FLOOR.fullmatch(requirement)
         if floor is None or found.setdefault(floor[1], floor[2]) != floor[2]:
-            raise ValueError(f"{requirement}: expected NAME>=VERSION, the same wherever it is wanted")
+            raise ValueError(f"{requirement}: expected NAME>=VERSION, with the same version in every extra")
     return found
 
 

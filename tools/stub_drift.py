@@ -1,4 +1,4 @@
-"""Fails when the committed protobuf stubs are not what the protos generate."""
+"""Checks that the committed protobuf stubs match the proto files."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def main() -> int:
         if protoc.main(["protoc", f"--proto_path={ROOT / 'proto'}", *outputs, *protos]):
             return 1
         fresh = Path(folder) / "paceline" / "v1"
-        names = sorted({path.name for place in (fresh, STUBS) for path in place.glob("*_pb2*")} - ALIASES)
+        names = sorted({path.name for root in (fresh, STUBS) for path in root.glob("*_pb2*")} - ALIASES)
         _, different, missing = filecmp.cmpfiles(fresh, STUBS, names, shallow=False)
     for name in (*different, *missing):
-        print(f"services/paceline/v1/{name} is not what the protos generate; run `make proto`")
+        print(f"services/paceline/v1/{name} is stale; run `make proto`")
     print(f"{len(names)} stubs compared, {len(different) + len(missing)} differ")
     return 1 if different or missing else 0
 

@@ -1,6 +1,6 @@
-"""Diagrams of the pages, which are written in Mermaid: drawn while the site is built, so browsers need no script.
+"""Renders Mermaid diagrams when the site is built, so that browsers need no script.
 
-The same source is drawn by forges that show Markdown files. A diagram says in words what it shows, by ``accTitle``.
+Each diagram needs an ``accTitle`` line, which becomes its alternative text.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from pymdownx.superfences import SuperFencesException
 _TITLE = re.compile(r"^\s*accTitle: (.+)$", re.MULTILINE)
 
 
-def drawn(source: str, *_: Any, **__: Any) -> str:
-    """An image for a block of Mermaid. Raises SuperFencesException if it has no title or can't be drawn."""
+def render(source: str, *_: Any, **__: Any) -> str:
+    """Return an image tag. Raises SuperFencesException if the diagram has no title or cannot be rendered."""
     title = _TITLE.search(source)
     if title is None:
         raise SuperFencesException(f"diagram: expected a line `accTitle: what it shows`, got none in\n{source}")
     try:
         picture = mmdr.render(_TITLE.sub("", source)).svg()
-    except Exception as error:  # its own kinds are not told
+    except Exception as error:  # mmdr does not document its exception types
         raise SuperFencesException(f"diagram: {error}, in\n{source}") from error
-    # As a file of its own, in effect: its styles and ids are no business of the page's.
+    # A data URL keeps the SVG's styles and ids out of the page.
     data = base64.b64encode(picture.encode()).decode()
     return f'<img class="diagram" alt="{html.escape(title[1])}" src="data:image/svg+xml;base64,{data}">'

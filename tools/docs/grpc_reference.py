@@ -77,18 +77,16 @@ class _File:
     def _message(self, message: DescriptorProto, at: Location) -> Iterator[str]:
         assert all(nested.options.map_entry for nested in message.nested_type), "nested messages are not rendered"
         yield f"### {message.name}\n\n{self._comment(*at)}"
-        rows = (
-            (
-                f"`{field.name}`",
-                _field_type(field, message),
-                self._comment(*at, DescriptorProto.FIELD_FIELD_NUMBER, index),
-            )
-            for index, field in enumerate(message.field)
-        )
+        rows = []
+        for index, field in enumerate(message.field):
+            comment = self._comment(*at, DescriptorProto.FIELD_FIELD_NUMBER, index)
+            rows.append((f"`{field.name}`", _field_type(field, message), comment))
         yield table(("field", "type", "description"), rows)
+        for index, enum in enumerate(message.enum_type):
+            yield from self._enum(enum, (*at, DescriptorProto.ENUM_TYPE_FIELD_NUMBER, index), f"{message.name}.")
 
-    def _enum(self, enum: EnumDescriptorProto, at: Location) -> Iterator[str]:
-        yield f"### {enum.name}\n\n{self._comment(*at)}"
+    def _enum(self, enum: EnumDescriptorProto, at: Location, scope: str = "") -> Iterator[str]:
+        yield f"### {scope}{enum.name}\n\n{self._comment(*at)}"
         rows = (
             (f"`{value.name}`", self._comment(*at, EnumDescriptorProto.VALUE_FIELD_NUMBER, index))
             for index, value in enumerate(enum.value)
@@ -110,5 +108,5 @@ def _field_type(field: FieldDescriptorProto, message: DescriptorProto) -> str:
 
 
 def _link(type_name: str) -> str:
-    name = type_name.rpartition(".")[2]
-    return f"[{name}](#{name.lower()})"
+    name = type_name.removeprefix(".paceline.v1.")
+    return f"[{name}](#{name.lower().replace('.', '')})"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
+_ESCAPES = str.maketrans({"[": r"\[", "*": r"\*", "<": "&lt;"})
+
 
 def prose(text: str) -> str:
-    """Convert docstring or help text to Markdown, escaping ``<`` and ``[`` outside code spans."""
+    """Convert docstring or help text to Markdown, escaping markup outside code spans."""
     parts = re.split(r"(`[^`]*`)", text.replace("``", "`"))
-    return "".join(
-        part if part.startswith("`") else re.sub(r"[\[*]", r"\\\g<0>", part).replace("<", "&lt;") for part in parts
-    )
+    return "".join(part if part.startswith("`") else part.translate(_ESCAPES) for part in parts)
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
