@@ -11,7 +11,7 @@ SAMPLINGS = (GREEDY, SamplingParams(temperature=0.8, seed=2**40 + 1), SamplingPa
 
 
 @pytest.mark.parametrize(("dtype", "weights"), [(torch.float32, ""), (torch.bfloat16, "int8")])
-def test_it_samples_the_same_tokens(dtype, weights):
+def test_fused_step_samples_the_same_tokens(dtype, weights):
     engine = tiny_engine(configs()["llama"], dtype, weights=weights)
     stepper = engine.draft_stepper(128)
     texts = [list(tokens_of(length, length)) for length in (1, 14, 62)]  # they grow across a page and a block
@@ -23,17 +23,19 @@ def test_it_samples_the_same_tokens(dtype, weights):
         assert engine.reserve(name, 80)
     for _ in range(6):
         stepper.step(sequences)
-        for each, text in zip(sequences, texts, strict=True):
-            whole = Slice("reference", 0, tuple(text), 1, each.sampling, each.prompt_len, each.choice, confidence=True)
-            (expected,) = engine.step(plan(whole)).by_slice()
-            assert (each.sampled,) == expected.samples
-            assert 0 < each.confidence <= 1
-            if each.sampling.greedy:
-                assert each.confidence == pytest.approx(expected.confidence, rel=1e-4)
-            each.start, each.pending = len(text), [each.sampled]
-            text.append(each.sampled)
+        for sequence, text in zip(sequences, texts, strict=True):
+            prefill = Slice(
+                "reference", 0, tuple(text), 1, sequence.sampling, sequence.prompt_len, sequence.choice, confidence=True
+            )
+            (expected,) = engine.step(plan(prefill)).by_slice()
+            assert (sequence.sampled,) == expected.samples
+            assert 0 < sequence.confidence <= 1
+            if sequence.sampling.greedy:
+                assert sequence.confidence == pytest.approx(expected.confidence, rel=1e-4)
+            sequence.start, sequence.pending = len(text), [sequence.sampled]
+            text.append(sequence.sampled)
     engine.check_integrity()
 
 
-def test_an_engine_without_kernels_offers_none():
+def test_torch_backend_has_no_fused_step():
     assert tiny_engine(configs()["llama"], native=False).draft_stepper(8) is None

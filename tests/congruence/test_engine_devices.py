@@ -1,4 +1,4 @@
-"""An engine runs on any device: what would mix devices there is told on machines that have only one."""
+"""An engine never mixes devices. A simulated second device checks this on machines without a GPU."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ DRAFT = Draft(7, SparseDistribution((7, 8), (0.5, 0.5)))
 
 
 def steps(engine: TorchEngine) -> list[Any]:
-    """Two sessions' prompts, of which one is scored, then drafts of both; and what a drafter is sent of them."""
+    """Prefill two sessions, one with prompt logprobs, verify drafts for both, and read context features."""
     prompts = {name: tokens_of(ord(name), 20) for name in "ab"}
     assert all(engine.reserve(name, 64) for name in prompts)
     first = [replace(piece(name, 0, tokens, 1), sampling=SAMPLED) for name, tokens in prompts.items()]
     first[0] = replace(first[0], scored=prompts["a"][1:], scored_likeliest=2)
-    then = [replace(piece("a", 20, (5, 6, 7)), sampling=SAMPLED)]
-    then += [replace(piece("b", 20, (5, 7)), sampling=REJECTING, drafts=(DRAFT,))]
-    drawn = [engine.step(plan(*slices)).by_slice() for slices in (first, then)]
+    second = [replace(piece("a", 20, (5, 6, 7)), sampling=SAMPLED)]
+    second += [replace(piece("b", 20, (5, 7)), sampling=REJECTING, drafts=(DRAFT,))]
+    results = [engine.step(plan(*slices)).by_slice() for slices in (first, second)]
     located = [engine.locate_features("a", projector, 3, 22) for projector in engine.info.features]
-    return [*drawn, engine.read_features(located)]
+    return [*results, engine.read_features(located)]
 
 
 @pytest.mark.parametrize("deterministic", [True, False])

@@ -1,4 +1,4 @@
-"""The engine's own kernels compute what torch does, and every row by itself."""
+"""The CPU kernels match torch and are batch-invariant."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ import torch
 import transformers
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.fused import FusedLayer, FusedStack
+from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import Kernels
-from paceline.engine.layers.linear import NativeLinear, TiledLinear
+from paceline.engine.backends.torch.linear import TiledLinear
 from paceline.types.errors import InvalidRequest, Unsupported
 from torch import Tensor
 from torch.nn import functional
@@ -37,7 +38,7 @@ def noise(*shape: int, dtype: torch.dtype = torch.bfloat16, seed: int = 0) -> Te
 
 
 @pytest.mark.parametrize(("outputs", "inputs"), [(70, 50), (32, 2), (1, 64), (301, 576)])
-def test_products_are_right_and_rows_do_not_mind_their_number_or_place(outputs: int, inputs: int) -> None:
+def test_matmuls_are_correct_and_batch_invariant(outputs: int, inputs: int) -> None:
     kernels = kernels_or_skip(torch.bfloat16)
     weight, bias, rows = noise(outputs, inputs), noise(outputs, seed=1), noise(61, inputs, seed=2)
     linear = NativeLinear(weight, bias, kernels=kernels)
@@ -47,7 +48,7 @@ def test_products_are_right_and_rows_do_not_mind_their_number_or_place(outputs: 
     for count in range(1, 61):
         assert torch.equal(linear(rows[count:]), out[count:]), count
     residual = noise(61, outputs, seed=3)
-    assert torch.equal(linear.added(rows, residual), residual + out)
+    assert torch.equal(linear.forward_add(rows, residual), residual + out)
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -63,7 +64,7 @@ def test_norms_and_gates_round_as_torch_does(dtype: torch.dtype, width: int) -> 
     torch.testing.assert_close(kernels.gate(both), functional.silu(both[:, :width]) * both[:, width:], **close)
 
 
-def test_far_gates_are_neither_nan_nor_lost() -> None:
+def test_gate_handles_extreme_values() -> None:
     kernels = kernels_or_skip(torch.float32)
     gates = torch.tensor([[-1e30, -100.0, -1.0, 0.0, 1.0, 100.0, 1e30, torch.inf]])
     out = kernels.gate(torch.cat([gates, torch.ones_like(gates)], 1))
@@ -72,17 +73,17 @@ def test_far_gates_are_neither_nan_nor_lost() -> None:
     assert nan.isnan().all()
 
 
-def test_nothing_native_where_it_is_switched_off_or_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_kernels_if_disabled_or_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
     assert native.kernels(torch.float16, CPU) is None
     assert native.kernels(torch.float32, torch.device("meta")) is None
-    monkeypatch.setenv(native.SWITCH, "torch")
+    monkeypatch.setenv(native.KERNELS_ENV, "torch")
     found = native.find(torch.float32, CPU)
-    assert isinstance(found, native.Without)
-    assert "switches them off" in found.why
-    monkeypatch.setenv(native.SWITCH, "no-such-variant")
+    assert isinstance(found, native.FallbackReason)
+    assert "disables the CPU kernels" in found.why
+    monkeypatch.setenv(native.KERNELS_ENV, "no-such-variant")
     found = native.find(torch.float32, CPU)
-    assert isinstance(found, native.Without)
-    assert found.why.startswith("PACELINE_KERNELS=no-such-variant: this processor runs ")
+    assert isinstance(found, native.FallbackReason)
+    assert found.why.startswith("PACELINE_KERNELS=no-such-variant: this processor supports ")
     with pytest.raises(InvalidRequest, match="numerics"):
         native.find(torch.float32, CPU, "exact")
 
@@ -97,7 +98,7 @@ def test_without_a_compiler_the_engine_runs_on_torch(
     native.load.cache_clear()
     try:
         found = native.find(torch.float32, CPU)
-        assert isinstance(found, native.Without)
+        assert isinstance(found, native.FallbackReason)
         assert re.search(why, found.why)
         with pytest.raises(Unsupported, match=why):
             tiny_engine(configs()["llama"], numerics="portable")
@@ -118,11 +119,11 @@ def test_code_that_others_could_have_planted_is_not_loaded(
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "cache"))
     umask = os.umask(0)
     try:
-        assert why_not_loaded().endswith("file too short"), "what we build is ours alone, whatever the umask"
+        assert why_not_loaded().endswith("file too short"), "a build is private regardless of the umask"
         [library] = (tmp_path / "cache").glob("*/kernels.so")
-        places = {"kernels.so": library, "its folder": library.parent, "the cache": library.parent.parent}
-        places[exposed].chmod(0o777)
-        assert why_not_loaded().startswith(f"others than this user could have changed {places[exposed]}")
+        paths = {"kernels.so": library, "its folder": library.parent, "the cache": library.parent.parent}
+        paths[exposed].chmod(0o777)
+        assert why_not_loaded().startswith(f"refusing to load code from {paths[exposed]}, ")
     finally:
         os.umask(umask)
         native.load.cache_clear()
@@ -131,16 +132,16 @@ def test_code_that_others_could_have_planted_is_not_loaded(
 def why_not_loaded() -> str:
     native.load.cache_clear()
     found = native.load(native.variants()[0])
-    assert isinstance(found, native.Without)
+    assert isinstance(found, native.FallbackReason)
     return found.why
 
 
-def test_which_kernels_run_is_part_of_the_numerics_class() -> None:
+def test_backend_is_part_of_the_numerics_class() -> None:
     kernels = kernels_or_skip(torch.float32)
-    ours, torchs = (tiny_engine(configs()["llama"], native=choice).info for choice in (True, False))
-    assert ours.numerics["native"] == kernels.identity
-    assert torchs.numerics["native"] == "none"
-    assert ours.numerics_class != torchs.numerics_class
+    cpu, fallback = (tiny_engine(configs()["llama"], native=choice).info for choice in (True, False))
+    assert cpu.numerics["native"] == kernels.identity
+    assert fallback.numerics["native"] == "none"
+    assert cpu.numerics_class != fallback.numerics_class
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -149,40 +150,40 @@ def test_llamas_layers_are_fused(dtype: torch.dtype) -> None:
     engine = tiny_engine(configs()["llama"], dtype)
     assert engine.info.numerics["fused_layers"] == "2"
     kinds = {type(layer) for layer in engine._model.model.layers}
-    assert kinds == {FusedStack if kernels.multiplies else FusedLayer}
-    assert type(engine._model.lm_head) is (NativeLinear if kernels.multiplies else TiledLinear)
+    assert kinds == {FusedStack if kernels.preferred_for_matmul else FusedLayer}
+    assert type(engine._model.lm_head) is (NativeLinear if kernels.preferred_for_matmul else TiledLinear)
 
 
-def test_fused_layers_take_whatever_products_there_are() -> None:
+def test_fused_layers_work_with_torch_matmuls() -> None:
     kernels_or_skip(torch.bfloat16)
-    ours = tiny_engine(configs()["llama"], torch.bfloat16)
+    cpu = tiny_engine(configs()["llama"], torch.bfloat16)
     mixed = tiny_engine(configs()["llama"], torch.bfloat16, multiplies=False)
     assert mixed.info.numerics["matmul"] != "native"
     assert mixed.info.numerics["fused_layers"] == "2"
     logits = []
-    for engine in (ours, mixed):
+    for engine in (cpu, mixed):
         assert engine.reserve("a", 100)
         logits.append(engine.forward(plan(piece("a", 0, tokens_of(1, 90)))).float())
-    assert (logits[0] - logits[1]).std() < 0.02 * logits[0].std()  # bfloat16 rounds at different places
+    assert (logits[0] - logits[1]).std() < 0.02 * logits[0].std()  # bfloat16 rounds at different paths
 
 
 @pytest.mark.parametrize("rows", [1, 3, 8, 9, 90])
 @pytest.mark.parametrize("inner", [80, 96])
-def test_a_stack_has_the_bits_of_its_layers(inner: int, rows: int) -> None:
-    """However few its rows are, and whether or not gates and ups are multiplied together."""
-    if not kernels_or_skip(torch.bfloat16).multiplies:
-        pytest.skip("products are oneDNN's here")
+def test_stack_matches_its_layers_bitwise(inner: int, rows: int) -> None:
+    """Covers few rows, and widths at which gate and up are and are not multiplied together."""
+    if not kernels_or_skip(torch.bfloat16).preferred_for_matmul:
+        pytest.skip("matmuls use oneDNN here")
     config = configs()["llama"]
     config.intermediate_size = inner
     engine = tiny_engine(config, torch.bfloat16)
     for session in ("a", "b"):
         assert engine.reserve(session, 100)
     step = plan(piece("a", 0, tokens_of(1, rows)), piece("b", 0, tokens_of(2, rows)))
-    assert engine._prepared.whole is not None
-    whole = engine.forward(step)
-    engine._prepared = replace(engine._prepared, whole=None)  # now it runs as transformers would
+    assert engine.prepared.fused_model is not None
+    stacked = engine.forward(step)
+    engine.prepared = replace(engine.prepared, fused_model=None)  # now it runs as transformers would
     engine._model.model.layers = torch.nn.ModuleList(engine._model.model.layers[0]._layers)
-    assert torch.equal(engine.forward(step), whole)
+    assert torch.equal(engine.forward(step), stacked)
 
 
 _LATE = {"rope_type": "default", "rope_theta": 1e4, "llama_4_scaling_beta": 0.5, "original_max_position_embeddings": 32}
@@ -192,10 +193,10 @@ _LATE = {"rope_type": "default", "rope_theta": 1e4, "llama_4_scaling_beta": 0.5,
     "config",
     [
         transformers.GraniteConfig(**COMMON, residual_multiplier=0.3, attention_multiplier=0.2),
-        transformers.Ministral3Config(**COMMON, head_dim=12, rope_parameters=_LATE),  # other only from position 32 on
+        transformers.Ministral3Config(**COMMON, head_dim=12, rope_parameters=_LATE),  # differs only from position 32
     ],
 )
-def test_a_layer_that_looks_like_llamas_and_computes_something_else_is_left_alone(config: Any) -> None:
+def test_llama_lookalikes_are_not_fused(config: Any) -> None:
     kernels_or_skip(torch.float32)
     tokens = tokens_of(5, 80)
     with torch.no_grad():
@@ -206,16 +207,16 @@ def test_a_layer_that_looks_like_llamas_and_computes_something_else_is_left_alon
     torch.testing.assert_close(engine.forward(plan(piece("a", 0, tokens))), expected, atol=1e-4, rtol=0)
 
 
-def test_what_rounding_could_hide_is_found_as_well() -> None:
+def test_differences_smaller_than_rounding_prevent_fusion() -> None:
     kernels_or_skip(torch.bfloat16)
     fused = [
         tiny_engine(transformers.GraniteConfig(**COMMON, residual_multiplier=by), torch.bfloat16).info.numerics
         for by in (1.0, 0.98)
     ]
-    assert [each["fused_layers"] for each in fused] == ["2", "0"]
+    assert [facts["fused_layers"] for facts in fused] == ["2", "0"]
 
 
-def test_a_window_is_kept_by_fused_layers() -> None:
+def test_fused_layers_apply_the_sliding_window() -> None:
     kernels_or_skip(torch.float32)
     config = transformers.MistralConfig(
         vocab_size=VOCAB, hidden_size=48, intermediate_size=80, num_hidden_layers=2, num_attention_heads=4,

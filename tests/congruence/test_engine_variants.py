@@ -1,6 +1,6 @@
-"""The kernels' variants: those of one numerics class compute the same bits, on whatever this machine can run.
+"""Kernel variants of one numerics class are bitwise identical.
 
-A scalar one is always among them, so that every machine has two.
+Every supported machine runs at least two, because one variant is scalar.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import math
 import pytest
 import torch
 from paceline.engine.backends.cpu import native
-from paceline.engine.backends.cpu.draw import NativeDraw
+from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import Kernels
+from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.engine.backends.cpu.variants import PORTABLE
-from paceline.engine.layers.linear import NativeLinear
 from paceline.engine.layers.quantisation import quantise, round_rows
 from paceline.engine.numerics import numerics_class
 from paceline.sampling.sampler import Row
@@ -25,7 +25,7 @@ from tests.congruence.engine_tiny import configs, kernels_of, piece, plan, tiny_
 
 CPU = torch.device("cpu")
 DTYPES = [torch.float32, torch.bfloat16]
-NAMES = [each.name for each in native.variants() if each.numerics == PORTABLE]
+NAMES = [variant.name for variant in native.variants() if variant.numerics == PORTABLE]
 
 
 @pytest.fixture(params=DTYPES, ids=str)
@@ -34,8 +34,8 @@ def portable(request: pytest.FixtureRequest) -> list[Kernels]:
     if not NAMES:
         pytest.skip("no kernels for this processor")
     found = [kernels_of(name, request.param) for name in NAMES]
-    assert len({each.variant.name for each in found}) == len(found) > 1
-    assert len({each.identity for each in found}) == 1
+    assert len({kernels.variant.name for kernels in found}) == len(found) > 1
+    assert len({kernels.identity for kernels in found}) == 1
     return found
 
 
@@ -44,7 +44,7 @@ def noise(*shape: int, like: Kernels, seed: int = 0, spread: float = 1.0) -> Ten
 
 
 def bits(tensor: Tensor) -> Tensor:
-    """For comparing: NaN equals itself, and 0 is not -0."""
+    """View as bytes, so that NaN equals itself and 0 differs from -0."""
     return tensor.contiguous().view(torch.uint8)
 
 
@@ -54,55 +54,55 @@ def same(results: list[Tensor]) -> bool:
 
 @pytest.mark.parametrize("weights", [0, 8, 4])
 @pytest.mark.parametrize(("outputs", "inputs"), [(70, 52), (32, 4), (1, 64), (301, 576)])
-def test_products(portable: list[Kernels], weights: int, outputs: int, inputs: int) -> None:
+def test_matmuls(portable: list[Kernels], weights: int, outputs: int, inputs: int) -> None:
     first = portable[0]
     weight, bias = noise(outputs, inputs, like=first), noise(outputs, like=first, seed=1)
-    kept = quantise(weight, weights) if weights else weight
-    linears = [NativeLinear(kept, bias, kernels=kernels) for kernels in portable]
+    stored = quantise(weight, weights) if weights else weight
+    linears = [NativeLinear(stored, bias, kernels=kernels) for kernels in portable]
     for rows in (1, 2, 3, 5, 6, 13, 64):
-        inputs_of, residual = noise(rows, inputs, like=first, seed=rows), noise(rows, outputs, like=first, seed=99)
-        results = [linear.added(inputs_of, residual) for linear in linears]
+        activations, residual = noise(rows, inputs, like=first, seed=rows), noise(rows, outputs, like=first, seed=99)
+        results = [linear.forward_add(activations, residual) for linear in linears]
         assert same(results), rows
-        meant = weight if isinstance(kept, Tensor) else kept.dequantised(torch.float32)
-        expected = inputs_of.double() @ meant.double().T + bias.double() + residual.double()
+        effective = weight if isinstance(stored, Tensor) else stored.dequantised(torch.float32)
+        expected = activations.double() @ effective.double().T + bias.double() + residual.double()
         rtol, atol = (2**-7, 2e-2) if first.dtype == torch.bfloat16 else (1e-4, 1e-4)
         torch.testing.assert_close(results[0].double(), expected, rtol=rtol, atol=atol)
 
 
 @pytest.mark.parametrize("inputs", [4, 52, 576, 1536])
-def test_products_of_integers_are_exact(portable: list[Kernels], inputs: int) -> None:
-    """Of numbers that are integers times a power of two, so that nothing is rounded but the result."""
+def test_integer_matmuls_are_exact(portable: list[Kernels], inputs: int) -> None:
+    """Inputs are integers times a power of two, so only the result is rounded."""
     generator = torch.Generator().manual_seed(inputs)
     rows, weight = (torch.randint(-127, 128, (count, inputs), generator=generator).float() for count in (64, 70))
     rows[:, 0] = weight[:, 0] = 127  # scales are powers of two
-    rows[1], weight[1] = -127, 127  # as far as a sum can go
+    rows[1], weight[1] = -127, 127  # the largest possible sums
     rows[1, 1::2], weight[2] = 127, -127
     expected = (rows.double() @ weight.double().T).to(portable[0].dtype) / 2**5
     rows, weight = rows.to(portable[0].dtype) / 2**3, weight / 2**2
     for kernels in portable:
-        linear = NativeLinear(quantise(weight, 8), None, kernels=kernels, rounds=8)
+        linear = NativeLinear(quantise(weight, 8), None, kernels=kernels, activation_bits=8)
         for count in (1, 2, 3, 4, 5, 13, 64):
             assert torch.equal(linear(rows[:count]), expected[:count]), (kernels.variant.name, count)
 
 
-def test_rounded_rows_are_those_of_torch(portable: list[Kernels]) -> None:
+def test_activation_rounding_matches_torch(portable: list[Kernels]) -> None:
     weight, rows = noise(70, 576, like=portable[0], spread=0.1), noise(9, 576, like=portable[0], seed=1)
     rows[3] = 0
     rows[4] *= 1e-42 if rows.dtype == torch.float32 else 1e-39
     rows[5, 7], rows[6, 8] = math.nan, math.inf
-    kept = quantise(weight, 8)
-    results = [NativeLinear(kept, None, kernels=kernels, rounds=8)(rows) for kernels in portable]
+    stored = quantise(weight, 8)
+    results = [NativeLinear(stored, None, kernels=kernels, activation_bits=8)(rows) for kernels in portable]
     assert same(results)
     assert results[0][5].isnan().all()
     assert results[0][6].isnan().all()
     finite = [0, 1, 2, 3, 7, 8]
-    expected = round_rows(rows.float())[finite].double() @ kept.dequantised(torch.float32).double().T
+    expected = round_rows(rows.float())[finite].double() @ stored.dequantised(torch.float32).double().T
     rtol, atol = (2**-8, 1e-3) if rows.dtype == torch.bfloat16 else (1e-5, 1e-5)
     torch.testing.assert_close(results[0][finite].double(), expected, rtol=rtol, atol=atol)
 
 
 @pytest.mark.parametrize("spread", [1e-41, 1e-20, 1.0, 30.0, 1e30])
-def test_rows_of_any_size(portable: list[Kernels], spread: float) -> None:
+def test_extreme_magnitudes(portable: list[Kernels], spread: float) -> None:
     """Denormal numbers, infinities and NaN included."""
     rows = noise(9, 2 * 75, like=portable[0], spread=spread)
     rows[0, :3] = torch.tensor([math.inf, -math.inf, math.nan])
@@ -111,7 +111,7 @@ def test_rows_of_any_size(portable: list[Kernels], spread: float) -> None:
     assert same([kernels.norm(rows[1:], rows[1], 1e-5) for kernels in portable])
 
 
-def test_rotations_are_right_and_the_same(portable: list[Kernels]) -> None:
+def test_rotary_embedding(portable: list[Kernels]) -> None:
     positions = torch.tensor([0, 1, 2, 15, 4095, 131_071, 1_000_000])
     frequencies = 1.0 / (10_000 ** (torch.arange(0, 60, 2) / 60))
     results = [torch.cat(kernels.rotary(positions, frequencies, 1.25), 1) for kernels in portable]
@@ -124,29 +124,29 @@ def test_rotations_are_right_and_the_same(portable: list[Kernels]) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"top_p": 0.9}, {"top_k": 40, "top_p": 0.8}, {"min_p": 0.05}], ids=str)
-def test_draws(portable: list[Kernels], options: dict[str, float]) -> None:
+def test_sampling(portable: list[Kernels], options: dict[str, float]) -> None:
     logits = noise(30, 5003, like=portable[0], spread=2.0)
     logits[::4, :4000] = -math.inf
     rows = [Row(SamplingParams(temperature=0.2 * i, seed=i, **options), 7 * i) for i in range(30)]  # type: ignore[arg-type]
-    drawn = [NativeDraw(kernels)(logits, rows).tolist() for kernels in portable]
-    assert drawn[1:] == drawn[:-1]
+    tokens = [NativeSampler(kernels)(logits, rows).tolist() for kernels in portable]
+    assert tokens[1:] == tokens[:-1]
 
 
 @pytest.mark.parametrize("weights", ["", "int8", "int4", "w8a8"])
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("arch", ["llama", "odd"])
-def test_whole_engines_share_a_class_and_their_bits(arch: str, dtype: torch.dtype, weights: str) -> None:
+def test_engines_share_a_class_and_their_logits(arch: str, dtype: torch.dtype, weights: str) -> None:
     if not NAMES:
         pytest.skip("no kernels for this processor")
     tokens = tokens_of(3, 300)
     engines = [tiny_engine(configs()[arch], dtype, variant=name, weights=weights) for name in NAMES]
     assert len({engine.info.numerics_class for engine in engines}) == 1
     results = []
-    for number, engine in enumerate(engines):
+    for index, engine in enumerate(engines):
         assert engine.reserve("a", 301)
-        torch.set_num_threads(1 + number % 2)
-        try:  # neither threads nor how a prompt is cut matters
-            cut = 100 + 61 * number
+        torch.set_num_threads(1 + index % 2)
+        try:  # neither the thread count nor the chunking matters
+            cut = 100 + 61 * index
             engine.forward(plan(piece("a", 0, tokens[:cut], 0)))
             results.append(engine.forward(plan(piece("a", cut, tokens[cut:], 20))))
         finally:
@@ -154,24 +154,24 @@ def test_whole_engines_share_a_class_and_their_bits(arch: str, dtype: torch.dtyp
     assert same(results)
 
 
-def test_a_portable_class_says_nothing_of_the_machine(portable: list[Kernels], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(native.SWITCH, portable[0].variant.name)
+def test_portable_class_omits_machine_facts(portable: list[Kernels], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(native.KERNELS_ENV, portable[0].variant.name)
     info = tiny_engine(configs()["llama"], torch.bfloat16, numerics="portable").info
     assert not info.numerics.keys() & {"torch", "threads", "cpu_vendor", "cpu_flags", "cpu_capability", "device"}
     assert info.numerics["native"].startswith("portable ")
     assert numerics_class(info.numerics) == info.numerics_class
-    machines = tiny_engine(configs()["gpt2"], torch.float32).info  # whose layers torch runs
-    assert {"torch", "threads", "cpu_vendor"} <= machines.numerics.keys()
+    machine_specific = tiny_engine(configs()["gpt2"], torch.float32).info  # torch runs its layers
+    assert {"torch", "threads", "cpu_vendor"} <= machine_specific.numerics.keys()
 
 
-def test_portable_bits_are_refused_where_torch_has_a_part() -> None:
-    for how in ({"arch": "gpt2"}, {"deterministic": False}):
-        arch = str(how.pop("arch", "llama"))
+def test_portable_numerics_are_refused_if_torch_computes() -> None:
+    for options in ({"arch": "gpt2"}, {"deterministic": False}):
+        arch = str(options.pop("arch", "llama"))
         with pytest.raises(Unsupported, match=r"numerics.*portable"):
-            tiny_engine(configs()[arch], torch.float32, numerics="portable", **how)
+            tiny_engine(configs()[arch], torch.float32, numerics="portable", **options)
 
 
-def test_what_torch_chooses_by_the_processor_changes_no_frequency() -> None:
-    """The frequencies of a rotary embedding are torch's: they are part of the class, by their bits."""
+def test_rotary_fingerprint_is_independent_of_dtype() -> None:
+    """Torch computes the rotary frequencies, so their hash is part of the numerics class."""
     facts = {tiny_engine(configs()["llama"], dtype).info.numerics["rotary"] for dtype in DTYPES}
     assert len(facts) == 1

@@ -5,7 +5,7 @@ import time
 import pytest
 import torch
 from paceline.engine.backends.cpu import native
-from paceline.engine.layers.linear import NativeLinear
+from paceline.engine.backends.cpu.linear import NativeLinear
 
 
 @pytest.fixture(params=[1, 2, 3])
@@ -33,7 +33,7 @@ def pipeline(kernels):
     return run
 
 
-def test_a_held_team_computes_the_same_bits_also_when_nested(kernels):
+def test_held_and_nested_teams_give_identical_results(kernels):
     run = pipeline(kernels)
     expected = run()
     assert torch.equal(kernels.team.hold(run), expected)

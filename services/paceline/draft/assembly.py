@@ -158,8 +158,8 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
         raise InvalidRequest("engine", expected="a model for the drafter `model`", got=None)
     # Importing torch takes seconds, and lookup-only workers do not need it.
     from paceline.drafters.model import ModelDrafter  # noqa: PLC0415
+    from paceline.engine.assembly import EngineSpec, load_engine  # noqa: PLC0415
     from paceline.engine.grammar import grammars_of  # noqa: PLC0415
-    from paceline.engine.loader.loading import EngineSpec, load_engine  # noqa: PLC0415
 
     spec = EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes)
     loaded = load_engine(replace(spec, preferred_weights=draft_weights(config)), progress)
@@ -188,7 +188,7 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
 
     from paceline.drafters.hidden.checkpoint import WEIGHTS, read_config  # noqa: PLC0415
     from paceline.drafters.hidden.loading import load_drafter  # noqa: PLC0415
-    from paceline.engine.backends.cpu import native  # noqa: PLC0415
+    from paceline.engine.backends.registry import select_backend  # noqa: PLC0415
     from paceline.engine.loader import models  # noqa: PLC0415
 
     folder = Path(os.path.expanduser(settings.checkpoint))
@@ -207,15 +207,15 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
     }:
         raise InvalidRequest("hidden.device", expected="cpu, or a GPU that this machine has", got=settings.device)
     device = torch.device(settings.device)
-    slow_warning = native.slow(dtype, device)
-    if slow_warning is not None:
-        progress(f"{WARNING}{slow_warning}")
+    choice = select_backend(dtype, device)
+    if choice.warning:
+        progress(f"{WARNING}{choice.warning}")
     int8 = config.auto_weights and dtype == torch.bfloat16
     loaded = load_drafter(
-        folder, models.resolve(target, progress), tokens=settings.context_tokens, dtype=dtype, device=device, int8=int8
+        folder, models.resolve(target, progress), choice, tokens=settings.context_tokens, dtype=dtype, int8=int8
     )
     drafter = loaded.drafter
-    progress(f"drafter {name}: {folder} for {target}, up to {checkpoint.draft_tokens} tokens, {loaded.kernels} kernels")
+    progress(f"drafter {name}: {folder} for {target}, up to {checkpoint.draft_tokens} tokens, backend {loaded.backend}")
     with (folder / WEIGHTS).open("rb") as weights:
         fingerprint = hashlib.file_digest(weights, "sha256").hexdigest()
     model = common.ModelDescription(

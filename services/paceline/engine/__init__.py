@@ -1,1 +1,1 @@
-"""Models and their forward steps. ``interface`` is the seam; ``fake`` and ``torch`` are behind it."""
+"""Inference engines. ``interface`` defines them, and ``assembly`` loads a ``torch_engine`` or a ``fake`` one."""

@@ -1,8 +1,7 @@
-"""A plan laid out as tensors: flattened rows, and the query tiles attention runs on.
+"""Converts a step plan to tensors: flattened rows, and query tiles for attention.
 
-A *query tile* is a fixed number of consecutive rows of one session, padded by repeating its last row. A *bucket* is
-tiles whose KV spans the same number of blocks; it bounds the memory attention needs at once. None of this changes a
-bit of any row (see ``attention``): it only decides what is computed together.
+A query tile is a fixed index of consecutive rows of one session. Tiling and bucketing decide only what is computed
+together, and never change a row's result.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.sizes import PAGE
 
-KV_BLOCK = 128  # KV positions per product: the reduction over V runs block by block
+KV_BLOCK = 128  # KV positions per matmul in torch attention
 PAGES_PER_BLOCK = KV_BLOCK // PAGE
-RAGGED_PAGES = 4  # per block of the native kernels (attention.cpp)
+RAGGED_PAGES = 4  # pages per block in the CPU kernels (attention.cpp)
 
 
 def padded_blocks(kv_len: int) -> int:
-    """Blocks a KV length is padded to: 1 … 8, 10, 12, 14, 16, 20, 24 … so that few buckets hold every length."""
-    need = -(-kv_len // KV_BLOCK)
-    step = max(1, 1 << max(0, (need - 1).bit_length() - 3))
-    return -(-need // step) * step
+    """Round a KV length up to 1 … 8, 10, 12, 14, 16, 20, 24 … blocks, so that few buckets cover all lengths."""
+    blocks = -(-kv_len // KV_BLOCK)
+    step = max(1, 1 << max(0, (blocks - 1).bit_length() - 3))
+    return -(-blocks // step) * step
 
 
 @dataclass(slots=True)
 class Bucket:
-    """Query tiles attended to in one go."""
+    """Query tiles with equally many KV blocks, which torch attention processes together."""
 
     blocks: int  # KV blocks each tile spans
     rows: Tensor  # int64 [tiles * query_tile], rows of the step; a tile's padding repeats its last row
@@ -41,70 +40,70 @@ class Bucket:
     _masks: dict[int | None, Tensor] = field(default_factory=dict)
 
     def mask(self, window: int | None) -> Tensor:
-        """Additive mask, 0 where a row may look and -inf elsewhere: [tiles, 1, 1, query_tile, blocks, KV_BLOCK].
+        """Return the cached additive causal mask, [tiles, 1, 1, query_tile, blocks, KV_BLOCK].
 
-        ``window`` counts the latest positions a row sees, itself included; None is all of them. Kept for the step.
+        ``window`` is the sliding window's size, including the row itself.
         """
         if window not in self._masks:
             span = self.blocks * KV_BLOCK
             key = torch.arange(span, device=self.positions.device)
             query = self.positions[..., None]
-            hidden = key > query
+            masked = key > query
             if window is not None:
-                hidden |= key <= query - window
-            mask = torch.zeros(hidden.shape, device=hidden.device).masked_fill_(hidden, -torch.inf)
+                masked |= key <= query - window
+            mask = torch.zeros(masked.shape, device=masked.device).masked_fill_(masked, -torch.inf)
             self._masks[window] = mask.view(*self.positions.shape, self.blocks, KV_BLOCK)[:, None, None]
         return self._masks[window]
 
 
 @dataclass(frozen=True, slots=True)
 class Ragged:
-    """Query tiles as the native kernels want them: each with its session's pages, at any KV length."""
+    """Query tiles and page tables for kernels that read the KV pages directly."""
 
-    tiles: Tensor  # int64 [tiles, 4]: first row, rows, position of the first row, where its pages begin
-    pages: Tensor  # int64, of all sessions in turn, each padded with page 0 to whole blocks of RAGGED_PAGES
+    tiles: Tensor  # int64 [tiles, 4]: first row, row count, first position, offset into ``pages``
+    pages: Tensor  # int64: the sessions' page tables, each padded with page 0 to a multiple of RAGGED_PAGES
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """One step. N is the number of rows padded to the row tile, n those that carry a token."""
+    """The tensors of one step. It has n tokens, padded to N rows."""
 
     input_ids: Tensor  # int64 [1, N]
     positions: Tensor  # int64 [1, N]
-    slots: Tensor  # int64 [n], where each row's KV goes
-    sampled: Tensor  # int64 [R padded to the row tile], rows whose logits are wanted; empty if none are
-    samples: int  # R
+    slots: Tensor  # int64 [n], each row's slot in the KV cache
+    logit_rows: Tensor  # int64: the rows that blocks logits, padded to the row tile
+    num_logits: int  # before padding
     buckets: tuple[Bucket, ...] = ()
-    ragged: Ragged | None = None  # instead of buckets, for the engine's own kernels
+    ragged: Ragged | None = None  # replaces the buckets if the backend is ragged
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """How steps are cut up, for one engine."""
+    """How one engine tiles its steps."""
 
     row_tile: int
     query_tile: int
-    max_blocks: int  # (tile, KV block) pairs attention handles at once
+    max_blocks: int  # (tile, KV block) pairs per bucket, which bounds its memory
     device: torch.device
-    ragged: bool = False  # whether attention is the native kernels'
+    ragged: bool = False  # see ``Backend.ragged``
 
     def lay_out(self, plan: StepPlan, table: BlockTable) -> Batch:
-        """The tensors of a plan whose sessions are reserved."""
+        """Build the batch for a plan whose sessions are reserved."""
         tokens = [token for piece in plan.slices for token in piece.tokens]
         positions = [position for piece in plan.slices for position in range(piece.start, piece.end)]
         slots: list[int] = []
-        sampled: list[int] = []
+        logit_rows: list[int] = []
         for piece in plan.slices:
             pages = table.holding(piece.session_id).pages
-            sampled += [len(slots) + row for row in piece.logit_rows]
-            slots += [pages[at // PAGE] * PAGE + at % PAGE for at in range(piece.start, piece.end)]
+            logit_rows += [len(slots) + row for row in piece.logit_rows]
+            slots += [pages[pos // PAGE] * PAGE + pos % PAGE for pos in range(piece.start, piece.end)]
         padding = [0] * (-len(tokens) % self.row_tile)
         return Batch(
             input_ids=self._tensor(tokens + padding)[None],
             positions=self._tensor(positions + padding)[None],
             slots=self._tensor(slots),
-            sampled=self._tensor(sampled + [0] * (-len(sampled) % self.row_tile)),
-            samples=len(sampled),
+            logit_rows=self._tensor(logit_rows + [0] * (-len(logit_rows) % self.row_tile)),
+            num_logits=len(logit_rows),
             buckets=() if self.ragged else tuple(self._buckets(plan, table)),
             ragged=self._ragged(plan, table) if self.ragged else None,
         )
@@ -128,31 +127,29 @@ class Layout:
     def _buckets(self, plan: StepPlan, table: BlockTable) -> Iterator[Bucket]:
         by_blocks: dict[int, list[tuple[int, int, int, int]]] = defaultdict(list)  # (slice, first row, position, rows)
         row = 0
-        for number, piece in enumerate(plan.slices):
+        for index, piece in enumerate(plan.slices):
             for offset in range(0, len(piece.tokens), self.query_tile):
                 count = min(self.query_tile, len(piece.tokens) - offset)
                 position = piece.start + offset
-                by_blocks[padded_blocks(position + count)].append((number, row + offset, position, count))
+                by_blocks[padded_blocks(position + count)].append((index, row + offset, position, count))
             row += len(piece.tokens)
         page_lists = [table.holding(piece.session_id).pages for piece in plan.slices]
         for blocks, tiles in by_blocks.items():
-            width = blocks * PAGES_PER_BLOCK
             per_bucket = max(1, self.max_blocks // blocks)
             for first in range(0, len(tiles), per_bucket):
-                yield self._bucket(tiles[first : first + per_bucket], blocks, width, page_lists)
+                yield self._bucket(tiles[first : first + per_bucket], blocks, page_lists)
 
-    def _bucket(
-        self, tiles: list[tuple[int, int, int, int]], blocks: int, width: int, page_lists: list[list[int]]
-    ) -> Bucket:
+    def _bucket(self, tiles: list[tuple[int, int, int, int]], blocks: int, page_lists: list[list[int]]) -> Bucket:
+        width = blocks * PAGES_PER_BLOCK
         steps = torch.arange(self.query_tile, device=self.device)
         spec = self._tensor([list(tile) for tile in tiles])
         offsets = torch.minimum(steps, spec[:, 3:] - 1)  # [tiles, query_tile]
-        numbers = sorted({tile[0] for tile in tiles})
-        pages = self._tensor([(page_lists[n] + [0] * width)[:width] for n in numbers])
-        where = self._tensor([numbers.index(tile[0]) for tile in tiles])
+        slice_indices = sorted({tile[0] for tile in tiles})
+        pages = self._tensor([(page_lists[n] + [0] * width)[:width] for n in slice_indices])
+        tile_slices = self._tensor([slice_indices.index(tile[0]) for tile in tiles])
         return Bucket(
             blocks=blocks,
             rows=(spec[:, 1:2] + offsets).flatten(),
             positions=spec[:, 2:3] + offsets,
-            pages=pages[where].flatten(),
+            pages=pages[tile_slices].flatten(),
         )

@@ -1,29 +1,24 @@
-"""The engine behind real models: any Hugging Face causal language model.
+"""The engine for dense causal language models from Hugging Face. ``probe`` checks what a model must satisfy.
 
-A step is one forward pass over the flattened rows of all its slices. In deterministic mode a row's logits have the same
-bits whatever the batch, the verify length, the chunking of a prompt and the neighbours: products compute a row the same
-way whatever their row count, or run on tiles of one (``linear``); attention reduces by the row's own KV length
-(``attention``, ``native_attention``), and the rest of a transformer works row by row. ``probe.check_invariance`` holds
-this at every load.
+A step is one forward pass over the flattened rows of all its slices. In deterministic mode it is batch-invariant: a
+row's logits are bitwise independent of the batch, the verification length and the chunking of the prompt. The backend
+guarantees this for matmuls and attention, and the rest of a transformer works row by row.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from paceline.engine import numerics, timing
-from paceline.engine.backends.cpu.attention import NativeAttention
-from paceline.engine.backends.cpu.draft_step import NativeDraftStepper
-from paceline.engine.backends.cpu.draw import NativeDraw
-from paceline.engine.batch import KV_BLOCK, Batch, Layout
-from paceline.engine.interface import EngineInfo, FeatureRows, Hidden, KvRequest, StepPlan, StepResult
+from paceline.engine import numerics, probe, timing
+from paceline.engine.batch import Batch
+from paceline.engine.interface import DraftStepper, EngineInfo, FeatureRows, Hidden, KvRequest, StepPlan, StepResult
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.host_memory import available_bytes
@@ -31,35 +26,28 @@ from paceline.engine.kv_cache.pages import BlockTable, context_exceeded
 from paceline.engine.kv_cache.prefix import salt_of
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore
-from paceline.engine.layers import attention
+from paceline.engine.layers.attention import use_attention
 from paceline.engine.layers.projection import Projection, Projector
-from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import probe
-from paceline.engine.models.prepare import prepare
-from paceline.engine.models.taps import Tapped, Taps
+from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.outcome import draw
+from paceline.engine.prepare import TorchOptions, prepare
 from paceline.sampling.sampler import Row, sample
 from paceline.types.errors import InvalidRequest
 
-_ATTENTION_BYTES = 48 << 20  # what attention may hold at once, in K and V copies
-_PROBE_ROWS = 16  # checks and measurements go by multiples of it, where rows are not tiled
-
-
-@dataclass(frozen=True, slots=True)
-class TorchOptions:
-    """How a model runs."""
-
-    kv_tokens: int | KvBudget = 4096  # KV positions to hold over all sessions, or the memory to size them from
-    row_tile: int | None = None  # rows per matrix product; None is what the products at hand want
-    query_tile: int = 8  # rows of a session attention takes together
-    device: str = "cpu"
-    deterministic: bool = True  # False leaves row counts of products, and so the bits, to whatever a step holds
-    weights: str = ""  # int8, int4 or w8a8; empty keeps them as they are
-    numerics: str = "auto"  # portable or native; see native.find
+_PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row tile is larger
 
 
 class TorchEngine:
-    """Engine over a loaded Hugging Face model, which it takes over and changes."""
+    """Implements ``Engine`` and ``DraftEngine``.
+
+    Args:
+        model: a model with an LM head, in the dtype to run in. The engine takes ownership and modifies it.
+        projectors: the projectors whose context features are kept for drafters, with distinct fingerprints.
+
+    Raises:
+        Unsupported: the model cannot run batch-invariantly, or its hidden states are needed but inaccessible.
+        InvalidRequest: a projector does not fit the model, or an option is unknown.
+    """
 
     def __init__(
         self,
@@ -70,45 +58,32 @@ class TorchEngine:
         options: TorchOptions,
         projectors: Sequence[Projector] = (),
     ) -> None:
-        """
-        Args:
-            model: a ``PreTrainedModel`` with a language modelling head, in the dtype it shall run in.
-            projectors: of the context features kept for drafters, of different fingerprints.
-
-        Raises:
-            Unsupported: the model's bits could not be kept, or its layers' outputs are out of reach.
-            InvalidRequest: a projector does not fit the model, or ``options.weights`` are no scheme.
-        """
-        self._device = torch.device(options.device)
         config = model.config.get_text_config()
-        probe.require_served(config)
+        probe.check_config(config)
+        self._device = torch.device(options.device)
         self._dtype: torch.dtype = model.dtype
         self._model = model.eval().requires_grad_(False).to(self._device)
-        layout = Layout(1, options.query_tile, 1, self._device)
-        self._prepared = prepare(
-            self._model,
-            layout,
-            row_tile=options.row_tile,
-            deterministic=options.deterministic,
-            scheme=scheme_of(options.weights),
-            numerics=options.numerics,
-        )
-        self._layout = replace(self._prepared.layout, max_blocks=self._max_blocks())
-        self._widths = {each.fingerprint: each.width for each in projectors}
+        self.prepared = prepared = prepare(self._model, options)
+        self._backend = backend = prepared.choice.backend
+        self._layout = layout = prepared.layout
+        self._feature_widths = {projector.fingerprint: projector.width for projector in projectors}
         context = getattr(config, "max_position_embeddings", None)
         self._table = BlockTable(self._kv_capacity(options.kv_tokens, context))
-        self._store = KVStore(
-            self._prepared.shapes, self._table, dtype=self._dtype, device=self._device, widths=self._widths,
-            masked=self._masked,
-        )  # fmt: skip
+        self._store_options: dict[str, Any] = {
+            "dtype": self._dtype,
+            "device": self._device,
+            "widths": self._feature_widths,
+            "zero_on_reuse": not backend.ragged,
+        }
+        self._store = KVStore(prepared.shapes, self._table, **self._store_options)
         facts = numerics.facts(
             fingerprint=fingerprint,
             dtype=self._dtype,
             device=self._device,
-            engine=self._prepared.facts(),
-            portable=self._prepared.portable,
+            engine=prepared.facts(),
+            portable=prepared.portable,
         )
-        self._info = EngineInfo(
+        self.info = EngineInfo(
             model_id=model_id,
             fingerprint=fingerprint,
             vocab_size=config.vocab_size,
@@ -117,24 +92,22 @@ class TorchEngine:
             numerics=facts,
             numerics_class=numerics.numerics_class(facts),
             kv_tokens=self._table.tokens,
-            row_tile=self._layout.row_tile,
-            layers=len(self._prepared.shapes),
+            row_tile=layout.row_tile,
+            layers=len(prepared.shapes),
             hidden_size=config.hidden_size,
-            features={name: width * self._dtype.itemsize for name, width in self._widths.items()},
-            feature_dtype=str(self._dtype).removeprefix("torch."),
+            features={name: width * self._dtype.itemsize for name, width in self._feature_widths.items()},
+            feature_dtype=facts["dtype"],
         )
-        order = "kernels" if self._prepared.kernels is not None else "plain"  # of the numbers on a layer's page
-        laid_out = (str(self._dtype), order, tuple(self._prepared.shapes))
-        self._blocks = Blocks(self._table, self._store, self._info.numerics_class, facts=laid_out)
-        self._taps = Taps(self._model, self._info.layers)
-        self._projections = [self._projection(each) for each in projectors]
+        page_format = (str(self._dtype), backend.kv_layout, tuple(prepared.shapes))
+        self.blocks = Blocks(self._table, self._store, self.info.numerics_class, facts=page_format)
+        self._taps = Taps(self._model, self.info.layers)
+        self._projections = [self._projection(projector) for projector in projectors]
+        self._feature_layers = {layer for projector in projectors for layer in projector.layers}
         if options.deterministic:
-            # Products of one row cannot mind others: where they are torch's, it is attention that is checked.
-            check_tile = max(self._layout.row_tile, _PROBE_ROWS if self._layout.ragged else options.query_tile)
-            probe.check_invariance(self._forward, self.scratch(640), row_tile=check_tile, vocab_size=config.vocab_size)
-        kernels = self._prepared.kernels
-        self._fast = None if kernels is None else NativeDraw(kernels)
-        self._curve: tuple[tuple[int, float], ...] = ()
+            # Span more than one matmul tile and, for torch attention, more than one query tile.
+            tile = max(layout.row_tile, _PROBE_ROWS if layout.ragged else options.query_tile)
+            probe.check_invariance(self._forward, self.scratch(640), row_tile=tile, vocab_size=config.vocab_size)
+        self._cost_curve: tuple[tuple[int, float], ...] = ()
 
     def _kv_capacity(self, wanted: int | KvBudget, context: int | None) -> int:
         if isinstance(wanted, int):
@@ -145,9 +118,16 @@ class TorchEngine:
         else:
             torch.cuda.empty_cache()  # blocks freed while loading would count as used
             available, _ = torch.cuda.mem_get_info(self._device)
-        width = sum(shape.kv_heads * (shape.key_dim + shape.value_dim) for shape in self._prepared.shapes)
-        token_bytes = (width + sum(self._widths.values())) * self._dtype.itemsize
-        return wanted.tokens(available, token_bytes=token_bytes, context=context, on_host=on_host)
+        width = sum(shape.width for shape in self.prepared.shapes) + sum(self._feature_widths.values())
+        return wanted.tokens(available, token_bytes=width * self._dtype.itemsize, context=context, on_host=on_host)
+
+    def _projection(self, projector: Projector) -> Projection:
+        self._taps.require(projector.layers, "projectors")
+        inputs = len(projector.layers) * self.info.hidden_size
+        if projector.weight.shape[1] != inputs:
+            expected = f"a projector with {inputs} inputs ({len(projector.layers)} layers of {self.info.hidden_size})"
+            raise InvalidRequest("projectors", expected=expected, got=projector.weight.shape[1])
+        return Projection(projector, self.prepared.linears.make, self._store.pages, self._backend.rms_norm)
 
     @property
     def kv_bytes(self) -> int:
@@ -155,198 +135,142 @@ class TorchEngine:
         return self._store.nbytes
 
     @property
-    def info(self) -> EngineInfo:
-        """See Engine."""
-        return self._info
-
-    @property
-    def blocks(self) -> Blocks:
-        """See Engine."""
-        return self._blocks
-
-    @property
     def kv_held(self) -> int:
-        """See Engine."""
         return self._table.held_tokens
 
-    @property
-    def running(self) -> str:
-        """What runs it, for people."""
-        return str(self._prepared)
-
-    @property
-    def _masked(self) -> bool:
-        return self._prepared.kernels is None
-
     def reserve(self, session_id: str, max_len: int) -> bool:
-        """See Engine. Raises InvalidRequest beyond the model's context length: waiting would not help."""
-        if max_len > self._info.context_length:
-            raise context_exceeded(max_len, self._info.context_length)
+        """Raises InvalidRequest beyond the model's context length, since waiting would not help."""
+        if max_len > self.info.context_length:
+            raise context_exceeded(max_len, self.info.context_length)
         return self._store.reserve(session_id, max_len)
 
     def admit(self, request: KvRequest) -> int | None:
-        """See Engine. Raises InvalidRequest as ``reserve`` does."""
-        if request.max_len > self._info.context_length:
-            raise context_exceeded(request.max_len, self._info.context_length)
-        return self._store.admit(request, salt_of(self._info.numerics_class, request.tenant, page=PAGE))
+        """Raises InvalidRequest as ``reserve`` does."""
+        if request.max_len > self.info.context_length:
+            raise context_exceeded(request.max_len, self.info.context_length)
+        return self._store.admit(request, salt_of(self.info.numerics_class, request.tenant, page=PAGE))
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
-        """See Engine."""
         self._table.publish(session_id, tokens, length)
 
     def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None:
-        """See Engine."""
-        del over  # it is all the same here
+        del over  # finished and preempted sessions are freed alike
         self._table.free(session_id, keep=keep)
 
     def check_integrity(self) -> None:
-        """Assert that KV pages add up; to be called when idle."""
+        """Assert that all KV pages are accounted for. Call it only when idle."""
         self._table.check_integrity()
 
-    def step(self, plan: StepPlan) -> StepResult:
-        """See Engine. Raises also what ``Taps.require`` does."""
-        started = time.perf_counter()
-        if plan.wanted is not None:
-            self._taps.require(plan.wanted.layers, "layers")
-        logits, hidden = self._run(plan, self._table, self._store)
-        drawn = draw(plan, logits, self._fast)
-        return replace(drawn, duration_s=time.perf_counter() - started, hidden=hidden)
-
-    def draft_stepper(self, max_rows: int) -> NativeDraftStepper | None:
-        """See DraftEngine."""
-        whole, kernels = self._prepared.whole, self._prepared.kernels
-        if whole is None or kernels is None or self._projections or (model := whole.arguments()) is None:
-            return None
-        return NativeDraftStepper(model, whole.stack, kernels, self._table, self._store, max_rows=max_rows)
-
-    def check(self) -> None:
-        """See Engine."""
-        self._step_of(self.scratch(probe.cost_tokens(1)), 1)()
-
-    def forward(self, plan: StepPlan, scratch: probe.Scratch | None = None) -> Tensor:
-        """Run a plan without sampling: logits [R, V] of its slices' ``logit_rows``, in the model's dtype.
-
-        With ``scratch``, on its sessions instead of the engine's.
-        """
-        if scratch is None:
-            return self._forward(plan, self._table, self._store)
-        return self._forward(plan, scratch.table, scratch.store)
-
-    def scratch(self, tokens: int) -> probe.Scratch:
-        """A KV store of its own for so many positions, to measure steps on."""
-        return probe.Scratch(
-            tokens, self._prepared.shapes, context=self._info.context_length, dtype=self._dtype, device=self._device,
-            widths=self._widths, masked=self._masked,
-        )  # fmt: skip
-
     def locate_features(self, session_id: str, projector: str, start: int, end: int) -> FeatureRows:
-        """See Engine."""
-        assert projector in self._widths, projector
+        assert projector in self._feature_widths, projector
         missing = self._table.lacks(session_id, projector, start, end)
         return FeatureRows(projector, self._table.slots(session_id, start, end), missing)
 
     @torch.inference_mode()
     def read_features(self, rows: Sequence[FeatureRows]) -> list[bytes]:
-        """See Engine."""
-        return [_bytes(self._store.features[each.projector], each.slots) for each in rows]
+        return [_row_bytes(self._store.features[part.projector], part.slots) for part in rows]
+
+    def step(self, plan: StepPlan) -> StepResult:
+        """Also raises what ``Taps.require`` does if the plan asks for hidden states."""
+        started = time.perf_counter()
+        if plan.wanted is not None:
+            self._taps.require(plan.wanted.layers, "layers")
+        logits, hidden = self._run(plan, self._table, self._store)
+        result = draw(plan, logits, self._backend.sampler)
+        return replace(result, duration_s=time.perf_counter() - started, hidden=hidden)
+
+    def draft_stepper(self, max_rows: int) -> DraftStepper | None:
+        fused = self.prepared.fused_model
+        return None if fused is None or self._projections else fused.draft_stepper(self._table, self._store, max_rows)
+
+    def forward(self, plan: StepPlan, scratch: probe.Scratch | None = None) -> Tensor:
+        """Run a plan without sampling, on ``scratch`` if given. Returns [R, V] for its slices' ``logit_rows``."""
+        if scratch is None:
+            return self._forward(plan, self._table, self._store)
+        return self._forward(plan, scratch.table, scratch.store)
 
     def sample(self, logits: Tensor, rows: Sequence[Row]) -> Tensor:
-        """Draw as a step does: see ``sampling.sample``."""
-        return sample(logits, rows, self._fast)
+        """Sample with the same implementation as ``step``."""
+        return sample(logits, rows, self._backend.sampler)
+
+    def scratch(self, tokens: int) -> probe.Scratch:
+        """Create a separate KV cache for checks and measurements."""
+        return probe.Scratch(tokens, self.prepared.shapes, context=self.info.context_length, **self._store_options)
+
+    def check(self) -> None:
+        self._synthetic_step(self.scratch(probe.cost_tokens(1)), 1)()
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
-        """See Engine. Measured at the first call, which also warms the engine up; see ``timing.measure``."""
-        if not self._curve:
+        """Measured at the first call, which also warms the engine up."""
+        if not self._cost_curve:
             tile = max(_PROBE_ROWS, self._layout.row_tile)
-            counts = (1, tile // 2, tile, 2 * tile, 4 * tile, 8 * tile)
-            scratch = self.scratch(probe.cost_tokens(counts[-1]))
-            self._curve = timing.measure(partial(self._step_of, scratch), counts, time.perf_counter)
-        return self._curve
+            row_counts = (1, tile // 2, tile, 2 * tile, 4 * tile, 8 * tile)
+            scratch = self.scratch(probe.cost_tokens(row_counts[-1]))
+            self._cost_curve = timing.measure(partial(self._synthetic_step, scratch), row_counts, time.perf_counter)
+        return self._cost_curve
 
-    def _step_of(self, scratch: probe.Scratch, rows: int) -> Callable[[], Tensor]:
-        plan = probe.cost_plan(scratch, rows)
-        described = [Row(probe.GREEDY, 0)] * rows
-        return lambda: self.sample(self.forward(plan, scratch), described)
+    def _synthetic_step(self, scratch: probe.Scratch, num_rows: int) -> Callable[[], Tensor]:
+        plan = probe.cost_plan(scratch, num_rows)
+        rows = [Row(probe.GREEDY, 0)] * num_rows
+        return lambda: self.sample(self.forward(plan, scratch), rows)
 
     def _forward(self, plan: StepPlan, table: BlockTable, store: KVStore) -> Tensor:
         return self._run(plan, table, store)[0]
 
     def _run(self, plan: StepPlan, table: BlockTable, store: KVStore) -> tuple[Tensor, tuple[Hidden | None, ...]]:
-        """Logits, and the hidden states wanted."""
-        run, kernels = partial(self._run_model, plan, table, store), self._prepared.kernels
-        # Any other model leaves large operations to torch, which needs the threads itself.
-        return kernels.team.hold(run) if kernels is not None and self._prepared.whole is not None else run()
+        """Return the logits and the requested hidden states."""
+        fused = self.prepared.fused_model
+        if fused is None:  # torch runs large operations, so it needs the threads itself
+            return self._run_model(plan, table, store)
+        return fused.hold_threads(partial(self._run_model, plan, table, store))
 
     @torch.inference_mode()
     def _run_model(self, plan: StepPlan, table: BlockTable, store: KVStore) -> tuple[Tensor, tuple[Hidden | None, ...]]:
         table.begin(plan)
-        store.clear()
+        store.zero_new_pages()
         batch = self._layout.lay_out(plan, table)
         hidden: tuple[Hidden | None, ...] = ()
-        layers = {layer for each in self._projections for layer in each.projector.layers}
-        with attention.attending(self._attention(batch, store)):
-            if plan.wanted is None and not layers:
+        with use_attention(self._backend.attention(batch, store)):
+            if plan.wanted is None and not self._feature_layers:
                 logits = self._logits(batch)
             else:
-                with self._taps.tapping(layers | set(plan.wanted.layers if plan.wanted else ())) as tapped:
-                    logits = self._logits(batch, tapped)
-                self._keep(tapped, batch, store)
-                hidden = tapped.by_slice(plan.wanted, plan.slices) if plan.wanted else ()
+                layers = self._feature_layers.union(plan.wanted.layers if plan.wanted else ())
+                with self._taps.recording(layers) as recorder:
+                    logits = self._logits(batch, recorder)
+                self._store_features(recorder, batch, store)
+                hidden = recorder.split(plan.wanted, plan.slices) if plan.wanted else ()
         table.commit(plan)
         return logits, hidden
 
-    def _keep(self, tapped: Tapped, batch: Batch, store: KVStore) -> None:
-        """Store the context features of a step's rows."""
-        for each in self._projections:
-            features = each(tapped.together(each.projector.layers))
-            kept = store.features[each.projector.fingerprint]
-            kept.index_copy_(0, batch.slots, features[: len(batch.slots)])
+    def _store_features(self, recorder: StateRecorder, batch: Batch, store: KVStore) -> None:
+        for projection in self._projections:
+            features = projection(recorder.concatenate(projection.projector.layers))
+            store.features[projection.projector.fingerprint].index_copy_(0, batch.slots, features[: len(batch.slots)])
 
-    def _projection(self, projector: Projector) -> Projection:
-        self._taps.require(projector.layers, "projectors")
-        inputs = len(projector.layers) * self._info.hidden_size
-        if projector.weight.shape[1] != inputs:
-            expected = f"a projector of {len(projector.layers)} layers of {self._info.hidden_size}: {inputs} inputs"
-            raise InvalidRequest("projectors", expected=expected, got=projector.weight.shape[1])
-        return Projection(projector, self._prepared.products.make, self._prepared.kernels, self._store.pages)
-
-    def _logits(self, batch: Batch, tapped: Tapped | None = None) -> Tensor:
-        whole = self._prepared.whole
-        if whole is not None:
-            states = whole.states(batch.input_ids, batch.positions)
-            if tapped is not None:
-                tapped.take_last(states)
-            if batch.samples:
-                return whole.logits(states, batch.sampled)[: batch.samples]
-            return self._nothing()
-        arguments = {"input_ids": batch.input_ids, "position_ids": batch.positions, "use_cache": False}
-        if batch.samples:
-            logits: Tensor = self._model(**arguments, logits_to_keep=batch.sampled).logits[0, : batch.samples]
-            return logits
-        # A prompt's chunk: nobody asks for logits, so the head is left out.
-        self._model.get_decoder()(**arguments)
-        return self._nothing()
-
-    def _nothing(self) -> Tensor:
-        return torch.empty(0, self._info.vocab_size, dtype=self._dtype, device=self._device)
-
-    def _attention(self, batch: Batch, store: KVStore) -> attention.AttentionBackend:
-        kernels = self._prepared.kernels
-        return attention.TorchAttention(batch, store) if kernels is None else NativeAttention(kernels, batch, store)
-
-    def _max_blocks(self) -> int:
-        widest = max(shape.kv_heads * (shape.key_dim + shape.value_dim) for shape in self._prepared.shapes)
-        return max(1, _ATTENTION_BYTES // (KV_BLOCK * widest * 4))
+    def _logits(self, batch: Batch, recorder: StateRecorder | None = None) -> Tensor:
+        fused = self.prepared.fused_model
+        if fused is not None:
+            states = fused.hidden_states(batch.input_ids, batch.positions)
+            if recorder is not None:
+                recorder.record_last(states)
+            if batch.num_logits:
+                return fused.logits(states, batch.logit_rows)[: batch.num_logits]
+        else:
+            inputs = {"input_ids": batch.input_ids, "position_ids": batch.positions, "use_cache": False}
+            if batch.num_logits:
+                logits: Tensor = self._model(**inputs, logits_to_keep=batch.logit_rows).logits[0, : batch.num_logits]
+                return logits
+            self._model.get_decoder()(**inputs)  # a prefill chunk needs no LM head
+        return torch.empty(0, self.info.vocab_size, dtype=self._dtype, device=self._device)
 
 
-def _bytes(features: Tensor, slots: Sequence[int]) -> bytes:
-    """Rows of a tensor [slots, width], back to back."""
+def _row_bytes(features: Tensor, slots: Sequence[int]) -> bytes:
     rows = features.index_select(0, torch.tensor(slots, device=features.device)).cpu()
     return rows.view(torch.uint8).numpy().tobytes()
 
 
 def _eos_token_ids(model: Any) -> tuple[int, ...]:
-    """Those the model can write."""
-    ends = model.generation_config.eos_token_id
-    listed = ends if isinstance(ends, list) else [] if ends is None else [ends]
-    return tuple(token for token in listed if 0 <= token < model.config.get_text_config().vocab_size)
+    """Return the EOS tokens that are within the model's vocabulary."""
+    eos = model.generation_config.eos_token_id
+    tokens = eos if isinstance(eos, list) else [] if eos is None else [eos]
+    return tuple(token for token in tokens if 0 <= token < model.config.get_text_config().vocab_size)

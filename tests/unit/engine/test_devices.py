@@ -1,4 +1,4 @@
-"""Whatever is sampled may lie on any device."""
+"""Sampling and hidden-state drafters work on any device."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ from tests.unit.drafters.hidden_kit import VOCAB as DRAFTED
 
 MIXED: dict[str, Callable[[Tensor, Tensor], object]] = {
     "a sum": lambda here, there: here + there,
-    "a sum in place": lambda here, there: there.add_(here),
+    "a sum in position": lambda here, there: there.add_(here),
     "an index": lambda here, there: here[there],
     "an index to write at": lambda here, there: here.__setitem__(there, 0),
-    "what is written": lambda here, there: there.__setitem__(there, here),
-    "joined ones": lambda here, there: torch.cat([here, there]),
-    "a number from elsewhere": lambda here, there: here + there[0],
+    "an assigned value": lambda here, there: there.__setitem__(there, here),
+    "a concatenation": lambda here, there: torch.cat([here, there]),
+    "a scalar from another device": lambda here, there: here + there[0],
 }
 
 
 @pytest.mark.parametrize("name", MIXED)
-def test_mixed_devices_are_told_without_another_device(name: str) -> None:
+def test_simulated_device_detects_mixed_devices(name: str) -> None:
     with Elsewhere(), pytest.raises(RuntimeError, match="same device"):
         MIXED[name](torch.arange(3), torch.arange(3, device=ELSEWHERE))
 
 
-def test_what_torch_allows_is_allowed() -> None:
+def test_simulated_device_allows_what_torch_allows() -> None:
     with Elsewhere():
         here, there = torch.arange(3), torch.arange(3).to(ELSEWHERE)
         values, indices = (there + here[1]).topk(2)
@@ -57,7 +57,7 @@ def test_what_torch_allows_is_allowed() -> None:
 
 
 GREEDY, OPEN = SamplingParams(temperature=0), SamplingParams(seed=1)
-CUT = SamplingParams(seed=2, temperature=0.7, top_k=40, top_p=0.9, min_p=0.01)
+TRUNCATED = SamplingParams(seed=2, temperature=0.7, top_k=40, top_p=0.9, min_p=0.01)
 VOCAB = 300
 
 
@@ -78,7 +78,7 @@ class EvenTokens:
 
 
 def _step() -> tuple[Tensor, list[Row]]:
-    """Logits, and rows of every kind that there is: sampled, shaped, drafted, judged and relaxed."""
+    """Return logits and one row of every kind: plain, processed, proposing, verifying and relaxed."""
     shaping = SamplingParams(
         seed=3, top_p=0.8, repetition_penalty=1.3, frequency_penalty=0.2, logit_bias=((5, 2.0),), bad_words=((7,),)
     )
@@ -87,11 +87,11 @@ def _step() -> tuple[Tensor, list[Row]]:
     )
     assert processed_logits is not None
     sent = SparseDistribution((4, 900), (0.5, 0.5))
-    rows = [Row(each, 5) for each in (GREEDY, OPEN, CUT)]
+    rows = [Row(params, 5) for params in (GREEDY, OPEN, TRUNCATED)]
     rows += [Row(shaping, 5, 0, processed_logits.row((4, 6)))]
-    rows += [Row(each, place, proposes=True) for place, each in enumerate((OPEN, CUT))]
-    rows += [Row(each, place, draft=Draft(4, sent)) for each in (OPEN, CUT) for place in range(4)]
-    rows += [Row(replace(each, relaxed_acceptance=1e-3), 5, draft=Draft(4)) for each in (GREEDY, OPEN, CUT)]
+    rows += [Row(params, position, proposes=True) for position, params in enumerate((OPEN, TRUNCATED))]
+    rows += [Row(params, position, draft=Draft(4, sent)) for params in (OPEN, TRUNCATED) for position in range(4)]
+    rows += [Row(replace(params, relaxed_acceptance=1e-3), 5, draft=Draft(4)) for params in (GREEDY, OPEN, TRUNCATED)]
     logits = 2 * torch.randn(len(rows), VOCAB, generator=torch.Generator().manual_seed(0))
     return logits, rows
 
@@ -105,38 +105,38 @@ def _sampled(logits: Tensor, rows: list[Row]) -> object:
 
 
 def _distributions(logits: Tensor, rows: list[Row]) -> object:
-    left = [processed_logits(each, row) for each, row in zip(logits, rows, strict=True)]
-    return [probabilities(each, row.params).tolist() for each, row in zip(left, rows, strict=True)]
+    processed = [processed_logits(row_logits, row) for row_logits, row in zip(logits, rows, strict=True)]
+    return [probabilities(row_logits, row.params).tolist() for row_logits, row in zip(processed, rows, strict=True)]
 
 
 def _scored(logits: Tensor, rows: list[Row]) -> object:
-    return [compute_logprobs(each, 4, 20) for each in logits]
+    return [compute_logprobs(row_logits, 4, 20) for row_logits in logits]
 
 
 def _a_step(logits: Tensor, rows: list[Row]) -> object:
-    """What an engine does, prompt log probabilities included."""
-    piece = Slice("s", 0, (1, 2, 3), 1, CUT, 3, logprobs=2, scored=(2, 3), scored_likeliest=4)
+    """Sample as an engine step does, with prompt logprobs."""
+    piece = Slice("s", 0, (1, 2, 3), 1, TRUNCATED, 3, logprobs=2, scored=(2, 3), scored_likeliest=4)
     return outcome.draw(StepPlan(1, (piece,)), logits[:3])
 
 
-@pytest.mark.parametrize("what", [_drawn, _sampled, _distributions, _scored, _a_step])
-def test_sampling_is_the_same_on_any_device(what: Callable[[Tensor, list[Row]], object]) -> None:
+@pytest.mark.parametrize("compute", [_drawn, _sampled, _distributions, _scored, _a_step])
+def test_sampling_is_the_same_on_any_device(compute: Callable[[Tensor, list[Row]], object]) -> None:
     logits, rows = _step()
-    expected = what(logits, rows)
+    expected = compute(logits, rows)
     with Elsewhere():
-        assert what(logits.to(ELSEWHERE), rows) == expected
+        assert compute(logits.to(ELSEWHERE), rows) == expected
 
 
 BACKENDS: dict[str, Any] = {"dspark": (small_drafter, TorchBackend), "eagle3": (small_eagle, EagleBackend)}
 
 
 def _proposals(kind: str, device: torch.device) -> list[Proposal]:
-    """What a drafter on hidden states says of sessions of every mode, whose contexts grow."""
+    """Draft for sessions in every mode while their contexts grow."""
     make, backend = BACKENDS[kind]
     network = make().requires_grad_(False).to(device)
     served = ServedNetwork(network, backend(network, 512), projector="p", model_id="m")
     drafter = ContextDrafter(served, DraftShaping(vocab_size=DRAFTED, eos=(2,)), clock=lambda: 0.0)
-    modes = {"a": GREEDY, "b": CUT, "c": replace(OPEN, verification_mode=VerificationMode.REJECTION)}
+    modes = {"a": GREEDY, "b": TRUNCATED, "c": replace(OPEN, verification_mode=VerificationMode.REJECTION)}
     for name, params in modes.items():
         drafter.open(session(name, range(3, 33), sampling=replace(params, max_tokens=64)))
     out: list[Proposal] = []

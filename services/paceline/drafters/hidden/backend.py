@@ -1,4 +1,7 @@
-"""The seam under a served drafter: sessions' contexts, and drafts that read them. All tensors are on one device."""
+"""The interface between a hidden-state drafter's session handling and its network.
+
+Shapes use S for sessions, K for draft tokens, H for the hidden size and Vd for the draft vocabulary size.
+"""
 
 from __future__ import annotations
 
@@ -11,103 +14,90 @@ from torch import Tensor
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
-    """Context features of consecutive positions of a session, the next ones after those it has."""
+class FeatureChunk:
+    """Context features for the next positions of a session."""
 
     session_id: str
     start: int
     features: Tensor  # [N, H], projected
-    tokens: Sequence[int] = ()  # the session's, as many as are known; only EAGLE-3 reads them
+    tokens: Sequence[int] = ()  # all known tokens of the session; only EAGLE-3 reads them
 
 
 @dataclass(frozen=True, slots=True)
-class BlockAsk:
-    """Drafts of one session: the anchor's token, and its position, which is how long the context before it is."""
+class BlockRequest:
+    """A draft request. The anchor is the last committed token, and its position equals the context's length."""
 
     session_id: str
     anchor: int
     position: int
-    tokens: Sequence[int] = ()  # the session's, up to the anchor at least; only EAGLE-3 reads them
+    tokens: Sequence[int] = ()  # the session's tokens, at min_context_len up to the anchor; only EAGLE-3 reads them
 
 
 class Drafting(Protocol):
-    """Drafts of several sessions under way, left to right."""
+    """A batch of drafts in progress, generated left to right."""
 
     @property
     def steps(self) -> int:
-        """K: how many tokens can be drafted."""
-        ...
+        """The maximum number of draft tokens, K."""
 
     def logits(self, step: int, previous: Tensor, active: Sequence[int]) -> Tensor:
-        """Scores of the next draft over the draft vocabulary, [A, Vd].
+        """Return the next token's logits, [len(active), Vd].
 
         Args:
-            step: of 0 … K - 1, each once and in turn.
-            previous: [A], target tokens, those before the next draft.
-            active: places among the sessions, ascending; who is not among them is not in a later step either.
+            step: 0 … K - 1, in order.
+            previous: the preceding token of each active session, as target ids.
+            active: ascending session indices. A session that drops out never returns.
         """
-        ...
 
-    def confidence(self, before: Tensor) -> Tensor | None:
-        """Estimated conditional acceptance of each draft: [steps, S] target tokens before them → float32 [steps, S]."""
-        ...
+    def confidence(self, previous: Tensor, /) -> Tensor | None:
+        """Estimate each draft token's conditional acceptance probability from its preceding token, both [steps, S]."""
 
 
 class DrafterBackend(Protocol):
-    """A drafter's network as it runs: keys and values of contexts, the pass over blocks, and the heads."""
+    """A drafter's network together with the KV cache of its sessions' contexts."""
 
     @property
     def dtype(self) -> torch.dtype: ...
 
     @property
-    def least(self) -> int:
-        """Context positions without which nothing can be drafted."""
-        ...
+    def min_context_len(self) -> int:
+        """The shortest context that allows drafting."""
 
     def reserve(self, session_id: str, positions: int) -> bool:
-        """Room for a session of so many positions, the block's own included; False if there is none now."""
-        ...
+        """Reserve positions for the context and one block. Returns False if the cache is full."""
 
     def free(self, session_id: str) -> None:
-        """Forget a session's context. Unknown ones are ignored."""
-        ...
+        """Drop a session's context. Unknown sessions are ignored."""
 
-    def append(self, pieces: Sequence[Piece]) -> None:
-        """Take context features in. Sessions are reserved as far as that, and named once each."""
-        ...
+    def append(self, chunks: Sequence[FeatureChunk], /) -> None:
+        """Extend contexts. Each session appears once, and must be reserved that far."""
 
-    def begin(self, asks: Sequence[BlockAsk]) -> Drafting:
-        """Draft. Sessions are reserved for a block after their position, and have ``least`` context positions."""
-        ...
+    def begin(self, requests: Sequence[BlockRequest], /) -> Drafting:
+        """Start drafting. Each session must have ``min_context_len`` positions, and a block reserved after them."""
 
 
 class BlockBackend(DrafterBackend, Protocol):
-    """A backend whose drafts are rows of one pass."""
+    """A backend that computes all draft positions in one pass."""
 
-    def block(self, asks: Sequence[BlockAsk]) -> Tensor:
-        """One pass: [K, S, H], the rows that predict, by step and then by session. Sessions are reserved for a block
-        after their position."""
-        ...
+    def block(self, requests: Sequence[BlockRequest]) -> Tensor:
+        """Run one block per request, and return the rows that predict tokens, [K, S, H]."""
 
     def base(self, rows: Tensor) -> Tensor:
-        """The head's logits over the draft vocabulary, before the Markov head's: [..., H] → [..., Vd]."""
-        ...
+        """Apply the LM head: [..., H] → [..., Vd]."""
 
     def biased(self, logits: Tensor, previous: Tensor) -> Tensor:
-        """With what the Markov head says after these target tokens: [S, Vd] and [S] → [S, Vd]."""
-        ...
+        """Add the Markov head's bias for the previous tokens [S] to logits [S, Vd]."""
 
     def confidence(self, rows: Tensor, previous: Tensor) -> Tensor | None:
-        """Estimated conditional acceptance of each draft: [N, H] after target tokens [N] → float32 [N]."""
-        ...
+        """Estimate conditional acceptance probabilities, float32 [N], from rows [N, H] and previous tokens [N]."""
 
 
 class BlockDrafting:
-    """A block of each session as Drafting."""
+    """Implements ``Drafting`` on a ``BlockBackend``."""
 
-    def __init__(self, backend: BlockBackend, asks: Sequence[BlockAsk]) -> None:
+    def __init__(self, backend: BlockBackend, requests: Sequence[BlockRequest]) -> None:
         self._backend = backend
-        self._rows = backend.block(asks)
+        self._rows = backend.block(requests)
         self._base = backend.base(self._rows)
 
     @property
@@ -118,6 +108,6 @@ class BlockDrafting:
         base = self._base[step]
         return self._backend.biased(base if len(active) == len(base) else base[list(active)], previous)
 
-    def confidence(self, before: Tensor) -> Tensor | None:
-        found = self._backend.confidence(self._rows[: len(before)].flatten(0, 1), before.flatten())
-        return None if found is None else found.view_as(before)
+    def confidence(self, previous: Tensor) -> Tensor | None:
+        estimates = self._backend.confidence(self._rows[: len(previous)].flatten(0, 1), previous.flatten())
+        return None if estimates is None else estimates.view_as(previous)

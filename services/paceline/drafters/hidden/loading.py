@@ -1,4 +1,4 @@
-"""From a drafter's folder to what its two halves need: the target its projector, the draft worker its network."""
+"""Loads the two halves of a hidden-state drafter: the projector for the verifier, the network for the draft worker."""
 
 from __future__ import annotations
 
@@ -18,14 +18,13 @@ from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.eagle.checkpoint import build as build_eagle
 from paceline.drafters.hidden.eagle.config import EagleConfig
+from paceline.drafters.hidden.eagle.kernels import use_kernels
 from paceline.drafters.hidden.eagle.network import EagleDrafter
-from paceline.drafters.hidden.eagle.products import put_on_kernels
 from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.shaping import DraftShaping
-from paceline.engine.backends.cpu.draw import NativeDraw
-from paceline.engine.backends.cpu.native import Kernels
+from paceline.engine.backends.registry import BackendChoice
 from paceline.engine.grammar import grammars_of
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.model_files import GENERATION
@@ -34,21 +33,16 @@ from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.engine.loader.weights import refusing
 from paceline.types.errors import InvalidRequest
 
-CPU = torch.device("cpu")
-_MATRIX, _NORM = "fc.weight", "hidden_norm.weight"
-
 
 @dataclass(frozen=True, slots=True)
 class LoadedDrafter:
-    """A drafter that is warm, and what fits it."""
-
     drafter: ContextDrafter
     tokenizer_files: dict[str, bytes]  # of the target
-    kernels: str  # it runs on: native or torch
+    backend: str  # for logs
 
 
 def read_projector(folder: Path) -> Projector:
-    """The projector of a drafter's folder: all the target needs of it. Raises InvalidRequest or Unsupported."""
+    """Read only a checkpoint's projector. Raises InvalidRequest or Unsupported."""
     with refusing(folder, "drafter"):
         config = checkpoint.read_config(folder)
         return _projector(config, checkpoint.read_tensors(folder, _shapes(config)))
@@ -57,24 +51,35 @@ def read_projector(folder: Path) -> Projector:
 def load_drafter(
     folder: Path,
     target: LocalModel,
+    choice: BackendChoice,
     *,
     tokens: int,
     dtype: torch.dtype = torch.bfloat16,
-    device: torch.device = CPU,
     int8: bool = False,
 ) -> LoadedDrafter:
-    """A drafter for a target, on the best kernels there are.
+    """Load a drafter for ``target``, and warm it up.
 
     Args:
-        tokens: context positions held for all sessions together.
-        int8: quantise a block drafter's weights where the CPU kernels run it.
+        tokens: the context capacity for all sessions together.
+        int8: quantise a block drafter's weights if the backend has kernels for it.
 
-    Raises InvalidRequest if it was trained for another target or its folder is broken, Unsupported for a variant that
-    is not served, Unavailable if the target's tokenizer cannot be read.
+    Raises:
+        InvalidRequest: the checkpoint is damaged, or was trained for another target.
+        Unsupported: this kind of drafter is not implemented.
+        Unavailable: the target's tokenizer cannot be read.
     """
     with refusing(folder, "drafter"):
         config, tensors = checkpoint.read_config(folder), checkpoint.read_tensors(folder)
-        network, backend, kernels = _network(config, tensors, target, tokens, dtype=dtype, device=device, int8=int8)
+        network: HiddenDrafter | EagleDrafter
+        backend: DrafterBackend
+        if isinstance(config, EagleConfig):
+            network = build_eagle(config, tensors, target, dtype=dtype).to(choice.device)
+            kernels = use_kernels(network, choice.backend)
+            backend = EagleBackend(network, tokens)
+        else:
+            network = checkpoint.build(config, tensors, target, dtype=dtype).to(choice.device)
+            kernels = kernels_for(network, choice.backend)
+            backend = NativeBackend(network, kernels, tokens, int8=int8) if kernels else TorchBackend(network, tokens)
     files = tokenizer_files(target.folder)
     vocab_size = config.vocab_size
     eos = [token for token in json.loads(files[GENERATION])["eos_token_id"] if token < vocab_size]
@@ -84,42 +89,22 @@ def load_drafter(
         backend,
         projector=_projector(config, tensors).fingerprint,
         model_id=folder.resolve().name,
-        fast=None if kernels is None else NativeDraw(kernels),
+        fast=None if kernels is None else choice.backend.sampler,
     )
     shaping = DraftShaping(vocab_size=vocab_size, eos=eos, grammars=grammars)
-    return LoadedDrafter(ContextDrafter(served, shaping), files, "torch" if kernels is None else "native")
-
-
-def _network(
-    config: HiddenConfig | EagleConfig,
-    tensors: dict[str, Tensor],
-    target: LocalModel,
-    tokens: int,
-    *,
-    dtype: torch.dtype,
-    device: torch.device,
-    int8: bool,
-) -> tuple[HiddenDrafter | EagleDrafter, DrafterBackend, Kernels | None]:
-    if isinstance(config, EagleConfig):
-        eagle = build_eagle(config, tensors, target, dtype=dtype).to(device)
-        products = put_on_kernels(eagle)
-        return eagle, EagleBackend(eagle, tokens), products
-    network = checkpoint.build(config, tensors, target, dtype=dtype).to(device)
-    kernels = kernels_for(network)
-    if kernels is None:
-        return network, TorchBackend(network, tokens), None
-    return network, NativeBackend(network, kernels, tokens, int8=int8), kernels
+    description = str(choice) if kernels or choice.fallback else "torch (no kernels for the drafter's dimensions)"
+    return LoadedDrafter(ContextDrafter(served, shaping), files, description)
 
 
 def _shapes(config: HiddenConfig | EagleConfig) -> dict[str, list[int]]:
-    """Of a projector's tensors: its matrix, then its norms."""
+    """Return the shapes of a projector's tensors: its matrix, then its norms."""
     width, count = config.hidden_size, len(config.target_layer_ids)
-    matrix = {_MATRIX: [width, count * width]}
+    matrix = {"fc.weight": [width, count * width]}
     if not isinstance(config, EagleConfig):
-        return matrix | {_NORM: [width]}
+        return matrix | {"hidden_norm.weight": [width]}
     if config.norm_before_fc:
         return matrix | {"input_norm.weight": [count * width]}
-    return matrix | {f"fc_norm.{place}.weight": [width] for place in range(count if config.fc_norm else 0)}
+    return matrix | {f"fc_norm.{index}.weight": [width] for index in range(count if config.fc_norm else 0)}
 
 
 def _projector(config: HiddenConfig | EagleConfig, tensors: Mapping[str, Tensor]) -> Projector:
@@ -129,24 +114,24 @@ def _projector(config: HiddenConfig | EagleConfig, tensors: Mapping[str, Tensor]
         if found != shape:
             raise InvalidRequest(f"{checkpoint.WEIGHTS}: {name}", expected=str(shape), got=found)
     matrix, *norms = [tensors[name].float() for name in shapes]
-    before = isinstance(config, EagleConfig)
+    norms_inputs = isinstance(config, EagleConfig)
     return Projector(
         fingerprint=_fingerprint(config, matrix, *norms),
         layers=config.target_layer_ids,
         weight=matrix,
-        norm=None if before else norms[0],
+        norm=None if norms_inputs else norms[0],
         eps=config.rms_norm_eps,
         target=config.target_fingerprint,
-        input_norms=tuple(norms) if before else (),
+        input_norms=tuple(norms) if norms_inputs else (),
     )
 
 
 def _fingerprint(config: HiddenConfig | EagleConfig, *tensors: Tensor) -> str:
-    """Of all that features depend on beside the target's own states: equal ones may be mixed."""
-    what: tuple[object, ...] = (config.target_layer_ids, config.rms_norm_eps, config.target_fingerprint)
+    """Hash everything but the target's hidden states that the features depend on."""
+    settings: tuple[object, ...] = (config.target_layer_ids, config.rms_norm_eps, config.target_fingerprint)
     if isinstance(config, EagleConfig):
-        what += (config.norm_before_fc, config.fc_norm)
-    digest = hashlib.sha256(repr(what).encode())
+        settings += (config.norm_before_fc, config.fc_norm)
+    digest = hashlib.sha256(repr(settings).encode())
     for tensor in tensors:
         digest.update(tensor.contiguous().view(torch.uint8).numpy().tobytes())
     return digest.hexdigest()[:16]

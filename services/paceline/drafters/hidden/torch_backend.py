@@ -1,4 +1,4 @@
-"""The network on torch alone, for any device and dtype: what ``native_backend`` computes, slower."""
+"""Runs a block drafter in torch, on any device and dtype. It is slower than ``native_backend``."""
 
 from __future__ import annotations
 
@@ -8,17 +8,15 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.attention import ContextCache
-from paceline.drafters.hidden.backend import BlockAsk, BlockDrafting, Drafting, Piece
+from paceline.drafters.hidden.backend import BlockDrafting, BlockRequest, Drafting, FeatureChunk
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.engine.kv_cache.pages import BlockTable
 
 
 class TorchBackend:
-    """See BlockBackend. The pages only count: contexts are tensors of their own.
+    """Implements ``BlockBackend`` for a network in eval mode.
 
-    Args:
-        network: in eval mode; used as it is.
-        tokens: positions of all contexts together.
+    Each context is a separate tensor. The block table only enforces the total capacity of ``tokens``.
     """
 
     def __init__(self, network: HiddenDrafter, tokens: int) -> None:
@@ -31,7 +29,7 @@ class TorchBackend:
         return self._network.dtype
 
     @property
-    def least(self) -> int:
+    def min_context_len(self) -> int:
         return 0
 
     def reserve(self, session_id: str, positions: int) -> bool:
@@ -41,21 +39,21 @@ class TorchBackend:
         self._table.free(session_id)
         self._caches.pop(session_id, None)
 
-    def append(self, pieces: Sequence[Piece]) -> None:
-        for piece in pieces:
-            cache = self._caches.setdefault(piece.session_id, ContextCache())
-            assert piece.start == len(cache), (piece.session_id, piece.start, len(cache))
-            positions = torch.arange(piece.start, piece.start + len(piece.features), device=piece.features.device)
-            cache.append(*self._network.context(piece.features, positions))
+    def append(self, chunks: Sequence[FeatureChunk]) -> None:
+        for chunk in chunks:
+            cache = self._caches.setdefault(chunk.session_id, ContextCache())
+            assert chunk.start == len(cache), (chunk.session_id, chunk.start, len(cache))
+            positions = torch.arange(chunk.start, chunk.start + len(chunk.features), device=chunk.features.device)
+            cache.append(*self._network.context(chunk.features, positions))
 
-    def begin(self, asks: Sequence[BlockAsk]) -> Drafting:
-        return BlockDrafting(self, asks)
+    def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
+        return BlockDrafting(self, requests)
 
-    def block(self, asks: Sequence[BlockAsk]) -> Tensor:
+    def block(self, requests: Sequence[BlockRequest]) -> Tensor:
         device = self._network.target_ids.device
-        anchors = torch.tensor([ask.anchor for ask in asks], device=device)
-        positions = torch.tensor([ask.position for ask in asks], device=device)
-        caches = [self._caches.get(ask.session_id) or ContextCache() for ask in asks]
+        anchors = torch.tensor([request.anchor for request in requests], device=device)
+        positions = torch.tensor([request.position for request in requests], device=device)
+        caches = [self._caches.get(request.session_id) or ContextCache() for request in requests]
         return self._network.block(anchors, positions, caches).transpose(0, 1).contiguous()
 
     def base(self, rows: Tensor) -> Tensor:
@@ -65,5 +63,5 @@ class TorchBackend:
         return self._network.biased(logits, previous)
 
     def confidence(self, rows: Tensor, previous: Tensor) -> Tensor | None:
-        found = self._network.confidence(rows, previous)
-        return None if found is None else found.float().sigmoid()
+        logits = self._network.confidence(rows, previous)
+        return None if logits is None else logits.float().sigmoid()

@@ -1,1 +1,1 @@
-"""Compute backends."""
+"""Compute backends. ``interface`` defines what one provides, and ``registry`` selects one."""

@@ -1,7 +1,6 @@
-"""The tensors behind the pages, allocated once. Page 0 stays zero.
+"""The tensors of the paged KV cache. Page 0 is padding and stays zero.
 
-Beside them, one vector of context features per position and projector: whoever shares or loses a page shares or loses
-its features with it.
+Context features are stored by slot too, so they are shared and evicted together with their page.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from paceline.engine.backends.cpu.memory import zeros
+from paceline.engine.hardware import map_huge_pages
 from paceline.engine.interface import KvRequest
 from paceline.engine.kv_cache.blocks import KV
 from paceline.engine.kv_cache.pages import BlockTable
@@ -23,21 +22,28 @@ from paceline.engine.kv_cache.sizes import PAGE
 
 @dataclass(frozen=True, slots=True)
 class LayerShape:
-    """KV geometry of one attention layer."""
+    """The KV shape of one layer. Its repr is hashed into the keys of stored prefixes, so do not rename anything."""
 
     kv_heads: int
     key_dim: int
     value_dim: int
 
+    @property
+    def width(self) -> int:
+        """Key and value elements per token."""
+        return self.kv_heads * (self.key_dim + self.value_dim)
+
 
 class KVStore:
-    """K and V of every layer in the model's dtype, allocated here and never again: a page's layers lie together, so
-    that a page is moved by one copy. On a CPU the system provides their memory as pages are first written to.
+    """Keys and values of all layers, allocated once. A page holds all layers contiguously, so one copy moves it.
+
+    Args:
+        widths: the context feature width of each projector, by fingerprint.
+        zero_on_reuse: zero pages for each new owner; see ``zero_new_pages``.
 
     Attributes:
-        pages: [pages + 1, numbers of a page]; of each layer in turn its keys [PAGE, heads * dim], then its values.
-        keys, values: per layer a view of them, [pages + 1, PAGE, heads * dim]. Kernels order the numbers of a layer's
-            page as they like.
+        pages: [pages + 1, page elements]; for each layer its keys [PAGE, heads * dim], then its values.
+        keys, values: per-layer views [pages + 1, PAGE, heads * dim]. A backend may reorder the last two dimensions.
         features: [(pages + 1) * PAGE, width] for each projector.
     """
 
@@ -49,113 +55,103 @@ class KVStore:
         dtype: torch.dtype,
         device: torch.device,
         widths: Mapping[str, int] | None = None,
-        masked: bool = True,
+        zero_on_reuse: bool = True,
     ) -> None:
-        """
-        Args:
-            widths: numbers per position of each kind of features, by the projector's fingerprint.
-            masked: attention multiplies what a row does not see by weights of 0, so pages have to be zeroed for their
-                next owner.
-        """
         count = table.total + 1
-        widths_of = [(shape.kv_heads * shape.key_dim, shape.kv_heads * shape.value_dim) for shape in shapes]
+        sizes = [PAGE * shape.kv_heads * dim for shape in shapes for dim in (shape.key_dim, shape.value_dim)]
         self.shapes = tuple(shapes)
-        self.pages = zeros(count, PAGE * sum(map(sum, widths_of)), dtype, device)
-        parts = torch.split(self.pages, [PAGE * width for pair in widths_of for width in pair], 1)
-        views = [part.view(count, PAGE, -1) for part in parts]
-        self.keys, self.values = views[0::2], views[1::2]
+        if device.type == "cpu":  # torch.zeros would write to every page, and so commit all the memory at once
+            memory = map_huge_pages(count * sum(sizes) * dtype.itemsize)
+            self.pages = torch.frombuffer(memory, dtype=dtype).view(count, -1)
+        else:
+            self.pages = torch.zeros(count, sum(sizes), dtype=dtype, device=device)
+        views = [part.view(count, PAGE, -1) for part in torch.split(self.pages, sizes, 1)]
+        self.keys = views[0::2]
+        self.values = views[1::2]
         self.features = {
             name: torch.zeros(count * PAGE, width, dtype=dtype, device=device) for name, width in (widths or {}).items()
         }
         self._table = table
-        self._stale: deque[int] | None = deque() if masked else None  # handed out, not yet zeroed; append is atomic
+        self._pages_to_zero: deque[int] | None = deque() if zero_on_reuse else None  # a deque is thread-safe
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all pages, the page of zeros included."""
         return sum(tensor.nbytes for tensor in (self.pages, *self.features.values()))
 
     @property
     def position_bytes(self) -> int:
-        """Bytes of K and V of one position."""
+        """Bytes of keys and values per token."""
         return self.pages[0].nbytes // PAGE
 
     def reserve(self, session_id: str, max_len: int) -> bool:
-        """Pages for a session; they are zeroed by ``clear``. Pure bookkeeping: any thread may call it."""
+        """Reserve pages for a session. This touches no tensors, so any thread may call it."""
         fresh = self._table.reserve(session_id, max_len)
         if fresh is None:
             return False
-        self._hand_out(fresh)
+        self._queue_zeroing(fresh)
         return True
 
     def admit(self, request: KvRequest, salt: bytes) -> int | None:
-        """See BlockTable.admit; leading positions that need not be computed. As ``reserve``, pure bookkeeping."""
+        """Like ``reserve``, but reuses cached prefixes. Returns the number of reused tokens, or None if full."""
         admission = self._table.admit(request, salt)
         if admission is None:
             return None
-        self._hand_out(admission.fresh)
+        self._queue_zeroing(admission.fresh)
         return admission.reused
 
-    def clear(self) -> None:
-        """Zero the pages handed out since the last step, if they have to be; to be called before a step, in the
-        engine's thread.
+    def zero_new_pages(self) -> None:
+        """Zero the pages allocated since the last step. Call it before a step, in the engine's thread.
 
-        Masked positions take part in torch's products with weight 0: a former owner's inf or NaN would come through,
-        and one session's bits would depend on another's past. Shared pages are never among them: whoever is given a
-        page to write to is its only holder, and it is zeroed before the step that writes to it first. Features are left
-        alone: nobody reads a position's before they are written.
+        Torch attention multiplies masked positions by 0, so a previous owner's inf or NaN would leak into the result.
+        Newly allocated pages are never shared. Features need no zeroing, because they are never read before a write.
         """
-        if not self._stale:
+        if not self._pages_to_zero:
             return
-        fresh = [self._stale.popleft() for _ in range(len(self._stale))]
+        fresh = [self._pages_to_zero.popleft() for _ in range(len(self._pages_to_zero))]
         self.pages.index_fill_(0, torch.tensor(fresh, device=self.pages.device), 0)
 
     @property
     def segments(self) -> dict[str, int]:
-        """Bytes of a page: its keys and values, and the features of each projector. See ``blocks``."""
-        features = {name: PAGE * kept[0].nbytes for name, kept in self.features.items()}
+        """Bytes per page of the KV data and of each projector's features."""
+        features = {name: PAGE * tensor[0].nbytes for name, tensor in self.features.items()}
         return {KV: self.pages[0].nbytes, **features}
 
     def read_pages(self, segment: str, pages: Sequence[int], into: memoryview) -> None:
-        """See ``blocks.PageMemory``."""
-        held = self._segment(segment)
-        there = torch.frombuffer(into, dtype=held.dtype).view(len(pages), -1)
-        chosen = torch.tensor(pages, device=held.device)
-        if held.is_cpu:
-            torch.index_select(held, 0, chosen, out=there)
+        stored = self._segment(segment)
+        destination = torch.frombuffer(into, dtype=stored.dtype).view(len(pages), -1)
+        indices = torch.tensor(pages, device=stored.device)
+        if stored.is_cpu:
+            torch.index_select(stored, 0, indices, out=destination)
         else:
-            there.copy_(held.index_select(0, chosen))
+            destination.copy_(stored.index_select(0, indices))
 
     def write_pages(self, segment: str, pages: Sequence[int], data: memoryview) -> None:
-        """See ``blocks.PageMemory``."""
-        self.clear()  # one of them may have been handed out, and given back, since the last step
-        held = self._segment(segment)
-        came = np.frombuffer(data, np.uint8).reshape(len(pages), -1)  # torch would mind that data may be read-only
-        if held.is_cpu:
-            there = held.view(torch.uint8).numpy()
-            for page, content in zip(pages, came, strict=True):
-                there[page] = content
+        self.zero_new_pages()  # one of these pages may have been allocated and freed since the last step
+        stored = self._segment(segment)
+        source = np.frombuffer(data, np.uint8).reshape(len(pages), -1)  # torch warns about read-only buffers
+        if stored.is_cpu:
+            destination = stored.view(torch.uint8).numpy()
+            for page, content in zip(pages, source, strict=True):
+                destination[page] = content
         else:
-            copied = torch.from_numpy(came.copy()).view(held.dtype)
-            held.index_copy_(0, torch.tensor(pages, device=held.device), copied.to(held.device))
+            copied = torch.from_numpy(source.copy()).view(stored.dtype)
+            stored.index_copy_(0, torch.tensor(pages, device=stored.device), copied.to(stored.device))
 
     def _segment(self, name: str) -> Tensor:
-        """[pages + 1, numbers of a page]."""
         return self.pages if name == KV else self.features[name].view(len(self.pages), -1)
 
     def write(self, layer: int, slots: Tensor, key: Tensor, value: Tensor) -> None:
         """Store rows. slots: int64 [n]; key: [n, kv_heads, key_dim]; value: [n, kv_heads, value_dim]."""
-        where = slots // PAGE, slots % PAGE
-        self.keys[layer].index_put_(where, key.reshape(len(slots), -1))
-        self.values[layer].index_put_(where, value.reshape(len(slots), -1))
+        index = slots // PAGE, slots % PAGE
+        self.keys[layer].index_put_(index, key.reshape(len(slots), -1))
+        self.values[layer].index_put_(index, value.reshape(len(slots), -1))
 
     @staticmethod
     def gather(store: Tensor, pages: Tensor, *, block: int, heads: int) -> Tensor:
-        """float32 copies of pages, per head. store: ``keys`` or ``values`` of a layer; pages: int64
-        [blocks * block / PAGE] → [blocks, heads, block, dim]."""
+        """Copy ``pages`` of a layer's keys or values to float32 [blocks, heads, block, dim]."""
         by_head = store.index_select(0, pages).view(-1, block, heads, store.shape[2] // heads).transpose(1, 2)
         return torch.empty(by_head.shape, dtype=torch.float32, device=store.device).copy_(by_head)
 
-    def _hand_out(self, pages: Sequence[int]) -> None:
-        if self._stale is not None:
-            self._stale.extend(pages)
+    def _queue_zeroing(self, pages: Sequence[int]) -> None:
+        if self._pages_to_zero is not None:
+            self._pages_to_zero.extend(pages)

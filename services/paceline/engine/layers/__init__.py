@@ -1,1 +1,1 @@
-"""Batch-invariant layers: linear, attention and quantised weights."""
+"""Backend-independent parts of linear layers, attention and quantisation."""

@@ -1,7 +1,7 @@
-"""Context features: a target's hidden states of a few layers, projected to one vector per position.
+"""Context features: the target's hidden states from a few layers, projected to one vector per position.
 
-A hidden-state drafter reads nothing else of its target. Projecting where the states are made keeps what is stored and
-sent small: ``width`` numbers per position instead of one hidden state for each layer.
+They are all that a hidden-state drafter reads from the target. Projecting on the verifier means that one vector per
+position is stored and sent, instead of one per layer.
 """
 
 from __future__ import annotations
@@ -10,58 +10,52 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
-
-from paceline.engine.backends.cpu.native import Kernels
-from paceline.engine.layers.linear import Linear, MakeLinear
 
 
 @dataclass(frozen=True, slots=True)
 class Projector:
-    """A matrix, with RMSNorms over its output or its inputs, of a drafter's checkpoint."""
+    """The projection matrix of a drafter checkpoint, with RMSNorms on its output or its inputs."""
 
-    fingerprint: str  # of all that fixes what features mean; equal ones are interchangeable
-    layers: tuple[int, ...]  # of the target, ascending; counted as in ``taps``
+    fingerprint: str  # projectors with equal fingerprints produce interchangeable features
+    layers: tuple[int, ...]  # target layers, ascending, numbered as in ``models.taps``
     weight: Tensor  # [width, len(layers) * hidden_size]
-    norm: Tensor | None  # [width], of the output
+    norm: Tensor | None  # [width], applied to the output
     eps: float
-    target: str = ""  # fingerprint of the one it was trained for; empty does not say
-    input_norms: tuple[Tensor, ...] = ()  # of as many equal parts of the inputs, in turn
+    target: str = ""  # fingerprint of the model it was trained for, if known
+    input_norms: tuple[Tensor, ...] = ()  # each applies to an equal share of the input columns
 
     @property
     def width(self) -> int:
-        """Numbers per position."""
         return self.weight.shape[0]
 
 
-class Projection:
-    """A projector as an engine runs it: every row by itself, whatever comes with it."""
+def rms_norm(rows: Tensor, weight: Tensor, eps: float) -> Tensor:
+    return weight * functional.rms_norm(rows.to(torch.float32), (len(weight),), None, eps).to(rows.dtype)
 
-    def __init__(self, projector: Projector, make: MakeLinear, kernels: Kernels | None, like: Tensor) -> None:
-        """Args: make: the engine's products; like: of the engine's dtype and device."""
+
+class Projection:
+    """Runs a projector on an engine's batch-invariant layers, in the dtype and on the device of ``like``."""
+
+    def __init__(
+        self,
+        projector: Projector,
+        make_linear: Callable[[Tensor, Tensor | None], nn.Module],
+        like: Tensor,
+        norm: Callable[[Tensor, Tensor, float], Tensor] = rms_norm,
+    ) -> None:
         self.projector = projector
-        self._linear: Linear = make(projector.weight.to(like), None)  # type: ignore[assignment]
-        eps, norm = projector.eps, projector.norm
-        self._norm = (lambda rows: rows) if norm is None else _norm(norm.to(like), eps, kernels)
-        self._input_norms = [_norm(each.to(like), eps, kernels) for each in projector.input_norms]
+        self._linear = make_linear(projector.weight.to(like), None)
+        self._norm = norm
+        self._output_norm = None if projector.norm is None else projector.norm.to(like)
+        self._input_norms = [weight.to(like) for weight in projector.input_norms]
 
     def __call__(self, states: Tensor) -> Tensor:
-        """[N, len(layers) * hidden_size], as many rows as the engine's products take → [N, width]."""
+        """Map [N, len(layers) * hidden_size] to [N, width]. N must be a multiple of the engine's row tile."""
+        eps = self.projector.eps
         if self._input_norms:
-            parts = states.chunk(len(self._input_norms), dim=1)
-            pairs = zip(self._input_norms, parts, strict=True)
-            states = torch.cat([norm(part.contiguous()) for norm, part in pairs], dim=1)
-        return self._norm(self._linear(states))
-
-
-def _norm(weight: Tensor, eps: float, kernels: Kernels | None) -> Callable[[Tensor], Tensor]:
-    if kernels is not None:
-        return lambda rows: kernels.norm(rows, weight, eps)
-    width = len(weight)
-
-    def torchs(rows: Tensor) -> Tensor:
-        scaled = functional.rms_norm(rows.to(torch.float32), (width,), None, eps)
-        return weight * scaled.to(rows.dtype)
-
-    return torchs
+            parts = zip(states.chunk(len(self._input_norms), dim=1), self._input_norms, strict=True)
+            states = torch.cat([self._norm(part.contiguous(), weight, eps) for part, weight in parts], dim=1)
+        features: Tensor = self._linear(states)
+        return features if self._output_norm is None else self._norm(features, self._output_norm, eps)

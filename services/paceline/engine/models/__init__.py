@@ -1,1 +1,1 @@
-"""Model definitions and their preparation for serving."""
+"""Model definitions, and access to their hidden states."""

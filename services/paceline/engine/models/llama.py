@@ -1,7 +1,7 @@
-"""Llama models without transformers, whose import takes longer than all else that happens when one is loaded.
+"""Llama without transformers, whose import takes longer than the rest of loading a model.
 
-The modules have transformers' names and compute what its ``LlamaForCausalLM`` does, to the bit; what the engine asks of
-a model is here and nothing else. A configuration with anything in it that is not known here is left to transformers.
+The modules have transformers' names and match ``LlamaForCausalLM`` bitwise, but implement only what the engine calls.
+Configurations with any unknown setting are left to transformers.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from paceline.engine.layers.attention import attention_function
+from paceline.engine.loader.hugging_face import check_truncation
 from paceline.engine.loader.model_files import CONFIG, end_tokens, read_json
 from paceline.engine.loader.weights import Weights, cut_off, require_accounted
-from paceline.types.errors import InvalidRequest
 
-_AS_EXPECTED = {  # the only values known here; a key that is left out means the same
+_SUPPORTED_VALUES = {  # the first value is the default
     "hidden_act": ("silu",),
     "attention_bias": (False,),
     "mlp_bias": (False,),
@@ -30,7 +30,7 @@ _KNOWN = {
     "architectures", "bos_token_id", "eos_token_id", "head_dim", "hidden_size", "intermediate_size",
     "max_position_embeddings", "model_type", "num_attention_heads", "num_hidden_layers", "num_key_value_heads",
     "rms_norm_eps", "rope_parameters", "rope_theta", "vocab_size",
-    # of training, generation and files
+    # These do not affect inference.
     "attention_dropout", "dtype", "initializer_range", "pad_token_id", "torch_dtype", "transformers_version",
     "unk_token_id", "use_cache",
 }  # fmt: skip
@@ -39,13 +39,14 @@ _SIZES = (
     "head_dim", "max_position_embeddings",
 )  # fmt: skip
 _DEFAULT_THETA = 10000.0
-_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
-_COMPUTED = "rotary_emb.inv_freq"  # which old files hold
+_EMBEDDING = "model.embed_tokens.weight"
+_HEAD = "lm_head.weight"
+_COMPUTED = "rotary_emb.inv_freq"  # old checkpoints store it
 
 
 @dataclass(frozen=True, slots=True)
 class LlamaConfig:
-    """Of a model; the fields of its config.json."""
+    """The fields of config.json."""
 
     vocab_size: int
     hidden_size: int
@@ -61,15 +62,15 @@ class LlamaConfig:
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Self | None:
-        """None if something in it, or something missing, is for transformers to make sense of."""
+        """Return None if a setting is unknown, missing or invalid."""
         if (data.get("model_type"), data.get("architectures")) != ("llama", ["LlamaForCausalLM"]):
             return None
-        if any(data.get(key, allowed[0]) not in allowed for key, allowed in _AS_EXPECTED.items()):
+        if any(data.get(key, allowed[0]) not in allowed for key, allowed in _SUPPORTED_VALUES.items()):
             return None
         rope = data.get("rope_parameters") or {"rope_theta": data.get("rope_theta", _DEFAULT_THETA)}
-        keys = {key for key in data if not key.startswith("_")}  # those are transformers' own notes
+        keys = {key for key in data if not key.startswith("_")}  # skip transformers' metadata
         plain = {"rope_type": "default", "rope_theta": rope.get("rope_theta")}
-        if keys - _AS_EXPECTED.keys() - _KNOWN or {"rope_type": "default", **rope} != plain:
+        if keys - _SUPPORTED_VALUES.keys() - _KNOWN or {"rope_type": "default", **rope} != plain:
             return None
         sizes: dict[str, Any] = {name: data.get(name) for name in _SIZES}
         heads, width = sizes["num_attention_heads"], sizes["hidden_size"]
@@ -85,7 +86,6 @@ class LlamaConfig:
         return cls(**sizes, rms_norm_eps=eps, rope_theta=theta, tie_word_embeddings=tied)
 
     def get_text_config(self) -> Self:
-        """Itself: there is nothing but text."""
         return self
 
 
@@ -98,21 +98,16 @@ class _Output(NamedTuple):
 
 
 class RMSNorm(nn.Module):
-    """Of rows, in float32."""
-
     def __init__(self, width: int, eps: float) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.empty(width))
         self.variance_epsilon = eps
 
     def forward(self, rows: Tensor) -> Tensor:
-        """[..., width] → the same."""
-        return _normed(self, rows)
+        return _rms_norm(self, rows)
 
 
 class Rotary(nn.Module):
-    """Cosines and sines to rotate queries and keys by."""
-
     attention_scaling = 1.0
 
     def __init__(self, config: LlamaConfig) -> None:
@@ -129,7 +124,7 @@ class Rotary(nn.Module):
 
 
 class Attention(nn.Module):
-    """The projections of a layer's attention."""
+    """Holds the attention weights; ``layer_output`` applies them."""
 
     is_causal = True
 
@@ -144,8 +139,6 @@ class Attention(nn.Module):
 
 
 class MLP(nn.Module):
-    """The projections of what follows attention."""
-
     def __init__(self, config: LlamaConfig) -> None:
         super().__init__()
         self.gate_proj = nn.Linear(config.hidden_size, config.intermediate_size, bias=False)
@@ -155,8 +148,6 @@ class MLP(nn.Module):
 
 
 class Layer(nn.Module):
-    """A decoder layer."""
-
     def __init__(self, config: LlamaConfig, layer: int) -> None:
         super().__init__()
         self.self_attn = Attention(config, layer)
@@ -165,33 +156,30 @@ class Layer(nn.Module):
         self.post_attention_layernorm = RMSNorm(config.hidden_size, config.rms_norm_eps)
 
     def forward(self, rows: Tensor, *, position_embeddings: tuple[Tensor, Tensor]) -> Tensor:
-        """[1, N, width] → the same."""
         return layer_output(self, rows, position_embeddings, scaling=position_embeddings[0].shape[-1] ** -0.5)
 
 
 def layer_output(layer: Any, rows: Tensor, position_embeddings: tuple[Tensor, Tensor], **options: Any) -> Tensor:
-    """What a Llama layer of a layer's parts would compute. [1, N, width] → the same.
+    """Apply Llama's layer formula to rows [1, N, H], using the modules of any layer that has Llama's names.
 
-    Args:
-        layer: any with the modules of ``Layer``.
-        options: of its attention.
+    ``options`` are passed to attention.
     """
     attention, mlp = layer.self_attn, layer.mlp
-    normed = _normed(layer.input_layernorm, rows)
+    normed = _rms_norm(layer.input_layernorm, rows)
     cos, sin = (part.unsqueeze(1) for part in position_embeddings)
     query, key, value = (
         project(normed).view(*rows.shape[:-1], -1, cos.shape[-1]).transpose(1, 2)
         for project in (attention.q_proj, attention.k_proj, attention.v_proj)
     )
-    query, key = _rotated(query, cos, sin), _rotated(key, cos, sin)
+    query, key = _apply_rope(query, cos, sin), _apply_rope(key, cos, sin)
     attended, _ = attention_function(attention, query, key, value, None, **options)
     rows = rows + attention.o_proj(attended.reshape(*rows.shape[:-1], -1).contiguous())
-    normed = _normed(layer.post_attention_layernorm, rows)
+    normed = _rms_norm(layer.post_attention_layernorm, rows)
     out: Tensor = rows + mlp.down_proj(mlp.act_fn(mlp.gate_proj(normed)) * mlp.up_proj(normed))
     return out
 
 
-def _normed(norm: Any, rows: Tensor) -> Tensor:
+def _rms_norm(norm: Any, rows: Tensor) -> Tensor:
     wide = rows.to(torch.float32)
     wide = wide * torch.rsqrt(wide.pow(2).mean(-1, keepdim=True) + norm.variance_epsilon)
     out: Tensor = norm.weight * wide.to(rows.dtype)
@@ -199,11 +187,9 @@ def _normed(norm: Any, rows: Tensor) -> Tensor:
 
 
 class Decoder(nn.Module):
-    """All but the language modelling head."""
-
     def __init__(self, config: LlamaConfig) -> None:
         super().__init__()
-        # Made of a tensor: drawing one, be it a meta tensor, has torch import its compiler.
+        # Random initialisation, even of a meta tensor, would make torch import its compiler.
         self.embed_tokens = nn.Embedding(
             config.vocab_size, config.hidden_size, _weight=torch.empty(config.vocab_size, config.hidden_size)
         )
@@ -212,7 +198,7 @@ class Decoder(nn.Module):
         self.rotary_emb = Rotary(config)
 
     def forward(self, input_ids: Tensor, position_ids: Tensor, *, use_cache: bool = False) -> Tensor:
-        """input_ids, position_ids: int64 [1, N] → [1, N, width]. ``use_cache`` must be False, as the engine has it."""
+        """Map tokens and positions, int64 [1, N], to hidden states [1, N, H]."""
         assert not use_cache
         rows: Tensor = self.embed_tokens(input_ids)
         embeddings = self.rotary_emb(rows, position_ids=position_ids)
@@ -223,63 +209,59 @@ class Decoder(nn.Module):
 
 
 class Llama(nn.Module):
-    """A causal language model, as far as the engine makes use of one."""
+    """The parts of transformers' causal LM interface that the engine uses."""
 
     def __init__(self, config: LlamaConfig, generation_config: _GenerationConfig) -> None:
         super().__init__()
-        self.config, self.generation_config = config, generation_config
+        self.config = config
+        self.generation_config = generation_config
         self.model = Decoder(config)
         self.lm_head = nn.Linear(config.hidden_size, config.vocab_size, bias=False)
 
     @property
     def dtype(self) -> torch.dtype:
-        """Of its weights."""
         return self.model.norm.weight.dtype
 
     def get_decoder(self) -> Decoder:
-        """All but the head."""
         return self.model
 
     def get_input_embeddings(self) -> nn.Module:
-        """What looks tokens up."""
         return self.model.embed_tokens
 
     def get_output_embeddings(self) -> nn.Module:
-        """The head."""
         return self.lm_head
 
     def set_attn_implementation(self, name: str) -> None:
-        """Nothing to choose: attention is the engine's."""
+        """Do nothing: this model always uses the engine's attention."""
 
     def forward(
         self, input_ids: Tensor, position_ids: Tensor, logits_to_keep: Tensor | None = None, **options: Any
     ) -> _Output:
-        """logits_to_keep: int64 [R], the rows that logits are wanted of; None is all → [1, R, V]. For the rest see
-        Decoder."""
+        """Return logits [1, R, V] for the rows in ``logits_to_keep`` (int64 [R]), or for all rows."""
         rows = self.model(input_ids, position_ids, **options)
         return _Output(self.lm_head(rows if logits_to_keep is None else rows[:, logits_to_keep, :]))
 
 
 def config_of(folder: Path) -> LlamaConfig | None:
-    """The configuration of a folder's Llama model; None if transformers has to load it."""
+    """Return a folder's Llama configuration, or None if transformers has to load the model."""
     return LlamaConfig.from_json(read_json(folder / CONFIG))
 
 
 def load(folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int | None = None) -> Llama:
-    """A folder's Llama model on the CPU, cut to its first ``layers`` layers if given.
+    """Load a model on the CPU, truncated to its first ``layers`` layers if given.
 
-    Raises InvalidRequest if layers are missing, and unless weights and configuration are each other's.
+    Raises InvalidRequest if it has fewer layers, or if the weights do not match the configuration.
     """
-    whole = config.num_hidden_layers
+    total_layers = config.num_hidden_layers
     if layers is not None:
-        require_layers(whole, layers)
+        check_truncation(total_layers, layers)
         config = replace(config, num_hidden_layers=layers)
     with torch.device("meta"):  # weights come from the files
         model = Llama(config, _GenerationConfig(end_tokens(folder)))
     weights = Weights(folder)
     names = {name: name for name in model.state_dict()}
     if config.tie_word_embeddings and _HEAD not in weights:
-        # A tied head has a mapping of its own, which goes when it is packed: of the embedding few rows are ever read.
+        # Map a tied head separately, so that packing it releases the mapping; few embedding rows are ever read.
         names[_HEAD] = _EMBEDDING
     shapes = {names[name]: tuple(tensor.shape) for name, tensor in model.state_dict().items()}
     found = weights.shapes
@@ -289,7 +271,7 @@ def load(folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int |
         unexpected=[
             name
             for name in found.keys() - shapes.keys()
-            if not name.endswith(_COMPUTED) and not cut_off(name, config.num_hidden_layers, whole)
+            if not name.endswith(_COMPUTED) and not cut_off(name, config.num_hidden_layers, total_layers)
         ],
     )
     model.load_state_dict({name: weights.tensor(stored).to(dtype) for name, stored in names.items()}, assign=True)
@@ -297,18 +279,11 @@ def load(folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int |
 
 
 def _positive(*values: object, kinds: tuple[type, ...] = (int,)) -> bool:
-    """Whether all values are numbers of these kinds above 0."""
     return all(type(value) in kinds and value > 0 for value in values)  # type: ignore[operator]
 
 
-def require_layers(count: int, layers: int) -> None:
-    """Raises InvalidRequest unless the first ``layers`` layers can be kept of so many."""
-    if layers > count:
-        raise InvalidRequest("model", expected=f"at most @layers={count}", got=f"@layers={layers}")
-
-
-def _rotated(heads: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+def _apply_rope(heads: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     """heads: [1, heads, N, dim]; cos, sin: [1, 1, N, dim] → as heads."""
     half = heads.shape[-1] // 2
-    turned = torch.cat((-heads[..., half:], heads[..., :half]), dim=-1)
-    return (heads * cos) + (turned * sin)
+    rotated = torch.cat((-heads[..., half:], heads[..., :half]), dim=-1)
+    return (heads * cos) + (rotated * sin)

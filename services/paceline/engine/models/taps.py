@@ -1,7 +1,7 @@
-"""Hidden states taken out of a forward pass, without changing a bit of it.
+"""Records hidden states during a forward pass without changing its results.
 
-A layer's number is DeepSpec's: -1 is the output of the embedding, i that of decoder layer i, counted from 0. The last
-hidden states are the decoder's output, after its final norm: the language modelling head on them gives the logits.
+Layers are numbered as in DeepSpec: -1 is the output of the embedding, and i that of decoder layer i, from 0. The last
+hidden states are the decoder's output after its final norm, which is the input of the LM head.
 """
 
 from __future__ import annotations
@@ -12,112 +12,106 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
-from paceline.engine.backends.cpu.fused import FusedStack
 from paceline.engine.interface import Hidden, Slice, WantedStates
 from paceline.types.errors import InvalidRequest, Unsupported
 
 
-class Tapped:
-    """Rows of hidden states, as they come out of a forward pass under way; those after the plan's are padding.
-
-    Args:
-        layers: those wanted.
-    """
+class StateRecorder:
+    """The outputs of some layers in one forward pass, padding rows included."""
 
     def __init__(self, layers: Collection[int]) -> None:
-        self._wanted = frozenset(layers)
-        self._found: dict[int, Tensor] = {}
+        self.layers = frozenset(layers)
+        self._states: dict[int, Tensor] = {}
         self._last: Tensor | None = None
 
-    @property
-    def wanted(self) -> frozenset[int]:
-        """The layers wanted."""
-        return self._wanted
+    def record(self, layer: int, states: Tensor) -> None:
+        """Keep a layer's output [..., H] if it is wanted. It is copied, because later layers may work in place."""
+        if layer in self.layers:
+            self._states[layer] = states.view(-1, states.shape[-1]).clone()
 
-    def take(self, layer: int, states: Tensor) -> None:
-        """A layer's output, [1, N, width] or [N, width]; copied, because layers may work in place."""
-        if layer in self._wanted:
-            self._found[layer] = states.view(-1, states.shape[-1]).clone()
-
-    def take_last(self, states: Tensor) -> None:
-        """The decoder's output, [1, N, width]."""
+    def record_last(self, states: Tensor) -> None:
         self._last = states.view(-1, states.shape[-1])
 
-    def together(self, layers: Collection[int]) -> Tensor:
-        """[N, len(layers) * width]: layers side by side, in the order given."""
-        parts = [self._found[layer] for layer in layers]
+    def concatenate(self, layers: Collection[int]) -> Tensor:
+        """Return [N, len(layers) * H], in the given order."""
+        parts = [self._states[layer] for layer in layers]
         return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
 
-    def by_slice(self, wanted: WantedStates, slices: Collection[Slice]) -> tuple[Hidden | None, ...]:
-        """What is returned with a step: of the slices that ask."""
-        layers, last = self.together(wanted.layers), self._last if wanted.last else None
-        found: list[Hidden | None] = []
-        row = 0
+    def split(self, wanted: WantedStates, slices: Collection[Slice]) -> tuple[Hidden | None, ...]:
+        """Return each slice's rows, or None for a slice that did not ask for them."""
+        states = self.concatenate(wanted.layers)
+        last = self._last if wanted.last else None
+        parts: list[Hidden | None] = []
+        start = 0
         for piece in slices:
-            end = row + len(piece.tokens)
-            part = Hidden(layers[row:end], None if last is None else last[row:end]) if piece.hidden else None
-            found.append(part)
-            row = end
-        return tuple(found)
+            end = start + len(piece.tokens)
+            parts.append(Hidden(states[start:end], None if last is None else last[start:end]) if piece.hidden else None)
+            start = end
+        return tuple(parts)
+
+
+class LayerStack(nn.Module):
+    """A module that replaces all decoder layers. Hooks cannot reach inside it, so it feeds ``recorder`` itself."""
+
+    recorder: StateRecorder | None = None
 
 
 class Taps:
-    """The places of a model where hidden states come out."""
+    """Access to the hidden states of a prepared model."""
 
-    def __init__(self, model: Any, layers: int) -> None:
-        """Args: model: as it runs, its layers fused or not; layers: how many it has."""
+    def __init__(self, model: Any, num_layers: int) -> None:
         self._decoder: nn.Module = model.get_decoder()
-        self._count = layers
-        found = getattr(self._decoder, "layers", None)
-        self._layers = list(found) if isinstance(found, nn.ModuleList) else []
+        self._num_layers = num_layers
+        self._layers = list(decoder_layers(model))
 
-    def require(self, layers: Collection[int], name: str) -> None:
-        """Raises InvalidRequest for layers that are not there, Unsupported for a model that keeps them elsewhere;
-        ``name`` is the setting at fault."""
-        require_layers(layers, self._count, name)
+    def require(self, layers: Collection[int], setting: str) -> None:
+        """Raise InvalidRequest for layers that do not exist, and Unsupported if the model's layers cannot be found."""
+        require_layers(layers, self._num_layers, setting)
         if not self._layers:
             got = f"hidden states of {type(self._decoder).__name__}"
-            raise Unsupported("model", got=got, hint="use a model whose decoder keeps its layers in a list, as Llama's")
+            raise Unsupported("model", got=got, hint="use a model whose decoder has a `layers` list, like Llama")
 
     @contextmanager
-    def tapping(self, layers: Collection[int]) -> Iterator[Tapped]:
-        """Listen to a forward pass made inside."""
-        tapped = Tapped(layers)
+    def recording(self, layers: Collection[int]) -> Iterator[StateRecorder]:
+        recorder = StateRecorder(layers)
         stack = self._layers[0] if self._layers else None
-        hooks = [self._decoder.register_forward_hook(lambda _, args, output: tapped.take_last(_states(output)))]
-        if isinstance(stack, FusedStack):
-            stack.tapped = tapped
+        hooks = [self._decoder.register_forward_hook(lambda _, args, output: recorder.record_last(_states(output)))]
+        if isinstance(stack, LayerStack):
+            stack.recorder = recorder
         else:
-            hooks += [_listen(self._layers, layer, tapped) for layer in sorted(tapped.wanted)]
+            hooks += [self._hook(layer, recorder) for layer in sorted(layers)]
         try:
-            yield tapped
+            yield recorder
         finally:
             for hook in hooks:
                 hook.remove()
-            if isinstance(stack, FusedStack):
-                stack.tapped = None
+            if isinstance(stack, LayerStack):
+                stack.recorder = None
+
+    def _hook(self, layer: int, recorder: StateRecorder) -> RemovableHandle:
+        if layer < 0:
+            return self._layers[0].register_forward_pre_hook(
+                lambda _, args, kwargs: recorder.record(layer, args[0] if args else kwargs["hidden_states"]),
+                with_kwargs=True,
+            )
+        return self._layers[layer].register_forward_hook(lambda _, args, out: recorder.record(layer, _states(out)))
 
 
-def require_layers(layers: Collection[int], count: int, name: str) -> None:
-    """Raises InvalidRequest, naming the setting, unless these are ascending layers of a model that has ``count``."""
-    in_order = list(layers) == sorted(set(layers))
-    if not layers or not in_order or min(layers) < -1 or max(layers) >= count:
-        expected = f"different layers in ascending order, between -1 (the embedding) and {count - 1}"
-        raise InvalidRequest(name, expected=expected, got=list(layers))
+def decoder_layers(model: Any) -> nn.ModuleList:
+    """Return the decoder's ``layers``, or an empty list if it stores them differently."""
+    layers = getattr(model.get_decoder(), "layers", None)
+    return layers if isinstance(layers, nn.ModuleList) else nn.ModuleList()
 
 
-def _listen(layers: list[nn.Module], layer: int, tapped: Tapped) -> Any:
-    if layer < 0:
-        return layers[0].register_forward_pre_hook(
-            lambda _, args, kwargs: tapped.take(layer, args[0] if args else kwargs["hidden_states"]), with_kwargs=True
-        )
-    return layers[layer].register_forward_hook(lambda _, args, output: tapped.take(layer, _states(output)))
+def require_layers(layers: Collection[int], num_layers: int, setting: str) -> None:
+    """Raise InvalidRequest for ``setting`` unless the layers exist, are distinct and ascend."""
+    if not layers or list(layers) != sorted(set(layers)) or min(layers) < -1 or max(layers) >= num_layers:
+        expected = f"distinct layers in ascending order, between -1 (the embedding) and {num_layers - 1}"
+        raise InvalidRequest(setting, expected=expected, got=list(layers))
 
 
 def _states(output: Any) -> Tensor:
-    """The hidden states in what a layer or a decoder returns."""
-    if isinstance(output, Tensor):
-        return output
-    states: Tensor = output[0]
+    states: Tensor = output if isinstance(output, Tensor) else output[0]
     return states

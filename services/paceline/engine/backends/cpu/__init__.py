@@ -1,1 +1,1 @@
-"""The engine's own kernels for CPUs, and what calls them."""
+"""The CPU backend: C++ kernels and their bindings. Only ``backends.registry`` may import it."""

@@ -1,4 +1,4 @@
-"""Attention of a step by the engine's own kernels (kernels/attention.cpp), straight from the pages."""
+"""Paged attention on the CPU kernels (kernels/attention.cpp), which read the KV pages in place."""
 
 from __future__ import annotations
 
@@ -14,12 +14,11 @@ from paceline.engine.kv_cache.store import KVStore, LayerShape
 
 
 class NativeAttention:
-    """Attention of one step."""
+    """Implements ``AttentionBackend`` for one step."""
 
     def __init__(self, kernels: Kernels, batch: Batch, store: KVStore) -> None:
         assert batch.ragged is not None
         self._attend = kernels.attend
-        self._batch = batch
         self.store = store
         ragged = batch.ragged
         self._step = StepArguments(
@@ -31,53 +30,45 @@ class NativeAttention:
     def attend(
         self, layer: int, module: nn.Module, query: Tensor, key: Tensor, value: Tensor, **options: Any
     ) -> Tensor:
-        """See attention.AttentionBackend. Padding rows come out as zeros."""
         del module
         query, key, value = (_dense(tensor) for tensor in (query, key, value))
         heads, rows = query.shape[1], query.shape[2]
-        out = self._room(rows, heads, self.store.shapes[layer], query)
+        out = self._new_output(rows, heads, self.store.shapes[layer], query)
         inputs = InputArguments(
             query.data_ptr(), key.data_ptr(), value.data_ptr(),
             query.stride(2), query.stride(1), key.stride(2), key.stride(1), value.stride(2), value.stride(1),
             None, None, None, out.data_ptr(),
         )  # fmt: skip
-        self._run(self.layer_arguments(layer, heads, options), inputs)
+        self._run(layer, layer_arguments(self.store.shapes[layer], heads, options), inputs)
         return out.view(1, rows, heads, -1)
 
-    def attend_rotating(
-        self, layer: int, arguments: LayerArguments, packed: Tensor, cos: Tensor, sin: Tensor
-    ) -> Tensor:
-        """packed: [N, (heads + 2 * kv_heads) * dim], queries, keys and values before rotation; cos, sin: [N, dim] →
-        [N, heads * dim]."""
+    def attend_with_rope(self, layer: int, arguments: LayerArguments, qkv: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+        """Apply RoPE and attention to concatenated queries, keys and values, [N, (heads + 2 * kv_heads) * dim]."""
         shape, heads = self.store.shapes[layer], arguments.heads
-        out = self._room(packed.shape[0], heads, shape, packed)
+        out = self._new_output(qkv.shape[0], heads, shape, qkv)
         rotated = torch.empty_like(out)
-        at, size, dim, width = packed.data_ptr(), packed.element_size(), shape.key_dim, packed.shape[1]
-        key = at + heads * dim * size
+        dim, width = shape.key_dim, qkv.shape[1]
+        head_bytes = dim * qkv.element_size()
+        query = qkv.data_ptr()
+        key = query + heads * head_bytes
         inputs = InputArguments(
-            at, key, key + shape.kv_heads * dim * size, width, dim, width, dim, width, dim,
+            query, key, key + shape.kv_heads * head_bytes, width, dim, width, dim, width, dim,
             cos.data_ptr(), sin.data_ptr(), rotated.data_ptr(), out.data_ptr(),
         )  # fmt: skip
-        place(arguments, self.store, layer)
-        self._run(arguments, inputs)
+        self._run(layer, arguments, inputs)
         return out
 
-    def layer_arguments(self, layer: int, heads: int, options: dict[str, Any]) -> LayerArguments:
-        """What the kernel has to know about a layer of this store."""
-        arguments = layer_arguments(self.store.shapes[layer], heads, options)
-        place(arguments, self.store, layer)
-        return arguments
+    def _run(self, layer: int, arguments: LayerArguments, inputs: InputArguments) -> None:
+        bind_kv(arguments, self.store, layer)
+        self._attend(ctypes.addressof(arguments), self.step_address, ctypes.addressof(inputs))
 
-    def _run(self, layer: LayerArguments, inputs: InputArguments) -> None:
-        self._attend(ctypes.addressof(layer), self.step_address, ctypes.addressof(inputs))
-
-    def _room(self, rows: int, heads: int, shape: LayerShape, like: Tensor) -> Tensor:
+    def _new_output(self, rows: int, heads: int, shape: LayerShape, like: Tensor) -> Tensor:
         make = like.new_zeros if self._padded else like.new_empty
         return make(rows, heads * shape.value_dim)
 
 
 def layer_arguments(shape: LayerShape, heads: int, options: dict[str, Any]) -> LayerArguments:
-    """Arguments of a layer whose store is still to be named."""
+    """Describe a layer's attention. ``bind_kv`` must be called before use."""
     scaling, softcap, window = options.get("scaling"), options.get("softcap"), options.get("sliding_window")
     return LayerArguments(
         None, 0, heads, shape.kv_heads, shape.key_dim, shape.value_dim, window or 0,
@@ -85,12 +76,13 @@ def layer_arguments(shape: LayerShape, heads: int, options: dict[str, Any]) -> L
     )  # fmt: skip
 
 
-def place(arguments: LayerArguments, store: KVStore, layer: int) -> None:
-    """Say where a layer's K and V lie."""
+def bind_kv(arguments: LayerArguments, store: KVStore, layer: int) -> None:
+    """Point the arguments at a layer's pages."""
     keys = store.keys[layer]  # its values follow
-    arguments.pages, arguments.page_stride = keys.data_ptr(), keys.stride(0)
+    arguments.pages = keys.data_ptr()
+    arguments.page_stride = keys.stride(0)
 
 
 def _dense(tensor: Tensor) -> Tensor:
-    """[1, heads, N, dim] with the last dimension dense, whatever the others' strides."""
+    """Make the last dimension contiguous; the kernel accepts any other strides."""
     return tensor if tensor.stride(3) == 1 else tensor.contiguous()

@@ -15,13 +15,13 @@ import torch
 
 from paceline.engine.backends.cpu.fused import FusedStack, workspace_width
 from paceline.engine.backends.cpu.native import DecoderArguments, DraftStepArguments, Kernels, ModelArguments
+from paceline.engine.backends.cpu.sampler import LOW_32_BITS
 from paceline.engine.batch import RAGGED_PAGES
 from paceline.engine.interface import DraftSequence
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
 
 _QUERY_TILE = 8
-_WORD = 0xFFFFFFFF
 
 
 def _array(element: Any, length: int) -> Any:
@@ -41,7 +41,7 @@ class DraftBuffers:
         self.sampled = _array(ctypes.c_int64, max_rows)
         self.confidences = _array(ctypes.c_double, max_rows)
         self._tiles = _array(ctypes.c_int64 * 4, max_rows)
-        self._places = _array(ctypes.c_int64 * 4, max_rows)
+        self._noise_keys = _array(ctypes.c_int64 * 4, max_rows)
         self._options = _array(ctypes.c_double * 4, max_rows)
         self._pages = _array(ctypes.c_int64, 0)
         layer = decoders[0]
@@ -57,7 +57,7 @@ class DraftBuffers:
             tokens=ctypes.addressof(self._tokens),
             positions=ctypes.addressof(self._positions),
             last_rows=ctypes.addressof(self._last_rows),
-            places=ctypes.addressof(self._places),
+            places=ctypes.addressof(self._noise_keys),
             options=ctypes.addressof(self._options),
             sampled=ctypes.addressof(self.sampled),
             confidences=ctypes.addressof(self.confidences),
@@ -84,7 +84,8 @@ class DraftBuffers:
             num_rows += count
             self._last_rows[index] = num_rows - 1
             output_position = start + (1 if blocks else count) - sequence.prompt_len
-            self._places[index] = sampling.seed & _WORD, sampling.seed >> 32, output_position, sequence.choice
+            seed = sampling.seed
+            self._noise_keys[index] = seed & LOW_32_BITS, seed >> 32, output_position, sequence.choice
             self._options[index] = sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p
             pages += holding.pages
             pages += [0] * (-len(pages) % RAGGED_PAGES)
@@ -92,11 +93,13 @@ class DraftBuffers:
             self._pages = _array(ctypes.c_int64, 2 * len(pages))
             self._step.attention.pages = ctypes.addressof(self._pages)
         self._pages[: len(pages)] = pages
-        self._step.rows, self._step.sequences, self._step.attention.count = num_rows, len(sequences), num_tiles
+        self._step.rows = num_rows
+        self._step.sequences = len(sequences)
+        self._step.attention.count = num_tiles
 
 
 class NativeDraftStepper:
-    """See DraftStepper."""
+    """Implements ``DraftStepper``."""
 
     def __init__(
         self,
@@ -108,15 +111,17 @@ class NativeDraftStepper:
         *,
         max_rows: int,
     ) -> None:
-        self._model, self._stack, self._kernels, self._table, self._store = model, stack, kernels, table, store
+        self._model = model
+        self._stack = stack
+        self._kernels = kernels
+        self._table = table
+        self._store = store
         self._buffers = DraftBuffers(list(stack.decoders), model.vocab, kernels.dtype, max_rows)
 
     def run_consecutively(self, steps: Callable[[], None]) -> None:
-        """See DraftStepper."""
         self._kernels.team.hold(steps)
 
     def step(self, sequences: Sequence[DraftSequence]) -> float:
-        """See DraftStepper."""
         started, buffers = time.perf_counter(), self._buffers
         buffers.fill(sequences, self._table)
         for sequence in sequences:

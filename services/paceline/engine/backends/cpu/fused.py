@@ -1,353 +1,163 @@
-"""Decoder layers run as few operations: norm, one product for q, k and v, rotation and attention, one product, norm,
-one product for gate and up, silu(gate) · up, one product.
+"""Llama-shaped decoder layers on the CPU kernels. ``fusion`` decides when they may replace a model's own.
 
-That is the layer of Llama and its many relatives. A layer is taken for one if it has its parts and computes the same of
-them, to the bit, on a real forward pass over rows from all of the context; every other layer stays as transformers runs
-it, for what it does besides may be small, or show late in a context.
+A fused layer runs: norm, one matmul for q, k and v, RoPE and attention, output matmul, norm, one matmul for gate and
+up, silu(gate) · up, down matmul.
 """
 
 from __future__ import annotations
 
 import ctypes
-import hashlib
-import struct
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from paceline.engine.backends.cpu.attention import NativeAttention, place
-from paceline.engine.backends.cpu.native import MAX_KEY_DIM, DecoderArguments, Kernels, LayerArguments, ModelArguments
-from paceline.engine.kv_cache.store import KVStore, LayerShape
-from paceline.engine.layers.attention import current
-from paceline.engine.layers.linear import Linear, MakeLinear, NativeLinear, linear_weights
-from paceline.engine.models import llama
-
-_LAYER = {"input_layernorm", "self_attn", "post_attention_layernorm", "mlp"}
-_ATTENTION = {"q_proj", "k_proj", "v_proj", "o_proj"}
-_MLP = {"gate_proj", "up_proj", "down_proj", "act_fn"}
-_NORMS = {"input_layernorm", "post_attention_layernorm"}
-
-
-@dataclass(frozen=True, slots=True)
-class Norm:
-    """An RMSNorm."""
-
-    weight: Tensor
-    eps: float
+from paceline.engine.backends.cpu.attention import NativeAttention, bind_kv
+from paceline.engine.backends.cpu.linear import NativeLinear
+from paceline.engine.backends.cpu.native import DecoderArguments, Kernels, LayerArguments
+from paceline.engine.kv_cache.store import KVStore
+from paceline.engine.layers.attention import current_attention
+from paceline.engine.layers.linear import Linear, MakeLinear
+from paceline.engine.models.taps import LayerStack
 
 
 class FusedLayer(nn.Module):
-    """A Llama layer over the engine's kernels. Its products are whatever ``make`` makes."""
+    """Copies the weights of a Llama-shaped ``layer`` into linear layers created by ``make``."""
 
-    def __init__(self, layer: nn.Module, arguments: LayerArguments, kernels: Kernels, make: MakeLinear) -> None:
-        """``layer`` must have passed ``looks_like_llama``; its weights are copied."""
+    def __init__(self, layer: Any, arguments: LayerArguments, kernels: Kernels, make: MakeLinear) -> None:
         super().__init__()
-        parts: Any = layer
-        self._index = int(parts.self_attn.layer_idx)
+        attention, mlp = layer.self_attn, layer.mlp
+        self.index = int(attention.layer_idx)  # in the KV cache
+        self.norm_type = type(layer.input_layernorm)
         self._arguments = arguments
         self._kernels = kernels
-        self._norms = [_norm(parts.input_layernorm), _norm(parts.post_attention_layernorm)]
-        attention, mlp = parts.self_attn, parts.mlp
-        self._inward = _together(make, attention.q_proj, attention.k_proj, attention.v_proj)
-        self._outward: Linear = make(*_weights(attention.o_proj))  # type: ignore[assignment]
-        self._widen = _together(make, mlp.gate_proj, mlp.up_proj)
-        self._narrow: Linear = make(*_weights(mlp.down_proj))  # type: ignore[assignment]
+        self._input_norm = _weight_and_eps(layer.input_layernorm)
+        self._mlp_norm = _weight_and_eps(layer.post_attention_layernorm)
+        self._qkv_proj = _merge(make, attention.q_proj, attention.k_proj, attention.v_proj)
+        self._o_proj = make(attention.o_proj.weight, attention.o_proj.bias)
+        self._gate_up_proj = _merge(make, mlp.gate_proj, mlp.up_proj)
+        self._down_proj = make(mlp.down_proj.weight, mlp.down_proj.bias)
 
-    def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **options: Any) -> Tensor:
-        """hidden_states: [1, N, width]; position_embeddings: cos, sin [1, N, dim] → [1, N, width]."""
-        del options  # masks and caches, which are attention's affair
-        attention = current()
+    def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **_: Any) -> Tensor:
+        """``hidden_states`` is [1, N, H]; ``position_embeddings`` are cosines and sines, [1, N, head_dim]."""
+        attention = current_attention.get()
         assert isinstance(attention, NativeAttention), attention
         rows = hidden_states[0]
-        cos, sin = position_embeddings
-        packed = self._inward(self._norm(0, rows))
-        attended = attention.attend_rotating(self._index, self._arguments, packed, cos, sin)
-        rows = self._outward.added(attended, rows)
-        both = self._widen(self._norm(1, rows))
-        return self._narrow.added(self._kernels.gate(both), rows)[None]
+        qkv = self._qkv_proj(self._kernels.norm(rows, *self._input_norm))
+        attended = attention.attend_with_rope(self.index, self._arguments, qkv, *position_embeddings)
+        rows = self._o_proj.forward_add(attended, rows)
+        gate_up = self._gate_up_proj(self._kernels.norm(rows, *self._mlp_norm))
+        return self._down_proj.forward_add(self._kernels.gate(gate_up), rows)[None]
 
     def decoder_arguments(self) -> DecoderArguments | None:
-        """What the kernels need to run the layer themselves; None if its products are not theirs."""
-        linears = [self._inward, self._outward, self._widen, self._narrow]
-        arguments = [linear.arguments() for linear in linears if isinstance(linear, NativeLinear)]
-        if len(arguments) < len(linears):
+        """Describe the layer to the kernels, or return None if its matmuls run in torch."""
+        linears = [self._qkv_proj, self._o_proj, self._gate_up_proj, self._down_proj]
+        native = [linear for linear in linears if isinstance(linear, NativeLinear)]
+        if len(native) < len(linears):
             return None
-        first, second = self._norms
-        return DecoderArguments(
-            self._arguments, *arguments,
-            (first.weight.data_ptr(), second.weight.data_ptr()), (first.eps, second.eps),
-            len(first.weight), self._narrow.in_features,
-        )  # fmt: skip
-
-    @property
-    def index(self) -> int:
-        """Which layer of the KV store is its."""
-        return self._index
-
-    def _norm(self, which: int, rows: Tensor) -> Tensor:
-        norm = self._norms[which]
-        return self._kernels.norm(rows, norm.weight, norm.eps)
+        return decoder_arguments(self._arguments, native, self._input_norm, self._mlp_norm)
 
 
 class FusedNorm(nn.Module):
-    """An RMSNorm outside the layers, which must be one of theirs in kind."""
+    """The decoder's final RMSNorm, over [1, N, H]."""
 
     def __init__(self, norm: nn.Module, kernels: Kernels) -> None:
         super().__init__()
-        self.norm, self._kernels = _norm(norm), kernels
+        self.weight_and_eps = _weight_and_eps(norm)
+        self._kernels = kernels
 
     def forward(self, hidden_states: Tensor) -> Tensor:
-        """[1, N, width] → the same."""
-        return self._kernels.norm(hidden_states[0].contiguous(), self.norm.weight, self.norm.eps)[None]
+        return self._kernels.norm(hidden_states[0].contiguous(), *self.weight_and_eps)[None]
 
 
 class FusedRotary(nn.Module):
-    """A rotary embedding whose frequencies are fixed: cosines and sines of positions, by the kernels."""
+    """A rotary embedding with fixed frequencies [head_dim / 2]. ``scaling`` multiplies its cosines and sines."""
 
     def __init__(self, frequencies: Tensor, scaling: float, kernels: Kernels) -> None:
-        """Args: frequencies: [dim / 2], radians a position; scaling: what cosines and sines are multiplied by."""
         super().__init__()
         self.frequencies = frequencies.detach().to(torch.float32).contiguous()
-        self.scaling, self._kernels = scaling, kernels
+        self.scaling = scaling
+        self._kernels = kernels
 
-    def forward(self, x: Tensor, position_ids: Tensor) -> tuple[Tensor, Tensor]:
-        """x is not looked at; position_ids: int64 [1, N] → cos, sin [1, N, dim]."""
-        del x
+    def forward(self, _states: Tensor, position_ids: Tensor) -> tuple[Tensor, Tensor]:
         cos, sin = self._kernels.rotary(position_ids[0].contiguous(), self.frequencies, self.scaling)
         return cos[None], sin[None]
 
-    def fingerprint(self) -> str:
-        """Of the frequencies, which come from outside."""
-        numbers = self.frequencies.numpy().tobytes() + struct.pack("<d", self.scaling)
-        return hashlib.sha256(numbers).hexdigest()[:16]
 
+class FusedStack(LayerStack):
+    """Runs all layers in one native call, with bitwise the same result as running them one by one."""
 
-def rotary_of(decoder: nn.Module, witness: Witness, kernels: Kernels) -> FusedRotary | None:
-    """What can stand in for a decoder's rotary embedding; None if that is of another kind.
-
-    ``witness``: of a layer.
-    """
-    found = getattr(decoder, "rotary_emb", None)
-    frequencies, scaling = getattr(found, "inv_freq", None), getattr(found, "attention_scaling", None)
-    if not isinstance(frequencies, Tensor) or not isinstance(scaling, float | int):
-        return None
-    rotary = FusedRotary(frequencies, float(scaling), kernels)
-    one_bit = 2**-7 if kernels.dtype == torch.bfloat16 else 1e-5
-    pairs = zip(rotary(witness.inputs, witness.positions), witness.position_embeddings, strict=True)
-    alike = all(a.shape == b.shape and torch.allclose(a.float(), b.float(), 0, one_bit) for a, b in pairs)
-    return rotary if alike else None
-
-
-class Taker(Protocol):
-    """Listens to the outputs of some layers; -1 is what the first one is given."""
-
-    @property
-    def wanted(self) -> frozenset[int]: ...
-
-    def take(self, layer: int, states: Tensor) -> None:
-        """A layer's output [rows, width], of which the next layer will not leave a trace."""
-        ...
-
-
-class FusedStack(nn.Module):
-    """All layers of a model in one call of the kernels. Computes what they would one by one, to the bit."""
-
-    def __init__(self, layers: list[FusedLayer], kernels: Kernels) -> None:
-        """The layers' products must all be native."""
+    def __init__(self, layers: list[FusedLayer], decoders: list[DecoderArguments], kernels: Kernels) -> None:
         super().__init__()
-        self._layers = layers  # whose weights the arguments point to
-        found = [layer.decoder_arguments() for layer in layers]
-        arguments = [each for each in found if each is not None]
-        assert len(arguments) == len(layers) > 0
+        self._layers = layers  # ``decoders`` point into their weights
         self._kernels = kernels
-        self.decoders = (DecoderArguments * len(arguments))(*arguments)
-        self._room = max(workspace_width(each) for each in arguments)
-        self._bound: weakref.ref[KVStore] | None = None  # a scratch store may go
-        self.tapped: Taker | None = None  # who listens to the layers' outputs, if somebody does
+        self.decoders = (DecoderArguments * len(decoders))(*decoders)
+        self._workspace_width = max(map(workspace_width, decoders))
+        self._bound: weakref.ref[KVStore] | None = None  # weak, so that a scratch cache can be freed
 
-    def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **options: Any) -> Tensor:
-        """See FusedLayer."""
-        del options
-        attention = current()
+    def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **_: Any) -> Tensor:
+        attention = current_attention.get()
         assert isinstance(attention, NativeAttention), attention
         self.bind(attention.store)
         rows = hidden_states[0].clone()
         cos, sin = position_embeddings
-        room = rows.new_empty(len(rows), self._room)
+        workspace = rows.new_empty(len(rows), self._workspace_width)
+        # The native call is split after every layer whose output is recorded.
+        ends = {layer + 1 for layer in self.recorder.layers} if self.recorder is not None else set()
         start = 0
-        for end in self._stops():
-            first = ctypes.addressof(self.decoders) + start * ctypes.sizeof(DecoderArguments)
+        for end in sorted(ends | {len(self.decoders)}):
             self._kernels.layers(
-                first, end - start, attention.step_address, rows.data_ptr(),
-                cos.data_ptr(), sin.data_ptr(), room.data_ptr(), len(rows),
-            )  # fmt: skip
+                ctypes.addressof(self.decoders) + start * ctypes.sizeof(DecoderArguments),
+                end - start,
+                attention.step_address,
+                rows.data_ptr(),
+                cos.data_ptr(),
+                sin.data_ptr(),
+                workspace.data_ptr(),
+                len(rows),
+            )
             start = end
-            if self.tapped is not None:
-                self.tapped.take(end - 1, rows)
+            if self.recorder is not None:
+                self.recorder.record(end - 1, rows)
         return rows[None]
-
-    def _stops(self) -> list[int]:
-        """How many layers have run whenever somebody is told: all of them, in the end."""
-        wanted = {layer + 1 for layer in self.tapped.wanted} if self.tapped is not None else set()
-        return sorted(wanted | {len(self.decoders)})
 
     def bind(self, store: KVStore) -> None:
         """Point the layers at a KV cache."""
         if self._bound is not None and self._bound() is store:
             return
         for layer, decoder in zip(self._layers, self.decoders, strict=True):
-            place(decoder.attention, store, layer.index)
+            bind_kv(decoder.attention, store, layer.index)
         self._bound = weakref.ref(store)
 
 
-class FusedModel:
-    """A model of which nothing is left to torch but looking up embeddings, run without transformers' way through it."""
-
-    def __init__(self, model: Any, rotary: FusedRotary) -> None:
-        """Args: model: a decoder's ``FusedStack`` and ``FusedNorm`` are in their places."""
-        decoder = model.get_decoder()
-        self.rotary = rotary
-        self._embedding, self.stack, self._norm = model.get_input_embeddings(), decoder.layers[0], decoder.norm
-        self._head = model.get_output_embeddings()
-
-    def arguments(self) -> ModelArguments | None:
-        """What the kernels need to run the whole model; None if its embedding is more than a table lookup."""
-        table, norm = self._embedding.weight, self._norm.norm
-        if type(self._embedding) is not nn.Embedding or not table.is_contiguous():
-            return None
-        return ModelArguments(
-            decoders=ctypes.addressof(self.stack.decoders),
-            layers=len(self.stack.decoders),
-            embedding=table.data_ptr(),
-            norm=norm.weight.data_ptr(),
-            eps=norm.eps,
-            head=self._head.arguments(),
-            vocab=self._head.out_features,
-            frequencies=self.rotary.frequencies.data_ptr(),
-            scaling=self.rotary.scaling,
-        )
-
-    def states(self, tokens: Tensor, positions: Tensor) -> Tensor:
-        """After the final norm. tokens, positions: int64 [1, N] → [1, N, width]."""
-        rotation = self.rotary(self._embedding.weight, positions)
-        states: Tensor = self._norm(self.stack(self._embedding(tokens), position_embeddings=rotation))
-        return states
-
-    def logits(self, states: Tensor, rows: Tensor) -> Tensor:
-        """Of some rows of ``states``. rows: int64 [R] → [R, V]."""
-        logits: Tensor = self._head(states[0].index_select(0, rows))
-        return logits
-
-
-def is_llama(layer: nn.Module, shape: LayerShape, options: dict[str, Any], witness: Witness) -> bool:
-    """Whether a layer is Llama's, but for biases and a window. Where attention calls are routed to must be what they
-    were routed to for the witness."""
-    if not _has_its_parts(layer, shape, options) or witness.rotated != shape.key_dim:
-        return False
-    output = llama.layer_output(layer, witness.inputs, witness.position_embeddings, **options)
-    return torch.equal(output, witness.output)
-
-
-def _has_its_parts(layer: nn.Module, shape: LayerShape, options: dict[str, Any]) -> bool:
-    parts: Any = layer
-    if _children(layer) != _LAYER or _children(parts.self_attn) != _ATTENTION or _children(parts.mlp) != _MLP:
-        return False
-    key_dim, value_dim = shape.key_dim, shape.value_dim
-    linears = [getattr(parts.self_attn, name) for name in _ATTENTION]
-    linears += [getattr(parts.mlp, name) for name in _MLP - {"act_fn"}]
-    return (
-        type(parts.mlp.act_fn).__name__ in {"SiLU", "SiLUActivation"}
-        and all(type(linear) is nn.Linear for linear in linears)
-        and all(_is_norm(getattr(parts, name)) for name in _NORMS)
-        and key_dim == value_dim <= MAX_KEY_DIM
-        and key_dim % 2 == 0
-        and options.get("softcap") is None
+def decoder_arguments(
+    attention: LayerArguments, linears: list[NativeLinear], *norms: tuple[Tensor, float]
+) -> DecoderArguments:
+    """Describe a layer from its qkv, output, gate-up and down projections and its two norms, which must stay alive."""
+    return DecoderArguments(
+        attention,
+        *(linear.arguments for linear in linears),
+        tuple(weight.data_ptr() for weight, _ in norms),
+        tuple(eps for _, eps in norms),
+        linears[0].in_features,
+        linears[-1].in_features,
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Witness:
-    """What a layer was given and gave in one forward pass."""
-
-    positions: Tensor  # int64 [1, N]
-    inputs: Tensor
-    position_embeddings: tuple[Tensor, Tensor]
-    output: Tensor
-
-    @property
-    def rotated(self) -> int:
-        """How many numbers of a head are rotated."""
-        return self.position_embeddings[0].shape[-1]
-
-    def agrees(self, output: Tensor) -> bool:
-        """Whether another output differs by rounding only: by little of the output itself, whose bits are few, and by
-        little of what the layer adds to its input."""
-        exact = self.output.dtype == torch.float32
-        expected, added = self.output.float(), (self.output.float() - self.inputs.float())
-        allowed = expected.abs() * (1e-5 if exact else 2**-7) + added.square().mean().sqrt() * (1e-4 if exact else 0.1)
-        return bool(((output.float() - expected).abs() <= allowed).all())
-
-
-@contextmanager
-def witnessing(layers: list[nn.Module], positions: Tensor) -> Iterator[dict[int, Witness]]:
-    """Note what each layer is given and gives, by its place in the list, in a forward pass made inside over these
-    positions."""
-    found: dict[int, Witness] = {}
-
-    def note(place: int, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
-        inputs = args[0] if args else kwargs.get("hidden_states")
-        embeddings = kwargs.get("position_embeddings")
-        if isinstance(inputs, Tensor) and isinstance(output, Tensor) and isinstance(embeddings, tuple):
-            found[place] = Witness(positions, inputs.clone(), embeddings, output.clone())
-
-    hooks = [
-        layer.register_forward_hook(
-            lambda _, args, kwargs, output, place=place: note(place, args, kwargs, output), with_kwargs=True
-        )
-        for place, layer in enumerate(layers)
-    ]
-    try:
-        yield found
-    finally:
-        for hook in hooks:
-            hook.remove()
-
-
-def _together(make: MakeLinear, *linears: nn.Module) -> Linear:
-    """One layer that computes several of the same input, side by side."""
-    weights, biases = zip(*(_weights(linear) for linear in linears), strict=True)
-    bias = None
-    if any(part is not None for part in biases):
-        bias = torch.cat([w.new_zeros(len(w)) if b is None else b for w, b in zip(weights, biases, strict=True)])
-    made: Linear = make(torch.cat(weights), bias)  # type: ignore[assignment]  # modules are linears here
-    return made
-
-
-def _weights(linear: nn.Module) -> tuple[Tensor, Tensor | None]:
-    weights = linear_weights(linear)
-    assert weights is not None
-    return weights
-
-
 def workspace_width(decoder: DecoderArguments) -> int:
-    """Elements per row layers.cpp works in."""
+    """Return the number of temporary elements per row that layers.cpp needs."""
     shape = decoder.attention
-    heads: int = 3 * shape.heads + 2 * shape.kv_heads
-    return int(decoder.width + heads * shape.key_dim + 3 * decoder.inner)
+    return int(decoder.width + (3 * shape.heads + 2 * shape.kv_heads) * shape.key_dim + 3 * decoder.inner)
 
 
-def _norm(module: Any) -> Norm:
-    return Norm(module.weight.detach(), float(module.variance_epsilon))
+def _merge(make: MakeLinear, *linears: Any) -> Linear:
+    """Concatenate the outputs of linear layers that share an input."""
+    bias = None
+    if any(part.bias is not None for part in linears):
+        bias = torch.cat([p.weight.new_zeros(len(p.weight)) if p.bias is None else p.bias for p in linears])
+    return make(torch.cat([part.weight for part in linears]), bias)
 
 
-def _is_norm(module: nn.Module) -> bool:
-    return [name for name, _ in module.named_parameters()] == ["weight"] and hasattr(module, "variance_epsilon")
-
-
-def _children(module: nn.Module) -> set[str]:
-    return {name for name, _ in module.named_children()}
+def _weight_and_eps(norm: Any) -> tuple[Tensor, float]:
+    return norm.weight.detach(), float(norm.variance_epsilon)

@@ -1,8 +1,7 @@
-"""ctypes bindings for the engine's C++ CPU kernels, which take tensor addresses.
+"""ctypes bindings for the C++ kernels, which take tensor addresses, and the choice of their variant.
 
-Kernels exist for float32 and bfloat16 on the CPUs listed in ``variants``. Without them the engine falls back to torch,
-which is several times slower. The variant is part of the numerics class unless it is portable. ``PACELINE_KERNELS``
-forces one variant, or ``torch`` for none.
+Kernels exist for float32 and bfloat16 on the CPUs listed in ``variants``. ``PACELINE_KERNELS`` forces one variant, or
+``torch`` for none.
 """
 
 from __future__ import annotations
@@ -10,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import os
 import shutil
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
@@ -18,15 +16,15 @@ import torch
 from torch import Tensor
 
 from paceline.config.aliases import getenv
-from paceline.engine.backends.cpu.machine import processor
 from paceline.engine.backends.cpu.team import ThreadTeam
 from paceline.engine.backends.cpu.variants import NATIVE, PORTABLE, Variant, runnable
+from paceline.engine.backends.interface import AUTO, FallbackReason
+from paceline.engine.hardware import processor
 from paceline.engine.loader import models
 from paceline.types.errors import InvalidRequest, Unavailable
 
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
-SWITCH = "PACELINE_KERNELS"
-AUTO = "auto"
+KERNELS_ENV = "PACELINE_KERNELS"
 MAX_KEY_DIM = 1024  # size of the kernels' buffer for one rotated key
 
 
@@ -127,6 +125,7 @@ class Kernels:
     """The kernels for one dtype. Tensor arguments are contiguous and of that dtype unless stated otherwise."""
 
     def __init__(self, library: ctypes.CDLL, variant: Variant, dtype: torch.dtype) -> None:
+        self.library = library
         self.variant = variant
         self.identity = variant.identity  # equal identities give bitwise identical results
         self.dtype = dtype
@@ -135,8 +134,8 @@ class Kernels:
         self._norm = _function(library, f"norm_{name}", pointer, pointer, double, pointer, long, long, long)
         self._gate = _function(library, f"gate_{name}", pointer, pointer, long, long, long)
         self._rotary = _function(library, f"rotary_{name}", pointer, pointer, double, pointer, pointer, long, long)
-        self._draw = {kind: _function(library, f"draw_{_NAMES[kind]}", *[pointer] * 4, *[long] * 3) for kind in _NAMES}
-        self._product = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
+        self._sample = {key: _function(library, f"draw_{_NAMES[key]}", *[pointer] * 4, *[long] * 3) for key in _NAMES}
+        self._matmul = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
         self.attend = _function(library, f"attend_{name}", pointer, pointer, pointer)
         self.layers = _function(library, f"layers_{name}", pointer, long, *[pointer] * 5, long)
         self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)
@@ -150,19 +149,19 @@ class Kernels:
         return self.variant.numerics == PORTABLE
 
     @property
-    def multiplies_pairs(self) -> bool:
+    def uses_bf16_dot(self) -> bool:
         """Whether matmuls use the hardware's bfloat16 pair dot product, which needs its own integer weight packing."""
         return self.dtype == torch.bfloat16 and not self.portable
 
     @property
-    def multiplies(self) -> bool:
+    def preferred_for_matmul(self) -> bool:
         """Whether the target should use these matmuls. With AMX, oneDNN is faster for many rows, but not portable."""
         return self.portable or "amx_bf16" not in processor().flags
 
-    def product(self, rows: Tensor, linear: LinearArguments, residual: Tensor | None, out: Tensor) -> None:
+    def matmul(self, rows: Tensor, linear: LinearArguments, residual: Tensor | None, out: Tensor) -> None:
         """out = residual + (rows · weightsᵀ + bias). rows: [N, k]; linear: packed weights; out: [N, n]."""
         assert rows.is_contiguous(), rows.stride()
-        self._product(
+        self._matmul(
             rows.data_ptr(), ctypes.addressof(linear), None if residual is None else residual.data_ptr(),
             out.data_ptr(), rows.shape[0], rows.shape[1], out.shape[1], torch.get_num_threads(),
         )  # fmt: skip
@@ -177,7 +176,7 @@ class Kernels:
         return out
 
     def gate(self, gate_up: Tensor) -> Tensor:
-        """silu(gate) · up, of rows [N, 2 * width] that hold gates, then ups → [N, width]."""
+        """Compute silu(gate) · up, [N, width], from the concatenated [N, 2 * width]."""
         rows, width = gate_up.shape[0], gate_up.shape[1] // 2
         out = gate_up.new_empty(rows, width)
         self._gate(gate_up.data_ptr(), out.data_ptr(), rows, width, torch.get_num_threads())
@@ -195,30 +194,19 @@ class Kernels:
         )  # fmt: skip
         return cos, sin
 
-    def draw(self, logits: Tensor, places: Tensor, options: Tensor) -> Tensor:
+    def sample(self, logits: Tensor, noise_keys: Tensor, options: Tensor) -> Tensor:
         """Sample one token per row, as int64 [R].
 
-        ``logits`` is bfloat16 or float32 [R, V]; ``places`` (int64) and ``options`` (float64) are [R, 4], see draw.cpp.
+        ``logits`` is bfloat16 or float32 [R, V]; ``noise_keys`` (int64) and ``options`` (float64) are [R, 4].
         """
         rows, vocab = logits.shape
         assert logits.is_contiguous(), logits.stride()
         tokens = torch.empty(rows, dtype=torch.int64)
-        self._draw[logits.dtype](
-            logits.data_ptr(), places.data_ptr(), options.data_ptr(), tokens.data_ptr(), rows, vocab,
+        self._sample[logits.dtype](
+            logits.data_ptr(), noise_keys.data_ptr(), options.data_ptr(), tokens.data_ptr(), rows, vocab,
             torch.get_num_threads(),
         )  # fmt: skip
         return tokens
-
-
-@dataclass(frozen=True, slots=True)
-class Without:
-    """The reason why kernels are unavailable, and a remedy."""
-
-    why: str
-    hint: str
-
-    def __str__(self) -> str:
-        return " ".join(f"{self.why}; {self.hint}".split())
 
 
 def kernels(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kernels | None:
@@ -227,7 +215,7 @@ def kernels(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> K
     return found if isinstance(found, Kernels) else None
 
 
-def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kernels | Without:
+def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kernels | FallbackReason:
     """Find the kernels for a dtype, building them if necessary.
 
     ``numerics`` is ``portable``, ``native`` or ``auto``; anything else raises InvalidRequest. ``auto`` prefers native
@@ -236,32 +224,22 @@ def find(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> Kern
     if numerics not in {AUTO, PORTABLE, NATIVE}:
         raise InvalidRequest("numerics", expected=f"{AUTO}, {PORTABLE} or {NATIVE}", got=numerics)
     if device.type != "cpu" or dtype not in _NAMES:
-        on = str(dtype).removeprefix("torch.") if device.type == "cpu" else device.type
-        return Without(f"there are no kernels for {on}", "none is needed on a GPU; on a CPU use bfloat16 or float32")
-    only = getenv(SWITCH)
-    if only == "torch":
-        return Without(f"{SWITCH}=torch switches them off", f"unset {SWITCH}")
+        unsupported = str(dtype).removeprefix("torch.") if device.type == "cpu" else device.type
+        return FallbackReason(f"the CPU kernels do not support {unsupported}", "on a CPU, use bfloat16 or float32")
+    forced = getenv(KERNELS_ENV)
+    if forced == "torch":
+        return FallbackReason(f"{KERNELS_ENV}=torch disables the CPU kernels", f"unset {KERNELS_ENV}")
     if dtype != torch.bfloat16 and numerics == AUTO:
         numerics = PORTABLE
-    candidates = [v for v in variants() if numerics in {AUTO, v.numerics} and only in {"", v.name}]
+    candidates = [v for v in variants() if numerics in {AUTO, v.numerics} and forced in {"", v.name}]
     if not candidates:
-        runs = ", ".join(f"{variant.name} ({variant.numerics})" for variant in variants()) or "none"
-        asked = f"{SWITCH}={only}" if only else "kernels" if numerics == AUTO else f"{numerics} kernels"
-        return Without(
-            f"{asked}: this processor runs {runs}",
-            f"unset {SWITCH}" if only else "use a processor with AVX512-BF16" if numerics == NATIVE else
-            "use one with AVX2 and FMA, or 64-bit Arm",
-        )  # fmt: skip
+        supported = ", ".join(f"{variant.name} ({variant.numerics})" for variant in variants()) or "none"
+        requested = f"{KERNELS_ENV}={forced}" if forced else "kernels" if numerics == AUTO else f"{numerics} kernels"
+        needed = "AVX512-BF16" if numerics == NATIVE else "AVX2 and FMA, or 64-bit Arm"
+        hint = f"unset {KERNELS_ENV}" if forced else f"use a processor with {needed}"
+        return FallbackReason(f"{requested}: this processor supports {supported}", hint)
     library = load(candidates[0])
-    return library if isinstance(library, Without) else Kernels(library, candidates[0], dtype)
-
-
-def slow(dtype: torch.dtype, device: torch.device, numerics: str = AUTO) -> str | None:
-    """Return a warning for the user if a CPU engine has to run without kernels, else None."""
-    found = find(dtype, device, numerics)
-    if device.type != "cpu" or isinstance(found, Kernels):
-        return None
-    return f"models run on torch alone, several times slower than on kernels of Paceline's own: {found}"
+    return library if isinstance(library, FallbackReason) else Kernels(library, candidates[0], dtype)
 
 
 def variants() -> tuple[Variant, ...]:
@@ -270,30 +248,29 @@ def variants() -> tuple[Variant, ...]:
 
 
 @cache  # bounded by the number of variants
-def load(variant: Variant) -> ctypes.CDLL | Without:
+def load(variant: Variant) -> ctypes.CDLL | FallbackReason:
     """Load a variant's library: the bundled one, a cached build, or a new build."""
-    runtimes = _openmp_runtimes()
+    runtimes = _openmp_runtimes()  # a second runtime would compete with torch's for the cores
     if [path.name.startswith("libgomp") for path in runtimes] != [True]:
         names = ", ".join(path.name for path in runtimes) or "none"
-        return Without(
-            f"they share libgomp with torch, and this process has {names}",
-            "a second OpenMP runtime would fight torch's for the processors: install a torch built with libgomp, and "
-            "load nothing that brings its own",
+        return FallbackReason(
+            f"the kernels need libgomp as the only OpenMP runtime, but this process has {names}",
+            "install a torch built with libgomp, and load no library that brings another runtime",
         )
     try:
         ctypes.CDLL(str(runtimes[0]), mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # exposes its symbols to the kernels
-        if variant.carried.is_file():
-            return ctypes.CDLL(str(variant.carried))
+        if variant.bundled.is_file():
+            return ctypes.CDLL(str(variant.bundled))
         library = _build(variant).resolve()
         exposed = _writable_by_others(library)
         if exposed is not None:
-            return Without(
-                f"others than this user could have changed {exposed}, from which code would be loaded",
-                "if all in it is yours, `chmod go-w` it; else remove it, or name another folder in PACELINE_HOME",
+            return FallbackReason(
+                f"refusing to load code from {exposed}, which other users can modify",
+                "if you trust its contents, run `chmod go-w` on it; otherwise remove it or change PACELINE_HOME",
             )
         return ctypes.CDLL(str(library))
     except (Unavailable, OSError) as error:
-        return Without(str(error), "install a C++ compiler (g++), or a wheel of Paceline for this platform")
+        return FallbackReason(str(error), "install a C++ compiler (g++), or a wheel of Paceline for this platform")
 
 
 def _build(variant: Variant) -> Path:

@@ -1,10 +1,9 @@
-"""The kernels' variants: one source (``kernels/``), compiled for each kind of processor. Imports nothing of Paceline.
+"""Builds of the kernels (``kernels/``) for each instruction set. The wheel build loads this file without Paceline.
 
-A variant belongs to a numerics class. All that is ``portable`` computes the same bits: chains of fused multiply-adds
-in a fixed order, which no width of registers changes. ``native`` is what one kind of processor has for bfloat16,
-faster, with bits of its own.
+All ``portable`` variants give bitwise identical results: they chain fused multiply-adds in a fixed order, whatever the
+register width. ``native`` variants use a processor's bfloat16 instructions, which are faster and round differently.
 
-Wheels carry the variants of their platform; elsewhere they are built when they are first needed.
+Wheels bundle the variants of their platform. Otherwise a variant is compiled on first use.
 """
 
 from __future__ import annotations
@@ -15,21 +14,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-PORTABLE, NATIVE = "portable", "native"
+PORTABLE = "portable"
+NATIVE = "native"
 SOURCES = Path(__file__).parent / "kernels"
-CARRIED = SOURCES / "built"  # where wheels have them
 
 # Part of the numerics class, and so of every stored prefix's key. Change them when a kernel's results change, and only
 # then: a faster kernel must not invalidate caches. tests/kernels ties them to the recorded results.
 NUMERICS_REVISIONS = {PORTABLE: "14e5dc8ecbf6e07e", NATIVE: "3443c4d69767b2ac"}
 
-# No contraction and no reassociation: what is computed must be what is written, in that order.
+# Contraction and reassociation are off, so that arithmetic runs exactly as written.
 _FLAGS = ("-std=c++17", "-O3", "-ffp-contract=off", "-fopenmp", "-fPIC")
 _V3 = frozenset({"avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
 _V4 = _V3 | {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"}
 _DOTS = _V4 | {"avx512_bf16", "avx512vbmi", "avx512_vnni"}
-
-Run = Callable[[Sequence[str]], None]  # a command; raises what the caller wants if it fails
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +35,13 @@ class Variant:
 
     name: str
     numerics: str
-    machine: str  # as platform.machine() says
-    needs: frozenset[str]  # flags of the processor
-    flags: tuple[str, ...]
+    machine: str  # as in platform.machine()
+    cpu_flags: frozenset[str]  # required, as in /proc/cpuinfo
+    flags: tuple[str, ...]  # for the compiler
 
     @property
     def identity(self) -> str:
-        """Variants with equal identities compute the same bits."""
+        """Variants with equal identities give bitwise identical results."""
         return f"{self.numerics} {NUMERICS_REVISIONS[self.numerics]}"
 
     @property
@@ -56,14 +53,14 @@ class Variant:
         return digest.hexdigest()[:16]
 
     @property
-    def carried(self) -> Path:
-        """Where a wheel has it."""
-        return CARRIED / f"{self.name}-{self.key}.so"
+    def bundled(self) -> Path:
+        """The library's path in a wheel."""
+        return SOURCES / "built" / f"{self.name}-{self.key}.so"
 
-    def build(self, compiler: str, target: Path, run: Run) -> None:
-        """Compile it to ``target``, with objects beside it.
+    def build(self, compiler: str, target: Path, run: Callable[[Sequence[str]], None]) -> None:
+        """Compile the library to ``target``, leaving object files beside it. ``run`` must raise if a command fails.
 
-        The library names no OpenMP runtime: it uses the one that torch has brought along, whatever that is called.
+        The library links no OpenMP runtime, so that it uses the one torch has loaded, under whatever name.
         """
         objects = []
         for source in sorted(SOURCES.glob("*.cpp")):
@@ -72,13 +69,13 @@ class Variant:
         run([compiler, "-shared", *objects, "-o", str(target)])
 
 
-VARIANTS = (  # the best first
+VARIANTS = (  # best first
     Variant("avx512bf16", NATIVE, "x86_64", _DOTS,
             ("-march=x86-64-v4", "-mavx512bf16", "-mavx512vbmi", "-mavx512vnni")),
     Variant("avx512", PORTABLE, "x86_64", _V4, ("-march=x86-64-v4",)),
     Variant("avx2", PORTABLE, "x86_64", _V3, ("-march=x86-64-v3",)),
     Variant("neon", PORTABLE, "aarch64", frozenset({"asimd"}), ("-march=armv8-a",)),
-    # A lane at a time: what the others are compared with.
+    # One lane wide: the reference for the other variants.
     Variant("scalar", PORTABLE, "x86_64", _V3,
             ("-march=x86-64-v3", "-DPACELINE_LANES=1", "-fno-tree-vectorize")),
     Variant("scalar", PORTABLE, "aarch64", frozenset({"asimd"}),
@@ -87,5 +84,5 @@ VARIANTS = (  # the best first
 
 
 def runnable(flags: frozenset[str], machine: str = platform.machine()) -> tuple[Variant, ...]:
-    """The variants a processor can run, the best first."""
-    return tuple(each for each in VARIANTS if each.machine == machine and each.needs <= flags)
+    """Return the variants that a processor supports, best first."""
+    return tuple(variant for variant in VARIANTS if variant.machine == machine and variant.cpu_flags <= flags)

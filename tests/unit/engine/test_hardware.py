@@ -1,11 +1,11 @@
-"""What Linux tells of a processor, x86's and Arm's."""
+"""Parsing /proc/cpuinfo on x86 and Arm."""
 
 from __future__ import annotations
 
 from platform import machine
 
 import pytest
-from paceline.engine.backends.cpu.machine import parse
+from paceline.engine.hardware import parse_cpuinfo
 
 X86 = """processor\t: 0
 vendor_id\t: AuthenticAMD
@@ -36,7 +36,7 @@ CPU part\t: 0xd0c
     ],
     ids=["x86", "Arm", "unknown"],
 )
-def test_a_processor(text: str, vendor: str, name: str, flags: set[str]) -> None:
-    found = parse(text)
-    assert (found.vendor, found.name) == (vendor, name)
-    assert found.flags == flags
+def test_parse_cpuinfo(text: str, vendor: str, name: str, flags: set[str]) -> None:
+    cpu = parse_cpuinfo(text)
+    assert (cpu.vendor, cpu.name) == (vendor, name)
+    assert cpu.flags == flags

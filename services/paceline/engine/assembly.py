@@ -1,0 +1,153 @@
+"""Resolves a model name, and loads, checks and warms up its engine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from paceline.engine.fake import engine as fake
+from paceline.engine.interface import Engine
+from paceline.engine.kv_cache.capacity import MAX_TOKENS, KvBudget, format_bytes
+from paceline.engine.layers.projection import Projector
+from paceline.engine.layers.quantisation import scheme_of
+from paceline.engine.loader import models, reference
+from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.engine.loader.weights import refusing
+from paceline.engine.models import llama
+from paceline.runtime.process import WARNING
+from paceline.types.errors import InvalidRequest, Unsupported
+
+if TYPE_CHECKING:
+    from paceline.engine.torch_engine import TorchEngine
+
+_DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
+
+
+@dataclass(frozen=True, slots=True)
+class EngineSpec:
+    """A model and how to run it. Most fields mirror ``config.common.EngineConfig``."""
+
+    model: str  # demo, a folder, a GGUF file, a Hugging Face id, each with @layers=N; or fake[:options]
+    dtype: str = "bfloat16"
+    weights: str = ""  # int8, int4 or w8a8; empty for no quantisation
+    device: str = "cpu"
+    threads: int | None = None  # CPU threads of a step; None leaves torch's default
+    kv_tokens: int | None = None  # the KV cache's capacity; None sizes it from available memory
+    row_tile: int | None = None  # rows per matmul; None lets the backend choose
+    deterministic: bool = True  # see TorchOptions
+    model_id: str = ""  # the name tokens are attributed to; empty derives it from the model and its weights
+    numerics: str = "auto"  # or portable or native
+    kv_memory_fraction: float | None = None  # this and the next two: see KvBudget
+    kv_max_bytes: int | None = None
+    host_reserved_bytes: int = 0
+    preferred_weights: str = ""  # used if ``weights`` is empty and the model tolerates it; the model id stays the same
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedEngine:
+    engine: Engine
+    tokenizer_files: dict[str, bytes]
+
+
+def load_engine(
+    spec: EngineSpec, progress: models.Progress | None = None, projectors: Sequence[Projector] = ()
+) -> LoadedEngine:
+    """Load an engine that keeps context features for ``projectors``.
+
+    Raises InvalidRequest or Unsupported if the model cannot be served, and Unavailable if it cannot be fetched now.
+    """
+    report = progress or (lambda line: None)
+    scheme = scheme_of(spec.weights)
+    if spec.model.split(":")[0] == fake.NAME:
+        if scheme is not None:
+            raise Unsupported("weights", got=spec.weights, hint="a fake model has no weights")
+        options = fake.parse_options(spec.model)
+        engine = fake.FakeEngine(
+            options, kv_tokens=spec.kv_tokens or MAX_TOKENS, model_id=spec.model_id or spec.model, projectors=projectors
+        )
+        return LoadedEngine(engine, fake.fake_tokenizer_files())
+    local = models.resolve(spec.model, progress)
+    report(f"loading {local.model_id} from {local.folder}")
+    return LoadedEngine(_load_preferred(spec, local, report, projectors), tokenizer_files(local.folder, local.sampling))
+
+
+def _load_preferred(
+    spec: EngineSpec, local: models.LocalModel, report: models.Progress, projectors: Sequence[Projector]
+) -> Engine:
+    if spec.preferred_weights and not spec.weights:
+        quantised = replace(spec, weights=spec.preferred_weights, model_id=spec.model_id or local.model_id)
+        try:
+            return _load_torch(quantised, local, report, projectors)
+        except InvalidRequest as error:
+            report(f"loading again without {spec.preferred_weights} weights: {error}")
+    return _load_torch(spec, local, report, projectors)
+
+
+def _load_torch(
+    spec: EngineSpec, local: models.LocalModel, report: models.Progress, projectors: Sequence[Projector]
+) -> Engine:
+    # Slow imports that a fake engine does not need.
+    from paceline.engine.prepare import TorchOptions  # noqa: PLC0415
+    from paceline.engine.torch_engine import TorchEngine  # noqa: PLC0415
+
+    if spec.threads:
+        torch.set_num_threads(spec.threads)
+    if spec.dtype not in _DTYPES:
+        raise InvalidRequest("dtype", expected=" or ".join(_DTYPES), got=spec.dtype)
+    scheme = scheme_of(spec.weights)
+    suffix = "" if scheme is None else f"@{scheme.name}"
+    model_fingerprint = fingerprint(local.folder, local.layers, scheme)
+    model, expected = _load(local.folder, dtype=_DTYPES[spec.dtype], layers=local.layers)
+    report("checking batch invariance")
+    engine = TorchEngine(
+        model,
+        model_id=spec.model_id or local.model_id + suffix,
+        fingerprint=model_fingerprint,
+        options=TorchOptions(
+            kv_tokens=spec.kv_tokens or KvBudget(spec.kv_memory_fraction, spec.kv_max_bytes, spec.host_reserved_bytes),
+            row_tile=spec.row_tile,
+            device=spec.device,
+            deterministic=spec.deterministic,
+            weights=spec.weights,
+            numerics=spec.numerics,
+        ),
+        projectors=projectors,
+    )
+    report(str(engine.prepared))
+    if warning := engine.prepared.choice.warning:
+        report(f"{WARNING}{warning}")
+    require_agreement(engine, expected, quantised=scheme is not None)
+    curve = ", ".join(f"{rows} rows {1e3 * seconds:.0f} ms" for rows, seconds in engine.cost_curve())
+    info = engine.info
+    origin = "set by kv_tokens" if spec.kv_tokens else "sized from available memory"
+    report(f"KV cache: {info.kv_tokens} tokens, {engine.kv_bytes} bytes ({format_bytes(engine.kv_bytes)}), {origin}")
+    if not spec.kv_tokens and info.kv_tokens < min(info.context_length, MAX_TOKENS):
+        limit = f"memory limits the context of {info.model_id} to {info.kv_tokens} of {info.context_length} tokens"
+        report(f"{WARNING}{limit}; see engine.kv_memory_fraction")
+    report(f"ready: numerics class {info.numerics_class}, step times: {curve}")
+    return engine
+
+
+def require_agreement(engine: TorchEngine, expected: Tensor, *, quantised: bool) -> None:
+    """Raise InvalidRequest unless the engine reproduces the reference logits."""
+    tokens = reference.prompt(engine.info.vocab_size)
+    scratch = engine.scratch(len(tokens))
+    reference.check_logits(engine.forward(scratch.prefill_plan(tokens), scratch), expected, quantised=quantised)
+
+
+def _load(folder: Path, *, dtype: torch.dtype, layers: int | None) -> tuple[Any, Tensor]:
+    """Return the model and its reference logits."""
+    config = llama.config_of(folder)
+    if config is None:
+        model = load_model(folder, dtype=dtype, layers=layers)
+        with refusing(folder):
+            return model, reference.compute_logits(model)
+    expected = reference.cached_logits(folder, dtype=dtype, layers=layers)  # first, as it may load another copy
+    return llama.load(folder, config, dtype=dtype, layers=layers), expected

@@ -1,0 +1,194 @@
+"""Replaces the parts of a model that match Llama's by their fused versions.
+
+A layer counts as Llama-shaped if it has Llama's modules, and Llama's formula over them reproduces its output bitwise at
+positions across the whole context. Other layers stay as transformers runs them, because their differences may be small
+or appear only late in the context.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+import struct
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from paceline.engine import probe
+from paceline.engine.backends.cpu.attention import NativeAttention, layer_arguments
+from paceline.engine.backends.cpu.draft_step import NativeDraftStepper
+from paceline.engine.backends.cpu.fused import FusedLayer, FusedNorm, FusedRotary, FusedStack
+from paceline.engine.backends.cpu.native import Kernels, ModelArguments
+from paceline.engine.batch import Layout
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.store import KVStore, LayerShape
+from paceline.engine.layers.attention import use_attention
+from paceline.engine.layers.linear import Linears
+from paceline.engine.models import llama
+from paceline.engine.models.taps import decoder_layers
+
+T = TypeVar("T")
+_NORMS = {"input_layernorm", "post_attention_layernorm"}
+_ATTENTION = {"q_proj", "k_proj", "v_proj", "o_proj"}
+_MLP = {"gate_proj", "up_proj", "down_proj"}
+
+
+class NativeModel:
+    """Implements ``FusedModel`` for a model whose layers, rotary embedding and final norm are all fused."""
+
+    def __init__(self, model: Any, kernels: Kernels) -> None:
+        decoder = model.get_decoder()
+        self.portable = kernels.portable
+        self._kernels = kernels
+        self._embedding = model.get_input_embeddings()
+        self._rotary: FusedRotary = decoder.rotary_emb
+        self._stack: FusedStack = decoder.layers[0]
+        self._norm: FusedNorm = decoder.norm
+        self._head = model.get_output_embeddings()
+
+    def rotary_fingerprint(self) -> str:
+        data = self._rotary.frequencies.numpy().tobytes() + struct.pack("<d", self._rotary.scaling)
+        return hashlib.sha256(data).hexdigest()[:16]
+
+    def hold_threads(self, work: Callable[[], T]) -> T:
+        return self._kernels.team.hold(work)
+
+    def hidden_states(self, tokens: Tensor, positions: Tensor) -> Tensor:
+        rotation = self._rotary(self._embedding.weight, positions)
+        states: Tensor = self._norm(self._stack(self._embedding(tokens), position_embeddings=rotation))
+        return states
+
+    def logits(self, states: Tensor, rows: Tensor) -> Tensor:
+        logits: Tensor = self._head(states[0].index_select(0, rows))
+        return logits
+
+    def draft_stepper(self, table: BlockTable, store: KVStore, max_rows: int) -> NativeDraftStepper | None:
+        if type(self._embedding) is not nn.Embedding or not self._embedding.weight.is_contiguous():
+            return None  # the kernels implement only a plain table lookup
+        norm, eps = self._norm.weight_and_eps
+        model = ModelArguments(
+            decoders=ctypes.addressof(self._stack.decoders),
+            layers=len(self._stack.decoders),
+            embedding=self._embedding.weight.data_ptr(),
+            norm=norm.data_ptr(),
+            eps=eps,
+            head=self._head.arguments,
+            vocab=self._head.out_features,
+            frequencies=self._rotary.frequencies.data_ptr(),
+            scaling=self._rotary.scaling,
+        )
+        return NativeDraftStepper(model, self._stack, self._kernels, table, store, max_rows=max_rows)
+
+
+def fuse_layers(kernels: Kernels, model: Any, trace: probe.ModelTrace, linears: Linears, layout: Layout) -> int:
+    attention, num_rows = _scratch_attention(kernels, trace, layout)
+    layers = decoder_layers(model)
+    num_fused = 0
+    for index, recorded in trace.layers.items():
+        layer: Any = layers[index]
+        shape, options = trace.shapes[index], trace.attention_options[index]
+        if not _is_llama(layer, shape, options, recorded):
+            continue
+        arguments = layer_arguments(shape, layer.self_attn.q_proj.out_features // shape.key_dim, options)
+        fused = FusedLayer(layer, arguments, kernels, linears.make)
+        inputs, cos, sin = (
+            nn.functional.pad(rows, (0, 0, 0, num_rows - probe.TRACE_ROWS))
+            for rows in (recorded.inputs, *recorded.position_embeddings)
+        )
+        with use_attention(attention):
+            output = fused(inputs, position_embeddings=(cos, sin))
+        if _within_rounding(output[:, : probe.TRACE_ROWS], recorded):
+            # The check used unquantised weights, since quantisation error would hide a wrong formula.
+            quantised = linears.make_layer != linears.make
+            layers[index] = FusedLayer(layer, arguments, kernels, linears.make_layer) if quantised else fused
+            num_fused += 1
+    return num_fused
+
+
+def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: Layout) -> NativeModel | None:
+    """Stack the layers if all are fused with native matmuls, then try to fuse the operations around them."""
+    layers = [layer for layer in decoder_layers(model) if isinstance(layer, FusedLayer)]
+    decoders = [arguments for layer in layers if (arguments := layer.decoder_arguments()) is not None]
+    if len(decoders) != len(trace.shapes):
+        return None
+    decoder = model.get_decoder()
+    decoder.layers = nn.ModuleList([FusedStack(layers, decoders, kernels)])
+    rotary = _fused_rotary(decoder, trace.layers[0], kernels)
+    if rotary is None or type(getattr(decoder, "norm", None)) is not layers[0].norm_type:
+        return None
+    decoder.rotary_emb = rotary
+    decoder.norm = FusedNorm(decoder.norm, kernels)
+    fused = NativeModel(model, kernels)
+    # The model's own forward method may do more, such as scaling embeddings or logits.
+    attention, num_rows = _scratch_attention(kernels, trace, layout)
+    positions = torch.arange(num_rows)[None]
+    tokens = (5 + 17 * positions) % model.config.get_text_config().vocab_size
+    with use_attention(attention):
+        expected = model(input_ids=tokens, position_ids=positions, use_cache=False).logits[0]
+        actual = fused.logits(fused.hidden_states(tokens, positions), positions[0])
+    return fused if torch.equal(expected, actual) else None
+
+
+def _scratch_attention(kernels: Kernels, trace: probe.ModelTrace, layout: Layout) -> tuple[NativeAttention, int]:
+    """Create attention for one sequence as long as the trace. Also returns the padded row count."""
+    length = probe.TRACE_ROWS
+    scratch = probe.Scratch(
+        length, trace.shapes, context=length, dtype=kernels.dtype, device=layout.device, zero_on_reuse=False
+    )
+    batch = layout.lay_out(scratch.prefill_plan((0,) * length), scratch.table)
+    return NativeAttention(kernels, batch, scratch.store), batch.input_ids.shape[1]
+
+
+def _is_llama(layer: Any, shape: LayerShape, options: dict[str, Any], recorded: probe.LayerTrace) -> bool:
+    """Whether a layer is Llama's, allowing for biases and a sliding window."""
+    rotary_dim = recorded.position_embeddings[0].shape[-1]
+    if not _has_llama_modules(layer) or options.get("softcap") is not None:
+        return False
+    if not shape.key_dim == shape.value_dim == rotary_dim:
+        return False
+    with use_attention(probe.ShapeProbe()):  # the attention that the trace was recorded with
+        output = llama.layer_output(layer, recorded.inputs, recorded.position_embeddings, **options)
+    return torch.equal(output, recorded.output)
+
+
+def _has_llama_modules(layer: Any) -> bool:
+    def children(module: nn.Module) -> set[str]:
+        return {name for name, _ in module.named_children()}
+
+    def is_rms_norm(module: nn.Module) -> bool:
+        return [name for name, _ in module.named_parameters()] == ["weight"] and hasattr(module, "variance_epsilon")
+
+    return (
+        children(layer) == _NORMS | {"self_attn", "mlp"}
+        and children(layer.self_attn) == _ATTENTION
+        and children(layer.mlp) == _MLP | {"act_fn"}
+        and type(layer.mlp.act_fn).__name__ in {"SiLU", "SiLUActivation"}
+        and all(type(getattr(layer.self_attn, name)) is nn.Linear for name in _ATTENTION)
+        and all(type(getattr(layer.mlp, name)) is nn.Linear for name in _MLP)
+        and all(is_rms_norm(getattr(layer, name)) for name in _NORMS)
+    )
+
+
+def _within_rounding(output: Tensor, recorded: probe.LayerTrace) -> bool:
+    """Allow the output's own rounding error, plus a small fraction of what the layer adds to the residual stream."""
+    expected = recorded.output.float()
+    update_rms = (expected - recorded.inputs.float()).square().mean().sqrt()
+    output_tolerance, update_tolerance = (1e-5, 1e-4) if recorded.output.dtype == torch.float32 else (2**-7, 0.1)
+    allowed = expected.abs() * output_tolerance + update_rms * update_tolerance
+    return bool(((output.float() - expected).abs() <= allowed).all())
+
+
+def _fused_rotary(decoder: nn.Module, recorded: probe.LayerTrace, kernels: Kernels) -> FusedRotary | None:
+    """Return a replacement for the decoder's rotary embedding, or None if it would give other values."""
+    original = getattr(decoder, "rotary_emb", None)
+    frequencies = getattr(original, "inv_freq", None)
+    scaling = getattr(original, "attention_scaling", None)
+    if not isinstance(frequencies, Tensor) or not isinstance(scaling, float | int):
+        return None
+    rotary = FusedRotary(frequencies, float(scaling), kernels)
+    tolerance = 2**-7 if kernels.dtype == torch.bfloat16 else 1e-5
+    pairs = zip(rotary(recorded.inputs, recorded.positions), recorded.position_embeddings, strict=True)
+    matches = all(a.shape == b.shape and torch.allclose(a.float(), b.float(), 0, tolerance) for a, b in pairs)
+    return rotary if matches else None

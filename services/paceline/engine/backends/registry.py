@@ -1,0 +1,78 @@
+"""Selects a backend. Implementations are imported lazily, so that one may depend on packages that are not installed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+
+from paceline.engine.backends.interface import AUTO, Backend, FallbackReason
+from paceline.types.errors import Unsupported
+
+
+def _cpu(dtype: torch.dtype, device: torch.device, numerics: str) -> Backend | FallbackReason:
+    from paceline.engine.backends.cpu import backend  # noqa: PLC0415
+
+    return backend.create(dtype, device, numerics)
+
+
+def _torch(dtype: torch.dtype, device: torch.device, _numerics: str) -> Backend:
+    from paceline.engine.backends.torch.backend import TorchBackend  # noqa: PLC0415
+
+    return TorchBackend(dtype, device)
+
+
+# In order of preference. The last one is always available.
+BACKENDS: dict[str, Callable[[torch.dtype, torch.device, str], Backend | FallbackReason]] = {
+    "cpu": _cpu,
+    "torch": _torch,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class BackendChoice:
+    """The selected backend, and why a preferred one was passed over."""
+
+    backend: Backend
+    fallback: FallbackReason | None
+    device: torch.device
+
+    def __str__(self) -> str:
+        return self.backend.name + (f" ({' '.join(self.fallback.why.split())})" if self.fallback else "")
+
+    @property
+    def warning(self) -> str | None:
+        """A message for the user if a CPU has to run without its kernels."""
+        if self.fallback is None or self.device.type != "cpu":
+            return None
+        return f"falling back to the torch backend, which is several times slower than the CPU kernels: {self.fallback}"
+
+
+def select_backend(
+    dtype: torch.dtype, device: torch.device, numerics: str = AUTO, *, head_dim: int = 0
+) -> BackendChoice:
+    """Return the first backend that is available and supports ``head_dim``.
+
+    Raises InvalidRequest for an unknown ``numerics``, and Unsupported if it names kernels that are unavailable.
+    """
+    fallback = None
+    for name, create in BACKENDS.items():
+        backend = create(dtype, device, numerics)
+        if isinstance(backend, FallbackReason):
+            if numerics != AUTO:
+                raise Unsupported("numerics", got=f"{numerics}: {backend.why}", hint=backend.hint)
+            fallback = backend
+        elif head_dim > backend.max_head_dim:
+            why = f"the {name} backend supports head dimensions up to {backend.max_head_dim}, not {head_dim}"
+            fallback = FallbackReason(why, "use another model")
+        else:
+            return BackendChoice(backend, fallback, device)
+    raise AssertionError(fallback)
+
+
+def cpu_variants() -> dict[str, str]:
+    """Map the kernel variants that this processor supports to their numerics, whichever backend is in use."""
+    from paceline.engine.backends.cpu import native  # noqa: PLC0415
+
+    return {variant.name: variant.numerics for variant in native.variants()}

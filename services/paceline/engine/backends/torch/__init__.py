@@ -1,0 +1,1 @@
+"""The torch backend, which runs on any device and dtype."""

@@ -1,0 +1,96 @@
+"""Batch-invariant paged attention in torch.
+
+For every query tile (a fixed number of rows of one session) and every block of 128 KV positions:
+
+    scores = q · kᵀ          one matmul of fixed shape, reduced only over the head dimension
+    p      = softmax(scores) over the row's whole span; masked positions are exactly 0
+    out    = Σ p · v         one matmul of fixed shape per block; a balanced tree adds the blocks
+
+Matmuls of one shape round a row identically whatever else is in the batch. Spans are padded to whole blocks. Padding
+adds exact zeros, either last or as whole subtrees, so it changes no rounding. Since torch guarantees none of this,
+``probe.check_invariance`` tests it at every load.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from paceline.engine.batch import KV_BLOCK, Batch, Bucket
+from paceline.engine.kv_cache.store import KVStore
+
+
+class TorchAttention:
+    """Implements ``AttentionBackend`` for one step."""
+
+    def __init__(self, batch: Batch, store: KVStore) -> None:
+        self._batch = batch
+        self._store = store
+
+    def attend(
+        self, layer: int, module: nn.Module, query: Tensor, key: Tensor, value: Tensor, **options: Any
+    ) -> Tensor:
+        del module
+        rows = len(self._batch.slots)
+        self._store.write(layer, self._batch.slots, key[0].transpose(0, 1)[:rows], value[0].transpose(0, 1)[:rows])
+        heads, width = query.shape[1], self._store.shapes[layer].value_dim
+        scaling = options.get("scaling")
+        out = query.new_zeros(query.shape[2], heads * width)
+        by_row = query[0].transpose(0, 1)  # [N, heads, dim]
+        for bucket in self._batch.buckets:
+            attended = self._attend_bucket(
+                layer,
+                bucket,
+                by_row,
+                scaling=query.shape[-1] ** -0.5 if scaling is None else scaling,
+                softcap=options.get("softcap"),
+                window=options.get("sliding_window"),
+            )
+            # Padding repeats a tile's last row, so duplicate indices write identical values.
+            out.index_copy_(0, bucket.rows, attended.to(out.dtype))
+        return out.view(1, -1, heads, width)
+
+    def _attend_bucket(
+        self, layer: int, bucket: Bucket, query: Tensor, *, scaling: float, softcap: float | None, window: int | None
+    ) -> Tensor:
+        """query: [N, heads, dim] → float32 [tiles * query_tile, heads * value_dim]."""
+        shape = self._store.shapes[layer]
+        tiles, tile = bucket.positions.shape
+        groups = query.shape[1] // shape.kv_heads
+        dims = (tiles, bucket.blocks, shape.kv_heads, groups, tile)  # T, B, H, G, t
+        keys = self._store.gather(self._store.keys[layer], bucket.pages, block=KV_BLOCK, heads=shape.kv_heads)
+        scores = _scores(query.index_select(0, bucket.rows), keys, dims, scaling)  # [T, B, H, G, t, 128]
+        del keys
+        if softcap is not None:
+            scores = scores.div_(softcap).tanh_().mul_(softcap)
+        masked = torch.add(scores.permute(0, 2, 3, 4, 1, 5), bucket.mask(window))  # [T, H, G, t, B, 128]
+        weights = torch.softmax(masked.reshape(*masked.shape[:4], -1), -1).view(masked.shape)
+        values = self._store.gather(self._store.values[layer], bucket.pages, block=KV_BLOCK, heads=shape.kv_heads)
+        per_block = weights.permute(0, 4, 1, 2, 3, 5).reshape(-1, groups * tile, KV_BLOCK)
+        partial = torch.bmm(per_block, values.view(-1, KV_BLOCK, shape.value_dim))
+        total = tree_sum(partial.view(tiles, bucket.blocks, shape.kv_heads, groups, tile, shape.value_dim))
+        return total.permute(0, 3, 1, 2, 4).reshape(tiles * tile, -1)  # [T, H, G, t, D] → [T * t, H * G * D]
+
+
+def _scores(query: Tensor, keys: Tensor, dims: tuple[int, int, int, int, int], scaling: float) -> Tensor:
+    """query: [T * t, H * G, D]; keys: [T * B, H, 128, D] → [T, B, H, G, t, 128]."""
+    tiles, blocks, kv_heads, groups, tile = dims
+    width = query.shape[-1]
+    by_head = query.to(torch.float32).mul(scaling).view(tiles, 1, tile, kv_heads, groups, width)
+    repeated = by_head.permute(0, 1, 3, 4, 2, 5).expand(-1, blocks, -1, -1, -1, -1)
+    scores = torch.bmm(repeated.reshape(-1, groups * tile, width), keys.view(-1, KV_BLOCK, width).transpose(1, 2))
+    return scores.view(*dims, KV_BLOCK)
+
+
+def tree_sum(partials: Tensor) -> Tensor:
+    """Sum over dimension 1 in a balanced pairwise tree, so that trailing zeros cannot change the result.
+
+    An unpaired element moves up a level, as if zero had been added to it.
+    """
+    while (count := partials.shape[1]) > 1:
+        even = count - count % 2
+        paired = partials[:, 0:even:2] + partials[:, 1:even:2]
+        partials = torch.cat([paired, partials[:, even:]], 1) if count % 2 else paired
+    return partials[:, 0]

@@ -1,0 +1,50 @@
+"""The ``Backend`` that uses only torch operations and fuses nothing."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+
+from paceline.engine.backends.torch.attention import TorchAttention
+from paceline.engine.backends.torch.linear import torch_linears
+from paceline.engine.batch import KV_BLOCK, Batch, Layout
+from paceline.engine.kv_cache.store import KVStore
+from paceline.engine.layers.linear import LinearOptions, Linears
+from paceline.engine.layers.projection import rms_norm
+from paceline.sampling.sampler import FastSampler
+
+
+class TorchBackend:
+    name = "torch"
+    max_head_dim = math.inf
+    ragged = False
+    kv_layout = "plain"
+    sampler: FastSampler | None = None
+    rms_norm = staticmethod(rms_norm)
+
+    def __init__(self, dtype: torch.dtype, device: torch.device) -> None:
+        self._dtype = dtype
+        self._device = device
+
+    def linears(self, _model: Any, options: LinearOptions) -> Linears:
+        return torch_linears(self._dtype, self._device, options)
+
+    def attention(self, batch: Batch, store: KVStore) -> TorchAttention:
+        return TorchAttention(batch, store)
+
+    def fuse_layers(self, *_: Any, **__: Any) -> int:
+        return 0
+
+    def fuse_model(self, *_: Any, **__: Any) -> None:
+        return None
+
+    def drafter_kernels(self, *_: Any, **__: Any) -> None:
+        return None
+
+    def numerics_facts(self, layout: Layout) -> dict[str, str]:
+        return {"attention": f"float32 tree, query tile {layout.query_tile}, block {KV_BLOCK}", "native": "none"}
+
+    def report(self) -> dict[str, Any]:
+        return {"kernels": None, "numerics": None, "rates": None}

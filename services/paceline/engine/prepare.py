@@ -1,0 +1,108 @@
+"""Adapts a Hugging Face model to a backend: routes its attention, fuses its layers and replaces its linear layers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+
+from paceline.engine import probe
+from paceline.engine.backends.interface import FusedModel
+from paceline.engine.backends.registry import BackendChoice, select_backend
+from paceline.engine.batch import KV_BLOCK, Layout
+from paceline.engine.kv_cache.capacity import KvBudget
+from paceline.engine.kv_cache.store import LayerShape
+from paceline.engine.layers import attention
+from paceline.engine.layers.linear import ROW_TILE, LinearOptions, Linears, inputs_divisible, replace_linears
+from paceline.engine.layers.quantisation import scheme_of
+from paceline.types.errors import Unsupported
+
+_MAX_VECTOR_WIDTH = 64  # elements per iteration of torch's vectorised loops; a tensor's tail takes another code path
+_MAX_GATHER_BYTES = 48 << 20  # bounds the float32 copies of K and V that torch attention holds at once
+
+
+@dataclass(frozen=True, slots=True)
+class TorchOptions:
+    """Settings of a ``TorchEngine``."""
+
+    kv_tokens: int | KvBudget = 4096  # the KV cache's capacity, or a memory budget for it
+    row_tile: int | None = None  # rows per matmul; None lets the backend choose
+    query_tile: int = 8  # rows of a session that attention processes together
+    device: str = "cpu"
+    deterministic: bool = True  # False allows matmuls that are not batch-invariant
+    weights: str = ""  # int8, int4 or w8a8; empty for no quantisation
+    numerics: str = "auto"  # or portable or native
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """How a prepared model runs."""
+
+    choice: BackendChoice
+    shapes: list[LayerShape]
+    layout: Layout
+    linears: Linears
+    quantisation: str
+    num_fused_layers: int
+    fused_model: FusedModel | None
+
+    @property
+    def portable(self) -> bool:
+        """Whether logits are bitwise identical on other processors."""
+        return self.fused_model is not None and self.fused_model.portable
+
+    def __str__(self) -> str:
+        return (
+            f"backend {self.choice}, {self.linears.name} matmuls, {self.num_fused_layers} of {len(self.shapes)} layers "
+            f"fused, {'portable' if self.portable else 'machine-specific'} numerics"
+        )
+
+    def facts(self) -> dict[str, str]:
+        """Return its part of the numerics class. Changing a key or a value invalidates stored prefixes."""
+        return {
+            "rotary": self.fused_model.rotary_fingerprint() if self.fused_model else "torch",
+            "row_tile": str(self.layout.row_tile),
+            "matmul": self.linears.name,
+            "quantisation": self.quantisation,
+            **self.choice.backend.numerics_facts(self.layout),
+            "fused_layers": str(self.num_fused_layers),
+        }
+
+
+@torch.inference_mode()
+def prepare(model: Any, options: TorchOptions) -> Prepared:
+    """Select a backend for ``model``, and modify the model in place.
+
+    Raises:
+        Unsupported: the model cannot run batch-invariantly, or not with the requested numerics.
+        InvalidRequest: ``weights`` or ``numerics`` is unknown.
+    """
+    device, scheme = torch.device(options.device), scheme_of(options.weights)
+    attention.register()
+    model.set_attn_implementation(attention.NAME)
+    trace = probe.trace_model(model, device)
+    key_dims = [shape.key_dim for shape in trace.shapes]
+    choice = select_backend(model.dtype, device, options.numerics, head_dim=max(key_dims))
+    backend = choice.backend
+    # Torch's elementwise operations are batch-invariant if no vector register spans two rows. Otherwise the row count
+    # has to be a multiple of a fixed tile.
+    aligned = inputs_divisible(model, _MAX_VECTOR_WIDTH) and all(dim % _MAX_VECTOR_WIDTH == 0 for dim in key_dims)
+    min_row_tile = options.row_tile or (1 if aligned else ROW_TILE)
+    linears = backend.linears(model, LinearOptions(options.row_tile, min_row_tile, options.deterministic, scheme))
+    block_bytes = KV_BLOCK * max(shape.width for shape in trace.shapes) * torch.float32.itemsize
+    max_blocks = max(1, _MAX_GATHER_BYTES // block_bytes)
+    layout = Layout(linears.row_tile, options.query_tile, max_blocks, device, ragged=backend.ragged)
+    num_fused_layers = backend.fuse_layers(model, trace, linears, layout)
+    replace_linears(model, linears)
+    fused_model = backend.fuse_model(model, trace, layout)
+    if fused_model is not None:
+        layout = replace(layout, row_tile=options.row_tile or 1)
+    prepared = Prepared(choice, trace.shapes, layout, linears, str(scheme or "none"), num_fused_layers, fused_model)
+    if options.numerics == "portable" and not prepared.portable:
+        raise Unsupported(
+            "numerics",
+            got=f"portable, for a model that runs on {prepared}",
+            hint="portable numerics need a Llama-shaped model in deterministic mode; use numerics=auto",
+        )
+    return prepared

@@ -1,0 +1,230 @@
+"""Load-time checks that run a model to learn its attention shapes and to test its batch invariance."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from paceline.engine.interface import Slice, StepPlan
+from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.kv_cache.store import KVStore, LayerShape
+from paceline.engine.layers.attention import use_attention
+from paceline.engine.loader.weights import refusing
+from paceline.engine.models.taps import decoder_layers
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import SamplingParams
+
+TRACE_ROWS = 16
+CONTEXT_MIN = TRACE_ROWS
+CONTEXT_MAX = 2**31 - 1  # positions must fit 32-bit integers
+GREEDY = SamplingParams(temperature=0.0)
+Forward = Callable[[StepPlan, BlockTable, KVStore], Tensor]
+
+_COST_ROWS = 8  # per session in a timed step
+_COST_HISTORY = 120  # together with the rows, a whole index of pages
+_NOISE_TOKENS = 768  # scratch noise repeats with this period, which exceeds what ``check_invariance`` uses
+
+_FULL = "full_attention"  # transformers' layer types
+_WINDOW = "sliding_attention"
+_HANDLED = {"scaling", "sliding_window", "softcap"}
+_IGNORED = {  # arguments that cannot affect causal attention without dropout or transformers' cache
+    "cache_position", "dropout", "is_causal", "layer_idx", "max_length_k", "max_length_q", "output_attentions",
+    "output_hidden_states", "output_router_logits", "position_embeddings", "position_ids", "return_dict", "use_cache",
+}  # fmt: skip
+
+
+class ShapeProbe:
+    """Plain causal attention over one sequence that records each layer's shape and options.
+
+    It ignores windows and soft caps. Raises Unsupported for attention that the engine does not implement.
+    """
+
+    def __init__(self) -> None:
+        self._shapes: dict[int, LayerShape] = {}
+        self.options: dict[int, dict[str, Any]] = {}  # by layer
+
+    def attend(
+        self, layer: int, module: nn.Module, query: Tensor, key: Tensor, value: Tensor, **options: Any
+    ) -> Tensor:
+        extra = {name for name, option in options.items() if option is not None} - _HANDLED - _IGNORED
+        if extra:
+            raise Unsupported("model", got=f"attention with {', '.join(sorted(extra))}", hint="use another model")
+        if options.get("is_causal") is False or getattr(module, "is_causal", True) is False:
+            raise Unsupported("model", got="attention that is not causal", hint="use a causal language model")
+        if layer in self._shapes:
+            raise Unsupported("model", got=f"layer {layer} calling attention twice", hint="use another model")
+        if key.shape[3] % 2:
+            # Query tiles would not all start on a cache line, which changes the reduction order.
+            raise Unsupported("model", got=f"an odd head dimension, {key.shape[3]}", hint="use another model")
+        self._shapes[layer] = LayerShape(key.shape[1], key.shape[3], value.shape[3])
+        self.options[layer] = {name: options.get(name) for name in _HANDLED}
+        attended = functional.scaled_dot_product_attention(
+            query.float(), key.float(), value.float(), is_causal=True, scale=options.get("scaling"), enable_gqa=True
+        )
+        return attended.transpose(1, 2).to(query.dtype)
+
+    def shapes(self, config: Any) -> list[LayerShape]:
+        """Return every layer's shape.
+
+        Raises Unsupported if a layer bypassed the attention function, or relies on a mask for its sliding window.
+        """
+        layers = config.num_hidden_layers
+        if sorted(self._shapes) != list(range(layers)):
+            raise Unsupported(
+                "model",
+                got=f"{len(self._shapes)} of {layers} layers using transformers' attention interface",
+                hint="use a model with causal self-attention in every layer",
+            )
+        for layer, kind in enumerate(getattr(config, "layer_types", None) or ()):
+            if (kind == _WINDOW) != (self.options[layer]["sliding_window"] is not None):
+                raise Unsupported("model.layer_types", got=f"layer {layer}: a sliding window that only a mask enforces")
+        return [self._shapes[layer] for layer in range(layers)]
+
+
+@dataclass(frozen=True, slots=True)
+class LayerTrace:
+    """The inputs and output of one decoder layer."""
+
+    positions: Tensor  # int64 [1, N]
+    inputs: Tensor
+    position_embeddings: tuple[Tensor, Tensor]
+    output: Tensor
+
+
+@dataclass(frozen=True, slots=True)
+class ModelTrace:
+    """A record of one forward pass of the unmodified model, against which fused layers are checked."""
+
+    shapes: list[LayerShape]
+    attention_options: dict[int, dict[str, Any]]
+    layers: dict[int, LayerTrace]  # omits layers that are not called as Llama's are
+
+
+def trace_model(model: Any, device: torch.device) -> ModelTrace:
+    """Run TRACE_ROWS tokens, at positions spread from the start of the context to its end."""
+    config = model.config.get_text_config()
+    context = getattr(config, "max_position_embeddings", None) or TRACE_ROWS
+    rows = torch.arange(TRACE_ROWS, device=device)[None]
+    positions = rows * (context - 1) // (TRACE_ROWS - 1)
+    layers: dict[int, LayerTrace] = {}
+
+    def record(index: int, _layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> None:
+        inputs = args[0] if args else kwargs.get("hidden_states")
+        embeddings = kwargs.get("position_embeddings")
+        if isinstance(inputs, Tensor) and isinstance(output, Tensor) and isinstance(embeddings, tuple):
+            layers[index] = LayerTrace(positions, inputs.clone(), embeddings, output.clone())
+
+    probe = ShapeProbe()
+    with ExitStack() as hooks, refusing(type(model).__name__), use_attention(probe):
+        for index, layer in enumerate(decoder_layers(model)):
+            hooks.enter_context(layer.register_forward_hook(partial(record, index), with_kwargs=True))
+        model.get_decoder()(input_ids=(7 + 31 * rows) % config.vocab_size, position_ids=positions, use_cache=False)
+    return ModelTrace(probe.shapes(config), probe.options, layers)
+
+
+def check_config(config: Any) -> None:
+    """Refuse configurations that the engine would compute differently from transformers.
+
+    This includes RoPE that rescales with the longest sequence in the batch, which is not batch-invariant.
+    """
+    rope = getattr(config, "rope_parameters", None) or {}
+    for entry in (rope, *(value for value in rope.values() if isinstance(value, dict))):
+        if entry.get("rope_type") in {"dynamic", "longrope"}:
+            raise Unsupported(
+                "model.rope_type", got=entry["rope_type"], hint="use a model whose rotary embedding is fixed"
+            )
+    if getattr(config, "is_causal", True) is False:
+        raise Unsupported("model.is_causal", got=False, hint="use a causal language model")
+    unknown = set(getattr(config, "layer_types", None) or ()) - {_FULL, _WINDOW}
+    if unknown:
+        raise Unsupported("model.layer_types", got=", ".join(sorted(unknown)), hint=f"use {_FULL} or {_WINDOW}")
+    context = getattr(config, "max_position_embeddings", None)
+    if context is not None and not CONTEXT_MIN <= context <= CONTEXT_MAX:
+        expected = f"at least {CONTEXT_MIN}, at most {CONTEXT_MAX}"
+        raise InvalidRequest("model.max_position_embeddings", expected=expected, got=context)
+
+
+class Scratch:
+    """A small separate KV cache filled with noise, for steps that must not affect real sessions."""
+
+    def __init__(self, tokens: int, shapes: list[LayerShape], *, context: int, **store_options: Any) -> None:
+        self.context = context  # the model's context length
+        self.table = BlockTable(tokens)
+        self.store = KVStore(shapes, self.table, **store_options)
+        pages, period = self.store.pages, _NOISE_TOKENS // PAGE
+        noise = pages[:period]
+        noise.copy_(torch.randn(noise.shape, generator=torch.Generator().manual_seed(1)))  # the same on any device
+        for start in range(period, len(pages), period):  # generating more would cost more than the steps
+            pages[start : start + period] = noise[: len(pages) - start]
+
+    def prefill_plan(self, tokens: tuple[int, ...]) -> StepPlan:
+        """Add a session without history, and plan a step that returns the logits of all ``tokens``."""
+        self.add_session("prefill", 0, len(tokens))
+        return _plan(_slice("prefill", 0, tokens))
+
+    def add_session(self, session_id: str, history: int, new_tokens: int) -> int:
+        """Add a session with space for ``new_tokens``. Returns its history, shortened to fit the model's context."""
+        history = min(history, self.context - new_tokens)
+        assert self.table.reserve(session_id, history + new_tokens) is not None
+        self.table.holding(session_id).length = history
+        return history
+
+
+def _plan(*slices: Slice) -> StepPlan:
+    return StepPlan(0, slices)
+
+
+def _slice(session_id: str, start: int, tokens: tuple[int, ...]) -> Slice:
+    return Slice(session_id, start, tokens, samples=len(tokens), sampling=GREEDY, prompt_len=1)
+
+
+def check_invariance(forward: Forward, scratch: Scratch, *, row_tile: int, vocab_size: int) -> None:
+    """Raise Unsupported unless the same tokens give identical logits as one chunk and in pieces beside others.
+
+    This runs at every load, because the kernels of torch and its libraries change between versions.
+    """
+    rows = min(row_tile + 4, scratch.context)
+    tokens = tuple((7 + 31 * i) % vocab_size for i in range(rows))
+    neighbour = tuple((11 + 17 * i) % vocab_size for i in range(5))
+    history = scratch.add_session("probe", 300, rows)
+    before = scratch.add_session("neighbour", 40, 5)
+    whole = forward(_plan(_slice("probe", history, tokens)), scratch.table, scratch.store)
+
+    def pieces() -> Iterator[Tensor]:
+        beside = _slice("neighbour", before, neighbour)
+        cut = rows - 3
+        yield forward(_plan(beside, _slice("probe", history, tokens[:cut])), scratch.table, scratch.store)[5:]
+        yield forward(_plan(_slice("probe", history + cut, tokens[cut:-1]), beside), scratch.table, scratch.store)[:2]
+        yield forward(_plan(_slice("probe", history + rows - 1, tokens[-1:])), scratch.table, scratch.store)
+
+    if not torch.equal(whole, torch.cat(list(pieces()))):
+        raise Unsupported(
+            "model",
+            got="logits that depend on the batch",
+            hint="these kernels are not batch-invariant; try another row_tile or dtype",
+        )
+
+
+def cost_tokens(rows: int) -> int:
+    """Return the scratch capacity that ``cost_plan`` needs for up to ``rows`` rows."""
+    return -(-rows // _COST_ROWS) * (_COST_HISTORY + _COST_ROWS)
+
+
+def cost_plan(scratch: Scratch, rows: int) -> StepPlan:
+    """Plan a step of ``rows`` sampled rows over sessions with some history. Plans reuse the same sessions."""
+    slices = []
+    history = min(_COST_HISTORY, scratch.context - _COST_ROWS)
+    for index, first in enumerate(range(0, rows, _COST_ROWS)):
+        session_id = f"cost {index}"
+        if session_id not in scratch.table:
+            scratch.add_session(session_id, history, _COST_ROWS)
+        slices.append(_slice(session_id, history, (1,) * min(_COST_ROWS, rows - first)))
+    return StepPlan(0, tuple(slices))
