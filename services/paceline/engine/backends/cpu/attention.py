@@ -19,6 +19,7 @@ class NativeAttention:
     def __init__(self, kernels: Kernels, batch: Batch, store: KVStore) -> None:
         assert batch.ragged is not None
         self._attend = kernels.attend
+        self._batch = batch  # keeps alive the tensors that ``_step`` points into
         self.store = store
         ragged = batch.ragged
         self._step = StepArguments(

@@ -7,10 +7,12 @@ from typing import Any
 
 import torch
 
+from paceline.engine.backends.interface import DrafterKernels, FusedModel
 from paceline.engine.backends.torch.attention import TorchAttention
 from paceline.engine.backends.torch.linear import torch_linears
 from paceline.engine.batch import KV_BLOCK, Batch, Layout
 from paceline.engine.kv_cache.store import KVStore
+from paceline.engine.layers.attention import AttentionBackend
 from paceline.engine.layers.linear import LinearOptions, Linears
 from paceline.engine.layers.projection import rms_norm
 from paceline.sampling.sampler import FastSampler
@@ -31,16 +33,16 @@ class TorchBackend:
     def linears(self, _model: Any, options: LinearOptions) -> Linears:
         return torch_linears(self._dtype, self._device, options)
 
-    def attention(self, batch: Batch, store: KVStore) -> TorchAttention:
+    def attention(self, batch: Batch, store: KVStore) -> AttentionBackend:
         return TorchAttention(batch, store)
 
     def fuse_layers(self, *_: Any, **__: Any) -> int:
         return 0
 
-    def fuse_model(self, *_: Any, **__: Any) -> None:
+    def fuse_model(self, *_: Any, **__: Any) -> FusedModel | None:
         return None
 
-    def drafter_kernels(self, *_: Any, **__: Any) -> None:
+    def drafter_kernels(self, *_: Any, **__: Any) -> DrafterKernels | None:
         return None
 
     def numerics_facts(self, layout: Layout) -> dict[str, str]:
