@@ -46,7 +46,7 @@ class TiledLinear(TorchLinear):
 
     def forward(self, rows: Tensor) -> Tensor:
         flat = rows.reshape(-1, self.in_features).contiguous()
-        assert flat.shape[0] % self.row_tile == 0, (flat.shape, self.row_tile)
+        assert flat.shape[0] % self.row_tile == 0, f"{flat.shape[0]} rows are no multiple of {self.row_tile}"
         if flat.shape[0] == self.row_tile:
             out = self._matmul(_aligned(flat), self._weight, self._bias)
         else:
