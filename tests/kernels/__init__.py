@@ -1,1 +1,1 @@
-"""The kernels' bits as recorded, for processors that are not at hand: replayed by a small program of their own."""
+"""Recorded kernel results, replayed by a standalone program so that other architectures can be emulated."""

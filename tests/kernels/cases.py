@@ -1,4 +1,4 @@
-"""What is recorded: every function of the kernels, in both types, with shapes that fill no vector."""
+"""The recorded cases: every kernel in both dtypes, with shapes that are not multiples of the vector width."""
 
 from __future__ import annotations
 
@@ -21,37 +21,36 @@ from paceline.engine.kv_cache.store import LayerShape
 from paceline.engine.layers.quantisation import quantise
 from torch import Tensor
 
-from tests.kernels.calls import Case, Place
+from tests.kernels.calls import Case, Location
 
 PAGE = 16  # positions
-WHOLE, INT8, INT4, W8A8 = (0, 0), (8, 0), (4, 0), (8, 8)  # bits of weights, and what rows are rounded to
+UNQUANTISED, INT8, INT4, W8A8 = (0, 0), (8, 0), (4, 0), (8, 8)  # (weight bits, activation bits); 0 is unquantised
 EPS = 1e-5
 THREADS = 2
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
 
 
 def all_cases() -> list[Case]:
-    """The same ones on every machine; to be run."""
-    made = (products, rows, rotations, layers, windows, injections, draws)
+    made = (matmuls, rows, rotations, layers, windows, injections, draws)
     return [make(dtype) for dtype in _NAMES for make in made]
 
 
 def noise(*shape: int, dtype: torch.dtype, seed: int, spread: float = 1.0) -> Tensor:
-    """Numbers about normal, which no version of anything changes: sums of four even ones."""
+    """Approximately normal values that do not depend on any library version: sums of four uniform variates."""
     source = random.Random(seed)
     numbers = [sum(source.getrandbits(20) for _ in range(4)) / 2**20 - 2 for _ in range(math.prod(shape))]
     return (torch.tensor(numbers, dtype=torch.float64) * (spread * math.sqrt(3))).to(dtype).view(shape)
 
 
-def products(dtype: torch.dtype) -> Case:
-    """Of every kind of weights, of row counts that take every way there is."""
+def matmuls(dtype: torch.dtype) -> Case:
+    """Matmul in every weight format, with row counts that reach every code path."""
     case = Case(f"products {_NAMES[dtype]}")
     outputs, inputs = 37, 36
     bias = case.given(noise(outputs, dtype=dtype, seed=1))
     x = noise(13, inputs, dtype=dtype, seed=2)
     residual = noise(13, outputs, dtype=dtype, seed=3)
     x_at, residual_at = case.given(x), case.given(residual)
-    for kind in (WHOLE, INT8, INT4, W8A8):
+    for kind in (UNQUANTISED, INT8, INT4, W8A8):
         linear = _linear(case, noise(outputs, inputs, dtype=dtype, seed=4, spread=0.3), kind, bias)
         for count in (1, 3, 6, 13):
             added = residual_at if count % 2 else None
@@ -62,7 +61,7 @@ def products(dtype: torch.dtype) -> Case:
 
 
 def rows(dtype: torch.dtype) -> Case:
-    """Norms and gates, of numbers small and large."""
+    """RMSNorm and SwiGLU, on tiny and huge values."""
     case = Case(f"rows {_NAMES[dtype]}")
     width = 43
     parts = [
@@ -70,7 +69,7 @@ def rows(dtype: torch.dtype) -> Case:
         for seed, spread in enumerate((1.0, 1e-41, 1e-20, 1e18))
     ]
     x = torch.cat(parts)
-    x[0, :4] = torch.tensor([math.inf, 0.0, -0.0, 3e38])  # of NaN, the sign is a processor's own
+    x[0, :4] = torch.tensor([math.inf, 0.0, -0.0, 3e38])  # no NaN: its sign depends on the processor
     count, size = len(x), dtype.itemsize
     both = case.given(x)
     case.call(_name("gate", dtype), both, case.made(count * width * size), count, width, THREADS)
@@ -81,7 +80,7 @@ def rows(dtype: torch.dtype) -> Case:
 
 
 def rotations(dtype: torch.dtype) -> Case:
-    """Cosines and sines."""
+    """RoPE cosines and sines."""
     case = Case(f"rotations {_NAMES[dtype]}")
     positions = torch.tensor([0, 1, 15, 4095, 131_071, 1_000_000])
     half = 21
@@ -95,7 +94,7 @@ def rotations(dtype: torch.dtype) -> Case:
 
 
 def layers(dtype: torch.dtype) -> Case:
-    """Two decoder layers over pages: a session in its second block, and one at its beginning."""
+    """Two decoder layers, with one session in its second attention block and one at its start."""
     case = Case(f"layers {_NAMES[dtype]}")
     width, inner, heads, kv_heads, dim = 20, 12, 2, 1, 8
     count, size = 7, dtype.itemsize
@@ -103,24 +102,23 @@ def layers(dtype: torch.dtype) -> Case:
     pages = _pages(case, dtype, 5, layers=2, kv_heads=kv_heads, dim=dim)
     queries, keys = heads * dim, kv_heads * dim
     decoders = []
-    for layer, kinds in enumerate(((WHOLE, WHOLE, INT8, WHOLE), (INT4, W8A8, WHOLE, INT4))):
+    for layer, kinds in enumerate(((UNQUANTISED, UNQUANTISED, INT8, UNQUANTISED), (INT4, W8A8, UNQUANTISED, INT4))):
         shapes = ((queries + 2 * keys, width), (width, queries), (2 * inner, width), (width, inner))
         linears = [
-            _linear(case, noise(*shape, dtype=dtype, seed=10 * layer + place, spread=0.3), kind, None)
-            for place, (shape, kind) in enumerate(zip(shapes, kinds, strict=True))
+            _linear(case, noise(*shape, dtype=dtype, seed=10 * layer + index, spread=0.3), kind, None)
+            for index, (shape, kind) in enumerate(zip(shapes, kinds, strict=True))
         ]
-        norms = [case.given(noise(width, dtype=dtype, seed=50 + 2 * layer + place)).address for place in range(2)]
+        norms = [case.given(noise(width, dtype=dtype, seed=50 + 2 * layer + index)).address for index in range(2)]
         decoders.append(DecoderArguments(pages.layer(layer, heads), *linears, tuple(norms), (EPS, EPS), width, inner))
     x = case.changed(noise(count, width, dtype=dtype, seed=60))
     cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (61, 62))
-    room = case.room(count * (width + (3 * heads + 2 * kv_heads) * dim + 3 * inner) * size)
-    case.call(_name("layers", dtype), case.structure(*decoders), len(decoders), step, x, cos, sin, room, count)
+    scratch = case.scratch(count * (width + (3 * heads + 2 * kv_heads) * dim + 3 * inner) * size)
+    case.call(_name("layers", dtype), case.structure(*decoders), len(decoders), step, x, cos, sin, scratch, count)
     return case
 
 
 def windows(dtype: torch.dtype) -> Case:
-    """Attention alone, of several heads: to the latest positions only; and of rows that see their whole tile, with
-    heads that are normed, as a drafter has it."""
+    """Multi-head attention: with a sliding window, and non-causal with QK-norm as in a drafter."""
     case = Case(f"windows {_NAMES[dtype]}")
     heads, kv_heads, dim, count, size = 4, 2, 18, 5, dtype.itemsize
     step = _step(case, tiles=[(0, 5, 10, 0)], pages=[1, 0, 0, 0])
@@ -128,7 +126,7 @@ def windows(dtype: torch.dtype) -> Case:
     key, value = (case.given(noise(count, kv_heads, dim, dtype=dtype, seed=seed)) for seed in (2, 3))
     cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (4, 5))
     norm = case.given(noise(dim, dtype=dtype, seed=6))
-    rotated = case.room(count * heads * dim * size)
+    rotated = case.scratch(count * heads * dim * size)
     pages = _pages(case, dtype, 2, layers=1, kv_heads=kv_heads, dim=dim)
     for window, whole in ((7, False), (0, True)):
         layer = pages.layer(0, heads)
@@ -152,17 +150,17 @@ def injections(dtype: torch.dtype) -> Case:
     step = _step(case, tiles=[(0, 3, 14, 0)], pages=[1, 2, 0, 0])
     layer = _pages(case, dtype, 3, layers=1, kv_heads=kv_heads, dim=dim, checked=True).layer(0, heads=2)
     layer.key_norm, layer.eps = case.given(noise(dim, dtype=dtype, seed=1)).address, EPS
-    linear = _linear(case, noise(2 * kv_heads * dim, width, dtype=dtype, seed=2, spread=0.3), WHOLE, None)
+    linear = _linear(case, noise(2 * kv_heads * dim, width, dtype=dtype, seed=2, spread=0.3), UNQUANTISED, None)
     x = case.given(noise(count, width, dtype=dtype, seed=3))
     cos, sin = (case.given(noise(count, dim, dtype=dtype, seed=seed)) for seed in (4, 5))
-    room = case.room(count * 2 * kv_heads * dim * size)
+    scratch = case.scratch(count * 2 * kv_heads * dim * size)
     injected = case.structure(InjectedArguments(layer, linear))
-    case.call(_name("inject", dtype), injected, 1, step, x, cos, sin, room, count, width)
+    case.call(_name("inject", dtype), injected, 1, step, x, cos, sin, scratch, count, width)
     return case
 
 
 def draws(dtype: torch.dtype) -> Case:
-    """Tokens: the likeliest, of the whole distribution, of what top-k, top-p and min-p leave, and of broken logits."""
+    """Sampling: greedy, untruncated, with top-k, top-p and min-p, and from NaN logits."""
     case = Case(f"draws {_NAMES[dtype]}")
     options = [
         (0.0, 0, 1.0, 0.0), (1.0, 0, 1.0, 0.0), (0.3, 0, 1.0, 0.0), (1.0, 20, 1.0, 0.0), (0.8, 0, 0.7, 0.0),
@@ -185,7 +183,7 @@ def _name(function: str, dtype: torch.dtype) -> str:
     return f"paceline_{function}_{_NAMES[dtype]}"
 
 
-def _linear(case: Case, weight: Tensor, kind: tuple[int, int], bias: Place | None) -> LinearArguments:
+def _linear(case: Case, weight: Tensor, kind: tuple[int, int], bias: Location | None) -> LinearArguments:
     bits, rounds = kind
     packed = pack(quantise(weight, bits) if bits else weight, pairs=False, rounds=rounds)
     out = packed.arguments(None)
@@ -195,26 +193,26 @@ def _linear(case: Case, weight: Tensor, kind: tuple[int, int], bias: Place | Non
     return out
 
 
-def _step(case: Case, *, tiles: list[tuple[int, int, int, int]], pages: list[int]) -> Place:
+def _step(case: Case, *, tiles: list[tuple[int, int, int, int]], pages: list[int]) -> Location:
     at, listed = (case.given(torch.tensor(each, dtype=torch.int64)) for each in (tiles, pages))
     return case.structure(StepArguments(at.address, listed.address, len(tiles), THREADS))
 
 
 @dataclass(frozen=True, slots=True)
 class _Pages:
-    """Of noise: each page has the keys and values of all layers, one layer after the other."""
+    """Random KV pages. Each holds the keys and values of all layers, layer by layer."""
 
-    place: Place
+    location: Location
     layers: int
     kv_heads: int
     dim: int
-    size: int  # bytes of a number
+    size: int  # bytes per element
 
     def layer(self, number: int, heads: int) -> LayerArguments:
-        """Plain attention over one layer's part."""
-        both = 2 * PAGE * self.kv_heads * self.dim  # numbers that are keys or values
+        """Return the arguments for plain attention over one layer."""
+        both = 2 * PAGE * self.kv_heads * self.dim  # elements of K and V
         out = layer_arguments(LayerShape(self.kv_heads, self.dim, self.dim), heads, {})
-        out.pages = self.place.plus(number * both * self.size).address
+        out.pages = self.location.plus(number * both * self.size).address
         out.page_stride = self.layers * both
         return out
 
@@ -223,5 +221,5 @@ def _pages(
     case: Case, dtype: torch.dtype, count: int, *, layers: int, kv_heads: int, dim: int, checked: bool = False
 ) -> _Pages:
     tensor = noise(count, layers * 2 * PAGE * kv_heads * dim, dtype=dtype, seed=70)
-    place = case.changed(tensor) if checked else case.given(tensor)
-    return _Pages(place, layers, kv_heads, dim, dtype.itemsize)
+    location = case.changed(tensor) if checked else case.given(tensor)
+    return _Pages(location, layers, kv_heads, dim, dtype.itemsize)

@@ -1,8 +1,8 @@
-// Replays recorded calls of the kernels and compares what they leave in memory with what was recorded, bit by bit.
+// Replays recorded kernel calls and compares the resulting memory bitwise with the recording.
 //
 //     driver FILE     exits with 0 if all of it is the same, with 1 if not, with 2 if FILE cannot be replayed
 //
-// FILE, little-endian, nothing aligned, a text being its length as u32 and its bytes:
+// FILE is little-endian and unaligned. A text is a u32 length followed by its bytes.
 //
 //     text                what it is: MAGIC
 //     u32 cases, each
@@ -153,7 +153,7 @@ class Case {
         for (char* each : memory_) std::free(each);
     }
 
-    // Bytes that are not as recorded; adds up those that were looked at.
+    // Counts the bytes that differ from the recording, and adds the number compared to `looked_at`.
     long differing(long& looked_at) const {
         long count = 0;
         for (size_t i = 0; i < memory_.size(); i++) {

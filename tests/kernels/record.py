@@ -1,8 +1,8 @@
-"""Records the kernels' calls again: for when their bits change on purpose, and only then.
+"""Rewrites the recorded results. Run it only after changing the kernels' numerics on purpose.
 
     python -m tests.kernels.record
 
-Everything recorded comes from this machine's portable variants, which must agree.
+The results come from this machine's portable variants, which must agree.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from tests.kernels.driving import RECORDED, portable_here
 
 
 def run(variant: Variant) -> list[Case]:
-    """All cases, as a variant of this machine leaves them."""
     library = native.load(variant)
     assert isinstance(library, ctypes.CDLL), library
     cases = all_cases()
@@ -29,7 +28,7 @@ def run(variant: Variant) -> list[Case]:
 
 
 def main() -> int:
-    """Write the file; 1 if variants differ."""
+    """Write the file, or return 1 if the variants disagree."""
     found = {variant.name: file_of(run(variant)) for variant in portable_here()}
     if len(found) < 2 or len(set(found.values())) > 1:
         sys.stdout.write(f"expected two or more variants with the same bits, got {', '.join(found)}\n")

@@ -1,4 +1,4 @@
-"""The portable kernels have the bits that were recorded: on this machine, and emulated on Arm."""
+"""The portable kernels reproduce the recorded results bitwise, natively and on emulated Arm."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kernels.cases import all_cases
 from tests.kernels.record import run
 
 HERE, FOREIGN = driving.portable_here(), driving.foreign()
-AGAIN = "if the kernels' bits changed on purpose: python -m tests.kernels.record"
+AGAIN = "if the kernels' numerics changed on purpose: python -m tests.kernels.record"
 runs_here = pytest.mark.skipif(bool(driving.lacking_here()), reason=driving.lacking_here())
 emulates = pytest.mark.skipif(bool(driving.lacking_to_emulate()), reason=driving.lacking_to_emulate())
 
@@ -25,18 +25,18 @@ emulates = pytest.mark.skipif(bool(driving.lacking_to_emulate()), reason=driving
 @pytest.mark.parametrize("variant", HERE, ids=lambda variant: variant.name)
 def test_this_machines_variants(variant: Variant) -> None:
     replay = driving.driver_here(variant).replay()
-    assert replay.same, f"{replay.told}\n{AGAIN}"
+    assert replay.same, f"{replay.output}\n{AGAIN}"
 
 
 @emulates
 @pytest.mark.parametrize("variant", FOREIGN, ids=lambda variant: f"{variant.name}-{variant.machine}")
 def test_arms_variants_emulated(variant: Variant) -> None:
     replay = driving.driver_emulated(variant).replay()
-    assert replay.same, f"{replay.told}\n{AGAIN}"
+    assert replay.same, f"{replay.output}\n{AGAIN}"
 
 
 @runs_here
-def test_what_is_recorded_is_what_would_be_recorded_now() -> None:
+def test_the_recording_is_up_to_date() -> None:
     assert driving.RECORDED.read_bytes() == file_of(run(HERE[-1])), AGAIN
 
 
@@ -56,7 +56,7 @@ def test_new_recorded_results_need_a_new_numerics_revision() -> None:
 
 
 @runs_here
-def test_one_other_bit_is_found_and_said_where(tmp_path: Path) -> None:
+def test_a_flipped_bit_is_reported_with_its_case(tmp_path: Path) -> None:
     driver, cases = driving.driver_here(HERE[-1]), run(HERE[-1])
     drawn = next(each for case in cases if case.name == "draws bfloat16" for each in case.buffers if each.checked)
     drawn.after = bytes([drawn.after[0] ^ 1]) + drawn.after[1:]
@@ -64,11 +64,11 @@ def test_one_other_bit_is_found_and_said_where(tmp_path: Path) -> None:
     file.write_bytes(file_of(cases))
     replay = driver.replay(file)
     assert not replay.same
-    assert replay.told.startswith("draws bfloat16: 1 bytes differ\n1 of ")
+    assert replay.output.startswith("draws bfloat16: 1 bytes differ\n1 of ")
 
 
 @runs_here
-def test_a_file_that_is_none_is_refused(tmp_path: Path) -> None:
+def test_a_truncated_file_is_refused(tmp_path: Path) -> None:
     driver, file = driving.driver_here(HERE[-1]), tmp_path / "none.bin"
     file.write_bytes(file_of([])[:-2])
     with pytest.raises(Unavailable, match="ends too soon"):

@@ -1,4 +1,4 @@
-"""Hidden states as they are stored."""
+"""The storage format of hidden states."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ from torch import Tensor
 
 
 def bf16_bits(states: Tensor) -> NDArray[np.uint16]:
-    """The bits of states as bf16, of their shape; others are rounded. Looks into them where that is what they are."""
-    found: NDArray[Any] = states.to("cpu", torch.bfloat16).contiguous().view(torch.int16).numpy()
-    return found.view(np.uint16)
+    """Return the bfloat16 bit patterns. Other dtypes are rounded; a contiguous bfloat16 CPU tensor is not copied."""
+    array: NDArray[Any] = states.to("cpu", torch.bfloat16).contiguous().view(torch.int16).numpy()
+    return array.view(np.uint16)

@@ -1,12 +1,10 @@
-"""Grammars over a model's tokens: JSON schema, regular expression or Lark, compiled and followed by llguidance.
+"""Structured output: JSON schema, regex and Lark grammars as token masks, computed by llguidance.
 
-A grammar speaks of text, a model of tokens. llguidance walks the vocabulary as a trie of bytes through an Earley parser
-over derivatives of regular expressions, and answers which tokens may come next. The end tokens of the model may come
-exactly where the text so far is a whole answer; where nothing else may come, they are all there is. Where the grammar
-leaves one text only, its usual tokenization alone is allowed, as the model would have been trained to write it.
+llguidance walks a byte trie of the vocabulary through an Earley parser over regex derivatives. EOS tokens are allowed
+exactly where the output is complete. Where the grammar forces some text, only its canonical tokenization is allowed,
+because that is what the model was trained on.
 
-What is allowed is a function of the grammar and the tokens committed: however they were drafted, and whoever took the
-session over, masks are the same.
+A mask depends only on the grammar and the committed tokens, so neither drafts nor a failover can change it.
 """
 
 from __future__ import annotations
@@ -22,32 +20,34 @@ import torch
 from llguidance import LLMatcher, LLParserLimits, LLTokenizer
 from torch import Tensor
 
-from paceline.engine.loader.tokenizer import TOKENIZER
 from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.text.codec import TOKENIZER_FILE
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import Grammar, GrammarKind
 
-_MESSAGE_CHARS = 250
+_MAX_MESSAGE_CHARS = 250
+_UNSATISFIABLE = "no output satisfies it"
 
 
 @dataclass(frozen=True, slots=True)
 class GrammarLimits:
-    """What one grammar may cost, counted in work done, not in time: an answer ends at a limit however fast the machine.
+    """Limits on one grammar, counted in work rather than time so that they apply equally on every machine.
 
-    A parser's time for a token grows with the square of the items it keeps, and where rules are ambiguous or nested
-    repetitions (``e: e e | "a"``) every byte adds some. All but ``mask_fuel`` depend on grammar and text alone; fuel is
-    spent on what the lexer has not derived yet, so a state made anew needs more of it.
+    Parse time per token is quadratic in the number of Earley items, and ambiguous or nested repetitions
+    (``e: e e | "a"``) add items with every byte. All limits but ``mask_fuel`` depend only on the grammar and the text.
+    Fuel is spent on lexer states that are not yet derived, so a new matcher needs more of it.
+
+    The repr is part of the numerics class: renaming the class or a field invalidates stored prefix caches.
     """
 
-    items: int = 500  # of the parser, at one place of the text; ordinary grammars have some dozens
-    mask_items: int = 20_000  # more of them, while one mask is computed
-    mask_fuel: int = 200_000  # for expressions derived while one mask is computed: 15 ms
-    lexer_states: int = 50_000  # one or two KB each, per session; ordinary grammars have some thousands
-    compile_fuel: int = 1_000_000  # for expressions built while a grammar is compiled: 20 ms
-    symbols: int = 500_000  # of the compiled grammar
+    items: int = 500  # Earley items at one text position; ordinary grammars have a few dozen
+    mask_items: int = 20_000  # Earley items created for one mask
+    mask_fuel: int = 200_000  # for regex derivatives in one mask: 15 ms
+    lexer_states: int = 50_000  # per session, 1 to 2 KB each; ordinary grammars have a few thousand
+    compile_fuel: int = 1_000_000  # for regexes built during compilation: 20 ms
+    symbols: int = 500_000  # in the compiled grammar
 
-    def compiled(self) -> LLParserLimits:
-        """As llguidance has them."""
+    def to_llguidance(self) -> LLParserLimits:
         return LLParserLimits(
             max_items_in_row=self.items,
             step_max_items=self.mask_items,
@@ -61,21 +61,21 @@ class GrammarLimits:
 
 
 LIMITS = GrammarLimits()
-# JSON may be on one line or indented. Where any space may stand between two values, small models write nothing else.
+# JSON may be compact or indented. Given unrestricted whitespace, small models generate nothing else.
 _SPACE = r" |\n[ \t]{0,40}"
-# Masks, and where an answer ends for want of one, are part of what fixes an answer, so of the numerics class.
+# Masks and limits affect the output, so they belong to the numerics class.
 VERSION = f"llguidance {version('llguidance')}, {LIMITS}, {_SPACE!r}"
 
 
 def _json_grammar(schema: str) -> str:
-    """Options go into a schema, so that of anything has to be an object, too. A schema's own say on space counts."""
+    """Compile a schema, with our whitespace rule unless the schema sets its own."""
     try:
-        own = json.loads(schema).get("x-guidance", {}).keys()
-    except (AttributeError, ValueError, RecursionError):  # no object, or no schema, which llguidance says better
-        own = set()
-    if own & {"whitespace_flexible", "whitespace_pattern"}:
+        options = json.loads(schema).get("x-guidance", {}).keys()
+    except (AttributeError, ValueError, RecursionError):  # llguidance reports invalid schemas better
+        options = set()
+    if options & {"whitespace_flexible", "whitespace_pattern"}:
         return str(LLMatcher.grammar_from_json_schema(schema))
-    schema = "{}" if schema.strip() == "true" else schema
+    schema = "{}" if schema.strip() == "true" else schema  # only an object can carry options
     return str(LLMatcher.grammar_from_json_schema(schema, defaults={"whitespace_pattern": _SPACE}))
 
 
@@ -87,206 +87,209 @@ _SOURCES: dict[GrammarKind, Callable[[str], str]] = {
 
 
 class MatcherState:
-    """Where one answer stands in its grammar (``sampling.shaping.GrammarState``).
+    """One output's position in its grammar; implements ``GrammarState``.
 
-    ``allowed`` walks ahead along drafts and back again, so rows of a step cost a token each. A matcher remembers what
-    it has looked at, and some limits count that. An error is therefore believed only of a matcher that has read
-    nothing but the committed tokens: drafts don't decide on it. Starting over is dear, and others wait meanwhile, so a
-    state that met a limit because it looked ahead looks ahead no more: its rounds commit one token each.
+    ``allowed`` advances along drafts and rolls back, so each row of a step costs one token. A matcher caches what it
+    has explored, and some limits count that. An error is therefore final only on a matcher that has consumed nothing
+    but committed tokens, which keeps drafts from affecting the output. Rebuilding a matcher is slow and delays other
+    sessions, so once lookahead has hit a limit it is disabled and each round commits one token.
 
-    It belongs to whoever runs the session and is used by one thread at a time. Only ``allowed`` runs torch operations.
+    Not thread-safe. Only ``allowed`` runs torch operations.
 
     Args:
-        fresh: makes a matcher at the beginning of the grammar.
-        eos: the model's end tokens.
-        known: tokens the tokenizer knows.
-        vocab_size: width of a row of logits, V.
+        make_matcher: Returns a matcher at the start of the grammar.
+        tokenizer_size: Number of tokens in the tokenizer; ``vocab_size``, the width of the logits, may be larger.
     """
 
-    def __init__(self, fresh: Callable[[], LLMatcher], *, eos: Sequence[int], known: int, vocab_size: int) -> None:
-        self._fresh, self._eos, self._known, self._vocab_size = fresh, frozenset(eos), known, vocab_size
-        self._matcher = fresh()
-        self._committed: list[int] = []  # without the end token
-        self._ahead: list[int] = []  # what the matcher has read beyond them
+    def __init__(
+        self, make_matcher: Callable[[], LLMatcher], *, eos: Sequence[int], tokenizer_size: int, vocab_size: int
+    ) -> None:
+        self._make_matcher = make_matcher
+        self._eos = frozenset(eos)
+        self._tokenizer_size = tokenizer_size
+        self._vocab_size = vocab_size
+        self._matcher = make_matcher()
+        self._committed: list[int] = []  # without EOS
+        self._lookahead: list[int] = []  # consumed after the committed tokens
         self._ended = False
-        self._strained = False  # too complex to look ahead in
-        self._matcher.compute_bitmask()  # the dearest of all, and it shows whether there is an answer
-        self.broken = self._error()  # why nothing is allowed any more
+        self._lookahead_disabled = False
+        self._matcher.compute_bitmask()  # the slowest mask; also detects an unsatisfiable grammar
+        self.failure = self._error()  # why no more tokens are allowed; empty while the state is valid
 
     def allowed(self, following: Sequence[int]) -> Tensor | None:
-        """See GrammarState. Nothing is allowed where the grammar has become too complex to be followed."""
-        if self.broken or (following and self._strained):
-            return self._nothing()
-        mask = self._look(following)
+        """Return the mask after ``following``. It is all False once the grammar has exceeded a limit."""
+        if self.failure or (following and self._lookahead_disabled):
+            return self._empty_mask()
+        mask = self._mask_after(following)
         if not self._matcher.is_error():
             return mask
         if following:
-            self._strain()
-            return self._nothing()
-        self._start_over()
-        mask = self._look(())
-        self.broken = self._error()
-        return self._nothing() if self.broken else mask
+            self._disable_lookahead()
+            return self._empty_mask()
+        self._rebuild()
+        mask = self._mask_after(())
+        self.failure = self._error()
+        return self._empty_mask() if self.failure else mask
 
     def num_valid_tokens(self, drafts: Sequence[int]) -> int:
-        """How many of these tokens the grammar takes after the committed ones; after an end token it takes none.
+        """Count the leading drafts that the grammar accepts after the committed tokens, up to and including EOS.
 
-        ``allowed`` may still refuse one of them: another tokenization of a text that is forced.
+        ``allowed`` may still reject one of them as a non-canonical tokenization of forced text.
         """
         text = self._text(drafts)
-        if self._ended or self.broken or self._strained:
+        if self._ended or self.failure or self._lookahead_disabled:
             return 0
         self._rewind(0)
         count: int = self._matcher.validate_tokens(text)
         at_end = count == len(text) < len(drafts) and drafts[count] in self._eos
-        ends = at_end and self._read(text) and self._matcher.is_accepting()
+        ends = at_end and self._seek(text) and self._matcher.is_accepting()
         if self._matcher.is_error():
-            self._strain()
+            self._disable_lookahead()
             return 0
         return count + ends
 
     def forced(self, following: Sequence[int]) -> tuple[int, ...]:
-        """See GrammarState."""
-        if self.broken or self._strained:
+        if self.failure or self._lookahead_disabled:
             return ()
-        forced = tuple(self._matcher.compute_ff_tokens()) if self._read(following) else ()
+        forced = tuple(self._matcher.compute_ff_tokens()) if self._seek(following) else ()
         if self._matcher.is_error():
-            self._strain()
+            self._disable_lookahead()
             return ()
         return forced
 
     def commit(self, tokens: Sequence[int]) -> None:
-        """See GrammarState. Tokens it does not allow leave it ``broken``."""
+        """Advance past committed tokens. A token that is not allowed sets ``failure``."""
         text = self._text(tokens)
-        if not self.broken and not self._read(text) and self._matcher.is_error():
-            self._start_over()
-        if not self.broken and not self._read(text):
-            self.broken = self._error() or f"one of {brief(str(text))} is not allowed"
-        if not self.broken:
+        if not self.failure and not self._seek(text) and self._matcher.is_error():
+            self._rebuild()
+        if not self.failure and not self._seek(text):
+            self.failure = self._error() or f"one of {_shorten(str(text))} is not allowed"
+        if not self.failure:
             self._committed += text
-            del self._ahead[: len(text)]
-        self._ended = self._ended or len(text) < len(tokens)  # whatever it is that is no text
+            del self._lookahead[: len(text)]
+        self._ended = self._ended or len(text) < len(tokens)  # any non-text token ends the output
 
-    def _look(self, following: Sequence[int]) -> Tensor | None:
-        return self._mask() if self._read(following) else None
+    def _mask_after(self, following: Sequence[int]) -> Tensor | None:
+        return self._mask() if self._seek(following) else None
 
-    def _read(self, following: Sequence[int]) -> bool:
-        """Bring the matcher to after ``following``; False, and it stands somewhere before, if that cannot be read."""
+    def _seek(self, following: Sequence[int]) -> bool:
+        """Move the matcher to the end of ``following``. Returns False if it had to stop earlier."""
         common = 0
-        while common < min(len(self._ahead), len(following)) and self._ahead[common] == following[common]:
+        while common < min(len(self._lookahead), len(following)) and self._lookahead[common] == following[common]:
             common += 1
         self._rewind(common)
         rest = list(following[common:])
         if rest and (self._ended or len(self._text(rest)) < len(rest)):
             return False
         taken: int = self._matcher.try_consume_tokens(rest)
-        self._ahead += rest[:taken]
+        self._lookahead += rest[:taken]
         return taken == len(rest)
 
     def _text(self, tokens: Sequence[int]) -> list[int]:
-        """Leading tokens that are text: not the end, nor padding of the vocabulary."""
-        return list(takewhile(lambda token: token < self._known and token not in self._eos, tokens))
+        """Return the tokens before the first EOS or vocabulary padding token."""
+        return list(takewhile(lambda token: token < self._tokenizer_size and token not in self._eos, tokens))
 
     def _rewind(self, length: int) -> None:
-        if len(self._ahead) > length:
-            self._matcher.rollback(len(self._ahead) - length)
-            del self._ahead[length:]
+        if len(self._lookahead) > length:
+            self._matcher.rollback(len(self._lookahead) - length)
+            del self._lookahead[length:]
 
-    def _strain(self) -> None:
-        self._strained = True
-        self._start_over()
+    def _disable_lookahead(self) -> None:
+        self._lookahead_disabled = True
+        self._rebuild()
 
-    def _start_over(self) -> None:
-        """A matcher never leaves an error."""
-        self._matcher, self._ahead = self._fresh(), []
+    def _rebuild(self) -> None:
+        """Rebuild the matcher, which cannot recover from an error."""
+        self._matcher = self._make_matcher()
+        self._lookahead = []
         self._matcher.consume_tokens(self._committed)
 
     def _mask(self) -> Tensor:
-        """bool [V]; of no meaning if the matcher is in error after it."""
+        """Return a bool mask [vocab_size]. It is meaningless if the matcher is in error afterwards."""
         packed = np.frombuffer(self._matcher.compute_bitmask(), dtype=np.uint8)
-        known = np.unpackbits(packed, bitorder="little", count=min(8 * len(packed), self._vocab_size))
-        bits = np.zeros(self._vocab_size, dtype=np.uint8)
-        bits[: len(known)] = known
-        return torch.from_numpy(bits).view(torch.bool)
+        mask = np.unpackbits(packed, bitorder="little", count=self._vocab_size)  # pads with zeros
+        return torch.from_numpy(mask).view(torch.bool)
 
     def _error(self) -> str:
-        return brief(self._matcher.get_error()) or "no answer fits it" if self._matcher.is_error() else ""
+        return _shorten(self._matcher.get_error()) or _UNSATISFIABLE if self._matcher.is_error() else ""
 
-    def _nothing(self) -> Tensor:
+    def _empty_mask(self) -> Tensor:
         return torch.zeros(self._vocab_size, dtype=torch.bool)
 
 
 class Grammars:
-    """Compiles grammars for one model's tokenizer. Used by one thread at a time.
+    """Compiles grammars for one model's tokenizer. Not thread-safe.
 
-    Each session has a matcher of its own: copies of one would share the lexer's states and their limit, so that what
-    one answer may be would depend on its neighbours. Compiling takes about a millisecond for ordinary grammars. Reading
-    the tokenizer takes a third of a second for 50,000 tokens, and is done when the first grammar comes.
+    Each session compiles its own matcher: copies would share lexer states and their limit, so one request could affect
+    another's output. Ordinary grammars compile in about a millisecond. The tokenizer is parsed on first use, which
+    takes a third of a second for 50,000 tokens.
 
     Args:
-        tokenizer: the content of tokenizer.json.
-        eos: the model's end tokens.
-        vocab_size: width of a row of logits, V.
+        tokenizer: The content of tokenizer.json.
     """
 
     def __init__(
         self, tokenizer: bytes, *, eos: Sequence[int], vocab_size: int, limits: GrammarLimits = LIMITS
     ) -> None:
-        self._source, self._eos, self._vocab_size = tokenizer, tuple(eos), vocab_size
-        self._limits = limits.compiled()
+        self._tokenizer_json = tokenizer
+        self._eos = tuple(eos)
+        self._vocab_size = vocab_size
+        self._limits = limits.to_llguidance()
         self._tokenizer: LLTokenizer | None = None
 
     def state(self, grammar: Grammar, committed: Sequence[int] = ()) -> MatcherState:
-        """Where an answer stands after its committed tokens. Slow: a compilation, and the first mask.
+        """Compile a grammar and advance it past the committed tokens. Slow, as it also computes the first mask.
 
         Raises:
-            InvalidRequest: the grammar is malformed, uses what the compiler does not know, is too complex or allows no
-                answer; or the committed tokens break it.
-            Unsupported: this model's tokenizer cannot be used with grammars.
+            InvalidRequest: The grammar is malformed, unsupported, too complex or unsatisfiable, or the committed tokens
+                violate it.
+            Unsupported: This model's tokenizer cannot be used with grammars.
         """
         tokenizer = self._tokenizer = self._tokenizer or self._read_tokenizer(grammar)
         try:
             source = _SOURCES[grammar.kind](grammar.source)
         except ValueError as error:
-            raise _refused(grammar, str(error)) from error
+            raise _compile_error(grammar, str(error)) from error
         state = MatcherState(
             lambda: LLMatcher(tokenizer, source, log_level=0, limits=self._limits),
             eos=self._eos,
-            known=tokenizer.vocab_size,
+            tokenizer_size=tokenizer.vocab_size,
             vocab_size=self._vocab_size,
         )
-        if state.broken:
-            raise _refused(grammar, state.broken)
+        if state.failure:
+            raise _compile_error(grammar, state.failure)
         state.commit(committed)
-        if state.broken:
-            raise InvalidRequest("tokens", expected="an answer that its grammar allows", got=state.broken)
+        if state.failure:
+            raise InvalidRequest("tokens", expected="output that the grammar allows", got=state.failure)
         return state
 
     def _read_tokenizer(self, grammar: Grammar) -> LLTokenizer:
         if not self._eos:
-            raise Unsupported(_field(grammar), got="a grammar", hint="this model has no token to end an answer with")
+            raise Unsupported(_field(grammar), got="a grammar", hint="this model has no EOS token")
         try:
             with panics_as_errors():
-                return LLTokenizer(self._source.decode(), eos_token=list(self._eos))
+                return LLTokenizer(self._tokenizer_json.decode(), eos_token=list(self._eos))
         except (ValueError, RuntimeError) as error:
-            hint = f"this model's tokenizer cannot be used with grammars: {brief(str(error))}"
+            hint = f"this model's tokenizer cannot be used with grammars: {_shorten(str(error))}"
             raise Unsupported(_field(grammar), got="a grammar", hint=hint) from error
 
 
-def grammars_of(files: Mapping[str, bytes], *, eos: Sequence[int], vocab_size: int) -> Grammars:
-    """The compiler for a model, from its tokenizer's files. See Grammars."""
-    return Grammars(files[TOKENIZER], eos=eos, vocab_size=vocab_size)
+def make_grammars(files: Mapping[str, bytes], *, eos: Sequence[int], vocab_size: int) -> Grammars:
+    """Create a model's grammar compiler from its tokenizer files."""
+    return Grammars(files[TOKENIZER_FILE], eos=eos, vocab_size=vocab_size)
 
 
 def _field(grammar: Grammar) -> str:
     return f"grammar.{grammar.kind.value}"
 
 
-def _refused(grammar: Grammar, why: str) -> InvalidRequest:
-    return InvalidRequest(_field(grammar), expected="a grammar that compiles", got=grammar.source, hint=brief(why))
+def _compile_error(grammar: Grammar, reason: str) -> InvalidRequest:
+    return InvalidRequest(
+        _field(grammar), expected="a grammar that compiles", got=grammar.source, hint=_shorten(reason)
+    )
 
 
-def brief(message: str) -> str:
-    """A compiler's message on one line; a caller's megabyte is not sent back."""
-    line = " ".join(message.replace("<non-verbose/>", "").split()).replace("NoExtensionBias", "no answer fits it")
-    return line if len(line) <= _MESSAGE_CHARS else line[:_MESSAGE_CHARS] + "…"
+def _shorten(message: str) -> str:
+    """Reduce a compiler message to one short line, so that a huge grammar is not echoed to the client."""
+    line = " ".join(message.replace("<non-verbose/>", "").split()).replace("NoExtensionBias", _UNSATISFIABLE)
+    return line if len(line) <= _MAX_MESSAGE_CHARS else line[:_MAX_MESSAGE_CHARS] + "…"

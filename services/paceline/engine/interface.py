@@ -1,92 +1,94 @@
-"""The engine seam: a step is a pure plan, run as one ragged forward pass for many sessions at once.
+"""The engine interface: each step is one ragged forward pass over many sessions, described by a StepPlan.
 
-An engine owns weights and KV state and nothing else. It does not know about rounds, drafts or stops; a verifier and
-a model drafter drive it with the same plans. ``step`` blocks and always runs in the thread that loaded the engine
-(see runtime.compute), as does ``read_features``; ``reserve``, ``admit``, ``publish``, ``free`` and ``locate_features``
-are bookkeeping: they compute nothing, and may be called from another thread meanwhile; the first four for sessions that
-are not in the step.
+An engine owns the weights and the KV cache. It knows nothing of rounds or stop conditions, and serves verifiers and
+draft models alike. ``step`` and ``read_features`` block and run on the thread that loaded the engine (see
+``runtime.compute``). ``reserve``, ``admit``, ``publish``, ``free`` and ``locate_features`` are bookkeeping and may be
+called from another thread during a step, the first four only for sessions that are not in that step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from torch import Tensor
 
+from paceline.engine.kv_cache.blocks import Blocks
+from paceline.engine.kv_cache.pages import KvRequest
 from paceline.sampling.logits_processors import RowLogitsProcessor
+from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
-
-if TYPE_CHECKING:  # which is made of what is here
-    from paceline.engine.kv_cache.blocks import Blocks
 
 
 @dataclass(frozen=True, slots=True)
 class Slice:
-    """The rows of one session in a step.
+    """One session's rows in a step.
 
-    Tokens are written at positions ``start … start + len(tokens) - 1``; everything the engine held at or after
-    ``start`` is forgotten, which is how a rejected draft is rolled back. The last ``samples`` rows are sampled: row r
-    yields the token after it, drawn with the noise of output position ``position(r) + 1 - prompt_len``. The first
-    ``len(scored)`` rows yield the log probabilities of the tokens that are known to follow them.
+    The tokens are written at positions [start, end). KV entries from ``start`` on are discarded first, which is how
+    rejected drafts are rolled back. Each of the last ``samples`` rows samples the next token, using the noise of that
+    token's output position. The first ``len(scored)`` rows return prompt logprobs.
     """
 
     session_id: str
     start: int
     tokens: tuple[int, ...]
-    samples: int  # 0 <= samples <= len(tokens)
+    samples: int
     sampling: SamplingParams
     prompt_len: int
     choice: int = 0
-    shaping: tuple[RowLogitsProcessor, ...] = ()  # of each sampled row, or of none
-    logprobs: int | None = None  # likeliest tokens to report with each sampled one; None reports nothing
-    scored: tuple[int, ...] = ()  # of the prompt, the tokens that follow the first rows
-    scored_likeliest: int = 0  # likeliest tokens to report with each of them
-    drafts: tuple[
-        Draft, ...
-    ] = ()  # what the first of the sampled rows are to judge, one each; see ``batch_sampler.draw``
-    proposes: bool = False  # the sampled rows draw drafts for rejection mode
-    hidden: bool = False  # whether its rows' hidden states are to be returned, as the plan says which
-    confidence: bool = False  # whether to return the highest probability of its last row
+    logits_processors: tuple[RowLogitsProcessor, ...] = ()  # one per sampled row, or empty
+    logprobs: int | None = None  # top logprobs per sampled token; None disables logprobs
+    scored: tuple[int, ...] = ()  # the prompt token that follows each of the first rows
+    prompt_logprobs: int = 0  # top logprobs per scored token
+    drafts: tuple[Draft, ...] = ()  # verified by the first sampled rows, one each; see ``batch_sampler.draw``
+    proposes: bool = False  # sample draft tokens for rejection mode
+    hidden: bool = False  # return the hidden states in the plan's ``hidden_spec``
+    confidence: bool = False  # return the last row's highest probability
 
     def __post_init__(self) -> None:
         assert self.start >= 0, self
         assert self.tokens, self
         assert 0 <= self.samples <= len(self.tokens) - len(self.scored), self
-        assert len(self.shaping) in (0, self.samples), self
+        assert len(self.logits_processors) in (0, self.samples), self
         assert not self.drafts or len(self.drafts) < self.samples, self
 
     @property
     def end(self) -> int:
-        """Length of the session's KV state after the step."""
         return self.start + len(self.tokens)
 
     @property
     def logit_rows(self) -> list[int]:
-        """The rows whose logits are wanted, by their place in ``tokens``: the scored ones, then the sampled ones."""
+        """Indices in ``tokens`` of the rows that need logits: the scored rows, then the sampled rows."""
         return [*range(len(self.scored)), *range(len(self.tokens) - self.samples, len(self.tokens))]
 
     @property
     def first_noise_position(self) -> int:
-        """Output position (0 is the first generated token) of the first sampled token."""
+        """Output position of the first sampled token; the first generated token has position 0."""
         return self.end - self.samples + 1 - self.prompt_len
 
 
 @dataclass(frozen=True, slots=True)
-class WantedStates:
-    """Hidden states to be returned with a step, of the slices that say so. Layers count as in ``taps``."""
+class HiddenStatesSpec:
+    """Selects the hidden states to return."""
 
-    layers: tuple[int, ...]  # ascending
-    last: bool = False  # also those after the final norm
+    layers: tuple[int, ...]  # ascending; -1 is the embedding's output, i that of decoder layer i
+    last: bool = False  # also return the output of the final norm
+
+
+def require_layers(layers: Collection[int], count: int, name: str) -> None:
+    """Raises InvalidRequest for the setting ``name`` unless ``layers`` are valid in a model with ``count`` layers."""
+    if not layers or list(layers) != sorted(set(layers)) or min(layers) < -1 or max(layers) >= count:
+        expected = f"different layers in ascending order, between -1 (the embedding) and {count - 1}"
+        raise InvalidRequest(name, expected=expected, got=list(layers))
 
 
 @dataclass(frozen=True, slots=True)
-class Hidden:
-    """Hidden states of one slice's rows, in the model's dtype."""
+class HiddenStates:
+    """The hidden states of one slice, in the model's dtype."""
 
-    layers: Tensor  # [rows, len(wanted.layers) * hidden_size], side by side in the order asked for
+    layers: Tensor  # [rows, len(spec.layers) * hidden_size]
     last: Tensor | None = None  # [rows, hidden_size], after the final norm
 
 
@@ -96,10 +98,10 @@ class StepPlan:
 
     step_id: int
     slices: tuple[Slice, ...]
-    wanted: WantedStates | None = None  # of the slices with ``hidden``
+    hidden_spec: HiddenStatesSpec | None = None  # applies to the slices that set ``hidden``
 
     def __post_init__(self) -> None:
-        assert (self.wanted is not None) == any(piece.hidden for piece in self.slices), self
+        assert (self.hidden_spec is not None) == any(piece.hidden for piece in self.slices), self
 
     @property
     def rows(self) -> int:
@@ -108,7 +110,7 @@ class StepPlan:
 
 @dataclass(frozen=True, slots=True)
 class Scores:
-    """Log probabilities of one slice: of its scored tokens, and of the sampled ones if they were asked for."""
+    """The requested logprobs of one slice."""
 
     prompt: tuple[TokenLogprobs, ...] = ()
     samples: tuple[TokenLogprobs, ...] = ()
@@ -116,38 +118,35 @@ class Scores:
 
 @dataclass(frozen=True, slots=True)
 class SliceResult:
-    """One slice's part in a step's result."""
+    """One slice's part of a StepResult.
+
+    A sample is ``NO_TOKEN`` if the logits processors masked every token or if its row failed. ``error`` is the failure,
+    if any, of the first row without a token. A slice with an error and no samples failed as a whole.
+    """
 
     samples: tuple[int, ...]
     scores: Scores = Scores()
-    distributions: tuple[SparseDistribution, ...] = ()  # what its drafts were drawn from, if it proposes
-    relaxed: tuple[bool, ...] = ()  # which samples are drafts kept in place of the target's own; () for none
-    hidden: Hidden | None = None  # if it asked for them
-    error: Exception | None = None  # see StepResult.errors
-    confidence: float | None = None  # if it asked for it
+    distributions: tuple[SparseDistribution, ...] = ()  # the draft distributions, if the slice proposes
+    relaxed: tuple[bool, ...] = ()  # which samples are drafts kept by relaxed acceptance; empty if none is
+    hidden: HiddenStates | None = None
+    error: Exception | None = None
+    confidence: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class StepResult:
-    """Sampled tokens, one tuple per slice of the plan, ``slice.samples`` long; and the step's duration.
-
-    ``sampling.NO_TOKEN`` stands where the options leave no token, and where something went wrong with that row alone:
-    then ``errors`` says what, for the first row of the slice without a token. A slice with an error and no samples
-    failed as a whole. ``scores`` and all after it have one entry per slice, or none at all if there is nothing to say
-    in them.
-    """
+    """The fields of SliceResult as columns, with one entry per slice. An optional column is empty if it is unused."""
 
     samples: tuple[tuple[int, ...], ...]
     duration_s: float
     scores: tuple[Scores, ...] = ()
     distributions: tuple[tuple[SparseDistribution, ...], ...] = ()
     relaxed: tuple[tuple[bool, ...], ...] = ()
-    hidden: tuple[Hidden | None, ...] = ()
+    hidden: tuple[HiddenStates | None, ...] = ()
     errors: tuple[Exception | None, ...] = ()
     confidences: tuple[float | None, ...] = ()
 
     def by_slice(self) -> list[SliceResult]:
-        """The same, slice by slice."""
         count = len(self.samples)
         columns = (
             self.samples,
@@ -158,126 +157,91 @@ class StepResult:
             self.errors or (None,) * count,
             self.confidences or (None,) * count,
         )
-        return [SliceResult(*each) for each in zip(*columns, strict=True)]
-
-
-@dataclass(frozen=True, slots=True)
-class KvRequest:
-    """What a session asks of the KV state when it starts, or starts again."""
-
-    session_id: str
-    tokens: Sequence[int]  # prompt and committed
-    max_len: int  # positions to set aside; ``reserve`` sets aside more
-    tenant: str = ""  # the authenticated one; pages are shared within a tenant
-    share: bool = True  # whether pages other sessions computed will do; not for one that asks for the prompt's logits
-    spare: int = 0  # positions that must be left for others to grow into
-
-    def __post_init__(self) -> None:
-        assert 0 < len(self.tokens) <= self.max_len, (len(self.tokens), self.max_len)
+        return [SliceResult(*values) for values in zip(*columns, strict=True)]
 
 
 @dataclass(frozen=True, slots=True)
 class FeatureRows:
-    """Where the context features of consecutive positions of a session lie."""
+    """The slots that hold the context features of consecutive positions of a session."""
 
-    projector: str  # its fingerprint
+    projector: str  # fingerprint
     slots: tuple[int, ...]
-    missing: bool = False  # some never came with the KV state, which others computed: these rows can't be read
+    missing: bool = False  # some pages were loaded from a cache tier without features, so the rows are unreadable
 
 
 @dataclass(frozen=True, slots=True)
 class EngineInfo:
-    """What a model is, and what fixes the bits of its logits."""
-
     model_id: str
-    fingerprint: str  # SHA-256 over weights and configuration
+    fingerprint: str  # SHA-256 of the weights and configuration
     vocab_size: int
     context_length: int
     eos_token_ids: tuple[int, ...]
-    numerics: dict[str, str] = field(default_factory=dict)  # facts behind the numerics class
-    numerics_class: str = ""  # hash over them
-    kv_tokens: int = 0  # KV positions the engine can hold
-    row_tile: int = 1  # rows a step is padded to
-    layers: int = 0  # decoder layers
-    hidden_size: int = 0  # width of their outputs
-    features: dict[str, int] = field(default_factory=dict)  # projector's fingerprint -> bytes of one position's
-    feature_dtype: str = "bfloat16"  # of their numbers
+    numerics: dict[str, str] = field(default_factory=dict)  # everything that determines the logits bitwise
+    numerics_class: str = ""  # hash of ``numerics``
+    kv_tokens: int = 0  # KV cache capacity
+    row_tile: int = 1  # a step is padded to a multiple of this many rows
+    layers: int = 0  # number of decoder layers
+    hidden_size: int = 0
+    features: dict[str, int] = field(default_factory=dict)  # projector fingerprint -> bytes per position
+    feature_dtype: str = "bfloat16"
 
 
 class Engine(Protocol):
-    """A model that runs steps."""
-
     @property
     def info(self) -> EngineInfo: ...
 
     @property
-    def blocks(self) -> Blocks:
-        """Its published pages, to be moved."""
-        ...
+    def blocks(self) -> Blocks: ...
 
     @property
-    def kv_held(self) -> int:
-        """KV positions that sessions hold; what is kept for others to start on is free."""
-        ...
+    def num_used_kv_tokens(self) -> int:
+        """KV positions held by sessions. Idle pages in the prefix cache count as free."""
 
     def reserve(self, session_id: str, max_len: int) -> bool:
-        """Set aside KV space for a session of up to ``max_len`` positions; False if it does not fit now.
+        """Reserve KV space for ``max_len`` positions, keeping what the session has. Returns False if it does not fit.
 
-        Reserving again for a held session keeps its state and grows the reservation if need be.
+        Raises InvalidRequest beyond the context length, where waiting would not help.
         """
-        ...
 
     def admit(self, request: KvRequest) -> int | None:
-        """Reserve for a session that holds nothing, on pages with the same tokens if others published some.
+        """Like ``reserve``, for a session without KV space, but reusing the prefix cache.
 
-        Returns:
-            Leading positions that need not be computed: at most len(tokens) - 1. None if the session does not fit now;
-            then nothing changed.
+        Returns the number of cached tokens, at most ``len(tokens) - 1``, or None without any change if it does not fit.
         """
-        ...
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
-        """Let sessions to come share the first ``length`` positions of an admitted session, which hold those tokens.
+        """Add an admitted session's first ``length`` tokens to the prefix cache.
 
-        They are committed: the session may not write there again, unless it is admitted anew.
+        They must be committed: the session cannot overwrite them until it is admitted again.
         """
-        ...
 
-    def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None:
-        """Give a session's KV space back. Unknown sessions are ignored.
+    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None:
+        """Release a session's KV space, if it has any.
 
-        What it published stays there for others until somebody needs the room; without ``keep`` it is forgotten.
-        ``over`` is False for a session that will be admitted again.
+        Its published pages stay in the prefix cache if ``keep`` is set. ``finished`` is False for a preemption.
         """
-        ...
 
     def step(self, plan: StepPlan) -> StepResult:
-        """Run one forward pass and sample. Every session of the plan must be reserved.
+        """Run one forward pass and sample. Every session must be reserved and computed up to its slice's ``start``.
 
-        ``slice.start`` may not exceed what the engine holds of the session. Where it raises, every session holds what
-        it held before its ``start``, and the same slices may be run again; ``isolation.step`` does.
+        After an exception, positions before each ``start`` are intact, so ``isolation.step`` can retry the slices.
         """
-        ...
 
     def check(self) -> None:
-        """Run a row that is no session's, and raise what a step raises if it is the engine that is broken."""
-        ...
+        """Run a dummy row, which raises if the engine itself is broken."""
 
     def locate_features(self, session_id: str, projector: str, start: int, end: int) -> FeatureRows:
-        """Where the features of positions start … end - 1 of a reserved session lie, or will once a step wrote them.
+        """Locate the features of a reserved session's positions [start, end), which need not be computed yet.
 
-        Good until the session's pages change hands, which no read that is handed to the engine's thread now will see:
-        what writes to the pages of another session is handed over later.
+        The result is valid until the pages are reallocated. A read that is submitted to the engine's thread now is
+        safe, because any step that could overwrite them is submitted later.
         """
-        ...
 
     def read_features(self, rows: Sequence[FeatureRows]) -> list[bytes]:
-        """The features themselves: rows back to back, in the engine's dtype, little-endian."""
-        ...
+        """Return each range's features as contiguous little-endian rows in the engine's dtype."""
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
-        """Measured (rows, seconds) of a step, in ascending rows."""
-        ...
+        """Return measured (rows, seconds per step) pairs, by ascending rows."""
 
 
 @dataclass(slots=True)
@@ -299,17 +263,12 @@ class DraftStepper(Protocol):
 
     def step(self, sequences: Sequence[DraftSequence]) -> float:
         """Compute all pending tokens and sample as ``Engine.step`` would. Returns the duration in seconds."""
-        ...
 
     def run_consecutively(self, steps: Callable[[], None]) -> None:
         """Call ``steps``, which calls ``step`` several times, and keep the compute threads awake in between."""
-        ...
 
 
 @runtime_checkable
 class DraftEngine(Protocol):
-    """An engine that may offer a DraftStepper."""
-
     def draft_stepper(self, max_rows: int) -> DraftStepper | None:
-        """None if the model or the device has none."""
-        ...
+        """Return None if the model or the device does not support one."""

@@ -1,4 +1,4 @@
-"""A step of many sessions, of which the one that breaks it breaks it for itself alone."""
+"""Keeps one session's failure from failing the rest of its batch."""
 
 from __future__ import annotations
 
@@ -11,46 +11,41 @@ from paceline.sampling.sampler import NO_TOKEN
 
 
 def step(engine: Engine, plan: StepPlan) -> StepResult:
-    """Run a step. Where the engine raises, the sessions are run apart, and those it raises with have an error.
+    """Run a step. If it raises, retry the slices in smaller batches and return an error for those that still fail.
 
-    The others' results have the bits they would have had without them: no row minds another, and a slice that is run
-    again writes what it wrote before.
-
-    Raises:
-        Whatever the engine raises, if it is the engine that is broken: no session fared better, nor does a row that is
-        no session's.
+    The other results are unaffected, because steps are batch-invariant and a retried slice rewrites the same entries.
+    Raises only if the engine itself is broken: no session succeeded, and ``Engine.check`` fails too.
     """
 
-    def some(slices: Sequence[Slice]) -> StepResult:
+    def run(slices: Sequence[Slice]) -> StepResult:
         if len(slices) == len(plan.slices):
             return engine.step(plan)
-        wanted = plan.wanted if any(piece.hidden for piece in slices) else None
-        return engine.step(replace(plan, slices=tuple(slices), wanted=wanted))
+        spec = plan.hidden_spec if any(piece.hidden for piece in slices) else None
+        return engine.step(replace(plan, slices=tuple(slices), hidden_spec=spec))
 
-    parts = isolate_failures(some, plan.slices)
+    parts = isolate_failures(run, plan.slices)
     result = parts[0][1]
     if len(parts) > 1 or not isinstance(result, StepResult):
-        result = _joined(parts)
-    if any(result.errors) and not any(each.samples and each.error is None for each in result.by_slice()):
+        result = _merge(parts)
+    if any(result.errors) and not any(item.samples and item.error is None for item in result.by_slice()):
         engine.check()
     return result
 
 
-def _joined(parts: Sequence[tuple[Sequence[Slice], StepResult | Exception]]) -> StepResult:
-    """The parts of one step as if they had been run together."""
+def _merge(parts: Sequence[tuple[Sequence[Slice], StepResult | Exception]]) -> StepResult:
     out: list[SliceResult] = []
-    for slices, found in parts:
-        if isinstance(found, StepResult):
-            out += found.by_slice()
+    for slices, outcome in parts:
+        if isinstance(outcome, StepResult):
+            out += outcome.by_slice()
         else:
-            out += [SliceResult((NO_TOKEN,) * piece.samples, error=found) for piece in slices]
+            out += [SliceResult((NO_TOKEN,) * piece.samples, error=outcome) for piece in slices]
     return StepResult(
-        samples=tuple(each.samples for each in out),
-        duration_s=sum(found.duration_s for _, found in parts if isinstance(found, StepResult)),
-        scores=tuple(each.scores for each in out),
-        distributions=tuple(each.distributions for each in out),
-        relaxed=tuple(each.relaxed for each in out),
-        hidden=tuple(each.hidden for each in out),
-        errors=tuple(each.error for each in out),
-        confidences=tuple(each.confidence for each in out),
+        samples=tuple(item.samples for item in out),
+        duration_s=sum(outcome.duration_s for _, outcome in parts if isinstance(outcome, StepResult)),
+        scores=tuple(item.scores for item in out),
+        distributions=tuple(item.distributions for item in out),
+        relaxed=tuple(item.relaxed for item in out),
+        hidden=tuple(item.hidden for item in out),
+        errors=tuple(item.error for item in out),
+        confidences=tuple(item.confidence for item in out),
     )

@@ -1,7 +1,6 @@
-"""Sessions come, grow, roll back, start again and leave in any order; whoever holds a page holds the right tokens.
+"""A state machine that opens, grows, rolls back, resumes and frees sessions, and checks the content of their pages.
 
-The machine knows what each session fed. What stands behind the pages is the subclass's: tokens here, a real model's KV
-in tests/congruence.
+Subclasses decide what a page stores: tokens here, a real model's KV entries in tests/congruence.
 """
 
 from __future__ import annotations
@@ -11,20 +10,20 @@ from dataclasses import dataclass
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
-from paceline.engine.interface import KvRequest, Slice, StepPlan
-from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.interface import Slice, StepPlan
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.types.params import SamplingParams
 
 NAMES = tuple("abcde")
-WHO = st.sampled_from(NAMES)
+SESSION = st.sampled_from(NAMES)
 SAMPLING = SamplingParams(temperature=0.0)
-TRUNKS = tuple(tuple((7 * trunk + 3 * place) % 11 for place in range(4 * PAGE)) for trunk in range(2))
+TRUNKS = tuple(tuple((7 * trunk + 3 * index) % 11 for index in range(4 * PAGE)) for trunk in range(2))
 
 
 @dataclass
 class Client:
-    """What is known of a session: its committed tokens, and how many of them are fed."""
+    """A session's committed tokens; the first ``fed`` of them are in the KV cache."""
 
     tokens: tuple[int, ...]
     tenant: str
@@ -33,7 +32,7 @@ class Client:
 
 
 class KvMachine(RuleBasedStateMachine):
-    """Subclasses set ``table`` and say what admitting, feeding, publishing and freeing is."""
+    """Subclasses set ``table`` and implement the operations, which mirror those of Engine."""
 
     table: BlockTable
 
@@ -43,100 +42,95 @@ class KvMachine(RuleBasedStateMachine):
         self.reused = 0
 
     @abstractmethod
-    def admit(self, request: KvRequest) -> int | None:
-        """See Engine."""
+    def admit(self, request: KvRequest) -> int | None: ...
 
     @abstractmethod
-    def reserve(self, name: str, max_len: int) -> bool:
-        """See Engine."""
+    def reserve(self, name: str, max_len: int) -> bool: ...
 
     @abstractmethod
     def feed(self, piece: Slice, whole: tuple[int, ...]) -> None:
-        """Run a step; ``whole`` are all tokens of the session up to its end."""
+        """Run a step. ``whole`` is the session's tokens up to the slice's end."""
 
     @abstractmethod
-    def publish(self, name: str, tokens: tuple[int, ...], length: int) -> None:
-        """See Engine."""
+    def publish(self, name: str, tokens: tuple[int, ...], length: int) -> None: ...
 
     @abstractmethod
-    def free(self, name: str, keep: bool) -> None:
-        """See Engine."""
+    def free(self, name: str, keep: bool) -> None: ...
 
     @abstractmethod
     def check_held(self, name: str, tokens: tuple[int, ...]) -> None:
-        """The session's pages hold these tokens."""
+        """Assert that the session's pages hold these tokens."""
 
     @rule(
-        name=WHO,
+        name=SESSION,
         trunk=st.sampled_from(TRUNKS),
         length=st.sampled_from([0, 3, PAGE, PAGE + 1, 2 * PAGE + 5, 4 * PAGE]),
         tail=st.lists(st.integers(0, 10), min_size=1, max_size=5),
-        room=st.integers(1, 2 * PAGE),
+        extra_len=st.integers(1, 2 * PAGE),
         who=st.sampled_from([("", True), ("", True), ("other", True), ("", False)]),
     )
     def open(
-        self, name: str, trunk: tuple[int, ...], length: int, tail: list[int], *, room: int, who: tuple[str, bool]
+        self, name: str, trunk: tuple[int, ...], length: int, tail: list[int], *, extra_len: int, who: tuple[str, bool]
     ) -> None:
-        """A session that is new, or starts again with another text; who: its tenant, and whether it shares."""
+        """Open or replace a session. ``who`` is its tenant and whether it uses the prefix cache."""
         tokens, (tenant, share) = (*trunk[:length], *tail), who
         self.leave(name, keep=True)
-        self.take(KvRequest(name, tokens, len(tokens) + room, tenant, share=share))
+        self.take(KvRequest(name, tokens, len(tokens) + extra_len, tenant, share=share))
 
-    @rule(name=WHO, back=st.integers(0, PAGE + 3), more=st.integers(0, PAGE))
+    @rule(name=SESSION, back=st.integers(0, PAGE + 3), more=st.integers(0, PAGE))
     def reopen(self, name: str, back: int, more: int) -> None:
-        """The same text again, some tokens back, perhaps with more room."""
+        """Resume a session from an earlier length, possibly with a larger reservation."""
         client = self.clients.get(name)
         if client is None:
             return
         tokens = client.tokens[: max(1, len(client.tokens) - back)]
         self.leave(name, keep=True)
-        self.take(KvRequest(name, tokens, client.max_len + more, client.tenant, spare=more))
+        self.take(KvRequest(name, tokens, client.max_len + more, client.tenant, headroom=more))
 
-    @rule(name=WHO, more=st.integers(1, 3 * PAGE))
+    @rule(name=SESSION, more=st.integers(1, 3 * PAGE))
     def grow(self, name: str, more: int) -> None:
-        """Room for more tokens, if there is some."""
         client = self.clients.get(name)
         if client is not None and self.reserve(name, client.max_len + more):
             client.max_len += more
 
     def take(self, request: KvRequest) -> None:
-        before = {name: list(self.table.holding(name).pages) for name in self.clients}
+        before = {name: list(self.table.session_pages(name).pages) for name in self.clients}
         reused = self.admit(request)
         if reused is None:
-            assert before == {name: list(self.table.holding(name).pages) for name in self.clients}
+            assert before == {name: list(self.table.session_pages(name).pages) for name in self.clients}
             return
         assert reused % PAGE == 0
         assert reused < len(request.tokens)
-        assert self.table.free_tokens >= request.spare
+        assert self.table.free_tokens >= request.headroom
         self.reused += reused
         self.clients[request.session_id] = Client(tuple(request.tokens), request.tenant, reused, request.max_len)
 
     @rule(
-        name=WHO,
+        name=SESSION,
         drafts=st.lists(st.integers(0, 10), max_size=6),
         accepted=st.integers(0, 6),
-        most=st.sampled_from([3, PAGE, 5 * PAGE]),
+        chunk_size=st.sampled_from([3, PAGE, 5 * PAGE]),
     )
-    def step(self, name: str, drafts: list[int], accepted: int, most: int) -> None:
-        """Feed what is missing, a chunk of it or all with drafts, some of which are accepted."""
+    def step(self, name: str, drafts: list[int], accepted: int, chunk_size: int) -> None:
+        """Run a prefill chunk, or all remaining tokens plus drafts, some of which are accepted."""
         client = self.clients.get(name)
         if client is None or client.fed == client.max_len:
             return
         missing = client.tokens[client.fed :]
-        caught_up = len(missing) <= most
-        room = client.max_len - len(client.tokens)
-        offered = tuple(drafts[: max(0, room - 1)]) if caught_up else ()
-        fed = (*missing[:most], *offered)
+        caught_up = len(missing) <= chunk_size
+        extra_len = client.max_len - len(client.tokens)
+        offered = tuple(drafts[: max(0, extra_len - 1)]) if caught_up else ()
+        fed = (*missing[:chunk_size], *offered)
         piece = Slice(name, client.fed, fed, len(offered) + 1 if caught_up else 0, SAMPLING, prompt_len=1)
         self.feed(piece, (*client.tokens[: client.fed], *fed))
-        client.fed += len(missing[:most])
+        client.fed += len(missing[:chunk_size])
         if caught_up:
             good = offered[:accepted]
             client.fed += len(good)
             client.tokens = (*client.tokens, *good, (sum(client.tokens) + 1) % 11)[: client.max_len]
         self.publish(name, client.tokens, client.fed)
 
-    @rule(name=WHO, keep=st.sampled_from([True, True, False]))
+    @rule(name=SESSION, keep=st.sampled_from([True, True, False]))
     def leave(self, name: str, keep: bool) -> None:
         if name in self.clients:
             del self.clients[name]
@@ -147,14 +141,13 @@ class KvMachine(RuleBasedStateMachine):
         if not hasattr(self, "table"):
             return
         self.table.check_integrity()
-        held = {page for name in self.clients for page in self.table.holding(name).pages}
+        held = {page for name in self.clients for page in self.table.session_pages(name).pages}
         assert len(held) * PAGE <= self.table.tokens
         assert self.table.free_tokens == self.table.tokens - len(held) * PAGE
         for name, client in self.clients.items():
-            assert self.table.holding(name).reserved >= client.max_len
+            assert self.table.session_pages(name).reserved >= client.max_len
             self.check_held(name, client.tokens[: client.fed])
 
 
 def plan_of(piece: Slice) -> StepPlan:
-    """A step of one session."""
     return StepPlan(0, (piece,))

@@ -1,9 +1,10 @@
-"""Blocks that leave one engine and enter another: the second starts on them as if it had computed them."""
+"""Blocks copied between engines are prefix cache hits with the same results."""
 
 from __future__ import annotations
 
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
-from paceline.engine.interface import KvRequest, Slice, StepPlan
+from paceline.engine.interface import Slice, StepPlan
+from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.types.params import SamplingParams
 
@@ -16,7 +17,7 @@ def engine(kv_tokens: int = 1024) -> FakeEngine:
 
 
 def compute(into: FakeEngine, name: str, tokens: tuple[int, ...] = TOKENS) -> tuple[int, int]:
-    """How many tokens of a new session were there, and the one after them all."""
+    """Prefill a new session. Returns the number of cached tokens and the sampled token."""
     reused = into.admit(KvRequest(name, tokens, len(tokens), "tenant"))
     assert reused is not None
     piece = Slice(name, reused, tokens[reused:], 1, SAMPLING, len(tokens))
@@ -25,59 +26,59 @@ def compute(into: FakeEngine, name: str, tokens: tuple[int, ...] = TOKENS) -> tu
     return reused, result.samples[0][0]
 
 
-def moved(source: FakeEngine, to: FakeEngine, most: int = 100) -> int:
-    """Blocks of TOKENS that went from one to the other."""
+def copy_blocks(source: FakeEngine, to: FakeEngine, max_blocks: int = 100) -> int:
+    """Copy the blocks of TOKENS and return how many were copied."""
     kept = {}
-    for block, pages, _ in source.blocks.news("s"):
+    for block, pages, _ in source.blocks.take_new_blocks("s"):
         data = bytearray(source.blocks.segments[""])
         source.blocks.read(pages, "", memoryview(data))
-        kept[block.chain] = bytes(data)
-    chains = to.blocks.chains("tenant", TOKENS)
-    here = to.blocks.here(chains)
-    incoming = to.blocks.expect(chains, here)
-    if incoming is None:
+        kept[block.prefix_hash] = bytes(data)
+    hashes = to.blocks.page_hashes("tenant", TOKENS)
+    num_resident = to.blocks.count_resident(hashes)
+    pending = to.blocks.begin_load(hashes, num_resident)
+    if pending is None:
         return 0
-    coming = to.blocks.of(chains)[here : here + most]
-    for number, block in enumerate(coming, here):
-        to.blocks.write(incoming, number, "", memoryview(kept[block.chain]))
-    to.blocks.settle(incoming, here + len(coming))
+    loaded = to.blocks.split(hashes)[num_resident : num_resident + max_blocks]
+    for number, block in enumerate(loaded, num_resident):
+        to.blocks.write(pending, number, "", memoryview(kept[block.prefix_hash]))
+    to.blocks.finish_load(pending, num_resident + len(loaded))
     to.check_integrity()
-    return len(coming)
+    return len(loaded)
 
 
-def test_a_session_starts_on_blocks_from_elsewhere() -> None:
+def test_loaded_blocks_are_prefix_cache_hits() -> None:
     source, other = engine(), engine()
     reused, drawn = compute(source, "s")
     assert reused == 0
-    assert moved(source, other) == 2
+    assert copy_blocks(source, other) == 2
     assert compute(other, "s") == (4 * PAGE, drawn)
-    assert source.blocks.news("s") == [], "each is told once"
+    assert source.blocks.take_new_blocks("s") == [], "each block is reported once"
 
 
-def test_what_does_not_come_is_computed() -> None:
+def test_blocks_that_are_not_loaded_are_computed() -> None:
     source, other = engine(), engine()
     _, drawn = compute(source, "s")
-    assert moved(source, other, most=1) == 1
+    assert copy_blocks(source, other, max_blocks=1) == 1
     assert compute(other, "s") == (2 * PAGE, drawn)
 
 
-def test_pages_that_are_here_are_left_alone() -> None:
+def test_resident_pages_are_not_loaded_again() -> None:
     source, other = engine(), engine()
     _, drawn = compute(source, "s")
     compute(other, "before", TOKENS[: 3 * PAGE + 1])
-    assert moved(source, other) == 1
+    assert copy_blocks(source, other) == 1
     assert compute(other, "s") == (4 * PAGE, drawn)
 
 
-def test_nothing_is_set_aside_where_there_is_no_room() -> None:
+def test_a_load_that_does_not_fit_allocates_nothing() -> None:
     source, other = engine(), engine(kv_tokens=4 * PAGE)
     compute(source, "s")
     assert other.reserve("large", 2 * PAGE)
-    assert moved(source, other) == 0
+    assert copy_blocks(source, other) == 0
 
 
 def test_blocks_of_another_tenant_are_not_found() -> None:
     source = engine()
     compute(source, "s")
-    assert source.blocks.here(source.blocks.chains("another", TOKENS)) == 0
-    assert source.blocks.here(source.blocks.chains("tenant", TOKENS)) == 2
+    assert source.blocks.count_resident(source.blocks.page_hashes("another", TOKENS)) == 0
+    assert source.blocks.count_resident(source.blocks.page_hashes("tenant", TOKENS)) == 2

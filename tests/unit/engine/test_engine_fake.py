@@ -1,4 +1,4 @@
-"""The fake engine is an engine: same plans, same sampler, settable behaviour."""
+"""The fake engine and its options."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from paceline.types.params import SamplingParams
 PROMPT = tuple(b"once upon a time")
 
 
-def answer(engine: Engine, count: int, *, seed: int = 0, temperature: float = 1.0, session: str = "s") -> list[int]:
-    """``count`` tokens, one step each; the end of the answer is not minded."""
+def generate(engine: Engine, count: int, *, seed: int = 0, temperature: float = 1.0, session: str = "s") -> list[int]:
+    """Generate ``count`` tokens, one per step, ignoring EOS."""
     sampling = SamplingParams(seed=seed, temperature=temperature)
     assert engine.reserve(session, len(PROMPT) + count)
     tokens, start = list(PROMPT), 0
@@ -31,14 +31,14 @@ def answer(engine: Engine, count: int, *, seed: int = 0, temperature: float = 1.
 
 
 def test_a_fake_is_a_function_of_its_options() -> None:
-    assert answer(FakeEngine(), 50) == answer(FakeEngine(), 50)
-    assert answer(FakeEngine(), 50) != answer(FakeEngine(FakeOptions(seed=1)), 50)
-    assert answer(FakeEngine(), 50, seed=1) != answer(FakeEngine(), 50, seed=2)
+    assert generate(FakeEngine(), 50) == generate(FakeEngine(), 50)
+    assert generate(FakeEngine(), 50) != generate(FakeEngine(FakeOptions(seed=1)), 50)
+    assert generate(FakeEngine(), 50, seed=1) != generate(FakeEngine(), 50, seed=2)
 
 
 def test_a_chunk_samples_what_single_steps_do() -> None:
     engine = FakeEngine(FakeOptions(eos=0))
-    drawn = answer(engine, 20)
+    drawn = generate(engine, 20)
     sampling = SamplingParams()
     engine.reserve("s", 100)
     tokens = PROMPT + tuple(drawn[:-1])
@@ -74,13 +74,13 @@ def test_quality_sets_how_often_a_draft_agrees() -> None:
 
 def test_text_is_readable_and_ends_as_often_as_asked() -> None:
     codec = TextCodec(fake_tokenizer_files())
-    text = codec.decode(answer(FakeEngine(FakeOptions(eos=0)), 200))
+    text = codec.decode(generate(FakeEngine(FakeOptions(eos=0)), 200))
     assert sum(letter == " " or letter.islower() for letter in text) > 180
     draws = [
         FakeEngine(FakeOptions(eos=0.2)).next_logits((a, b)).argmax() == IM_END for a in range(30) for b in range(30)
     ]
     assert 0.15 < sum(map(bool, draws)) / len(draws) < 0.25
-    assert answer(FakeEngine(FakeOptions(eos=1)), 1) == [IM_END]
+    assert generate(FakeEngine(FakeOptions(eos=1)), 1) == [IM_END]
     assert FakeEngine().info.eos_token_ids == (IM_END,)
 
 

@@ -1,4 +1,4 @@
-"""Grammar states: exact masks, whatever was looked at before; ends; limits; compilation errors by name."""
+"""Grammar masks, EOS handling, limits and compilation errors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
-from paceline.engine.grammar import GrammarLimits, Grammars, MatcherState, grammars_of
+from paceline.engine.grammar import GrammarLimits, Grammars, MatcherState, make_grammars
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import Grammar, GrammarKind
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
@@ -34,7 +34,7 @@ MERGED_END = 0
 
 @cache
 def byte_grammars() -> Grammars:
-    return grammars_of(fake_tokenizer_files(), eos=[IM_END], vocab_size=VOCAB_SIZE)
+    return make_grammars(fake_tokenizer_files(), eos=[IM_END], vocab_size=VOCAB_SIZE)
 
 
 @cache
@@ -54,7 +54,7 @@ def merged_tokenizer() -> Tokenizer:
 
 @cache
 def merged_grammars() -> Grammars:
-    """Its rows of logits are wider than the tokenizer, as those of padded models are."""
+    """The logits are wider than the tokenizer, as in models with a padded vocabulary."""
     tokenizer = merged_tokenizer()
     return Grammars(tokenizer.to_str().encode(), eos=[MERGED_END], vocab_size=tokenizer.get_vocab_size() + 7)
 
@@ -76,10 +76,12 @@ def tokens_allowed(state: MatcherState, following: Sequence[int] = ()) -> list[i
     return None if mask is None else mask.nonzero().flatten().tolist()
 
 
-def written(state: MatcherState, rng: random.Random, *, end: int = MERGED_END, most: int = 400) -> list[int]:
-    """An answer drawn at random from what the grammar allows, its end included; the end comes as soon as it may."""
+def sample_output(
+    state: MatcherState, rng: random.Random, *, end: int = MERGED_END, max_tokens: int = 400
+) -> list[int]:
+    """Sample a random valid output, ending with EOS as soon as that is allowed."""
     tokens: list[int] = []
-    while len(tokens) < most:
+    while len(tokens) < max_tokens:
         allowed = tokens_allowed(state)
         assert allowed, tokens
         token = end if end in allowed else rng.choice(allowed)
@@ -87,76 +89,76 @@ def written(state: MatcherState, rng: random.Random, *, end: int = MERGED_END, m
         state.commit([token])
         if token == end:
             return tokens
-    raise AssertionError("the answer never ended")
+    raise AssertionError("the output never ended")
 
 
 @settings(max_examples=60)
 @given(st.sets(st.text("abc", min_size=1, max_size=4), min_size=1, max_size=6))
-def test_what_may_come_is_exactly_what_leads_to_an_answer(answers: set[str]) -> None:
-    grammar = regex("|".join(sorted(answers)))
-    prefixes = {answer[:length] for answer in answers for length in range(len(answer) + 1)}
+def test_masks_allow_exactly_the_valid_continuations(outputs: set[str]) -> None:
+    grammar = regex("|".join(sorted(outputs)))
+    prefixes = {output[:length] for output in outputs for length in range(len(output) + 1)}
     for prefix in sorted(prefixes):
         state = byte_grammars().state(grammar, tuple(prefix.encode()))
         longer = {
             ord(other[len(prefix)]) for other in prefixes if len(other) > len(prefix) and other.startswith(prefix)
         }
-        assert set(tokens_allowed(state) or ()) == longer | ({IM_END} if prefix in answers else set()), prefix
+        assert set(tokens_allowed(state) or ()) == longer | ({IM_END} if prefix in outputs else set()), prefix
 
 
 @settings(max_examples=30)
 @given(st.integers(0, 2**32))
-def test_masks_do_not_depend_on_what_was_looked_at_before(seed: int) -> None:
+def test_masks_do_not_depend_on_earlier_lookahead(seed: int) -> None:
     rng = random.Random(seed)
     grammars, grammar = (
         merged_grammars(),
         rng.choice([schema(PERSON), regex(r"(the|a) r(ider|unner|iver)s? on{1,5}\.")]),
     )
-    answer = written(grammars.state(grammar), rng)[:-1]
+    output = sample_output(grammars.state(grammar), rng)[:-1]
     walked = grammars.state(grammar)
     start = 0
-    while start < len(answer):
-        for _ in range(3):  # ahead along the answer, along other ways, back and ahead again
-            length = rng.randrange(len(answer) - start + 1)
-            following = [*answer[start : start + length], *rng.choices(range(600), k=rng.randrange(2))]
-            expected = tokens_allowed(grammars.state(grammar, answer[:start]), following)
+    while start < len(output):
+        for _ in range(3):  # look ahead along the output and along other paths
+            length = rng.randrange(len(output) - start + 1)
+            following = [*output[start : start + length], *rng.choices(range(600), k=rng.randrange(2))]
+            expected = tokens_allowed(grammars.state(grammar, output[:start]), following)
             assert tokens_allowed(walked, following) == expected
             assert walked.num_valid_tokens(following) in (length, len(following))
         step = rng.randrange(1, 4)
-        walked.commit(answer[start : start + step])
+        walked.commit(output[start : start + step])
         start += step
-    assert tokens_allowed(walked) == tokens_allowed(grammars.state(grammar, answer))
+    assert tokens_allowed(walked) == tokens_allowed(grammars.state(grammar, output))
 
 
 @pytest.mark.parametrize("pattern", [r"[a-z]{2,9}@[a-z]{2,9}\.(com|org)", r"([0-9]{1,3}\.){3}[0-9]{1,3}", "é+|ü"])
 @pytest.mark.parametrize("merged", [False, True])
-def test_every_answer_matches_its_expression(pattern: str, merged: bool) -> None:
+def test_every_output_matches_its_regex(pattern: str, merged: bool) -> None:
     rng = random.Random(pattern)
     grammars, end = (merged_grammars(), MERGED_END) if merged else (byte_grammars(), IM_END)
     for _ in range(10):
-        tokens = written(grammars.state(regex(pattern)), rng, end=end)[:-1]
+        tokens = sample_output(grammars.state(regex(pattern)), rng, end=end)[:-1]
         text = merged_tokenizer().decode(tokens) if merged else bytes(tokens).decode()
         assert re.fullmatch(pattern, text), text
 
 
 @pytest.mark.parametrize("name", ["byte-level", "byte-fallback", "unigram"])
 @pytest.mark.parametrize("before", ["x", "\ufffd", "é"])
-def test_the_text_of_an_answer_is_what_its_grammar_has_read(name: str, before: str) -> None:
-    """Whatever the prompt ends in, a part of a character too."""
+def test_decoded_output_matches_the_grammar(name: str, before: str) -> None:
+    """This holds even if the prompt ends in the middle of a character."""
     pattern, rng, codec = r" ?(hi|é|!)+ [a-c\u2020]{2}", random.Random(before), KINDS[name].codec
     end = codec.vocab_size - 1
     grammars = Grammars(KINDS[name].tokenizer.to_str().encode(), eos=[end], vocab_size=codec.vocab_size)
     prompt = codec.encode(before, special=False)
     for _ in range(20):
-        tokens = written(grammars.state(regex(pattern)), rng, end=end)[:-1]
+        tokens = sample_output(grammars.state(regex(pattern)), rng, end=end)[:-1]
         for seen in (prompt, prompt[:-1] or prompt):
             text = codec.decode(tokens, prompt=seen)
             assert re.fullmatch(pattern, text), text
 
 
-def test_every_answer_has_the_schemas_form() -> None:
+def test_every_output_matches_its_schema() -> None:
     rng = random.Random(5)
     for _ in range(20):
-        text = merged_tokenizer().decode(written(merged_grammars().state(schema(PERSON)), rng)[:-1])
+        text = merged_tokenizer().decode(sample_output(merged_grammars().state(schema(PERSON)), rng)[:-1])
         value = json.loads(text)
         assert set(value) == {"name", "age", "kind"}
         assert len(value["name"]) <= 12
@@ -164,7 +166,7 @@ def test_every_answer_has_the_schemas_form() -> None:
         assert value["kind"] in ("rider", "runner")
 
 
-def test_the_end_comes_where_the_answer_is_whole_and_nothing_after_it() -> None:
+def test_eos_is_allowed_only_when_complete_and_nothing_follows_it() -> None:
     state = byte_grammars().state(regex("ab?"))
     assert tokens_allowed(state) == [ord("a")]
     assert tokens_allowed(state, b"a") == [ord("b"), IM_END]
@@ -192,30 +194,30 @@ def test_padding_beyond_the_tokenizer_is_never_allowed() -> None:
 
 
 def test_a_narrower_model_than_its_tokenizer() -> None:
-    grammars = grammars_of(fake_tokenizer_files(), eos=[IM_END], vocab_size=100)
+    grammars = make_grammars(fake_tokenizer_files(), eos=[IM_END], vocab_size=100)
     mask = grammars.state(regex("[a-z]")).allowed(())
     assert mask is not None
     assert mask.nonzero().flatten().tolist() == [97, 98, 99]
 
 
-def test_a_grammar_too_complex_to_follow_allows_nothing_and_drafts_do_not_bring_it_there() -> None:
+def test_only_committed_tokens_can_exhaust_a_grammar_limit() -> None:
     grammars = limited(GrammarLimits(lexer_states=400))
-    grammar = regex("x|y(a|b)*a(a|b){12}z")  # the second way needs thousands of states
+    grammar = regex("x|y(a|b)*a(a|b){12}z")  # the second alternative needs thousands of states
     state = grammars.state(grammar)
     rng = random.Random(3)
     ahead = [ord("y")]
     while (allowed := tokens_allowed(state, ahead)) and len(ahead) < 400:
         ahead.append(rng.choice([token for token in allowed if token != ord("z")]))
     assert allowed == [], "the limit was never met"
-    assert tokens_allowed(state) == [ord("x"), ord("y")], "looking ahead changed where it stands"
-    assert tokens_allowed(state, b"y") == [], "it looks ahead no more"
+    assert tokens_allowed(state) == [ord("x"), ord("y")], "lookahead changed the committed state"
+    assert tokens_allowed(state, b"y") == [], "lookahead should be disabled"
     state.commit(ahead)
     for _ in range(1000):
         allowed = tokens_allowed(state)
         if not allowed:
             break
         state.commit([rng.choice([token for token in allowed if token != ord("z")])])
-    assert "too many states" in state.broken
+    assert "too many states" in state.failure
     state.commit(b"a")
     assert tokens_allowed(state, b"a") == []
 
@@ -243,27 +245,27 @@ def test_json_may_be_indented_and_cannot_be_all_spaces() -> None:
         (GrammarKind.JSON_SCHEMA, '{"$ref": "http://example.com/schema"}', "does not fetch resources"),
         (GrammarKind.JSON_SCHEMA, '{"items":' * 500 + "{}" + "}" * 500, "recursion limit"),
         (GrammarKind.LARK, "start: nobody", 'unknown name: "nobody"'),
-        (GrammarKind.LARK, "start: A\nA: /a/ & /b/", "no answer fits it"),
+        (GrammarKind.LARK, "start: A\nA: /a/ & /b/", "no output satisfies it"),
         (GrammarKind.LARK, "start: " + "(" * 20_000, "too deeply nested"),
     ],
 )
-def test_what_does_not_compile_is_refused_by_name(kind: GrammarKind, source: str, told: str) -> None:
-    with pytest.raises(InvalidRequest, match=told) as caught:
+def test_compilation_errors_name_the_field(kind: GrammarKind, source: str, message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message) as caught:
         byte_grammars().state(Grammar(kind, source))
     assert caught.value.field == f"grammar.{kind.value}"
     assert len(str(caught.value)) < 500
 
 
-def test_committed_tokens_must_be_an_answers_beginning() -> None:
-    with pytest.raises(InvalidRequest, match="tokens: expected an answer that its grammar allows"):
+def test_committed_tokens_must_be_a_valid_prefix() -> None:
+    with pytest.raises(InvalidRequest, match="tokens: expected output that the grammar allows"):
         byte_grammars().state(regex("ab"), tuple(b"ax"))
 
 
 def test_models_that_cannot_have_grammars() -> None:
-    with pytest.raises(Unsupported, match="no token to end an answer with"):
-        grammars_of(fake_tokenizer_files(), eos=[], vocab_size=VOCAB_SIZE).state(regex("a"))
+    with pytest.raises(Unsupported, match="no EOS token"):
+        make_grammars(fake_tokenizer_files(), eos=[], vocab_size=VOCAB_SIZE).state(regex("a"))
     words = Tokenizer(models.WordLevel({"a": 0, "<end>": 1}, unk_token="a")).to_str().encode()
-    # The library panics at what looks like a byte and is none.
+    # llguidance panics on a malformed byte token.
     bytes_ = Tokenizer(models.BPE({"a": 0, "<end>": 1, "<0x41>": 2, "<0xZZ>": 3}, [], byte_fallback=True))
     bytes_.decoder = decoders.Sequence([decoders.ByteFallback(), decoders.Fuse()])
     for source in (words, bytes_.to_str().encode()):

@@ -1,4 +1,4 @@
-"""The tensors behind the pages: zeroed when handed out, untouched when shared, of one size for ever."""
+"""The KV tensors have a fixed size. New pages are zeroed and shared pages are left intact."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from paceline.engine.batch import padded_blocks
-from paceline.engine.interface import KvRequest, Slice, StepPlan
-from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.interface import Slice, StepPlan
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore, LayerShape
 from paceline.types.params import SamplingParams
@@ -21,19 +21,19 @@ def store_of(pages: int) -> tuple[BlockTable, KVStore]:
     return table, KVStore([LayerShape(1, 4, 4)], table, dtype=torch.float32, device=torch.device("cpu"))
 
 
-def test_new_pages_are_zero_and_page_zero_is_nobodys() -> None:
+def test_new_pages_are_zeroed_and_page_zero_is_never_allocated() -> None:
     table, store = store_of(2)
     assert store.reserve("a", 2 * PAGE)
-    assert 0 not in table.holding("a").pages
+    assert 0 not in table.session_pages("a").pages
     store.keys[0][1:] = torch.inf
     table.free("a")
     assert store.reserve("b", 2 * PAGE)
-    assert store.keys[0].any()  # whoever reserves computes nothing
+    assert store.keys[0].any()  # zeroing is deferred to the engine's thread
     store.clear()
     assert not store.keys[0].any()
     store.keys[0][1:] = 1
     store.clear()
-    assert store.keys[0][1:].all()  # once is enough: by now the pages are written to
+    assert store.keys[0][1:].all()  # pages are zeroed only once
     assert not store.reserve("c", 1)
 
 
@@ -49,7 +49,7 @@ def test_shared_pages_keep_what_they_hold_and_evicted_ones_are_zeroed() -> None:
     table.publish("a", tokens, len(tokens))
     assert store.admit(KvRequest("b", tokens, max_len=2 * PAGE), SALT) == PAGE
     store.clear()
-    first, second = table.holding("b").pages
+    first, second = table.session_pages("b").pages
     assert store.keys[0][first].all()
     assert not store.keys[0][second].any()
     table.free("a")
@@ -59,7 +59,7 @@ def test_shared_pages_keep_what_they_hold_and_evicted_ones_are_zeroed() -> None:
     assert not store.keys[0].any()
 
 
-def test_where_attention_leaves_out_what_it_does_not_see_pages_are_not_zeroed() -> None:
+def test_pages_are_not_zeroed_if_attention_skips_unused_slots() -> None:
     table = BlockTable(2 * PAGE)
     store = KVStore([LayerShape(1, 4, 4)], table, dtype=torch.float32, device=torch.device("cpu"), masked=False)
     store.keys[0][1:] = torch.inf
@@ -68,7 +68,7 @@ def test_where_attention_leaves_out_what_it_does_not_see_pages_are_not_zeroed() 
     assert store.keys[0][1:].isinf().all()
 
 
-def test_a_page_lies_in_one_piece_of_all_layers() -> None:
+def test_a_page_is_contiguous_across_layers() -> None:
     table = BlockTable(3 * PAGE)
     store = KVStore([LayerShape(2, 4, 6), LayerShape(1, 8, 2)], table, dtype=torch.float32, device=torch.device("cpu"))
     assert store.pages.shape == (4, PAGE * (2 * 10 + 10))
@@ -87,20 +87,20 @@ def test_the_budget_is_allocated_at_once_and_holds_in_bytes() -> None:
     table = BlockTable(kv_tokens)
     store = KVStore([LayerShape(1, 4, 4)] * 2, table, dtype=torch.float32, device=torch.device("cpu"))
     assert table.tokens <= kv_tokens
-    assert store.nbytes == 2 * row_bytes * (table.tokens + PAGE)  # and the page of zeros that stands in for padding
-    places = [tensor.data_ptr() for tensor in (*store.keys, *store.values)]
+    assert store.nbytes == 2 * row_bytes * (table.tokens + PAGE)  # plus the padding page
+    addresses = [tensor.data_ptr() for tensor in (*store.keys, *store.values)]
     for number in range(50):
         tokens = (number % 7,) * 40
         assert store.admit(KvRequest(str(number), tokens, max_len=41), SALT) is not None
         store.clear()
         plan = StepPlan(
-            0, (Slice(str(number), table.holding(str(number)).length, tokens[-8:], 0, SamplingParams(), 1),)
+            0, (Slice(str(number), table.session_pages(str(number)).length, tokens[-8:], 0, SamplingParams(), 1),)
         )
         table.begin(plan)
         table.commit(plan)
         table.free(str(number))
     assert store.nbytes == 2 * row_bytes * (table.tokens + PAGE)
-    assert places == [tensor.data_ptr() for tensor in (*store.keys, *store.values)]
+    assert addresses == [tensor.data_ptr() for tensor in (*store.keys, *store.values)]
 
 
 @given(st.integers(1, 100_000))
@@ -109,7 +109,7 @@ def test_padding_covers_every_length_and_wastes_at_most_a_quarter(kv_len: int) -
     assert need <= padded_blocks(kv_len) <= need * 1.25
 
 
-def test_memory_is_taken_as_it_is_written_to() -> None:
+def test_memory_is_committed_lazily() -> None:
     table = BlockTable(1 << 16)
     before = psutil.Process().memory_info().rss
     store = KVStore([LayerShape(4, 64, 64)] * 2, table, dtype=torch.float32, device=torch.device("cpu"))

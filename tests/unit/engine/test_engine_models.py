@@ -1,4 +1,4 @@
-"""Model names, the cache they are fetched into, and the tokenizer files that travel."""
+"""Model name resolution, the model cache, loading errors and tokenizer files."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from paceline.engine import numerics
 from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.engine.loader.loading import EngineSpec, load_engine, load_model
-from paceline.engine.loader.model_files import end_tokens
+from paceline.engine.loader.model_files import read_eos_token_ids
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.runtime.process import WARNING
 from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
@@ -37,7 +37,6 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A tiny model as a folder."""
     path = tmp_path / "tiny-model"
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(path)
     for name, content in fake_tokenizer_files().items():
@@ -57,8 +56,8 @@ def folder(tmp_path: Path) -> Path:
         ("/m@layers=a/b@layers=7", "/m@layers=a/b", 7, "/m@layers=a/b@layers=7"),
     ],
 )
-def test_names_are_taken_apart(name: str, base: str, layers: int | None, model_id: str) -> None:
-    parsed = models.parse(name)
+def test_names_are_parsed(name: str, base: str, layers: int | None, model_id: str) -> None:
+    parsed = resolver.parse(name)
     assert (parsed.base, parsed.layers, parsed.model_id) == (base, layers, model_id)
 
 
@@ -72,12 +71,12 @@ def test_names_are_taken_apart(name: str, base: str, layers: int | None, model_i
 )  # fmt: skip
 def test_names_that_cannot_be_models_are_refused(name: str, home: Path) -> None:
     with pytest.raises(InvalidRequest, match="model: expected"):
-        models.fetch(name)
+        resolver.fetch(name)
 
 
-def test_names_travel_as_text_whatever_bytes_they_are(folder: Path) -> None:
+def test_non_utf8_names_become_valid_model_ids(folder: Path) -> None:
     moved = folder.rename(os.fsdecode(os.fsencode(folder.parent) + b"/mod\xe9l"))
-    assert models.parse(str(moved)).model_id == "mod?l"
+    assert resolver.parse(str(moved)).model_id == "mod?l"
 
 
 @pytest.mark.parametrize(
@@ -87,23 +86,23 @@ def test_a_folder_may_have_any_name(name: str, folder: Path, home: Path, monkeyp
     monkeypatch.chdir(folder.parent)
     moved = folder.rename(name)
     for given in (name, str(moved.resolve())):
-        assert models.resolve(given) == models.LocalModel(Path(given), name)
-        cut = models.resolve(f"{given}@layers=1")
+        assert resolver.resolve(given) == resolver.LocalModel(Path(given), name)
+        cut = resolver.resolve(f"{given}@layers=1")
         assert (cut.folder, cut.model_id, cut.layers) == (Path(given), f"{name}@layers=1", 1)
 
 
-def test_the_hub_out_of_reach_says_so(tmp_path: Path) -> None:
+def test_an_unreachable_hub_is_reported(tmp_path: Path) -> None:
     script = (
-        "from paceline.engine.loader import models\nfrom paceline.types.errors import Unavailable\n"
-        "try: models.fetch('nobody/no-such-model')\nexcept Unavailable as error: print(error)"
+        "from paceline.engine.loader import resolver\nfrom paceline.types.errors import Unavailable\n"
+        "try: resolver.fetch('nobody/no-such-model')\nexcept Unavailable as error: print(error)"
     )
     environment = {"HF_HUB_OFFLINE": "1", "HF_HOME": str(tmp_path), "PATH": ""}
     done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True, check=True)
     assert "nobody/no-such-model is neither in the local Hugging Face cache nor reachable" in done.stdout
 
 
-def test_the_module_is_light() -> None:
-    script = "import sys, paceline.engine.loader.models; assert not {'torch', 'transformers'} & set(sys.modules)"
+def test_the_resolver_does_not_import_torch() -> None:
+    script = "import sys, paceline.engine.loader.resolver; assert not {'torch', 'transformers'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
@@ -120,7 +119,7 @@ def test_building_happens_once_under_a_lock(tmp_path: Path) -> None:
         return staging / "out"
 
     def run() -> None:
-        models.built(tmp_path / "model", build, lines.append)
+        resolver.ensure_built(tmp_path / "model", build, lines.append)
 
     threads = [threading.Thread(target=run) for _ in range(3)]
     for thread in threads:
@@ -139,20 +138,20 @@ def test_a_failed_build_leaves_nothing(tmp_path: Path) -> None:
         raise Unavailable("no network")
 
     with pytest.raises(Unavailable):
-        models.built(tmp_path / "model", build, lambda line: None)
+        resolver.ensure_built(tmp_path / "model", build, lambda line: None)
     assert [path.name for path in tmp_path.iterdir()] == [".model.lock"]
 
 
-def test_a_broken_gguf_file_fails_with_the_converters_words(tmp_path: Path, home: Path) -> None:
+def test_a_broken_gguf_file_reports_the_converters_error(tmp_path: Path, home: Path) -> None:
     broken = tmp_path / "broken.gguf"
     broken.write_bytes(b"GGUF, but not really")
-    with pytest.raises(InvalidRequest, match=r"expected one that can be read whole, got '.*broken\.gguf'; [^\n]*$"):
-        models.fetch(str(broken))
+    with pytest.raises(InvalidRequest, match=r"expected a fully loadable model, got '.*broken\.gguf'; [^\n]*$"):
+        resolver.fetch(str(broken))
     assert [path.name for path in (home / "models").iterdir() if not path.name.endswith(".lock")] == []
     other = tmp_path / "model.bin"
     other.write_bytes(b"")
     with pytest.raises(InvalidRequest, match=r"a \.gguf file"):
-        models.fetch(str(other))
+        resolver.fetch(str(other))
 
 
 def test_loading_a_folder(folder: Path, home: Path) -> None:
@@ -192,7 +191,7 @@ def test_loading_warns_once_where_it_is_slow(
         assert line.endswith("PACELINE_KERNELS=torch switches them off; unset PACELINE_KERNELS")
 
 
-def test_a_quantised_model_is_another_one(folder: Path, home: Path) -> None:
+def test_quantisation_changes_the_model_identity(folder: Path, home: Path) -> None:
     names = ("", "int8", "int4")
     infos = [load_engine(EngineSpec(str(folder), kv_tokens=512, weights=name)).engine.info for name in names]
     assert [info.model_id for info in infos] == ["tiny-model", "tiny-model@int8", "tiny-model@int4"]
@@ -207,7 +206,7 @@ def test_a_quantised_model_is_another_one(folder: Path, home: Path) -> None:
     assert len(fingerprints) == 4
 
 
-def test_a_cache_that_cannot_be_written_to_is_done_without(
+def test_local_models_load_with_an_unwritable_cache(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_text("")
@@ -215,7 +214,7 @@ def test_a_cache_that_cannot_be_written_to_is_done_without(
     monkeypatch.setenv(native.SWITCH, "torch")
     assert load_engine(EngineSpec(str(folder), kv_tokens=512)).engine.info.model_id == "tiny-model"
     with pytest.raises(Unavailable, match="in PACELINE_HOME"):
-        models.fetch("demo")
+        resolver.fetch("demo")
 
 
 def test_unknown_weights_are_refused_by_name(folder: Path, home: Path) -> None:
@@ -261,11 +260,11 @@ def _renamed(old: str, new: str) -> Damage:
         (_renamed("lm_head.weight", "head.weight"), r"none for lm_head\.weight"),
         (
             lambda t: t.update({"model.layers.0.self_attn.o_proj.bias": torch.ones(48)}),
-            r"knows nothing of, .*o_proj\.bias",
+            r"config.json describes, .*o_proj\.bias",
         ),
         (
             lambda t: t.update({"model.layers.2.mlp.up_proj.weight": torch.ones(80, 48)}),
-            r"knows nothing of, .*layers\.2\.",
+            r"config.json describes, .*layers\.2\.",
         ),
         (lambda t: t.update({"model.norm.weight": torch.ones(40)}), r"norm\.weight of \[40\], not \[48\]"),
         (lambda t: t.update({"norm.weight": torch.ones(48)}), r"model\.norm\.weight once, .*'norm\.weight'"),
@@ -274,14 +273,14 @@ def _renamed(old: str, new: str) -> Damage:
     ],
 )
 @pytest.mark.parametrize("family", ["llama", "qwen3"])  # one loaded here and one by transformers
-def test_tensors_are_not_made_up_nor_left_out(
-    family: str, damage: Damage, words: str, tmp_path: Path, home: Path
+def test_missing_and_unexpected_tensors_are_refused(
+    family: str, damage: Damage, message: str, tmp_path: Path, home: Path
 ) -> None:
     tiny_model(configs()[family], torch.bfloat16).save_pretrained(tmp_path)
     tensors = load_file(tmp_path / "model.safetensors")
     damage(tensors)
     save_file(tensors, tmp_path / "model.safetensors", metadata={"format": "pt"})
-    with pytest.raises(InvalidRequest, match=words):
+    with pytest.raises(InvalidRequest, match=message):
         load_engine(EngineSpec(str(tmp_path)))
 
 
@@ -303,9 +302,9 @@ def test_configurations_that_make_no_sense_are_refused_in_one_line(
     tiny_model(configs()[family], torch.bfloat16).save_pretrained(tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps({**config, **change}))
-    with pytest.raises(InvalidRequest) as told:
+    with pytest.raises(InvalidRequest) as caught:
         load_engine(EngineSpec(str(tmp_path)))
-    assert "\n" not in str(told.value)
+    assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize("family", ["llama", "qwen3"])
@@ -341,14 +340,16 @@ def test_biases_in_integers_are_not_weights(tmp_path: Path, home: Path) -> None:
         ("2", None, None), (2, [1, None], None), (2.0, 2, None), (True, 2, None),
     ],
 )  # fmt: skip
-def test_ends_are_all_that_either_file_names(config: object, generation: object, ends: object, tmp_path: Path) -> None:
+def test_eos_ids_are_merged_from_both_config_files(
+    config: object, generation: object, ends: object, tmp_path: Path
+) -> None:
     (tmp_path / "config.json").write_text(json.dumps({"text_config": {"eos_token_id": config}}))
     (tmp_path / "generation_config.json").write_text(json.dumps({"eos_token_id": generation}))
     if ends is None:
         with pytest.raises(InvalidRequest, match=r"config\.json: eos_token_id: expected a token"):
-            end_tokens(tmp_path)
+            read_eos_token_ids(tmp_path)
     else:
-        assert end_tokens(tmp_path) == ends
+        assert read_eos_token_ids(tmp_path) == ends
 
 
 def test_fingerprints_follow_content_whatever_its_date(folder: Path, home: Path) -> None:
@@ -357,13 +358,13 @@ def test_fingerprints_follow_content_whatever_its_date(folder: Path, home: Path)
     changed = bytearray(weights.read_bytes())
     changed[-1] ^= 1
     weights.write_bytes(changed)
-    os.utime(weights, ns=(status.st_atime_ns, status.st_mtime_ns))  # as copied and unpacked files have it
+    os.utime(weights, ns=(status.st_atime_ns, status.st_mtime_ns))  # copying and unpacking preserve timestamps
     assert numerics.fingerprint(folder) != first
 
 
-def test_fingerprints_follow_content_not_place_or_library(folder: Path, tmp_path: Path, home: Path) -> None:
+def test_fingerprints_ignore_the_path_and_library_version(folder: Path, tmp_path: Path, home: Path) -> None:
     first = numerics.fingerprint(folder)
-    assert numerics.fingerprint(folder) == first  # kept
+    assert numerics.fingerprint(folder) == first  # from the cache
     assert len(list((home / "fingerprints").iterdir())) == 1
     config = json.loads((folder / "config.json").read_text())
     moved = folder.rename(tmp_path / "moved")

@@ -1,17 +1,17 @@
-"""Pages: bounded, shared only where published, checked against every plan."""
+"""Page allocation, prefix sharing, eviction and plan validation."""
 
 from __future__ import annotations
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.engine.interface import KvRequest, Slice, StepPlan
-from paceline.engine.kv_cache.pages import BlockTable
-from paceline.engine.kv_cache.prefix import keys, salt_of
+from paceline.engine.interface import Slice, StepPlan
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest
+from paceline.engine.kv_cache.prefix import hash_pages, make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.types.params import SamplingParams
 
-SALT = salt_of("class", "tenant", page=PAGE)
+SALT = make_salt("class", "tenant", page=PAGE)
 TEXT = tuple(range(100, 100 + 5 * PAGE))
 
 
@@ -26,7 +26,7 @@ def plan(*slices: tuple[str, int, int]) -> StepPlan:
 
 
 def admit(table: BlockTable, session: str, tokens: tuple[int, ...], **changes: object) -> int | None:
-    """Admit a session that may grow by one token; leading positions it needn't compute."""
+    """Admit a session with space for one more token. Returns the number of cached tokens."""
     salt = changes.pop("salt", SALT)
     assert isinstance(salt, bytes)
     request = KvRequest(session, tokens, **{"max_len": len(tokens) + 1, **changes})  # type: ignore[arg-type]
@@ -36,7 +36,7 @@ def admit(table: BlockTable, session: str, tokens: tuple[int, ...], **changes: o
 
 
 def compute(table: BlockTable, session: str, tokens: tuple[int, ...], **changes: object) -> int:
-    """Admit a session, feed it all of its tokens, publish them; positions it did not have to compute."""
+    """Admit, prefill and publish a session. Returns the number of cached tokens."""
     reused = admit(table, session, tokens, **changes)
     assert reused is not None
     step = plan((session, reused, len(tokens) - reused))
@@ -69,9 +69,9 @@ def test_reserving_again_keeps_the_state_and_grows() -> None:
     fresh = table.reserve("a", PAGE + 1)
     assert fresh is not None
     assert len(fresh) == 1
-    assert table.holding("a").length == 10
+    assert table.session_pages("a").length == 10
     assert table.reserve("a", 5 * PAGE) is None  # a refusal changes nothing
-    assert table.holding("a").reserved == PAGE + 1
+    assert table.session_pages("a").reserved == PAGE + 1
 
 
 @pytest.mark.parametrize(
@@ -85,15 +85,15 @@ def test_reserving_again_keeps_the_state_and_grows() -> None:
         (plan(("shares", 15, 3)), "start 15, published 16"),
     ],
 )
-def test_plans_that_do_not_fit_are_our_bug(bad: StepPlan, words: str) -> None:
+def test_invalid_plans_fail_an_assertion(bad: StepPlan, message: str) -> None:
     table = BlockTable(128)
     table.reserve("a", 20)
     compute(table, "shares", TEXT[:18])
     table.begin(plan(("a", 0, 3)))
     table.commit(plan(("a", 0, 3)))
-    with pytest.raises(AssertionError, match=words):
+    with pytest.raises(AssertionError, match=message):
         table.begin(bad)
-    assert table.holding("a").length == 3
+    assert table.session_pages("a").length == 3
 
 
 def test_a_step_that_fails_leaves_what_was_before_its_start() -> None:
@@ -101,7 +101,7 @@ def test_a_step_that_fails_leaves_what_was_before_its_start() -> None:
     table.reserve("a", 20)
     table.commit(plan(("a", 0, 12)))
     table.begin(plan(("a", 8, 2)))  # and then the forward pass raises
-    assert table.holding("a").length == 8
+    assert table.session_pages("a").length == 8
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.integers(0, 120)), max_size=40))
@@ -119,8 +119,8 @@ def test_a_prefix_is_shared_while_it_is_held_and_after() -> None:
     table = BlockTable(20 * PAGE)
     assert compute(table, "a", TEXT[:40]) == 0
     assert compute(table, "b", TEXT[:40]) == 32
-    assert table.holding("a").pages[:2] == table.holding("b").pages[:2]
-    assert table.holding("a").pages[2] != table.holding("b").pages[2]
+    assert table.session_pages("a").pages[:2] == table.session_pages("b").pages[:2]
+    assert table.session_pages("a").pages[2] != table.session_pages("b").pages[2]
     assert table.free_tokens == 16 * PAGE
     table.free("a")
     table.free("b")
@@ -148,17 +148,17 @@ def test_what_is_not_published_is_not_shared() -> None:
 
 @pytest.mark.parametrize(
     "changes",
-    [{"salt": salt_of("class", "other", page=PAGE)}, {"salt": salt_of("b", "tenant", page=PAGE)}, {"share": False}],
+    [{"salt": make_salt("class", "other", page=PAGE)}, {"salt": make_salt("b", "tenant", page=PAGE)}, {"share": False}],
 )
-def test_who_does_not_share(changes: dict[str, object]) -> None:
+def test_other_tenants_numerics_classes_and_opt_outs_do_not_share(changes: dict[str, object]) -> None:
     table = BlockTable(20 * PAGE)
     compute(table, "a", TEXT[:40])
     assert admit(table, "b", TEXT[:40], **changes) == 0
 
 
-def test_keys_depend_on_everything_before() -> None:
+def test_page_hashes_cover_the_whole_prefix() -> None:
     def found(*tokens: int) -> list[bytes]:
-        return list(keys(SALT, tokens, page=2))
+        return list(hash_pages(SALT, tokens, page=2))
 
     assert len(found(1, 2, 3, 4, 5)) == 2
     assert found(1, 2, 3, 4)[0] == found(1, 2, 9, 9)[0]
@@ -177,18 +177,18 @@ def test_the_least_recently_used_is_evicted_first_and_ends_before_beginnings() -
     assert table.reserve("b", 3 * PAGE) is not None  # two free pages and one of the old session's
     table.check_integrity()
     assert table.idle_tokens == 3 * PAGE
-    assert admit(table, "again", old, max_len=33) == 16  # its second page went, and now the new session's go
+    assert admit(table, "again", old, max_len=33) == 16  # its second page was evicted; now the new session's are
     table.free("b")
     assert admit(table, "other", new) == 0
 
 
-def test_pages_somebody_holds_are_never_evicted() -> None:
+def test_held_pages_are_never_evicted() -> None:
     table = BlockTable(4 * PAGE)
     compute(table, "a", TEXT[:32], max_len=32)
     assert table.reserve("b", 2 * PAGE) is not None
     assert table.reserve("c", 1) is None
     assert admit(table, "c", (7,) * 5) is None
-    assert admit(table, "c", TEXT[:20]) is None  # one shared page, and one that is not there
+    assert admit(table, "c", TEXT[:20]) is None  # one page is cached, but the second does not fit
     table.free("b")
     assert admit(table, "c", TEXT[:20]) == 16
 
@@ -198,27 +198,29 @@ def test_idle_pages_are_not_counted_twice() -> None:
     compute(table, "a", TEXT[:33])
     table.free("a")
     assert (table.free_tokens, table.idle_tokens) == (4 * PAGE, 2 * PAGE)
-    assert admit(table, "b", TEXT[:33], max_len=4 * PAGE + 1) is None  # two to share, and three more of two
+    assert (
+        admit(table, "b", TEXT[:33], max_len=4 * PAGE + 1) is None
+    )  # two cached pages; needs three more, two are free
     assert admit(table, "b", TEXT[:33], max_len=4 * PAGE) == 32
 
 
-def test_sharing_lets_in_more_than_would_fit_apart() -> None:
+def test_sharing_admits_more_sessions() -> None:
     table = BlockTable(6 * PAGE)
     compute(table, "a", TEXT[:64], max_len=80)
     assert admit(table, "b", (*TEXT[:64], 1), max_len=80) == 64
     assert admit(table, "c", (*TEXT[:64], 2), max_len=80) is None
 
 
-def test_what_is_to_be_spared_is_left_for_others() -> None:
+def test_admission_leaves_the_headroom_free() -> None:
     table = BlockTable(6 * PAGE)
     compute(table, "a", TEXT[:32], max_len=32)
-    assert admit(table, "b", TEXT[:33], max_len=40, spare=3 * PAGE + 1) is None
-    assert admit(table, "b", TEXT[:33], max_len=40, spare=3 * PAGE) == 32
+    assert admit(table, "b", TEXT[:33], max_len=40, headroom=3 * PAGE + 1) is None
+    assert admit(table, "b", TEXT[:33], max_len=40, headroom=3 * PAGE) == 32
     assert table.reserve("a", 5 * PAGE) is not None
     table.check_integrity()
 
 
-def test_a_session_that_starts_again_finds_what_nobody_needed_meanwhile() -> None:
+def test_a_preempted_session_reuses_its_unevicted_pages() -> None:
     table = BlockTable(5 * PAGE)
     compute(table, "a", TEXT[:64], max_len=80)
     table.free("a")
@@ -228,7 +230,7 @@ def test_a_session_that_starts_again_finds_what_nobody_needed_meanwhile() -> Non
     assert admit(table, "a", TEXT[:64], max_len=64) == 48
 
 
-def test_what_is_freed_as_broken_is_never_found_again() -> None:
+def test_freeing_without_keep_removes_pages_from_the_prefix_cache() -> None:
     table = BlockTable(20 * PAGE)
     compute(table, "a", TEXT[:40])
     compute(table, "b", TEXT[:40])
@@ -249,7 +251,7 @@ def test_the_same_text_computed_twice_is_found_once() -> None:
         assert table.publish(session, TEXT[:40], 40) == 2
         table.check_integrity()
     assert admit(table, "c", TEXT[:40]) == 32
-    assert table.holding("c").pages[:2] == table.holding("a").pages[:2]
+    assert table.session_pages("c").pages[:2] == table.session_pages("a").pages[:2]
     for session in "abc":
         table.free(session)
     assert table.idle_tokens == 2 * PAGE

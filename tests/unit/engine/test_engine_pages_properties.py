@@ -1,4 +1,4 @@
-"""Whatever happens in whatever order, shared pages hold the tokens their key says, and no budget is exceeded."""
+"""Under any sequence of operations, shared pages match their hashes and capacity is respected."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
-from paceline.engine.interface import KvRequest, Slice
-from paceline.engine.kv_cache.pages import BlockTable
-from paceline.engine.kv_cache.prefix import salt_of
+from paceline.engine.interface import Slice
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest
+from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 
 from tests.unit.engine.kv_machine import KvMachine, plan_of
@@ -17,7 +17,7 @@ Written = tuple[str, tuple[int, ...]]
 
 
 class Pages(KvMachine):
-    """A slot holds what KV depends on: all tokens up to its position. And who wrote it: tenants must not mix."""
+    """Each slot stores what a KV entry depends on (all tokens so far) and its tenant, since tenants must not mix."""
 
     @initialize(pages=st.sampled_from([4, 9, 14, 40]))
     def begin(self, pages: int) -> None:
@@ -26,10 +26,10 @@ class Pages(KvMachine):
         self.slots: list[Written | None] = [None] * ((pages + 1) * PAGE)
 
     def admit(self, request: KvRequest) -> int | None:
-        admission = self.table.admit(request, salt_of("class", request.tenant, page=PAGE))
+        admission = self.table.admit(request, make_salt("class", request.tenant, page=PAGE))
         if admission is None:
             return None
-        for page in admission.fresh:  # as KVStore.clear does: nothing that is shared may be among them
+        for page in admission.new_pages:  # like KVStore.clear; a shared page here would fail the check
             self.slots[page * PAGE : (page + 1) * PAGE] = [None] * PAGE
         return admission.reused
 
@@ -41,7 +41,7 @@ class Pages(KvMachine):
 
     def feed(self, piece: Slice, whole: tuple[int, ...]) -> None:
         self.table.begin(plan_of(piece))
-        pages = self.table.holding(piece.session_id).pages
+        pages = self.table.session_pages(piece.session_id).pages
         tenant = self.clients[piece.session_id].tenant
         for at in range(piece.start, piece.end):
             self.slots[pages[at // PAGE] * PAGE + at % PAGE] = (tenant, whole[: at + 1])
@@ -54,14 +54,12 @@ class Pages(KvMachine):
         self.table.free(name, keep=keep)
 
     def check_held(self, name: str, tokens: tuple[int, ...]) -> None:
-        pages, tenant = self.table.holding(name).pages, self.clients[name].tenant
+        pages, tenant = self.table.session_pages(name).pages, self.clients[name].tenant
         for at in range(len(tokens)):
             assert self.slots[pages[at // PAGE] * PAGE + at % PAGE] == (tenant, tokens[: at + 1]), (name, at)
 
 
 class Fake(KvMachine):
-    """The same of the fake engine."""
-
     @initialize(pages=st.sampled_from([4, 9, 40]))
     def begin(self, pages: int) -> None:
         self.engine = FakeEngine(FakeOptions(vocab_size=11), kv_tokens=pages * PAGE, sleep=None)

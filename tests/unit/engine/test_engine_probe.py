@@ -1,4 +1,4 @@
-"""The check that runs at every load notices bits that depend on the batch."""
+"""The load-time probe detects logits that are not batch-invariant."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_logits_that_depend_on_the_batch_are_noticed() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("row_tile", [1, 8, 16, 32])
-def test_tiled_products_are_right_and_do_not_mind_their_place(dtype: torch.dtype, row_tile: int) -> None:
+def test_tiled_matmul_is_correct_and_independent_of_row_order(dtype: torch.dtype, row_tile: int) -> None:
     generator = torch.Generator().manual_seed(0)
     weight = torch.randn(70, 50, generator=generator).to(dtype)
     bias = torch.randn(70, generator=generator).to(dtype)

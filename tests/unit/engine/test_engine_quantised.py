@@ -1,4 +1,4 @@
-"""Weights become the nearest integers, the same ones on every machine and in whatever company."""
+"""Weight quantisation is accurate, deterministic and independent for each output."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_int8_is_the_nearest_of_each_outputs_255_steps() -> None:
     quantised = quantise(weight, 8)
     assert (quantised.bits, quantised.scales.shape, int(quantised.integers.abs().max())) == (8, (9, 1), 127)
     half = quantised.scales.float() / 2
-    edge = weight.abs().amax(1, keepdim=True) * 2**-8  # the largest weight is cut to 127 steps of a rounded scale
+    edge = weight.abs().amax(1, keepdim=True) * 2**-8  # the largest weight is clipped to 127 rounded steps
     assert ((quantised.dequantised(torch.float32) - weight).abs() <= half * 1.0001 + edge).all()
 
 
@@ -46,7 +46,7 @@ def test_int4_errs_by_little_more_than_half_a_step(inputs: int) -> None:
 
 
 def test_searching_the_range_never_errs_more_than_the_range_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    weight = weights(64, 96) ** 3  # a few far from the others
+    weight = weights(64, 96) ** 3  # heavy-tailed
     searched = (quantise(weight, 4).dequantised(torch.float32) - weight).square().view(64, 3, GROUP).sum(2)
     monkeypatch.setattr("paceline.engine.layers.quantisation._SHRINKS", (1.0,))
     plain = (quantise(weight, 4).dequantised(torch.float32) - weight).square().view(64, 3, GROUP).sum(2)
@@ -55,7 +55,7 @@ def test_searching_the_range_never_errs_more_than_the_range_itself(monkeypatch: 
 
 
 @pytest.mark.parametrize("bits", [8, 4])
-def test_an_output_does_not_mind_the_others(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outputs_are_quantised_independently(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     weight = weights(50, 96)
     whole = quantise(weight, bits)
     monkeypatch.setattr("paceline.engine.layers.quantisation._BLOCK", 7 * 96)
@@ -66,8 +66,8 @@ def test_an_output_does_not_mind_the_others(bits: int, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("bits", [8, 4])
-def test_weights_that_do_not_differ(bits: int) -> None:
+def test_constant_weights(bits: int) -> None:
     weight = torch.zeros(3, 40)
-    weight[1], weight[2] = 0.5, 1e-41  # the last too little for any scale
+    weight[1], weight[2] = 0.5, 1e-41  # the last is too small for any scale
     out = quantise(weight, bits).dequantised(torch.float32)
     torch.testing.assert_close(out, weight, rtol=2**-8, atol=1e-40)

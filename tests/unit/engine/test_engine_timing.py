@@ -1,4 +1,4 @@
-"""The curve measured at start-up is the machine's own, whatever else computed meanwhile; and it is measured soon."""
+"""The start-up cost curve is measured quickly and is robust to other load."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 import pytest
-from paceline.engine.timing import BUDGET_S, MEETINGS_AGAINST_ODDS, Step, measure
+from paceline.engine.timing import BUDGET_S, CONFIRMATIONS_IF_IMPLAUSIBLE, Step, measure
 
 COUNTS = (1, 8, 16, 32, 64, 128)
-WARM_UP = 1.5  # times what the first step of so many rows takes
+WARM_UP = 1.5  # slowdown of the first step of each row count
 Curve = tuple[tuple[int, float], ...]
 
 
@@ -19,7 +19,7 @@ def usual(rows: int) -> float:
 
 
 class Machine:
-    """Runs steps in a time of its own; in bursts, others leave it one part in ``factor`` of what it is."""
+    """Runs steps in virtual time. During a burst of other load, steps are ``factor`` times slower."""
 
     def __init__(
         self,
@@ -48,12 +48,12 @@ class Machine:
             work -= took / slow
 
     def error(self, curve: Curve) -> float:
-        """How far off the curve is, at worst, as a factor."""
+        """Return the largest ratio of measured to true time."""
         return max(seconds / self._takes(rows) for rows, seconds in curve)
 
 
-def in_one_go(machine: Machine) -> Curve:
-    """One row count after the other: what a burst can bend."""
+def measure_sequentially(machine: Machine) -> Curve:
+    """The naive baseline: measure one row count after the other."""
     curve = []
     for rows in COUNTS:
         times = []
@@ -65,17 +65,17 @@ def in_one_go(machine: Machine) -> Curve:
     return tuple(curve)
 
 
-def test_a_quiet_machine_is_measured_in_three_passes_and_no_longer_than_in_one_go() -> None:
+def test_a_quiet_machine_needs_three_passes() -> None:
     quiet, other = Machine(), Machine()
     curve = measure(quiet.step_of, COUNTS, quiet.clock)
     assert quiet.error(curve) == pytest.approx(1)
     assert [rows for rows, _ in curve] == list(COUNTS)
     assert quiet.ran == [*COUNTS] * 3
-    in_one_go(other)
+    measure_sequentially(other)
     assert quiet.now < 1.25 * other.now
 
 
-def test_a_burst_bends_nothing_whenever_it_comes() -> None:
+def test_a_burst_never_distorts_the_curve() -> None:
     worst = 1.0
     for length in (0.03, 0.1, 0.3, 0.6):
         for start in range(60):
@@ -84,11 +84,11 @@ def test_a_burst_bends_nothing_whenever_it_comes() -> None:
             assert machine.error(measure(machine.step_of, COUNTS, machine.clock)) < 1.15, bursts
             assert machine.now < BUDGET_S
             other = Machine(bursts=bursts)
-            worst = max(worst, other.error(in_one_go(other)))
-    assert worst > 3  # what such a burst can do
+            worst = max(worst, other.error(measure_sequentially(other)))
+    assert worst > 3  # bursts do distort the baseline
 
 
-def test_on_a_machine_that_stays_busy_it_ends_in_time_and_bends_less() -> None:
+def test_constant_load_keeps_the_budget_and_beats_the_baseline() -> None:
     errors, others = list[float](), list[float]()
     for seed in range(30):
         rng, at, bursts = random.Random(seed), 0.0, list[tuple[float, float]]()
@@ -98,14 +98,14 @@ def test_on_a_machine_that_stays_busy_it_ends_in_time_and_bends_less() -> None:
         machine, other = Machine(bursts=bursts), Machine(bursts=bursts)
         curve = measure(machine.step_of, COUNTS, machine.clock)
         errors.append(machine.error(curve))
-        others.append(other.error(in_one_go(other)))
+        others.append(other.error(measure_sequentially(other)))
         assert [rows for rows, _ in curve] == list(COUNTS)
         assert machine.now < BUDGET_S + 4 * usual(128)
         assert all(before <= 1.06 * after for (_, before), (_, after) in pairwise(curve)), curve
     assert sum(errors) < 0.75 * sum(others)
 
 
-def test_what_time_ran_out_for_is_what_the_others_leave_possible() -> None:
+def test_unsettled_times_are_capped_by_the_others() -> None:
     machine = Machine(bursts=[(0.1, 100.0)], factor=30)  # after the first steps of 1, 8, 16 and 32 rows
     curve = measure(machine.step_of, COUNTS, machine.clock)
     assert [rows for rows, _ in curve] == [1, 8, 16, 32, 64]
@@ -129,10 +129,10 @@ def test_row_counts_are_left_out_as_time_runs_out() -> None:
     assert machine.ran == [1, 8, 16, 32, 1, 8]
 
 
-def test_a_machine_that_is_odd_is_believed() -> None:
-    """Eight rows take longer than sixteen, and than eight steps of one: measured again, but not for ever."""
+def test_a_repeatable_implausible_time_is_accepted() -> None:
+    """Eight rows take longer than sixteen. That is measured again, but only a bounded number of times."""
     machine = Machine(lambda rows: 0.08 if rows == 8 else usual(rows))
     curve = measure(machine.step_of, COUNTS, machine.clock)
     assert machine.error(curve) == pytest.approx(1)
-    assert machine.ran.count(8) == MEETINGS_AGAINST_ODDS + 1  # the first was slower
+    assert machine.ran.count(8) == CONFIRMATIONS_IF_IMPLAUSIBLE + 1  # the first was slower
     assert machine.ran.count(128) == 3

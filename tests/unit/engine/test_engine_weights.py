@@ -1,4 +1,4 @@
-"""Tensors mapped out of safetensors files: which files, what they hold, how long they live, and what is broken."""
+"""Memory-mapped safetensors: file selection, content, lifetime and errors."""
 
 from __future__ import annotations
 
@@ -15,29 +15,28 @@ from safetensors.torch import save_file
 
 
 def _save(folder: Path, files: dict[str, dict[str, torch.Tensor]]) -> None:
-    """Files and their index."""
     for name, tensors in files.items():
         save_file(tensors, folder / name, metadata={"format": "pt"})
-    places = {tensor: name for name, tensors in files.items() for tensor in tensors}
-    (folder / INDEX).write_text(json.dumps({"weight_map": places}))
+    weight_map = {tensor: name for name, tensors in files.items() for tensor in tensors}
+    (folder / INDEX).write_text(json.dumps({"weight_map": weight_map}))
 
 
 def test_tensors_are_those_of_the_files(tmp_path: Path) -> None:
     first = {"a": torch.randn(3, 5), "b": torch.randn(7).to(torch.bfloat16), "none": torch.empty(0, 4)}
     second = {"c": torch.randn(2, 2, 2, dtype=torch.float64), "count": torch.arange(4)}
     _save(tmp_path, {"model-1.safetensors": first, "model-2.safetensors": second})
-    save_file({"a": torch.zeros(1)}, tmp_path / "consolidated.safetensors")  # in another layout, which nobody asks for
+    save_file({"a": torch.zeros(1)}, tmp_path / "consolidated.safetensors")  # not in the index, so ignored
     weights = Weights(tmp_path)
     for name, expected in (first | {"c": second["c"]}).items():
         got = weights.tensor(name)
         assert (got.dtype, got.shape) == (expected.dtype, expected.shape)
         assert torch.equal(got, expected)
-    assert "count" not in weights  # no weight, but known
+    assert "count" not in weights  # listed, but not floating-point
     assert weights.shapes["count"] == (4,)
     assert "d" not in weights
 
 
-def test_what_is_written_to_a_tensor_stays_with_it(tmp_path: Path) -> None:
+def test_tensors_are_copy_on_write(tmp_path: Path) -> None:
     save_file({"a": torch.zeros(8)}, tmp_path / "model.safetensors")
     weights = Weights(tmp_path)
     mine = weights.tensor("a")
@@ -63,18 +62,18 @@ def _header(entries: object, data: bytes = b"") -> bytes:
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (b"", "expected whole safetensors files"),
-        (b"\xff" * 64, "expected whole safetensors files"),
-        (_header({"a": {"dtype": "F32"}}), "expected whole safetensors files"),
-        (_header([1]), "expected whole safetensors files"),
-        (_header({"a": {"dtype": "F32", "shape": [4], "data_offsets": [0, 16]}}, b"\0" * 12), "expected whole"),
-        (_header({"a": {"dtype": "F32", "shape": [2], "data_offsets": [0, 16]}}, b"\0" * 16), "expected whole"),
+        (b"", "expected intact safetensors files"),
+        (b"\xff" * 64, "expected intact safetensors files"),
+        (_header({"a": {"dtype": "F32"}}), "expected intact safetensors files"),
+        (_header([1]), "expected intact safetensors files"),
+        (_header({"a": {"dtype": "F32", "shape": [4], "data_offsets": [0, 16]}}, b"\0" * 12), "expected intact"),
+        (_header({"a": {"dtype": "F32", "shape": [2], "data_offsets": [0, 16]}}, b"\0" * 16), "expected intact"),
         (_header({"a.weight": {"dtype": "I8", "shape": [4], "data_offsets": [0, 4]}}, b"\0" * 4), "a.weight in I8"),
     ],
 )
-def test_broken_files_are_told(content: bytes, words: str, tmp_path: Path) -> None:
+def test_corrupt_files_are_refused(content: bytes, message: str, tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").write_bytes(content)
-    with pytest.raises(InvalidRequest, match=words):
+    with pytest.raises(InvalidRequest, match=message):
         Weights(tmp_path)
 
 
@@ -95,12 +94,12 @@ def test_broken_files_are_told(content: bytes, words: str, tmp_path: Path) -> No
         ),
     ],
 )
-def test_files_that_do_not_make_one_model_are_told(index: str | None, words: str, tmp_path: Path) -> None:
+def test_invalid_indexes_are_refused(index: str | None, message: str, tmp_path: Path) -> None:
     for name in ("one", "two"):
         save_file({"a": torch.zeros(2)}, tmp_path / f"{name}.safetensors")
     if index is not None:
         (tmp_path / INDEX).write_text(index)
-    with pytest.raises(InvalidRequest, match=words):
+    with pytest.raises(InvalidRequest, match=message):
         Weights(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Hostile grammars: refused by name, or the end of their own answer, at a limit that counts work and not time."""
+"""Expensive grammars hit deterministic limits, and fail only their own request."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.unit.engine.test_engine_grammar import (
     merged_grammars,
     merged_tokenizer,
     regex,
+    sample_output,
     schema,
-    written,
 )
 
 AMBIGUOUS = Grammar(GrammarKind.LARK, 'start: e\ne: e e | e e e | "a" | "b"')
@@ -29,10 +29,10 @@ NESTED = Grammar(GrammarKind.LARK, 'start: x{0,90}\nx: y{0,90}\ny: z{0,90}\nz: "
 MANY = schema({"type": "object", "properties": {f"p{i}": {"type": ["string", "null"]} for i in range(400)}})
 
 
-def walked(state: MatcherState, most: int) -> list[int]:
-    """Tokens committed at random, but for ends, until nothing may follow."""
+def walked(state: MatcherState, max_tokens: int) -> list[int]:
+    """Commit random tokens other than EOS until none is allowed."""
     rng, tokens = random.Random(2), list[int]()
-    while len(tokens) < most:
+    while len(tokens) < max_tokens:
         mask = state.allowed(())
         assert mask is not None
         allowed = [token for token in mask.nonzero().flatten().tolist() if token not in (IM_END, MERGED_END)]
@@ -43,7 +43,7 @@ def walked(state: MatcherState, most: int) -> list[int]:
     raise AssertionError("no limit was met")
 
 
-def test_an_expression_too_dear_to_compile_is_refused_by_name() -> None:
+def test_a_regex_too_expensive_to_compile_is_refused() -> None:
     grammar = Grammar(GrammarKind.LARK, "start: A\nA: /(.*a.{30})/ & /(.*b.{30})/ & /(.*c.{30})/")
     with pytest.raises(InvalidRequest, match=f"fuel exhausted.*{LIMITS.compile_fuel}") as caught:
         byte_grammars().state(grammar)
@@ -53,24 +53,24 @@ def test_an_expression_too_dear_to_compile_is_refused_by_name() -> None:
 @pytest.mark.parametrize(
     "expression", ["(" * 60 + "a" + "{0,3})" * 60, "(.{1,1000}.{1,1000}){1,1000}", "(((.{0,30}){0,30}){0,30}){0,30}x"]
 )
-def test_expressions_too_dear_to_follow_end_their_own_answer(expression: str) -> None:
-    """With tokens of several bytes: the lexer looks that far ahead for a mask."""
+def test_an_expensive_regex_ends_only_its_own_output(expression: str) -> None:
+    """Uses multi-byte tokens, which make the lexer look further ahead for each mask."""
     other, state = merged_grammars().state(schema(PERSON)), merged_grammars().state(regex(expression))
-    tokens = walked(state, most=200)
-    assert "too many expressions constructed" in state.broken
+    tokens = walked(state, max_tokens=200)
+    assert "too many expressions constructed" in state.failure
     assert state.num_valid_tokens(tokens[:1]) == 0
-    assert json.loads(merged_tokenizer().decode(written(other, random.Random(1))[:-1]))
+    assert json.loads(merged_tokenizer().decode(sample_output(other, random.Random(1))[:-1]))
 
 
 @pytest.mark.parametrize("grammar", [AMBIGUOUS, NESTED, MANY], ids=["ambiguous", "nested", "many"])
-def test_rules_too_dear_end_their_own_answer_and_no_other(grammar: Grammar) -> None:
+def test_expensive_rules_end_only_their_own_output(grammar: Grammar) -> None:
     grammars = byte_grammars()
     other, state = grammars.state(schema(PERSON)), grammars.state(grammar)
-    tokens = walked(state, most=LIMITS.items)
-    assert f"max is {LIMITS.items}" in state.broken
+    tokens = walked(state, max_tokens=LIMITS.items)
+    assert f"max is {LIMITS.items}" in state.failure
     assert state.num_valid_tokens(b"ab") == 0
     assert state.forced(()) == ()
-    again = grammars.state(grammar, tokens[:-1])  # whoever takes the session over ends it there, too
+    again = grammars.state(grammar, tokens[:-1])  # after a failover it ends at the same token
     again.commit(tokens[-1:])
     mask = again.allowed(())
     assert mask is None or not mask.any()
@@ -79,16 +79,16 @@ def test_rules_too_dear_end_their_own_answer_and_no_other(grammar: Grammar) -> N
     assert mask.any()
 
 
-def test_a_limit_met_by_looking_ahead_is_met_once_and_ends_nothing() -> None:
-    """Starting over costs a compilation and reading all over: it must not be done for every row of every step."""
+def test_a_limit_hit_in_lookahead_only_disables_lookahead() -> None:
+    """Rebuilding a matcher recompiles and replays everything, so it must not happen for every row."""
     tokenizer = LLTokenizer(fake_tokenizer_files()["tokenizer.json"].decode(), eos_token=[IM_END])
-    limits, made = GrammarLimits(items=60).compiled(), list[LLMatcher]()
+    limits, made = GrammarLimits(items=60).to_llguidance(), list[LLMatcher]()
 
     def fresh() -> LLMatcher:
         made.append(LLMatcher(tokenizer, AMBIGUOUS.source, log_level=0, limits=limits))
         return made[-1]
 
-    state = MatcherState(fresh, eos=[IM_END], known=tokenizer.vocab_size, vocab_size=VOCAB_SIZE)
+    state = MatcherState(fresh, eos=[IM_END], tokenizer_size=tokenizer.vocab_size, vocab_size=VOCAB_SIZE)
     plain = limited(GrammarLimits(items=60)).state(AMBIGUOUS)
     committed = 0
     while True:
@@ -105,10 +105,10 @@ def test_a_limit_met_by_looking_ahead_is_met_once_and_ends_nothing() -> None:
         plain.commit(b"a")
         committed += 1
     assert 3 < committed < 30
-    assert state.broken == plain.broken
+    assert state.failure == plain.failure
     assert len(made) <= 4
 
 
-def test_limits_are_part_of_what_fixes_an_answer() -> None:
+def test_limits_are_part_of_the_numerics_class() -> None:
     assert str(LIMITS.items) in VERSION
     assert str(LIMITS.mask_fuel) in VERSION

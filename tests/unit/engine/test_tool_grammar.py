@@ -1,4 +1,4 @@
-"""Grammars of calls, compiled: what they take and what they don't."""
+"""What the compiled tool-call grammars accept and reject."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
-from paceline.engine.grammar import grammars_of
+from paceline.engine.grammar import make_grammars
 from paceline.text.tools.grammar import call_grammar, call_or_text_grammar, call_or_value_grammar
 from paceline.types.params import Grammar, GrammarKind
 
@@ -30,7 +30,7 @@ NO_CALLS = [
 
 @pytest.fixture(scope="module")
 def fits() -> Any:
-    grammars = grammars_of(fake_tokenizer_files(), eos=[IM_END], vocab_size=VOCAB_SIZE)
+    grammars = make_grammars(fake_tokenizer_files(), eos=[IM_END], vocab_size=VOCAB_SIZE)
 
     def fits(source: str, text: str) -> bool:
         tokens = [*text.encode(), IM_END]

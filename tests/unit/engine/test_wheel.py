@@ -1,4 +1,4 @@
-"""What hatch_build.py makes of a wheel, but for compiling: `make wheel-test` does that."""
+"""The wheel build hook, without real compilation, which `make wheel-test` covers."""
 
 from __future__ import annotations
 

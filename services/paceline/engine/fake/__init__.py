@@ -1,1 +1,1 @@
-"""A language model that is a table: an engine for tests, simulations and clusters without a model."""
+"""A fake model and engine for tests, simulations and clusters without weights."""

@@ -1,8 +1,7 @@
-"""A language model that is a table: an engine for tests and simulations.
+"""An engine whose logits are a hash of the seed and the last ``order`` tokens, sampled by the real sampler.
 
-The logits after a token are a pure function of (seed, the last ``order`` tokens), made by hashing; they go through the
-same sampler as a real model's. A fake with ``quality`` below 1 is a draft model for the fake with the same seed: its
-logits are blended with noise of its own, so that it agrees with the other less often the lower the quality is.
+A fake with ``quality`` below 1 is a draft model for the fake with the same seed. Its logits are blended with
+independent noise, so the acceptance rate falls with the quality.
 """
 
 from __future__ import annotations
@@ -21,14 +20,13 @@ from torch import Tensor
 from paceline.engine import grammar
 from paceline.engine.fake.features import HIDDEN_SIZE, LAYERS, FakeStates
 from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE, fake_tokenizer_files
-from paceline.engine.interface import EngineInfo, FeatureRows, KvRequest, StepPlan, StepResult
+from paceline.engine.interface import EngineInfo, FeatureRows, StepPlan, StepResult, require_layers
 from paceline.engine.kv_cache.blocks import KV, Blocks
-from paceline.engine.kv_cache.pages import BlockTable, context_exceeded
-from paceline.engine.kv_cache.prefix import salt_of
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceeded
+from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
-from paceline.engine.models.taps import require_layers
-from paceline.engine.outcome import draw
+from paceline.engine.step_output import draw
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import SAMPLER_VERSION
 
@@ -38,29 +36,29 @@ NAME = "fake"
 _CONTEXT_LENGTH = 32768
 _TEXT = torch.tensor([byte == 32 or 97 <= byte <= 122 for byte in range(VOCAB_SIZE)])  # space and a–z
 _CACHED_CONTEXTS = 65536
-_NEVER = -1e4  # of no weight at any temperature, but finite: a grammar may leave nothing but the end
+_NEVER = -1e4  # a logit that is never sampled, but finite because a grammar may allow only EOS
 _UNWRITTEN = -1
 _BLOCK_PAGES = 2
 
 
 @dataclass(frozen=True, slots=True)
 class FakeOptions:
-    """What a fake model is like. In a model name: ``fake:quality=0.8,step_ms=2``."""
+    """Options of a fake model, written in its name as ``fake:quality=0.8,step_ms=2``."""
 
-    seed: int = 0  # which table; a draft model has its target's
-    order: int = 2  # tokens the next one depends on
-    vocab_size: int = VOCAB_SIZE  # 258 fits the fake tokenizer
-    quality: float = 1.0  # 0 … 1; 1 is the table itself, less agrees with it less often
-    spread: float = 3.0  # standard deviation of logits: the higher, the surer the model
-    eos: float = 0.01  # rough probability of ending the answer at any token
-    step_ms: float = 0.0  # duration of a step …
-    row_ms: float = 0.0  # … and what each row adds
+    seed: int = 0  # a draft model uses its target's
+    order: int = 2  # number of tokens that the next one depends on
+    vocab_size: int = VOCAB_SIZE  # the default matches the fake tokenizer
+    quality: float = 1.0  # 0 to 1; 1 is the target model itself
+    spread: float = 3.0  # standard deviation of the logits; higher is more confident
+    eos: float = 0.01  # approximate probability of EOS at each position
+    step_ms: float = 0.0  # fixed duration of a step
+    row_ms: float = 0.0  # additional duration per row
 
     def __post_init__(self) -> None:
         limits = {"order": 1, "vocab_size": 2, "quality": 0, "spread": 0, "eos": 0, "step_ms": 0, "row_ms": 0}
-        for name, least in limits.items():
-            if not least <= getattr(self, name) < math.inf:  # NaN neither
-                raise InvalidRequest(f"fake.{name}", expected=f"{least} or more", got=getattr(self, name))
+        for name, minimum in limits.items():
+            if not minimum <= getattr(self, name) < math.inf:  # also rejects NaN
+                raise InvalidRequest(f"fake.{name}", expected=f"{minimum} or more", got=getattr(self, name))
         for name in ("quality", "eos"):
             if getattr(self, name) > 1:
                 raise InvalidRequest(f"fake.{name}", expected="at most 1", got=getattr(self, name))
@@ -71,10 +69,7 @@ class FakeOptions:
 
 
 def parse_options(name: str) -> FakeOptions:
-    """Options from a model name such as ``fake`` or ``fake:quality=0.8,step_ms=2``.
-
-    Raises InvalidRequest naming the option that is unknown or malformed.
-    """
+    """Parse a name such as ``fake:quality=0.8,step_ms=2``. Raises InvalidRequest for an unknown or malformed option."""
     kinds: dict[str, Callable[[str], int | float]] = {
         field.name: int if field.type == "int" else float for field in fields(FakeOptions)
     }
@@ -94,9 +89,12 @@ def parse_options(name: str) -> FakeOptions:
 
 
 class FakeEngine:
-    """Engine over a table. It checks plans like a real one, and its KV state is the tokens, on pages like a real one's.
+    """Stores tokens in place of KV entries, in real pages, so that a wrongly shared page changes the logits.
 
-    So a page that is shared wrongly shows in the logits.
+    Args:
+        sleep: Called with each step's duration. Pass None in virtual time.
+        duration: Returns a plan's duration in seconds; defaults to ``step_ms`` plus ``row_ms`` per row.
+        projectors: Define the context features to store.
     """
 
     def __init__(
@@ -109,13 +107,6 @@ class FakeEngine:
         duration: Callable[[StepPlan], float] | None = None,
         projectors: Sequence[Projector] = (),
     ) -> None:
-        """
-        Args:
-            kv_tokens: positions it can hold over all sessions.
-            sleep: called with a step's duration; None returns at once, for virtual time.
-            duration: seconds a plan takes; by default ``step_ms`` + ``row_ms`` per row.
-            projectors: of the context features it keeps.
-        """
         self.options = options or FakeOptions()
         self._table = BlockTable(kv_tokens)
         self._slots = [_UNWRITTEN] * ((self._table.total + 1) * PAGE)  # the token at each position of each page
@@ -123,8 +114,8 @@ class FakeEngine:
         self._duration = duration or self._default_duration
         self._logits = functools.lru_cache(_CACHED_CONTEXTS)(self._compute_logits)
         self.states = FakeStates(self._digest, self.options.order, projectors)
-        kept = {field.name: str(getattr(self.options, field.name)) for field in fields(FakeOptions)}
-        facts = {name: value for name, value in kept.items() if not name.endswith("_ms")}
+        values = {field.name: str(getattr(self.options, field.name)) for field in fields(FakeOptions)}
+        facts = {name: value for name, value in values.items() if not name.endswith("_ms")}
         facts |= {"engine": NAME, "torch": torch.__version__, "sampler": SAMPLER_VERSION, "grammar": grammar.VERSION}
         identity = hashlib.sha256(repr(sorted(facts.items())).encode()).hexdigest()
         self._info = EngineInfo(
@@ -144,27 +135,23 @@ class FakeEngine:
 
     @property
     def info(self) -> EngineInfo:
-        """See Engine."""
         return self._info
 
     @property
     def blocks(self) -> Blocks:
-        """See Engine."""
         return self._blocks
 
     @property
-    def kv_held(self) -> int:
-        """See Engine."""
+    def num_used_kv_tokens(self) -> int:
         return self._table.held_tokens
 
     @property
     def segments(self) -> dict[str, int]:
-        """See ``blocks.PageMemory``: a page's tokens, and what each position's features are a function of."""
+        """Bytes per page: its tokens, and for each projector the context that determines each position's features."""
         return {KV: 4 * PAGE} | dict.fromkeys(self._info.features, 4 * PAGE * self.options.order)
 
     def read_pages(self, segment: str, pages: Sequence[int], into: memoryview) -> None:
-        """See ``blocks.PageMemory``."""
-        slots = [page * PAGE + place for page in pages for place in range(PAGE)]
+        slots = [page * PAGE + offset for page in pages for offset in range(PAGE)]
         if segment == KV:
             numbers = [self._slots[slot] for slot in slots]
         else:
@@ -172,8 +159,7 @@ class FakeEngine:
         into[:] = struct.pack(f"<{len(numbers)}i", *numbers)
 
     def write_pages(self, segment: str, pages: Sequence[int], data: memoryview) -> None:
-        """See ``blocks.PageMemory``."""
-        slots = [page * PAGE + place for page in pages for place in range(PAGE)]
+        slots = [page * PAGE + offset for page in pages for offset in range(PAGE)]
         width = 1 if segment == KV else self.options.order
         for slot, numbers in zip(slots, struct.iter_unpack(f"<{width}i", data), strict=True):
             if segment == KV:
@@ -182,55 +168,49 @@ class FakeEngine:
                 self.states.write(slot, [number for number in numbers if number != _UNWRITTEN])
 
     def reserve(self, session_id: str, max_len: int) -> bool:
-        """See Engine. Raises InvalidRequest beyond the context length: waiting would not help."""
         if max_len > _CONTEXT_LENGTH:
             raise context_exceeded(max_len, _CONTEXT_LENGTH)
-        fresh = self._table.reserve(session_id, max_len)
-        self._clear(fresh or [])
-        return fresh is not None
+        new_pages = self._table.reserve(session_id, max_len)
+        self._clear(new_pages or [])
+        return new_pages is not None
 
     def admit(self, request: KvRequest) -> int | None:
-        """See Engine. Raises InvalidRequest as ``reserve`` does."""
         if request.max_len > _CONTEXT_LENGTH:
             raise context_exceeded(request.max_len, _CONTEXT_LENGTH)
-        admission = self._table.admit(request, salt_of(self._info.numerics_class, request.tenant, page=PAGE))
+        admission = self._table.admit(request, make_salt(self._info.numerics_class, request.tenant, page=PAGE))
         if admission is None:
             return None
-        self._clear(admission.fresh)
-        held, wanted = self.held(request.session_id)[: admission.reused], request.tokens[: admission.reused]
-        assert held == tuple(wanted), f"{request.session_id} starts on {held}, its tokens are {wanted}"
+        self._clear(admission.new_pages)
+        held, expected = self.held(request.session_id)[: admission.reused], request.tokens[: admission.reused]
+        assert held == tuple(expected), f"{request.session_id} starts on {held}, its tokens are {expected}"
         return admission.reused
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
-        """See Engine."""
         if self._table.publish(session_id, tokens, length):
             held = self.held(session_id)[:length]
             assert held == tuple(tokens[:length]), f"{session_id} holds {held}, publishes {tokens[:length]}"
 
-    def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None:
-        """See Engine."""
-        del over  # it is all the same here
+    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None:
+        del finished
         self._table.free(session_id, keep=keep)
 
     def held(self, session_id: str) -> tuple[int, ...]:
-        """Tokens the engine holds of a session; none of one it does not know."""
+        """Return the tokens in a session's KV cache; empty for an unknown session."""
         if session_id not in self._table:
             return ()
-        holding = self._table.holding(session_id)
-        return self._read(holding.pages, 0, holding.length)
+        session = self._table.session_pages(session_id)
+        return self._read(session.pages, 0, session.length)
 
     def check_integrity(self) -> None:
-        """Assert that pages add up."""
         self._table.check_integrity()
 
     def step(self, plan: StepPlan) -> StepResult:
-        """See Engine. Raises InvalidRequest for layers it does not have."""
-        if plan.wanted is not None:
-            require_layers(plan.wanted.layers, LAYERS, "layers")
+        if plan.hidden_spec is not None:
+            require_layers(plan.hidden_spec.layers, LAYERS, "layers")
         logits = self.forward(plan)
         drawn = draw(plan, logits)
-        if plan.wanted is not None:
-            parts = [self.states.hidden(piece, plan.wanted, self.held(piece.session_id)) for piece in plan.slices]
+        if plan.hidden_spec is not None:
+            parts = [self.states.hidden(piece, plan.hidden_spec, self.held(piece.session_id)) for piece in plan.slices]
             drawn = replace(drawn, hidden=tuple(parts))
         duration_s = self._duration(plan)
         if self._sleep is not None and duration_s > 0:
@@ -238,15 +218,15 @@ class FakeEngine:
         return replace(drawn, duration_s=duration_s)
 
     def check(self) -> None:
-        """See Engine: a table does not break."""
+        """Do nothing: a fake engine cannot break."""
 
     def forward(self, plan: StepPlan) -> Tensor:
-        """Take a plan's tokens in; float32 logits [R, vocab] of its slices' ``logit_rows``."""
+        """Write a plan's tokens and return float32 logits [rows, vocab] for its slices' ``logit_rows``."""
         self._table.begin(plan)
         rows: list[Tensor] = []
         for piece in plan.slices:
             assert all(0 <= token < self.options.vocab_size for token in piece.tokens), piece.tokens
-            pages = self._table.holding(piece.session_id).pages
+            pages = self._table.session_pages(piece.session_id).pages
             for position, token in enumerate(piece.tokens, piece.start):
                 slot = pages[position // PAGE] * PAGE + position % PAGE
                 self._slots[slot] = token
@@ -258,26 +238,23 @@ class FakeEngine:
         return torch.stack(rows) if rows else torch.empty(0, self.options.vocab_size)
 
     def next_logits(self, tokens: list[int] | tuple[int, ...]) -> Tensor:
-        """Logits of the token after ``tokens``, float32 [vocab]: the model itself."""
+        """Return the float32 logits [vocab] of the token after ``tokens``."""
         return self._logits(tuple(tokens[-self.options.order :]))
 
     def locate_features(self, session_id: str, projector: str, start: int, end: int) -> FeatureRows:
-        """See Engine."""
         assert projector in self._info.features, projector
         missing = self._table.lacks(session_id, projector, start, end)
         return FeatureRows(projector, self._table.slots(session_id, start, end), missing)
 
     def read_features(self, rows: Sequence[FeatureRows]) -> list[bytes]:
-        """See Engine."""
-        return [self.states.read(each) for each in rows]
+        return [self.states.read(span) for span in rows]
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
-        """See Engine: what ``step_ms`` and ``row_ms`` say."""
         return tuple((rows, (self.options.step_ms + self.options.row_ms * rows) / 1e3) for rows in (1, 16, 32, 64, 128))
 
     def _read(self, pages: Sequence[int], start: int, end: int) -> tuple[int, ...]:
-        """The tokens at positions start … end - 1 of a page table; all of them must have been written."""
-        tokens = tuple(self._slots[pages[at // PAGE] * PAGE + at % PAGE] for at in range(start, end))
+        """Return the tokens at positions [start, end) of a page table. All must have been written."""
+        tokens = tuple(self._slots[pages[position // PAGE] * PAGE + position % PAGE] for position in range(start, end))
         assert _UNWRITTEN not in tokens, (pages, start, end, tokens)
         return tokens
 
@@ -292,8 +269,7 @@ class FakeEngine:
         options = self.options
         logits = self._noise("table", context)
         if options.quality < 1:
-            own = self._noise("draft", context)
-            logits = options.quality * logits + (1 - options.quality) * own
+            logits = options.quality * logits + (1 - options.quality) * self._noise("draft", context)
         logits = logits * options.spread
         if options.vocab_size == VOCAB_SIZE:  # readable, so that stop strings have something to match
             logits = torch.where(_TEXT, logits, logits - 4 * options.spread - 8)
@@ -308,8 +284,10 @@ class FakeEngine:
         return logits
 
     def _eos_logit(self, context: tuple[int, ...], logits: Tensor) -> Tensor:
-        """After a share ``eos`` of contexts the end is nearly certain, after others it cannot come: greedy answers end
-        as often as sampled ones, and a draft model knows as well as its target."""
+        """Make EOS nearly certain after a fraction ``eos`` of contexts, and impossible after the others.
+
+        Greedy and sampled outputs then end equally often, and a draft model predicts the end as well as its target.
+        """
         draw = int.from_bytes(self._digest("eos", context)[:8], "big") / 2**64
         return logits.amax() + 50 if draw < self.options.eos else logits.new_tensor(_NEVER)
 

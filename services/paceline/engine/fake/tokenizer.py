@@ -10,7 +10,7 @@ from tokenizers.models import BPE
 from paceline.text.output_processor import BYTE_SYMBOLS
 
 IM_START = 256  # token id of <|im_start|>
-IM_END = 257  # token id of <|im_end|>, which ends an answer
+IM_END = 257  # token id of <|im_end|>, the EOS token
 VOCAB_SIZE = 258
 
 _TEMPLATE = (
@@ -20,7 +20,7 @@ _TEMPLATE = (
 
 
 def fake_tokenizer_files() -> dict[str, bytes]:
-    """Tokenizer files as a model folder has them. Token b < 256 is the byte b."""
+    """Return the tokenizer files by name. Token b < 256 is the byte b."""
     tokenizer = Tokenizer(BPE(vocab=dict(BYTE_SYMBOLS), merges=[]))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     tokenizer.decoder = decoders.ByteLevel()

@@ -1,1 +1,1 @@
-"""KV state in pages: who holds them, what is shared, and the tensors behind them."""
+"""The paged KV cache: page allocation, prefix caching, sizing and the backing tensors."""

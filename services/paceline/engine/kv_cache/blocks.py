@@ -1,11 +1,11 @@
-"""Blocks: runs of published pages on their way out of an engine, and into it from wherever they were kept.
+"""Moves blocks (runs of published KV pages) between an engine and the cache tiers.
 
-    step ─▶ publish ─▶ news: these are whole now ─▶ read ─▶ the tiers
-    the tiers ─▶ expect ─▶ write ─▶ settle ─▶ idle pages, found like those that another session computed
+    save: step ─▶ publish ─▶ take_new_blocks ─▶ read ─▶ tiers
+    load: tiers ─▶ begin_load ─▶ write ─▶ finish_load ─▶ idle pages
 
-So a session that starts on them need not know where they came from. Some come without features, for which nobody waits:
-sessions on them go without drafters that read those. ``read`` and ``write`` run in the engine's thread; all else is
-bookkeeping. What a block's bytes mean depends on the engine: ``facts`` says on what.
+Loaded pages are prefix cache hits like any others. A load never waits for context features; a session on pages without
+them runs without the drafters that need them. ``read`` and ``write`` run on the engine's thread, and the other methods
+are bookkeeping.
 """
 
 from __future__ import annotations
@@ -14,52 +14,47 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from paceline.engine.kv_cache.pages import BlockTable, Incoming
-from paceline.engine.kv_cache.prefix import keys, salt_of
+from paceline.engine.kv_cache.pages import BlockTable, PendingPrefix, SessionPages
+from paceline.engine.kv_cache.prefix import hash_pages, make_salt
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
 
-KV = ""  # the segment that every block has; context features are segments named by their projector
+KV = ""  # name of the segment that every block has; feature segments are named after their projector
 
 
 class PageMemory(Protocol):
-    """The bytes behind pages, segment by segment."""
+    """The storage behind pages, divided into segments."""
 
     @property
     def segments(self) -> Mapping[str, int]:
-        """Bytes of a page in each segment."""
-        ...
+        """Bytes per page in each segment."""
 
-    def read_pages(self, segment: str, pages: Sequence[int], into: memoryview) -> None:
-        """Copy pages out, one after the other."""
-        ...
+    def read_pages(self, segment: str, pages: Sequence[int], into: memoryview) -> None: ...
 
-    def write_pages(self, segment: str, pages: Sequence[int], data: memoryview) -> None:
-        """Copy pages in."""
-        ...
+    def write_pages(self, segment: str, pages: Sequence[int], data: memoryview) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """What a block holds, by the chain of its last page: all tokens up to there. See ``prefix``."""
+    """Identifies a block by the hash of its last page, which covers all tokens up to there."""
 
-    chain: bytes
-    before: bytes | None  # that of the block before it; None for the first
+    prefix_hash: bytes
+    parent_hash: bytes | None  # of the previous block; None for the first
 
 
 class FullBlock(NamedTuple):
-    """A block that a session made whole."""
+    """A block whose pages a session has all published."""
 
     block: Block
     pages: tuple[int, ...]
-    segments: tuple[str, ...]  # those it has: what a session started on may have come without features
+    segments: tuple[str, ...]  # those present; loaded pages may lack features
 
 
 class Blocks:
-    """The blocks of one engine.
+    """A block-level view of one engine's KV cache.
 
     Args:
-        pages: in a block; by default what ``sizes.block_pages`` says.
-        facts: what fixes the meaning of a block's bytes, beside its chain.
+        facts: Values that determine the byte layout of a block. They become part of its cache key.
+        pages: Pages per block; defaults to ``sizes.block_pages``.
     """
 
     def __init__(
@@ -71,83 +66,79 @@ class Blocks:
         facts: tuple[object, ...] = (),
         pages: int | None = None,
     ) -> None:
-        self._table, self._memory, self._numerics_class = table, memory, numerics_class
+        self._table = table
+        self._memory = memory
+        self._numerics_class = numerics_class
         self.pages = pages or block_pages(memory.segments[KV])
         self.facts = (PAGE, self.pages, *facts)
 
     @property
     def tokens(self) -> int:
-        """Positions of a block."""
+        """Tokens per block."""
         return self.pages * PAGE
 
     @property
     def segments(self) -> dict[str, int]:
-        """Bytes of a block in each segment."""
+        """Bytes per block in each segment."""
         return {name: self.pages * size for name, size in self._memory.segments.items()}
 
-    # Out ------------------------------------------------------------------------------------------------------------
-
-    def news(self, session_id: str) -> list[FullBlock]:
-        """Blocks that a session has made whole since this was last asked.
-
-        Their pages are good until the next step is launched.
-        """
+    def take_new_blocks(self, session_id: str) -> list[FullBlock]:
+        """Return the blocks that a session completed since the last call. They are valid until the next step starts."""
         if session_id not in self._table:
             return []
-        holding = self._table.holding(session_id)
-        first, holding.told = holding.told // self.pages, len(holding.keys)
-        whole = range(first, len(holding.keys) // self.pages)
-        return [self._whole(self._block(holding.keys, number), self._run(holding.pages, number)) for number in whole]
+        session = self._table.session_pages(session_id)
+        first = session.num_reported // self.pages
+        session.num_reported = len(session.hashes)
+        return [self._full_block(session, index) for index in range(first, len(session.hashes) // self.pages)]
 
     def read(self, pages: Sequence[int], segment: str, into: memoryview) -> None:
-        """Copy a block out."""
         self._memory.read_pages(segment, pages, into)
 
-    # In -------------------------------------------------------------------------------------------------------------
+    def page_hashes(self, tenant: str, tokens: Sequence[int]) -> list[bytes]:
+        """Hash the pages of a prompt's full blocks, excluding the last token, which is always computed."""
+        salt = make_salt(self._numerics_class, tenant, page=PAGE)
+        return list(hash_pages(salt, tokens[: (len(tokens) - 1) // self.tokens * self.tokens], page=PAGE))
 
-    def chains(self, tenant: str, tokens: Sequence[int]) -> list[bytes]:
-        """Of the pages of a prefix that makes whole blocks. The last token is always computed, so it is in none."""
-        salt = salt_of(self._numerics_class, tenant, page=PAGE)
-        return list(keys(salt, tokens[: (len(tokens) - 1) // self.tokens * self.tokens], page=PAGE))
+    def split(self, hashes: Sequence[bytes]) -> list[Block]:
+        """Group a prefix's page hashes into blocks."""
+        return [self._block(hashes, index) for index in range(len(hashes) // self.pages)]
 
-    def of(self, chains: Sequence[bytes]) -> list[Block]:
-        """The blocks of a prefix."""
-        return [self._block(chains, number) for number in range(len(chains) // self.pages)]
+    def count_resident(self, hashes: Sequence[bytes]) -> int:
+        """Count the leading blocks of a prefix that are entirely in the engine."""
+        return self._table.count_resident(hashes) // self.pages
 
-    def here(self, chains: Sequence[bytes]) -> int:
-        """How many of its first blocks are in the engine as a whole."""
-        return self._table.leading(chains) // self.pages
+    def begin_load(self, hashes: Sequence[bytes], num_resident: int) -> PendingPrefix | None:
+        """Allocate the missing pages of a prefix, whose first ``num_resident`` blocks will not be loaded.
 
-    def expect(self, chains: Sequence[bytes], here: int) -> Incoming | None:
-        """Set pages aside for what isn't here of a prefix, whose first ``here`` blocks won't come.
-
-        None if all is here, or there is no room, or if some of those blocks have been evicted since they were counted.
+        Returns None if nothing is missing, the pages do not fit, or one of those blocks was evicted in the meantime.
         """
-        return self._table.expect(chains) if self.here(chains) >= here else None
+        return self._table.begin_load(hashes) if self.count_resident(hashes) >= num_resident else None
 
-    def write(self, incoming: Incoming, number: int, segment: str, data: memoryview) -> None:
-        """Copy a prefix's block of that number in, but for pages that were here: others may be reading them."""
-        skipped = max(0, incoming.here - number * self.pages)
+    def write(self, pending: PendingPrefix, index: int, segment: str, data: memoryview) -> None:
+        """Copy in block ``index`` of the prefix. Resident pages are skipped, since sessions may be reading them."""
+        skipped = max(0, pending.num_resident - index * self.pages)
         if skipped < self.pages:
-            size = self._memory.segments[segment]
-            self._memory.write_pages(segment, self._run(incoming.pages, number)[skipped:], data[skipped * size :])
+            offset = skipped * self._memory.segments[segment]
+            self._memory.write_pages(segment, self._block_pages(pending.pages, index)[skipped:], data[offset:])
 
-    def came_without(self, incoming: Incoming, number: int, segments: Collection[str]) -> None:
-        """There are no such features of a prefix's block of that number."""
-        start = max(incoming.here, number * self.pages)  # those before it were here, with whatever they have
-        self._table.came_without(incoming.pages[start : (number + 1) * self.pages], frozenset(segments))
+    def mark_missing(self, pending: PendingPrefix, index: int, segments: Collection[str]) -> None:
+        """Record that block ``index`` was loaded without these feature segments."""
+        start = max(pending.num_resident, index * self.pages)  # resident pages keep what they have
+        self._table.mark_missing(pending.pages[start : (index + 1) * self.pages], frozenset(segments))
 
-    def settle(self, incoming: Incoming, blocks: int) -> None:
-        """So many blocks of the prefix are here now; the others won't come."""
-        self._table.settle(incoming, max(incoming.here, blocks * self.pages))
+    def finish_load(self, pending: PendingPrefix, num_blocks: int) -> None:
+        """Publish the first ``num_blocks`` blocks of the prefix and free the other pages."""
+        self._table.finish_load(pending, max(pending.num_resident, num_blocks * self.pages))
 
-    def _whole(self, block: Block, pages: tuple[int, ...]) -> FullBlock:
-        lacking = self._table.lacking(pages)
-        return FullBlock(block, pages, tuple(each for each in self._memory.segments if each not in lacking))
+    def _full_block(self, session: SessionPages, index: int) -> FullBlock:
+        pages = self._block_pages(session.pages, index)
+        missing = self._table.missing_features(pages)
+        segments = tuple(segment for segment in self._memory.segments if segment not in missing)
+        return FullBlock(self._block(session.hashes, index), pages, segments)
 
-    def _run(self, pages: Sequence[int], number: int) -> tuple[int, ...]:
-        return tuple(pages[number * self.pages : (number + 1) * self.pages])
+    def _block_pages(self, pages: Sequence[int], index: int) -> tuple[int, ...]:
+        return tuple(pages[index * self.pages : (index + 1) * self.pages])
 
-    def _block(self, chains: Sequence[bytes], number: int) -> Block:
-        end = (number + 1) * self.pages
-        return Block(chains[end - 1], chains[end - self.pages - 1] if number else None)
+    def _block(self, hashes: Sequence[bytes], index: int) -> Block:
+        end = (index + 1) * self.pages
+        return Block(hashes[end - 1], hashes[end - self.pages - 1] if index else None)

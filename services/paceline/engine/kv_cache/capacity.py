@@ -17,12 +17,12 @@ DEVICE_FRACTION = 0.8
 class KvBudget:
     """The part of the available memory that a KV cache may take."""
 
-    fraction: float | None = None  # None picks one by the kind of memory
+    fraction: float | None = None  # None uses HOST_FRACTION or DEVICE_FRACTION
     max_bytes: int | None = None
-    host_reserved_bytes: int = 0  # that this process will fill later, such as its prefix cache
+    host_reserved_bytes: int = 0  # memory that this process will fill later, such as its prefix cache
 
     def tokens(self, available: int, *, token_bytes: int, context: int | None, on_host: bool) -> int:
-        """The capacity, given the bytes available with the weights loaded. Raises InvalidRequest if too few fit."""
+        """Return the capacity, given the bytes available after loading the weights. Raises if too few tokens fit."""
         reserved = self.host_reserved_bytes if on_host else 0
         fraction = self.fraction or (HOST_FRACTION if on_host else DEVICE_FRACTION)
         budget = int(max(0, available - reserved) * fraction)
@@ -46,5 +46,4 @@ class KvBudget:
 
 
 def format_bytes(count: float) -> str:
-    """In MiB or GiB."""
     return f"{count / 2**30:.2f} GiB" if count >= 2**30 else f"{count / 2**20:.1f} MiB"

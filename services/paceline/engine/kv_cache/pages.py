@@ -1,47 +1,76 @@
-"""Pages of KV state: which session holds which, which are shared, which may be evicted. Plain Python, no tensors.
+"""Allocates KV pages to sessions, shares them by prefix and evicts them. Holds no tensors.
 
 A page is in one of three states:
 
-- *free*: its content means nothing;
-- *held* by one session or more, or set aside for content that is on its way from elsewhere; only a page all of whose
-  tokens are committed is *published* and may be held by others;
-- *idle*: published, held by nobody; kept for whoever has the same prefix, and evicted when somebody needs room.
+- *free*: its content is undefined.
+- *held*: used by sessions or by a pending load. A page of committed tokens can be *published*, and then shared.
+- *idle*: published but not held. It stays in the prefix cache until its space is needed.
 
-A session writes only from its published pages on, so shared pages need no copies. Page 0 belongs to nobody: it stands
-in wherever a page number has to be padded.
+A session writes only after its published pages, so sharing needs no copy-on-write. Page 0 is never allocated and
+serves as padding in page tables.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
-from paceline.engine.interface import KvRequest, StepPlan
-from paceline.engine.kv_cache.prefix import PrefixIndex, extend
+from paceline.engine.kv_cache.prefix import PrefixIndex, hash_page
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.types.errors import InvalidRequest
 
 
 def context_exceeded(max_len: int, context_length: int) -> InvalidRequest:
-    """The error for a session longer than a model can read."""
     return InvalidRequest(
         "max_tokens",
-        expected=f"prompt and answer within {context_length} tokens together",
+        expected=f"prompt and output within {context_length} tokens together",
         got=max_len,
         hint="ask for fewer tokens or send a shorter prompt",
     )
 
 
+@dataclass(frozen=True, slots=True)
+class KvRequest:
+    """A session's request for KV cache space, when it starts or resumes after preemption."""
+
+    session_id: str
+    tokens: Sequence[int]  # prompt and committed output
+    max_len: int  # positions to reserve; ``reserve`` can add more later
+    tenant: str = ""  # authenticated; pages are shared only within a tenant
+    share: bool = True  # use the prefix cache; False if the prompt's logits are needed
+    headroom: int = 0  # positions that must stay free for running sessions to grow into
+
+    def __post_init__(self) -> None:
+        assert 0 < len(self.tokens) <= self.max_len, (len(self.tokens), self.max_len)
+
+
+class _Slice(Protocol):
+    @property
+    def session_id(self) -> str: ...
+    @property
+    def start(self) -> int: ...
+    @property
+    def end(self) -> int: ...
+
+
+class _Plan(Protocol):
+    """The part of ``interface.StepPlan`` that is needed here; that module imports this one."""
+
+    @property
+    def slices(self) -> Sequence[_Slice]: ...
+
+
 @dataclass(slots=True)
-class Holding:
-    """What one session holds. Invariant: published <= length <= reserved <= capacity."""
+class SessionPages:
+    """One session's page table. Invariant: published <= length <= reserved <= capacity."""
 
     pages: list[int] = field(default_factory=list)
     length: int = 0  # positions written and still valid
     reserved: int = 0  # positions the session may grow to
-    salt: bytes = b""  # what its keys start from; empty if it never shares
-    keys: list[bytes] = field(default_factory=list)  # of its leading pages, which others may hold too
-    told: int = 0  # leading pages that ``Blocks.news`` has spoken of, or others computed
+    salt: bytes = b""  # start of its hash chain; empty if it never shares
+    hashes: list[bytes] = field(default_factory=list)  # of its published pages
+    num_reported: int = 0  # leading pages that were cache hits or that ``Blocks.take_new_blocks`` has seen
 
     @property
     def capacity(self) -> int:
@@ -49,217 +78,204 @@ class Holding:
 
     @property
     def published(self) -> int:
-        """Positions that may not be written any more."""
-        return len(self.keys) * PAGE
+        """Number of leading positions that are read-only."""
+        return len(self.hashes) * PAGE
 
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """A session that was let in."""
-
-    reused: int  # leading positions that need not be computed
-    fresh: list[int]  # pages newly given to it, whose content means nothing
+    reused: int  # leading positions found in the prefix cache
+    new_pages: list[int]  # their content is undefined
 
 
 @dataclass(slots=True, eq=False)
-class Incoming:
-    """Pages for a prefix whose end is on its way from elsewhere."""
+class PendingPrefix:
+    """The pages of a prefix that is being loaded from a cache tier."""
 
-    chains: list[bytes]  # the keys of all its pages
+    hashes: list[bytes]
     pages: list[int]
-    here: int  # leading pages that have their content already
+    num_resident: int  # leading pages that were already in the engine
 
 
 class BlockTable:
-    """Hands out pages to sessions, and checks every plan against what its sessions hold.
-
-    Invariant: free + held + idle pages == total.
-    """
+    """Allocates pages and validates step plans against them. Invariant: free + held + idle pages == total."""
 
     def __init__(self, kv_tokens: int) -> None:
         self.total = max(1, kv_tokens // PAGE)
         self._free = list(range(self.total, 0, -1))  # page 0 is the zero page
-        self._sessions: dict[str, Holding] = {}
-        self._holders = [0] * (self.total + 1)  # sessions that hold each page
+        self._sessions: dict[str, SessionPages] = {}
+        self._ref_counts = [0] * (self.total + 1)
         self._index = PrefixIndex()
-        self._incoming: list[Incoming] = []
-        self._lacking: dict[int, frozenset[str]] = {}  # kinds of features that did not come with a page's content
+        self._pending: list[PendingPrefix] = []
+        self._missing_features: dict[int, frozenset[str]] = {}  # page -> segments that it was loaded without
 
     @property
     def tokens(self) -> int:
-        """Positions that can be held in all."""
         return self.total * PAGE
 
     @property
     def held_tokens(self) -> int:
-        """Positions on pages that somebody holds."""
         return self.tokens - self.free_tokens
 
     @property
     def free_tokens(self) -> int:
-        """Positions nobody holds, those on idle pages included."""
+        """Positions on free and idle pages."""
         return (len(self._free) + self._index.idle) * PAGE
 
     @property
     def idle_tokens(self) -> int:
-        """Positions kept for whoever has the same prefix."""
         return self._index.idle * PAGE
 
     def reserve(self, session_id: str, max_len: int) -> list[int] | None:
-        """Pages newly given to the session so that it can hold ``max_len`` positions; None if they are not there."""
+        """Grow a session to ``max_len`` positions. Returns the new pages, or None if there are too few."""
         assert max_len > 0, max_len
-        holding = self._sessions.get(session_id)
-        missing = _pages(max_len) - (len(holding.pages) if holding else 0)
+        session = self._sessions.get(session_id)
+        missing = _num_pages(max_len) - (len(session.pages) if session else 0)
         if missing > len(self._free) + self._index.idle:
             return None
-        if holding is None:
-            holding = self._sessions[session_id] = Holding()
-        fresh = [self._take() for _ in range(missing)]
-        holding.pages += fresh
-        holding.reserved = max(holding.reserved, max_len)
-        return fresh
+        if session is None:
+            session = self._sessions[session_id] = SessionPages()
+        new_pages = [self._allocate_page() for _ in range(missing)]
+        session.pages += new_pages
+        session.reserved = max(session.reserved, max_len)
+        return new_pages
 
     def admit(self, request: KvRequest, salt: bytes) -> Allocation | None:
-        """Reserve for a session that holds nothing, on published pages as far as its tokens are on them.
+        """Allocate pages for a new session, reusing its longest cached prefix.
 
-        None, and nothing changed, if there is no room for it and what is to be spared. ``salt`` is what its keys start
-        from.
+        Returns None and changes nothing if the request and its headroom do not fit.
         """
         assert request.session_id not in self._sessions, request.session_id
         pages: list[int] = []
-        keys: list[bytes] = []
-        if request.share:  # the last token is always computed: somebody wants to know what follows it
-            pages, keys = self._index.longest(salt, request.tokens[:-1], page=PAGE)
-        need = _pages(request.max_len) - len(pages)
-        room = len(self._free) + self._index.idle - sum(map(self._index.is_idle, pages))
-        if need + _pages(request.spare) > room:
+        hashes: list[bytes] = []
+        if request.share:  # the last token is always computed, for its logits
+            pages, hashes = self._index.match(salt, request.tokens[:-1], page=PAGE)
+        num_new = _num_pages(request.max_len) - len(pages)
+        if num_new + _num_pages(request.headroom) > self._num_available(pages):
             return None
         self._hold(pages)
-        fresh = [self._take() for _ in range(need)]
+        new_pages = [self._allocate_page() for _ in range(num_new)]
         length = len(pages) * PAGE
-        self._sessions[request.session_id] = Holding([*pages, *fresh], length, request.max_len, salt, keys, len(keys))
-        return Allocation(length, fresh)
+        session = SessionPages([*pages, *new_pages], length, request.max_len, salt, hashes, len(hashes))
+        self._sessions[request.session_id] = session
+        return Allocation(length, new_pages)
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> int:
-        """Let others share what a session holds: its first ``length`` positions, which are those tokens, committed.
-
-        Only full pages are published. Returns how many pages this was news of.
-        """
-        holding = self.holding(session_id)
-        assert length <= holding.length, f"{session_id}: publishes {length}, holds {holding.length}"
-        assert holding.salt, f"{session_id} does not share"
-        before = len(holding.keys)
-        for number in range(before, length // PAGE):
-            last = holding.keys[-1] if holding.keys else holding.salt
-            key = extend(last, tokens[number * PAGE : (number + 1) * PAGE])
-            holding.keys.append(key)
-            self._index.add(key, holding.pages[number])
-        return len(holding.keys) - before
+        """Add the full pages among the first ``length`` positions to the prefix cache. Returns how many are new."""
+        session = self.session_pages(session_id)
+        assert length <= session.length, f"{session_id}: publishes {length}, holds {session.length}"
+        assert session.salt, f"{session_id} does not share"
+        first = len(session.hashes)
+        for index in range(first, length // PAGE):
+            parent = session.hashes[-1] if session.hashes else session.salt
+            page_hash = hash_page(parent, tokens[index * PAGE : (index + 1) * PAGE])
+            session.hashes.append(page_hash)
+            self._index.add(page_hash, session.pages[index])
+        return len(session.hashes) - first
 
     def free(self, session_id: str, *, keep: bool = True) -> None:
-        """Take a session's pages back. Unknown sessions are ignored.
-
-        ``keep`` leaves what it published to others; without it nobody will find these pages again.
-        """
-        holding = self._sessions.pop(session_id, None)
-        if holding is None:
+        """Release a session's pages, if it has any. Unless ``keep`` is set, they also leave the prefix cache."""
+        session = self._sessions.pop(session_id, None)
+        if session is None:
             return
         if not keep:
-            for page in holding.pages:
+            for page in session.pages:
                 self._index.forget(page)
-        self._let_go(holding.pages)
+        self._release(session.pages)
 
-    def leading(self, chains: Sequence[bytes]) -> int:
-        """How many of the first pages of a prefix are here."""
-        return len(self._index.leading(chains))
+    def count_resident(self, hashes: Sequence[bytes]) -> int:
+        """Count the leading pages of a prefix that are in the prefix cache."""
+        return len(self._index.lookup(hashes))
 
-    def expect(self, chains: Sequence[bytes]) -> Incoming | None:
-        """Hold the first pages of a prefix, which are here, and set pages aside for those that aren't.
+    def begin_load(self, hashes: Sequence[bytes]) -> PendingPrefix | None:
+        """Hold a prefix's resident pages and allocate the missing ones, until ``finish_load``.
 
-        None, and nothing changed, if all are here or there is no room. Pair it with ``settle``.
+        Returns None and changes nothing if no page is missing or they do not fit.
         """
-        here = self._index.leading(chains)
-        missing = len(chains) - len(here)
-        room = len(self._free) + self._index.idle - sum(map(self._index.is_idle, here))
-        if not 0 < missing <= room:
+        resident = self._index.lookup(hashes)
+        num_missing = len(hashes) - len(resident)
+        if not 0 < num_missing <= self._num_available(resident):
             return None
-        self._hold(here)
-        incoming = Incoming(list(chains), [*here, *(self._take() for _ in range(missing))], len(here))
-        self._incoming.append(incoming)
-        return incoming
+        self._hold(resident)
+        pending = PendingPrefix(
+            list(hashes), [*resident, *(self._allocate_page() for _ in range(num_missing))], len(resident)
+        )
+        self._pending.append(pending)
+        return pending
 
-    def settle(self, incoming: Incoming, came: int) -> None:
-        """The first ``came`` pages have their content now, for whoever has that prefix; no more will come."""
-        self._incoming.remove(incoming)
-        for place in range(incoming.here, came):
-            self._index.add(incoming.chains[place], incoming.pages[place])
-        self._let_go(incoming.pages)
+    def finish_load(self, pending: PendingPrefix, num_valid: int) -> None:
+        """Publish the first ``num_valid`` pages of the prefix and release all of them."""
+        self._pending.remove(pending)
+        for index in range(pending.num_resident, num_valid):
+            self._index.add(pending.hashes[index], pending.pages[index])
+        self._release(pending.pages)
 
-    def came_without(self, pages: Sequence[int], kinds: frozenset[str]) -> None:
-        """Pages set aside by ``expect`` have their KV state now, and will never have features of these kinds."""
-        self._lacking |= dict.fromkeys(pages, kinds)
+    def mark_missing(self, pages: Sequence[int], segments: frozenset[str]) -> None:
+        """Record that these pages were loaded without some feature segments."""
+        self._missing_features |= dict.fromkeys(pages, segments)
 
-    def lacking(self, pages: Sequence[int]) -> frozenset[str]:
-        """Kinds of features that some of these pages don't have."""
-        return frozenset[str]().union(*(self._lacking[page] for page in pages if page in self._lacking))
+    def missing_features(self, pages: Sequence[int]) -> frozenset[str]:
+        """Return the feature segments that any of these pages lacks."""
+        return frozenset[str]().union(*(self._missing_features.get(page, ()) for page in pages))
 
-    def lacks(self, session_id: str, kind: str, start: int, end: int) -> bool:
-        """Whether there are no such features of some of a session's positions start … end - 1."""
-        pages = self.holding(session_id).pages[start // PAGE : _pages(end)]
-        return bool(self._lacking) and kind in self.lacking(pages)
+    def lacks(self, session_id: str, segment: str, start: int, end: int) -> bool:
+        """Return whether any of a session's positions in [start, end) lacks a feature segment."""
+        pages = self.session_pages(session_id).pages[start // PAGE : _num_pages(end)]
+        return bool(self._missing_features) and segment in self.missing_features(pages)
 
     def __contains__(self, session_id: str) -> bool:
         return session_id in self._sessions
 
-    def holding(self, session_id: str) -> Holding:
-        """What a session holds; it must be reserved."""
+    def session_pages(self, session_id: str) -> SessionPages:
         assert session_id in self._sessions, f"session {session_id} was not reserved"
         return self._sessions[session_id]
 
     def slots(self, session_id: str, start: int, end: int) -> tuple[int, ...]:
-        """Where positions start … end - 1 of a session lie: page * PAGE + place on the page."""
-        holding = self.holding(session_id)
-        assert 0 <= start <= end <= holding.capacity, (session_id, start, end, holding.capacity)
-        pages = holding.pages
-        return tuple(pages[at // PAGE] * PAGE + at % PAGE for at in range(start, end))
+        """Return the slot mapping (page * PAGE + offset) of a session's positions in [start, end)."""
+        session = self.session_pages(session_id)
+        assert 0 <= start <= end <= session.capacity, (session_id, start, end, session.capacity)
+        pages = session.pages
+        return tuple(pages[position // PAGE] * PAGE + position % PAGE for position in range(start, end))
 
-    def begin(self, plan: StepPlan) -> None:
-        """Check a plan and forget what its sessions hold at or after each start, before anything is overwritten."""
+    def begin(self, plan: _Plan) -> None:
+        """Validate a plan and truncate each session to its slice's start, before the step overwrites anything."""
         assert plan.slices, "a step needs at least one slice"
         assert len({piece.session_id for piece in plan.slices}) == len(plan.slices), "a session appears twice"
         for piece in plan.slices:
-            holding = self.holding(piece.session_id)
-            assert piece.start <= holding.length, f"{piece.session_id}: start {piece.start}, holds {holding.length}"
-            assert piece.end <= holding.reserved, f"{piece.session_id}: end {piece.end}, reserved {holding.reserved}"
-            assert piece.start >= holding.published, (
-                f"{piece.session_id}: start {piece.start}, published {holding.published}"
+            session = self.session_pages(piece.session_id)
+            assert piece.start <= session.length, f"{piece.session_id}: start {piece.start}, holds {session.length}"
+            assert piece.end <= session.reserved, f"{piece.session_id}: end {piece.end}, reserved {session.reserved}"
+            assert piece.start >= session.published, (
+                f"{piece.session_id}: start {piece.start}, published {session.published}"
             )
         for piece in plan.slices:
-            self.holding(piece.session_id).length = piece.start
+            self.session_pages(piece.session_id).length = piece.start
 
-    def commit(self, plan: StepPlan) -> None:
-        """The step ran: its sessions now hold what it wrote."""
+    def commit(self, plan: _Plan) -> None:
+        """Extend each session by the positions that a successful step wrote."""
         for piece in plan.slices:
-            self.holding(piece.session_id).length = piece.end
+            self.session_pages(piece.session_id).length = piece.end
 
     def check_integrity(self) -> None:
-        """Every page is free, held or idle; shared pages are published, at one place; no session exceeds its pages."""
+        """Assert that every page is free, held or idle, and that shared pages are published and at equal indices."""
         self._index.check_integrity()
         holders: dict[int, list[tuple[str, int]]] = {}
-        for session_id, holding in self._sessions.items():
-            assert holding.published <= holding.length <= holding.reserved <= holding.capacity, (session_id, holding)
-            for place, page in enumerate(holding.pages):
-                holders.setdefault(page, []).append((session_id, place))
-        for incoming in self._incoming:
-            for place, page in enumerate(incoming.pages):
-                holders.setdefault(page, []).append(("", place))
-        for page, found in holders.items():
-            assert len({place for _, place in found}) == 1, (page, found)
-            shared = len(found) == 1 or all(not name or place < len(self._sessions[name].keys) for name, place in found)
-            assert shared, f"page {page} is held by {found} and not published by all"
-            assert not self._index.is_idle(page), f"page {page} is idle and held by {found}"
-        assert {page: len(found) for page, found in holders.items()} == {
-            page: count for page, count in enumerate(self._holders) if count
+        for session_id, session in self._sessions.items():
+            assert session.published <= session.length <= session.reserved <= session.capacity, (session_id, session)
+            for index, page in enumerate(session.pages):
+                holders.setdefault(page, []).append((session_id, index))
+        for pending in self._pending:
+            for index, page in enumerate(pending.pages):
+                holders.setdefault(page, []).append(("", index))
+        for page, users in holders.items():
+            assert len({index for _, index in users}) == 1, (page, users)
+            shared = len(users) == 1 or all(
+                not name or index < len(self._sessions[name].hashes) for name, index in users
+            )
+            assert shared, f"page {page} is held by {users} and not published by all"
+            assert not self._index.is_idle(page), f"page {page} is idle and held by {users}"
+        assert {page: len(users) for page, users in holders.items()} == {
+            page: count for page, count in enumerate(self._ref_counts) if count
         }, "holders are counted wrongly"
         idle = {page for page in range(1, self.total + 1) if self._index.is_idle(page)}
         free = set(self._free)
@@ -268,26 +284,30 @@ class BlockTable:
         assert free | holders.keys() | idle == set(range(1, self.total + 1)), terms
         assert not any(page in self._index for page in free), "a free page is published"
 
+    def _num_available(self, reused: Sequence[int]) -> int:
+        """Count the pages that can be allocated while ``reused`` are held."""
+        return len(self._free) + self._index.idle - sum(map(self._index.is_idle, reused))
+
     def _hold(self, pages: Sequence[int]) -> None:
         for page in pages:
-            self._holders[page] += 1
-            self._index.hold(page)
+            self._ref_counts[page] += 1
+            self._index.mark_held(page)
 
-    def _let_go(self, pages: Sequence[int]) -> None:
-        for page in reversed(pages):  # a prefix is of no use without its beginning, so ends are evicted first
-            self._holders[page] -= 1
-            if self._holders[page] == 0:
+    def _release(self, pages: Sequence[int]) -> None:
+        for page in reversed(pages):  # evict the end of a prefix first: it is useless without the beginning
+            self._ref_counts[page] -= 1
+            if self._ref_counts[page] == 0:
                 if page in self._index:
-                    self._index.rest(page)
+                    self._index.mark_idle(page)
                 else:
                     self._free.append(page)
 
-    def _take(self) -> int:
+    def _allocate_page(self) -> int:
         page = self._free.pop() if self._free else self._index.evict()
-        self._lacking.pop(page, None)
-        self._holders[page] += 1
+        self._missing_features.pop(page, None)
+        self._ref_counts[page] += 1
         return page
 
 
-def _pages(positions: int) -> int:
+def _num_pages(positions: int) -> int:
     return -(-positions // PAGE)

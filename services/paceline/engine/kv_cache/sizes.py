@@ -1,12 +1,12 @@
-"""How much KV state lies together, for those too who only plan."""
+"""KV page and block sizes. Has no dependencies, so that the CLI can import it."""
 
 from __future__ import annotations
 
-PAGE = 16  # positions per page
+PAGE = 16  # tokens per page
+# Minimum KV bytes per block. Enough for efficient disk and network transfers, and no more, because the tokens after a
+# prompt's last full block are recomputed.
 BLOCK_BYTES = 1 << 20
-"""Of KV state, at least: enough for a disk or a wire. No more, for what follows a prompt's last block is computed."""
 
 
 def block_pages(page_bytes: int) -> int:
-    """Pages that travel together as a block, by what one takes."""
     return -(-BLOCK_BYTES // page_bytes)

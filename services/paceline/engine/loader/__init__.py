@@ -1,1 +1,1 @@
-"""Model files: where they are found, and how each format is read."""
+"""Model loading: name resolution, downloads and file formats."""

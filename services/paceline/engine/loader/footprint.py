@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
-from paceline.engine.loader.models import LocalModel
+from paceline.engine.loader.resolver import LocalModel
 
 _QUANTISED_BYTES = {"int8": 1.1, "w8a8": 1.1, "int4": 0.65}  # per weight, with scales
 
@@ -26,7 +26,7 @@ def file_bytes(model: LocalModel) -> int:
 
 
 def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprint:
-    """For a language model or a drafter checkpoint. Dimensions under unknown names are assumed to be an 8B model's."""
+    """Estimate a language model or drafter checkpoint. Unrecognised dimensions default to those of an 8B model."""
     config = read_json(model.folder / CONFIG)
     parameters = file_bytes(model) / _item_bytes(config.get("dtype") or config.get("torch_dtype"))
     nested = config.get("text_config") or config.get("transformer_layer_config")
@@ -36,11 +36,12 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     heads = _dimension(config, "num_attention_heads", "n_head", default=32)
     kv_heads = _dimension(config, "num_key_value_heads", default=heads)
     head_dim = _dimension(config, "head_dim", default=max(1, hidden // heads))
-    kept, item = min(model.layers or layers, layers), _item_bytes(dtype)
+    num_layers = min(model.layers or layers, layers)
+    item_bytes = _item_bytes(dtype)
     return Footprint(
-        weights=int(parameters * kept / layers * _QUANTISED_BYTES.get(quantisation, item)),
-        kv_per_token=2 * kept * kv_heads * head_dim * item,
-        features_per_token=hidden * item,
+        weights=int(parameters * num_layers / layers * _QUANTISED_BYTES.get(quantisation, item_bytes)),
+        kv_per_token=2 * num_layers * kv_heads * head_dim * item_bytes,
+        features_per_token=hidden * item_bytes,
     )
 
 

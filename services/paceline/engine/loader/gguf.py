@@ -1,8 +1,8 @@
-"""GGUF files, split or not, as transformers models: each tensor and each setting is carried over, or refused by name.
+"""Reads GGUF files as transformers models. Every tensor and setting is either converted or rejected by name.
 
-The tensors are transformers' affair, which reads one file and makes up what that lacks; so the files of a split model
-are joined first, and what became of each tensor is looked at. It prefers what lies beside a file, or bears its name in
-the working directory; so it is shown the file alone, by its whole path.
+transformers reads a single file and randomly initialises whatever is missing, so shards are joined first and the
+loading report is checked. It also prefers neighbouring files, and a file of the same name in the working directory, so
+it gets an absolute path in an otherwise empty folder.
 """
 
 from __future__ import annotations
@@ -19,64 +19,57 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GgufCo
 from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
-from paceline.engine.loader.gguf_settings import config_of, ends_of, require_tokenizer
-from paceline.engine.loader.weights import empty_model, refusing, require_accounted
+from paceline.engine.loader.gguf_settings import build_config, gguf_eos_token_ids, require_tokenizer
+from paceline.engine.loader.weights import as_invalid_request, empty_model, require_exact_weights
 from paceline.types.errors import InvalidRequest, Unsupported
 
 _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}  # others are dequantised to bfloat16
-_HEAD, _FACTORS = "output.weight", "rope_freqs.weight"  # by which a rotary embedding's frequencies are divided
+_HEAD = "output.weight"
+_FACTORS = "rope_freqs.weight"  # divisors of the rotary frequencies
 _LLAMA3 = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
-# How text is cut up before it is merged to tokens, where it is as GPT-2 does it, with digits apart or not.
+# Pre-tokenizers that split like GPT-2's, and those that also split off each digit.
 _AS_GPT2 = {"gpt-2", "mpt", "olmo", "jais"}
-_DIGITS_APART = {"smollm", "starcoder", "refact", "command-r", "codeshell", "exaone"}
-# Where a piece of text that is a token is not merged to it, and a beginning of text is added unless the file says no.
-_WHOLE_FIRST = {
+_SPLIT_DIGITS = {"smollm", "starcoder", "refact", "command-r", "codeshell", "exaone"}
+# Pre-tokenizers that skip BPE merges for words in the vocabulary, and add BOS by default.
+_IGNORE_MERGES = {
     "falcon-h1", "falcon3", "jina-v5-nano", "lfm2", "llama-bpe", "llama-v3", "llama3", "midm-2.0", "pixtral", "tekken"
 }  # fmt: skip
 
 
 def read_gguf(files: Sequence[Path], workspace: Path) -> tuple[Any, Any]:
-    """Model and tokenizer of a GGUF model's files, in their order.
+    """Return the model and tokenizer in these shards. ``workspace`` needs disk space for all of them.
 
-    Args:
-        workspace: a folder with room for them all.
-
-    Raises InvalidRequest or Unsupported, naming what cannot be carried over.
+    Raises InvalidRequest or Unsupported, naming what cannot be converted.
     """
-    with refusing(files[0]), tempfile.TemporaryDirectory(dir=workspace) as folder:
+    with as_invalid_request(files[0]), tempfile.TemporaryDirectory(dir=workspace) as folder:
         readers = [gguf.GGUFReader(path) for path in files]
-        _require_whole(readers, files[0])
-        alone = Path(folder).resolve() / "model.gguf"
+        _require_all_shards(readers, files[0])
+        joined = Path(folder).resolve() / "model.gguf"
         if len(files) == 1:
-            alone.symlink_to(files[0].resolve())
+            joined.symlink_to(files[0].resolve())
         else:
-            _join(readers, alone)
-            readers = [gguf.GGUFReader(alone)]
-        return _read(readers[0], alone)
+            _join(readers, joined)
+            readers = [gguf.GGUFReader(joined)]
+        return _read(readers[0], joined)
 
 
-def _settings(reader: Any) -> dict[str, Any]:
-    return {name: field.contents() for name, field in reader.fields.items()}
-
-
-def _require_whole(readers: Sequence[Any], first: Path) -> None:
-    """Raises InvalidRequest if a file says that it is one of several, and these are others; Unsupported if a later one
-    has settings of its own."""
-    for place, reader in enumerate(readers):
+def _require_all_shards(readers: Sequence[Any], first: Path) -> None:
+    """Check that the shards are complete and in order, and that only the first one has settings."""
+    for index, reader in enumerate(readers):
         count, number = (
             field.contents() if (field := reader.fields.get(name)) else default
             for name, default in (("split.count", 1), ("split.no", 0))
         )
-        if (count or 1, number) != (len(readers), place):
+        if (count or 1, number) != (len(readers), index):
             expected = f"{count} files named {first.stem}-00001-of-{count:05}.gguf and so on"
             raise InvalidRequest("split.count", expected=expected, got=f"{len(readers)}")
         for name in sorted(reader.fields.keys() - readers[0].fields.keys()):
-            hint = "settings are read of a model's first file"
+            hint = "settings are read only from the first shard"
             raise Unsupported(name, got=reader.fields[name].contents(), hint=hint)
 
 
 def _join(readers: Sequence[Any], target: Path) -> None:
-    """Write the tensors of all files into one, under the first one's settings."""
+    """Write all shards' tensors into one file, with the first shard's settings."""
     first = readers[0]
     writer = gguf.GGUFWriter(target, first.fields["general.architecture"].contents())
     for name, field in first.fields.items():
@@ -95,10 +88,10 @@ def _join(readers: Sequence[Any], target: Path) -> None:
 
 
 def _read(reader: Any, path: Path) -> tuple[Any, Any]:
-    given = _settings(reader)
+    metadata = {name: field.contents() for name, field in reader.fields.items()}
     tensors = {tensor.name: tensor for tensor in reader.tensors}
-    arguments = config_of(given, tied=_HEAD not in tensors)
-    require_tokenizer(given, cuts={*_AS_GPT2, *_DIGITS_APART, *GGUF_PRE_TOKENIZER_SPLITS})
+    arguments = build_config(metadata, tied=_HEAD not in tensors)
+    require_tokenizer(metadata, pre_tokenizers={*_AS_GPT2, *_SPLIT_DIGITS, *GGUF_PRE_TOKENIZER_SPLITS})
     config: Any = AutoConfig.for_model(**arguments)
     if _FACTORS in tensors:
         config.rope_parameters = _scaled_rope(config, torch.tensor(tensors[_FACTORS].data))
@@ -108,16 +101,16 @@ def _read(reader: Any, path: Path) -> tuple[Any, Any]:
         str(path.parent), gguf_file=str(path), config=config, output_loading_info=True, ignore_mismatched_sizes=True,
         dtype=_dtype(reader), quantization_config=GgufConfig(dequantize=True),
     )  # fmt: skip
-    known = {_FACTORS, *_names(model, given["general.architecture"])}
-    require_accounted(
-        missing=report["missing_keys"], misshapen=report["mismatched_keys"], unexpected=tensors.keys() - known
+    known = {_FACTORS, *_names(model, metadata["general.architecture"])}
+    require_exact_weights(
+        missing=report["missing_keys"], mismatched=report["mismatched_keys"], unexpected=tensors.keys() - known
     )
-    model.generation_config.eos_token_id = ends_of(given) or None
-    return model, _tokenizer(given, path)
+    model.generation_config.eos_token_id = gguf_eos_token_ids(metadata) or None
+    return model, _tokenizer(metadata, path)
 
 
 def _dtype(reader: Any) -> torch.dtype:
-    """One that holds the numbers of a file's matrices, whatever it says of itself."""
+    """Choose a dtype from the matrices' actual types, ignoring the declared file type."""
     kinds = {tensor.tensor_type.name for tensor in reader.tensors if len(tensor.shape) > 1}
     if not kinds <= _FLOATS.keys():
         return torch.bfloat16
@@ -125,7 +118,7 @@ def _dtype(reader: Any) -> torch.dtype:
 
 
 def _names(model: Any, architecture: str) -> Iterator[str]:
-    """What GGUF calls a model's tensors."""
+    """Yield the GGUF names of a model's tensors."""
     kinds = {name: kind for kind, name in gguf.MODEL_ARCH_NAMES.items()}
     names = gguf.get_tensor_name_map(kinds[architecture], model.config.num_hidden_layers)
     for name in model.state_dict():
@@ -135,8 +128,7 @@ def _names(model: Any, architecture: str) -> Iterator[str]:
 
 
 def _scaled_rope(config: Any, factors: torch.Tensor) -> dict[str, Any]:
-    """The parameters behind a file's factors, which are all it says of Llama 3's scaling. Raises Unsupported for those
-    of another."""
+    """Recover Llama 3's RoPE scaling parameters from the factors, which are all that GGUF stores of them."""
     plain = config.rope_parameters
     scaled = {**plain, "rope_type": "llama3", "factor": float(factors.max()), **_LLAMA3}
     steps = torch.arange(0, config.head_dim, 2).float() / config.head_dim
@@ -145,19 +137,19 @@ def _scaled_rope(config: Any, factors: torch.Tensor) -> dict[str, Any]:
     expected = plain["rope_theta"] ** -steps / frequencies
     known = factors.shape == expected.shape and torch.allclose(factors, expected, rtol=1e-3)
     if plain["rope_type"] != "default" or not known:
-        raise Unsupported(_FACTORS, got="factors that are not Llama 3's", hint="take the model in safetensors")
+        raise Unsupported(_FACTORS, got="factors that are not Llama 3's", hint="use the model's safetensors version")
     return scaled
 
 
-def _tokenizer(given: Mapping[str, Any], path: Path) -> Any:
-    kind = given.get("tokenizer.ggml.pre")
-    whole_first = given["tokenizer.ggml.model"] == "gpt2" and kind in _WHOLE_FIRST
-    options = {"add_bos_token": True} if whole_first and "tokenizer.ggml.add_bos_token" not in given else {}
+def _tokenizer(metadata: Mapping[str, Any], path: Path) -> Any:
+    kind = metadata.get("tokenizer.ggml.pre")
+    ignore_merges = metadata["tokenizer.ggml.model"] == "gpt2" and kind in _IGNORE_MERGES
+    options = {"add_bos_token": True} if ignore_merges and "tokenizer.ggml.add_bos_token" not in metadata else {}
     tokenizer: Any = AutoTokenizer.from_pretrained(str(path.parent), gguf_file=str(path), **options)
-    if kind in _DIGITS_APART:
+    if kind in _SPLIT_DIGITS:
         tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.Sequence(
             [pre_tokenizers.Digits(individual_digits=True), pre_tokenizers.ByteLevel(add_prefix_space=False)]
         )
-    if whole_first:
+    if ignore_merges:
         tokenizer.backend_tokenizer.model.ignore_merges = True
     return tokenizer

@@ -1,7 +1,7 @@
-"""The settings of a GGUF file as a transformers configuration.
+"""Translates GGUF metadata to a transformers configuration.
 
-transformers reads the most common ones and passes over the others. Here each is taken by name, and a file with one that
-is not known is refused: it might change every logit.
+transformers reads the common settings and ignores the rest. Here an unknown setting is an error, because it could
+change every logit.
 """
 
 from __future__ import annotations
@@ -11,71 +11,61 @@ from typing import Any
 
 from paceline.types.errors import InvalidRequest, Unsupported
 
-_HARMLESS = {"rope.scaling.finetuned", "tensor_data_layout"}
+_IGNORED = {"rope.scaling.finetuned", "tensor_data_layout"}
 _TOKENIZER = "tokenizer.ggml."
-_READ = {  # by transformers, of a tokenizer
+_READ_BY_TRANSFORMERS = {
     "add_bos_token", "add_eos_token", "merges", "model", "pre", "scores", "token_type", "token_type_count", "tokens",
 }  # fmt: skip
-_ENDS = ("eos_token_id", "eot_token_id", "eom_token_id")  # any of them ends an answer
-_TURN_ENDS = {"<|eot_id|>", "<|im_end|>", "<|end|>", "<end_of_turn>"}
-_CONTROL = 3  # type of tokens that are no text
-_DEFAULT_THETA = 10000.0  # llama.cpp's
-_GEMMA2_27B_LAYERS, _GEMMA3_27B_LAYERS = 46, 62  # whose scores are scaled by another width than that of their heads
+_EOS_KEYS = ("eos_token_id", "eot_token_id", "eom_token_id")
+_END_OF_TURN_TOKENS = {"<|eot_id|>", "<|im_end|>", "<|end|>", "<end_of_turn>"}
+_CONTROL = 3  # GGUF token type
+_DEFAULT_THETA = 10000.0  # llama.cpp's default
+# The 27B models, recognised by their depth, do not scale attention scores by head_dim.
+_GEMMA2_27B_LAYERS = 46
+_GEMMA3_27B_LAYERS = 62
+_USE_SAFETENSORS = "use the model's safetensors version"
 
 
 class Settings:
-    """Settings of which each has to be asked for."""
+    """The metadata under one prefix. Tracks which keys were read, so that ``finish`` can reject the others."""
 
-    def __init__(self, given: Mapping[str, Any], prefix: str, harmless: Collection[str] = _HARMLESS) -> None:
-        """
-        Args:
-            given: all of a file; those that begin with the prefix are meant, without it.
-            harmless: need not be asked for.
-        """
+    def __init__(self, metadata: Mapping[str, Any], prefix: str, ignored: Collection[str] = _IGNORED) -> None:
         self.prefix = prefix
-        self._given = {name.removeprefix(prefix): each for name, each in given.items() if name.startswith(prefix)}
-        self._asked = set(harmless)
+        self._values = {name.removeprefix(prefix): value for name, value in metadata.items() if name.startswith(prefix)}
+        self._used = set(ignored)
 
     def number(self, name: str, default: float | None = None) -> Any:
-        """A number. Raises InvalidRequest if it is missing and has no default, or is none."""
-        self._asked.add(name)
-        value = self._given.get(name, default)
+        """Raises InvalidRequest if the value is not a number, or is missing and has no default."""
+        self._used.add(name)
+        value = self._values.get(name, default)
         if isinstance(value, bool) or not isinstance(value, int | float):
             raise InvalidRequest(self.prefix + name, expected="a number", got=value)
         return value
 
     def get(self, name: str) -> Any:
-        """A setting, or None."""
-        self._asked.add(name)
-        return self._given.get(name)
+        self._used.add(name)
+        return self._values.get(name)
 
     def expect(self, name: str, value: object) -> None:
-        """Raises Unsupported if a setting is there and is anything else."""
-        self._asked.add(name)
-        if self._given.get(name, value) != value:
-            raise Unsupported(self.prefix + name, got=self._given[name], hint=f"only {value!r} is read")
+        """Raises Unsupported if the setting is present with another value."""
+        self._used.add(name)
+        if self._values.get(name, value) != value:
+            raise Unsupported(self.prefix + name, got=self._values[name], hint=f"only {value!r} is supported")
 
     def finish(self) -> None:
-        """Raises Unsupported if there is a setting nobody asked for."""
-        for name in sorted(self._given.keys() - self._asked):
-            raise Unsupported(self.prefix + name, got=self._given[name], hint="take the model in safetensors")
+        for name in sorted(self._values.keys() - self._used):
+            raise Unsupported(self.prefix + name, got=self._values[name], hint=_USE_SAFETENSORS)
 
 
-def config_of(given: Mapping[str, Any], *, tied: bool) -> dict[str, Any]:
-    """The arguments of ``AutoConfig.for_model`` for a file with these settings.
-
-    Args:
-        tied: whether the file has no head of its own.
-
-    Raises InvalidRequest or Unsupported, naming the setting.
-    """
-    name = given.get("general.architecture")
+def build_config(metadata: Mapping[str, Any], *, tied: bool) -> dict[str, Any]:
+    """Return the arguments of ``AutoConfig.for_model``. ``tied`` means that the file has no separate LM head."""
+    name = metadata.get("general.architecture")
     if name not in _ARCHITECTURES:
-        raise Unsupported("general.architecture", got=name, hint=f"of GGUF files, {', '.join(_ARCHITECTURES)} are read")
-    if given.get("general.type", "model") != "model":
-        raise Unsupported("general.type", got=given["general.type"], hint="name the file of a whole model")
-    settings = Settings(given, f"{name}.")
-    tokenizer = Settings(given, _TOKENIZER)
+        raise Unsupported("general.architecture", got=name, hint=f"supported in GGUF: {', '.join(_ARCHITECTURES)}")
+    if metadata.get("general.type", "model") != "model":
+        raise Unsupported("general.type", got=metadata["general.type"], hint="use a file that contains a full model")
+    settings = Settings(metadata, f"{name}.")
+    tokenizer = Settings(metadata, _TOKENIZER)
     ids = {"bos": "bos", "eos": "eos", "pad": "padding", "unk": "unknown"}
     config = {
         "vocab_size": settings.number("vocab_size", len(tokenizer.get("tokens") or ())),
@@ -87,40 +77,40 @@ def config_of(given: Mapping[str, Any], *, tied: bool) -> dict[str, Any]:
     return {name: value for name, value in config.items() if value is not None}
 
 
-def require_tokenizer(given: Mapping[str, Any], cuts: Collection[str]) -> None:
-    """Raises InvalidRequest or Unsupported, naming the setting, for a tokenizer that transformers reads as another.
-
-    Args:
-        cuts: known ways to cut text up before it is merged to tokens.
-    """
-    count = len(given.get(f"{_TOKENIZER}tokens") or ())
-    ids = {name for name in given if name.startswith(_TOKENIZER) and name.endswith("_token_id")}
+def require_tokenizer(metadata: Mapping[str, Any], pre_tokenizers: Collection[str]) -> None:
+    """Reject tokenizer settings that transformers would misread. ``pre_tokenizers`` lists the supported ones."""
+    count = len(metadata.get(f"{_TOKENIZER}tokens") or ())
+    ids = {name for name in metadata if name.startswith(_TOKENIZER) and name.endswith("_token_id")}
     for name in sorted(ids):
-        if type(given[name]) is not int or not 0 <= given[name] < count:
-            raise InvalidRequest(name, expected=f"one of {count} tokens", got=given[name])
-    settings = Settings(given, _TOKENIZER, _READ | {name.removeprefix(_TOKENIZER) for name in ids})
-    architecture, sentencepiece = given["general.architecture"], settings.get("model") != "gpt2"
-    if not sentencepiece and settings.get("pre") not in cuts and architecture != "gpt2":
-        raise Unsupported(f"{_TOKENIZER}pre", got=settings.get("pre"), hint="take the model in safetensors")
+        if type(metadata[name]) is not int or not 0 <= metadata[name] < count:
+            raise InvalidRequest(name, expected=f"one of {count} tokens", got=metadata[name])
+    settings = Settings(metadata, _TOKENIZER, _READ_BY_TRANSFORMERS | {name.removeprefix(_TOKENIZER) for name in ids})
+    architecture = metadata["general.architecture"]
+    sentencepiece = settings.get("model") != "gpt2"
+    if not sentencepiece and settings.get("pre") not in pre_tokenizers and architecture != "gpt2":
+        raise Unsupported(f"{_TOKENIZER}pre", got=settings.get("pre"), hint=_USE_SAFETENSORS)
     settings.expect("add_space_prefix", sentencepiece and not architecture.startswith("gemma"))
     for name in ("add_sep_token", "remove_extra_whitespaces"):
         settings.expect(name, value=False)
     settings.finish()
 
 
-def ends_of(given: Mapping[str, Any]) -> list[int]:
-    """The ids of all tokens that end an answer. Older files don't say which ends a turn, but its text does."""
-    found = {given[key] for name in _ENDS if (key := _TOKENIZER + name) in given}
-    if f"{_TOKENIZER}eot_token_id" not in given:
-        tokens, types = (given.get(_TOKENIZER + name) or () for name in ("tokens", "token_type"))
+def gguf_eos_token_ids(metadata: Mapping[str, Any]) -> list[int]:
+    """Return all EOS token ids. Older files do not declare the end-of-turn token, so it is found by its text."""
+    eos_ids = {metadata[key] for name in _EOS_KEYS if (key := _TOKENIZER + name) in metadata}
+    if f"{_TOKENIZER}eot_token_id" not in metadata:
+        tokens, types = (metadata.get(_TOKENIZER + name) or () for name in ("tokens", "token_type"))
         known = zip(tokens, types, strict=False)
-        found |= {place for place, (token, kind) in enumerate(known) if kind == _CONTROL and token in _TURN_ENDS}
-    return sorted(found)
+        eos_ids |= {
+            index for index, (token, kind) in enumerate(known) if kind == _CONTROL and token in _END_OF_TURN_TOKENS
+        }
+    return sorted(eos_ids)
 
 
 def _llama(settings: Settings) -> dict[str, Any]:
-    """What all architectures with rotary embeddings and RMS norms have in common."""
-    heads, width = settings.number("attention.head_count"), settings.number("embedding_length")
+    """Read the settings common to all architectures with rotary embeddings and RMSNorm."""
+    heads = settings.number("attention.head_count")
+    width = settings.number("embedding_length")
     head_dim = settings.number("attention.key_length", settings.number("rope.dimension_count", width // heads))
     for name in ("rope.dimension_count", "attention.value_length"):
         settings.expect(name, head_dim)
@@ -143,7 +133,6 @@ def _llama(settings: Settings) -> dict[str, Any]:
 
 
 def _rope(settings: Settings, context: int) -> dict[str, Any]:
-    """Of rotary embeddings, scaled or not."""
     theta = {"rope_theta": settings.number("rope.freq_base", _DEFAULT_THETA)}
     factor = settings.number("rope.scaling.factor", settings.number("rope.scale_linear", 1.0)) or 1.0
     original = settings.number("rope.scaling.original_context_length", context)
@@ -154,7 +143,7 @@ def _rope(settings: Settings, context: int) -> dict[str, Any]:
         return {"rope_type": kind, "factor": factor, **theta}
     if kind == "yarn":
         return {"rope_type": kind, "factor": factor, "original_max_position_embeddings": original, **theta}
-    raise Unsupported(f"{settings.prefix}rope.scaling.type", got=kind, hint="none, linear and yarn are read")
+    raise Unsupported(f"{settings.prefix}rope.scaling.type", got=kind, hint="supported: none, linear and yarn")
 
 
 def _qwen(kind: str) -> Callable[[Settings], dict[str, Any]]:

@@ -1,7 +1,6 @@
-"""The files of a model's folder: which of them hold its weights, and what its JSON says. Imports no torch.
+"""Finds and reads the files in a model folder, without importing torch.
 
-Files are chosen as transformers chooses them: one with all weights, or else those an index names, whatever else lies
-there.
+As in transformers, the weights are the single weight file or else the shards in the index. Other files are ignored.
 """
 
 from __future__ import annotations
@@ -13,15 +12,18 @@ from typing import Any
 
 from paceline.types.errors import InvalidRequest, Unsupported
 
-CONFIG, GENERATION = "config.json", "generation_config.json"
-WHOLE, INDEX = "model.safetensors", "model.safetensors.index.json"
-PICKLED, PICKLED_INDEX = "pytorch_model.bin", "pytorch_model.bin.index.json"
-# What is not weights: configuration, tokenizer and chat templates.
-BESIDE = ("*.json", "*.jinja", "*.model", "*.txt", "additional_chat_templates/*.jinja")
+CONFIG = "config.json"
+GENERATION = "generation_config.json"
+SAFETENSORS = "model.safetensors"
+INDEX = "model.safetensors.index.json"
+PICKLED = "pytorch_model.bin"
+PICKLED_INDEX = "pytorch_model.bin.index.json"
+# Everything but the weights: configuration, tokenizer and chat templates.
+METADATA_PATTERNS = ("*.json", "*.jinja", "*.model", "*.txt", "additional_chat_templates/*.jinja")
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """An object in a file of a model. Raises InvalidRequest if there is none."""
+    """Read a JSON object. Raises InvalidRequest if the file is unreadable or holds anything else."""
     try:
         data = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError) as error:
@@ -32,64 +34,52 @@ def read_json(path: Path) -> dict[str, Any]:
 
 
 def weight_files(folder: Path) -> list[Path]:
-    """The safetensors files with a model's weights.
-
-    Raises InvalidRequest if there are none or if one is missing, Unsupported for an adapter.
-    """
+    """Return the safetensors files. Raises InvalidRequest if any is missing, and Unsupported for an adapter."""
     if (folder / "adapter_config.json").is_file():
-        raise Unsupported("model", got=f"an adapter: {folder}", hint="merge it into its model")
-    files = _chosen(folder, WHOLE, INDEX)
+        raise Unsupported("model", got=f"an adapter: {folder}", hint="merge it into its base model")
+    files = _find_weights(folder, SAFETENSORS, INDEX)
     if not files:
-        raise InvalidRequest("model", expected=f"a folder with {WHOLE} or {INDEX}", got=str(folder))
+        raise InvalidRequest("model", expected=f"a folder with {SAFETENSORS} or {INDEX}", got=str(folder))
     return files
 
 
 def pickled_files(folder: Path) -> list[Path]:
-    """The pickled files with a model's weights; none if it has safetensors. Raises InvalidRequest if one is missing."""
-    if any((folder / name).is_file() for name in (WHOLE, INDEX)):
+    """Return the pickled weight files, or none if there are safetensors. Raises InvalidRequest if any is missing."""
+    if any((folder / name).is_file() for name in (SAFETENSORS, INDEX)):
         return []
-    return _chosen(folder, PICKLED, PICKLED_INDEX)
+    return _find_weights(folder, PICKLED, PICKLED_INDEX)
 
 
-def beside(folder: Path) -> list[Path]:
-    """The files of a model that are not its weights."""
-    return sorted({path for pattern in BESIDE for path in folder.glob(pattern) if path.is_file()})
+def metadata_files(folder: Path) -> list[Path]:
+    return sorted({path for pattern in METADATA_PATTERNS for path in folder.glob(pattern) if path.is_file()})
 
 
-def end_tokens(folder: Path) -> list[int]:
-    """The tokens that end an answer: those generation_config.json names and those config.json does, for either may have
-    been forgotten when a model was trained further.
-
-    Raises InvalidRequest if they are no tokens.
-    """
-    found: set[int] = set()
+def read_eos_token_ids(folder: Path) -> list[int]:
+    """Merge the EOS ids of generation_config.json and config.json, since fine-tunes often update only one of them."""
+    eos_ids: set[int] = set()
     for name in (GENERATION, CONFIG):
         data = read_json(folder / name) if (folder / name).is_file() else {}
-        text = data.get("text_config")  # of a model of text and images
+        text = data.get("text_config")  # present in multimodal models
         for part in (data, text if isinstance(text, dict) else {}):
-            given = part.get("eos_token_id")
-            ends = given if isinstance(given, list) else [] if given is None else [given]
-            if not all(type(token) is int for token in ends):
-                raise InvalidRequest(f"{name}: eos_token_id", expected="a token or a list of them", got=given)
-            found.update(ends)
-    return sorted(token for token in found if token >= 0)  # some write -1 for none
+            value = part.get("eos_token_id")
+            ids = value if isinstance(value, list) else [] if value is None else [value]
+            if not all(type(token) is int for token in ids):
+                raise InvalidRequest(f"{name}: eos_token_id", expected="a token or a list of them", got=value)
+            eos_ids.update(ids)
+    return sorted(token for token in eos_ids if token >= 0)  # some models use -1 for none
 
 
-def _chosen(folder: Path, whole: str, index: str) -> list[Path]:
-    if (folder / whole).is_file():
-        return [folder / whole]
+def _find_weights(folder: Path, single: str, index: str) -> list[Path]:
+    if (folder / single).is_file():
+        return [folder / single]
     if not (folder / index).is_file():
         return []
-    places = read_json(folder / index).get("weight_map")
-    names = set(places.values()) if isinstance(places, dict) and _are_names(places.values()) else set()
-    if not names:
-        raise InvalidRequest("model", expected="a weight_map from tensors to files beside it", got=str(folder / index))
-    for name in sorted(names):
-        if not os.path.isfile(folder / name):  # no error if it cannot be a path
+    weight_map = read_json(folder / index).get("weight_map")
+    values = list(weight_map.values()) if isinstance(weight_map, dict) else []
+    if not values or not all(isinstance(value, str) and value and value == Path(value).name for value in values):
+        raise InvalidRequest("model", expected="a weight_map with files in the same folder", got=str(folder / index))
+    names = sorted(set(values))
+    for name in names:
+        if not os.path.isfile(folder / name):  # unlike Path.is_file, never raises for an invalid path
             raise InvalidRequest("model", expected=f"{name}, which {index} names", got=f"none in {folder}")
-    return [folder / name for name in sorted(names)]
-
-
-def _are_names(values: Any) -> bool:
-    """Whether all values name files in one folder."""
-    return all(isinstance(value, str) and value and value == Path(value).name for value in values)
+    return [folder / name for name in names]

@@ -1,11 +1,11 @@
-// Attention of ragged rows over paged K and V.
+// Paged attention over a ragged batch.
 //
-// A row looks at its own KV positions in blocks of 64 at fixed places, ascending, with the running maximum and sum of
-// online softmax (Milakov, Gimelshein, arXiv 1805.02867); sums are float32. Which blocks there are, and the order in
-// each, is a function of the row's own span. Rows of one session share what they read of K, and nothing else.
+// Each row visits its KV positions in ascending, aligned blocks of 64 with online softmax (Milakov and Gimelshein,
+// arXiv 1805.02867), accumulating in float32. The blocks and the order within them depend only on the row's own span,
+// which makes the kernel batch-invariant. Rows of a session share their loads of K and nothing else.
 //
-// Pages hold 16 positions. Of each head there are K, as weights of 16 outputs (weights.h), so that positions are the lanes
-// of a vector, and beside it V, [16][dim]: whoever reads one reads the other, and memory is slow to find places apart.
+// A page holds 16 positions. For each head, K is laid out like the weights of 16 outputs (weights.h), so positions are
+// vector lanes. V, [16][dim], follows directly, because the two are read together and scattered reads are slow.
 #include <algorithm>
 #include <vector>
 
@@ -17,17 +17,17 @@ namespace {
 constexpr long PAGE = 16;
 constexpr long PAGES = 4;  // per block
 constexpr long BLOCK = PAGE * PAGES;
-constexpr int QUERIES = REGISTER == 8 ? 6 : 4;  // at once: as many sums as the registers hold
-constexpr int FEW = REGISTER == 8 ? 3 : 2;      // queries for which they hold twice as many
+constexpr int QUERIES = REGISTER == 8 ? 6 : 4;  // per register tile
+constexpr int FEW_QUERIES = REGISTER == 8 ? 3 : 2;      // with this few queries, a tile can be twice as wide
 
-// Calls with as many queries as there are, or QUERIES.
-template <int NUMBER = QUERIES, class Call> INLINE void together(long count, Call call) {
+// Calls `call` with min(count, QUERIES) as a compile-time constant.
+template <int NUMBER = QUERIES, class Call> INLINE void with_query_count(long count, Call call) {
     if constexpr (NUMBER > 1)
-        if (count < NUMBER) return together<NUMBER - 1>(count, call);
+        if (count < NUMBER) return with_query_count<NUMBER - 1>(count, call);
     call(std::integral_constant<int, NUMBER>{});
 }
 
-// What keys are to a query.
+// The weight format in which keys of type T are stored.
 template <class T> struct KeysOf {
     using Type = FloatWeights;
 };
@@ -39,7 +39,7 @@ template <> struct KeysOf<bf16> {
 #endif
 };
 template <class T> using Keys = typename KeysOf<T>::Type;
-template <class T> constexpr long UNIT = Keys<T>::STEPS * Keys<T>::INPUTS;  // numbers of a position that lie together
+template <class T> constexpr long UNIT = Keys<T>::STEPS * Keys<T>::INPUTS;  // contiguous values per position
 
 // Rotary embedding of one head as transformers does it: x · cos + (-x₂, x₁) · sin.
 template <class T> void rotate(const T* x, const T* cos, const T* sin, long dim, T* out) {
@@ -54,12 +54,12 @@ template <class T> void rotate(const T* x, const T* cos, const T* sin, long dim,
     }
 }
 
-constexpr long MOST_DIM = 1024;
+constexpr long MAX_HEAD_DIM = 1024;
 
-// A head of a row as it is asked with or looked at: normed if it has a norm, then rotated.
+// Applies the optional RMSNorm and then RoPE to one query or key head.
 template <class T>
-void turn(const Layer& l, const T* head, const void* weight, const Inputs& in, long row, T* out) {
-    T normed[MOST_DIM];
+void norm_and_rotate(const Layer& l, const T* head, const void* weight, const Inputs& in, long row, T* out) {
+    T normed[MAX_HEAD_DIM];
     if (weight) {
         norm_row(head, (const T*)weight, float(l.eps), l.key_dim, normed);
         head = normed;
@@ -74,26 +74,26 @@ template <class T> T* values_of(const Layer& l, long page, long head) {
     return keys_of<T>(l, page, head) + PAGE * l.key_dim;
 }
 
-// Where a block's K and V of one head are.
+// Pointers to one head's K and V in the pages of a block.
 template <class T> struct Block {
     const T *keys[PAGES], *values[PAGES];
 };
 
-// Puts a row's K and V of one head where they belong, and rotates the queries that will look at that head.
-template <class T> void write_row(const Layer& l, const Inputs& in, long row, long page, long place, long h) {
-    T turned[MOST_DIM];
+// Writes a row's K and V for one KV head, and rotates the queries of that head's group.
+template <class T> void write_row(const Layer& l, const Inputs& in, long row, long page, long offset, long h) {
+    T rotated_key[MAX_HEAD_DIM];
     const T* key = (const T*)in.key + row * in.key_row + h * in.key_head;
     if (in.cos) {
-        turn(l, key, l.key_norm, in, row, turned);
-        key = turned;
+        norm_and_rotate(l, key, l.key_norm, in, row, rotated_key);
+        key = rotated_key;
     }
-    T* keys = keys_of<T>(l, page, h) + place * UNIT<T>;
+    T* keys = keys_of<T>(l, page, h) + offset * UNIT<T>;
     for (long d = 0; d < l.key_dim; d += UNIT<T>) std::memcpy(keys + d * PAGE, key + d, UNIT<T> * sizeof(T));
     const T* value = (const T*)in.value + row * in.value_row + h * in.value_head;
-    std::memcpy(values_of<T>(l, page, h) + place * l.value_dim, value, l.value_dim * sizeof(T));
+    std::memcpy(values_of<T>(l, page, h) + offset * l.value_dim, value, l.value_dim * sizeof(T));
     const long groups = l.heads / l.kv_heads;
     for (long q = h * groups; in.rotated && q < (h + 1) * groups; q++)
-        turn(l, (const T*)in.query + row * in.query_row + q * in.query_head, l.query_norm, in, row,
+        norm_and_rotate(l, (const T*)in.query + row * in.query_row + q * in.query_head, l.query_norm, in, row,
              (T*)in.rotated + (row * l.heads + q) * l.key_dim);
 }
 
@@ -104,8 +104,8 @@ template <class T> void write_tile(const Layer& l, const Step& s, const Inputs& 
     }
 }
 
-// Starts the misses with which a decoding tile begins, so that they overlap: its rows, which other threads computed,
-// the page that it writes, and the first block that it reads.
+// Overlaps the cache misses at the start of a decode tile: its rows, which other threads computed, the page that it
+// writes, and the first block that it reads.
 template <class T> void prefetch_tile(const Layer& l, const Step& s, const Inputs& in, const int64_t* tile, long head) {
     const long groups = l.heads / l.kv_heads, page_bytes = PAGE * (l.key_dim + l.value_dim) * sizeof(T);
     for (long row = tile[0]; row < tile[0] + tile[1]; row++) {
@@ -124,24 +124,25 @@ template <class T> void prefetch_tile(const Layer& l, const Step& s, const Input
         prefetch(keys_of<T>(l, pages[page], head), page_bytes);
 }
 
-// Whether every session has one tile: then nobody looks at what another tile writes.
-bool one_tile_each(const Step& s) {
+// If every session has one tile, no tile reads what another writes, so no barrier is needed after the writes.
+bool one_tile_per_session(const Step& s) {
     for (long t = 1; t < s.count; t++)
         if (s.tiles[4 * t + 3] == s.tiles[4 * t - 1]) return false;
     return true;
 }
 
-// Pages lie apart, so the processor does not guess the next ones: both functions below ask for a line of the next block
-// for every line they read.
+// Pages are scattered, so the hardware cannot prefetch them. The two functions below prefetch one cache line of the
+// next block for each line that they read.
 template <class T> INLINE void fetch(const T* line) { __builtin_prefetch(line); }
 
-// Products of COUNT queries with a block of keys: scores [COUNT][BLOCK]. As many pages at once as registers hold sums of.
+// Computes scores [COUNT][BLOCK] of COUNT queries against a block of keys, for as many pages at once as fit in registers.
 template <class T, int COUNT>
 void score(const typename Keys<T>::Element* const* queries, const Block<T>& block, const Block<T>& next, long dim,
            float* scores) {
-    constexpr int TOGETHER = REGISTER == 16 ? PAGES : COUNT <= FEW ? 2 : 1, COLUMNS = TOGETHER * REGISTERS;
+    constexpr int PAGES_PER_TILE = REGISTER == 16 ? PAGES : COUNT <= FEW_QUERIES ? 2 : 1;
+    constexpr int COLUMNS = PAGES_PER_TILE * REGISTERS;
     const Keys<T> unpacker{};
-    for (long page = 0; page < PAGES; page += TOGETHER) {
+    for (long page = 0; page < PAGES; page += PAGES_PER_TILE) {
         Reg sums[COUNT][COLUMNS];
 #pragma GCC unroll 6
         for (int q = 0; q < COUNT; q++)
@@ -149,7 +150,7 @@ void score(const typename Keys<T>::Element* const* queries, const Block<T>& bloc
             for (int c = 0; c < COLUMNS; c++) sums[q][c] = Reg{};
         for (long d = 0; d < dim; d += UNIT<T>) {
 #pragma GCC unroll 4
-            for (int p = 0; p < TOGETHER; p++) fetch(next.keys[page + p] + d * PAGE);
+            for (int p = 0; p < PAGES_PER_TILE; p++) fetch(next.keys[page + p] + d * PAGE);
 #pragma GCC unroll 2
             for (int s = 0; s < Keys<T>::STEPS; s++) {
                 typename Keys<T>::Weight w[COLUMNS];
@@ -158,7 +159,7 @@ void score(const typename Keys<T>::Element* const* queries, const Block<T>& bloc
                     w[c] = unpacker.unpack((const uint8_t*)(block.keys[page + c / REGISTERS] + d * PAGE), s, c % REGISTERS);
 #pragma GCC unroll 6
                 for (int q = 0; q < COUNT; q++) {
-                    const auto x = Keys<T>::spread(queries[q][d / Keys<T>::INPUTS + s]);
+                    const auto x = Keys<T>::broadcast(queries[q][d / Keys<T>::INPUTS + s]);
 #pragma GCC unroll 8
                     for (int c = 0; c < COLUMNS; c++) sums[q][c] = Keys<T>::add(sums[q][c], w[c], x);
                 }
@@ -167,34 +168,35 @@ void score(const typename Keys<T>::Element* const* queries, const Block<T>& bloc
 #pragma GCC unroll 6
         for (int q = 0; q < COUNT; q++)
 #pragma GCC unroll 8
-            for (int c = 0; c < COLUMNS; c++) put(scores + q * BLOCK + page * PAGE + c * REGISTER, sums[q][c]);
+            for (int c = 0; c < COLUMNS; c++) store_reg(scores + q * BLOCK + page * PAGE + c * REGISTER, sums[q][c]);
     }
 }
 
-// sums[q] = sums[q] · fade[q] + Σ weights[q][i] · values[i] over positions begin … end - 1, for COUNT queries with one span
-// and COLUMNS registers of dims.
+// sums[q] = sums[q] · rescale[q] + Σ weights[q][i] · values[i] over positions [begin, end), for COUNT queries that share
+// that span, and for COLUMNS registers of dimensions starting at `from`.
 template <int COUNT, int COLUMNS, class T>
-void gather(float* sums, long stride, const float* fade, const float* weights, const Block<T>& block,
-            const Block<T>& next, long begin, long end, long dim, long from) {
+void accumulate_values(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& block,
+                       const Block<T>& next, long begin, long end, long dim, long from) {
     constexpr long LINE = 64 / sizeof(T), LINES = std::max(1L, COLUMNS * REGISTER / LINE);
-    const bool begins = from % LINE == 0;  // a line, and does not end one that others began
+    const bool starts_line = from % LINE == 0;  // otherwise an earlier call prefetched this line
     Reg s[COUNT][COLUMNS];
 #pragma GCC unroll 6
     for (int q = 0; q < COUNT; q++)
 #pragma GCC unroll 8
-        for (int c = 0; c < COLUMNS; c++) s[q][c] = part(sums + q * stride + from + c * REGISTER) * spread(fade[q]);
+        for (int c = 0; c < COLUMNS; c++)
+            s[q][c] = load_reg(sums + q * stride + from + c * REGISTER) * broadcast(rescale[q]);
     for (long at = begin; at < end; at++) {
-        const long place = at % PAGE * dim + from;
-        const T* value = block.values[at / PAGE] + place;
-        if (begins)
+        const long offset = at % PAGE * dim + from;
+        const T* value = block.values[at / PAGE] + offset;
+        if (starts_line)
 #pragma GCC unroll 8
-            for (long line = 0; line < LINES; line++) fetch(next.values[at / PAGE] + place + line * LINE);
+            for (long line = 0; line < LINES; line++) fetch(next.values[at / PAGE] + offset + line * LINE);
         Reg x[COLUMNS];
 #pragma GCC unroll 8
-        for (int c = 0; c < COLUMNS; c++) x[c] = part(value + c * REGISTER);
+        for (int c = 0; c < COLUMNS; c++) x[c] = load_reg(value + c * REGISTER);
 #pragma GCC unroll 6
         for (int q = 0; q < COUNT; q++) {
-            const Reg weight = spread(weights[q * BLOCK + at]);
+            const Reg weight = broadcast(weights[q * BLOCK + at]);
 #pragma GCC unroll 8
             for (int c = 0; c < COLUMNS; c++) s[q][c] = fma(weight, x[c], s[q][c]);
         }
@@ -202,30 +204,30 @@ void gather(float* sums, long stride, const float* fade, const float* weights, c
 #pragma GCC unroll 6
     for (int q = 0; q < COUNT; q++)
 #pragma GCC unroll 8
-        for (int c = 0; c < COLUMNS; c++) put(sums + q * stride + from + c * REGISTER, s[q][c]);
+        for (int c = 0; c < COLUMNS; c++) store_reg(sums + q * stride + from + c * REGISTER, s[q][c]);
 }
 
-// The same for all dims.
+// The same over all dimensions.
 template <class T, int COUNT>
-void gather_all(float* sums, long stride, const float* fade, const float* weights, const Block<T>& block,
-                const Block<T>& next, long begin, long end, long dim) {
-    constexpr int MANY = REGISTER == 8 && COUNT > FEW ? 2 : 4;  // registers whose sums the others hold
+void accumulate_all_values(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& block,
+                           const Block<T>& next, long begin, long end, long dim) {
+    constexpr int TILE_COLUMNS = REGISTER == 8 && COUNT > FEW_QUERIES ? 2 : 4;  // so that all accumulators fit
     long from = 0;
-    for (; dim - from >= MANY * REGISTER; from += MANY * REGISTER)
-        gather<COUNT, MANY>(sums, stride, fade, weights, block, next, begin, end, dim, from);
+    for (; dim - from >= TILE_COLUMNS * REGISTER; from += TILE_COLUMNS * REGISTER)
+        accumulate_values<COUNT, TILE_COLUMNS>(sums, stride, rescale, weights, block, next, begin, end, dim, from);
     for (; dim - from >= REGISTER; from += REGISTER)
-        gather<COUNT, 1>(sums, stride, fade, weights, block, next, begin, end, dim, from);
+        accumulate_values<COUNT, 1>(sums, stride, rescale, weights, block, next, begin, end, dim, from);
     for (; from < dim; from++)
         for (int q = 0; q < COUNT; q++) {
-            float& sum = sums[q * stride + from] *= fade[q];
+            float& sum = sums[q * stride + from] *= rescale[q];
             for (long at = begin; at < end; at++)
-                sum = std::fma(weights[q * BLOCK + at], widened(block.values[at / PAGE][at % PAGE * dim + from]), sum);
+                sum = std::fma(weights[q * BLOCK + at], to_float(block.values[at / PAGE][at % PAGE * dim + from]), sum);
         }
 }
 
-// Scores of one query in a block become weights; its maximum and sum move on. Returns what older sums fade by.
-template <bool WHOLE>
-float weigh(const Layer& l, float* scores, long begin, long end, float& most_seen, float& total) {
+// One online softmax step: turns a query's scores into weights, and returns the factor that rescales earlier sums.
+template <bool UNMASKED>
+float softmax_step(const Layer& l, float* scores, long begin, long end, float& max_score, float& total) {
     Vector s[PAGES];
     Vector peak = vector(-INFINITY);
     for (long p = 0; p < PAGES; p++) {
@@ -236,19 +238,19 @@ float weigh(const Layer& l, float* scores, long begin, long end, float& most_see
             for (float& x : capped) x = std::tanh(x / float(l.softcap)) * float(l.softcap);
             s[p] = load(capped);
         }
-        if (!WHOLE) s[p] = between(begin - p * PAGE, end - p * PAGE, s[p], -INFINITY);
-        peak = larger(peak, s[p]);
+        if (!UNMASKED) s[p] = mask_lanes(begin - p * PAGE, end - p * PAGE, s[p], -INFINITY);
+        peak = max_lanes(peak, s[p]);
     }
-    const float before = most_seen;
-    most_seen = std::max(most_seen, most(peak));
+    const float before = max_score;
+    max_score = std::max(max_score, reduce_max(peak));
     for (long p = 0; p < PAGES; p++) {
-        s[p] = exp_or_zero(s[p] - vector(most_seen));
-        if (!WHOLE) s[p] = between(begin - p * PAGE, end - p * PAGE, s[p], 0.0f);
+        s[p] = exp_or_zero(s[p] - vector(max_score));
+        if (!UNMASKED) s[p] = mask_lanes(begin - p * PAGE, end - p * PAGE, s[p], 0.0f);
         store(scores + p * PAGE, s[p]);
     }
-    const float fade = before == most_seen ? 1.0f : before == -INFINITY ? 0.0f : exp(spread(before - most_seen))[0];
-    total = total * fade + sum((s[0] + s[1]) + (s[2] + s[3]));
-    return fade;
+    const float rescale = before == max_score ? 1.0f : before == -INFINITY ? 0.0f : exp(broadcast(before - max_score))[0];
+    total = total * rescale + sum((s[0] + s[1]) + (s[2] + s[3]));
+    return rescale;
 }
 
 template <class T> struct Tile {
@@ -257,42 +259,44 @@ template <class T> struct Tile {
     const Inputs& in;
     long row, rows, position;
     const int64_t* pages;
-    long head;  // of K and V
+    long head;  // the KV head
 
     void attend() const {
         const long groups = l.heads / l.kv_heads, count = rows * groups;
         const long stride = (l.value_dim + LANES - 1) / LANES * LANES;
-        thread_local std::vector<float> room;
-        thread_local std::vector<Element> asked;
+        thread_local std::vector<float> scratch;
+        thread_local std::vector<Element> buffer;
         thread_local std::vector<const Element*> queries;
-        room.assign(count * (stride + BLOCK + 3), 0.0f);
+        scratch.assign(count * (stride + BLOCK + 3), 0.0f);
         queries.clear();
-        float *sums = room.data(), *scores = sums + count * stride, *fade = scores + count * BLOCK;
-        float *most = fade + count, *total = most + count;
+        float *sums = scratch.data(), *scores = sums + count * stride, *rescale = scores + count * BLOCK;
+        float *max_scores = rescale + count, *total = max_scores + count;
         for (long q = 0; q < count; q++) {
-            most[q] = -INFINITY;
-            queries.push_back(elements(query(row + q / groups, head * groups + q % groups), asked, q, count));
+            max_scores[q] = -INFINITY;
+            queries.push_back(elements(query(row + q / groups, head * groups + q % groups), buffer, q, count));
         }
         const long last = (position + rows - 1) / BLOCK;
-        Block<T> next = block(first(0) / BLOCK);
-        for (long number = first(0) / BLOCK; number <= last; number++) {
-            const Block<T> here = next;
+        Block<T> next = block(span_begin(0) / BLOCK);
+        for (long number = span_begin(0) / BLOCK; number <= last; number++) {
+            const Block<T> current = next;
             const long start = number * BLOCK;
             next = block(std::min(number + 1, last));
-            scored(queries.data(), here, next, count, scores);
-            if (first(rows - 1) <= start && seen(0) >= start + BLOCK) {  // every row sees all of it
-                for (long q = 0; q < count; q++) fade[q] = weigh<true>(l, scores + q * BLOCK, 0, BLOCK, most[q], total[q]);
-                gathered(sums, stride, fade, scores, here, next, 0, BLOCK, count);
+            score_block(queries.data(), current, next, count, scores);
+            if (span_begin(rows - 1) <= start && span_end(0) >= start + BLOCK) {  // no row needs a mask in this block
+                for (long q = 0; q < count; q++)
+                    rescale[q] = softmax_step<true>(l, scores + q * BLOCK, 0, BLOCK, max_scores[q], total[q]);
+                accumulate_block(sums, stride, rescale, scores, current, next, 0, BLOCK, count);
                 continue;
             }
             for (long r = 0; r < rows; r++) {
-                const long begin = std::max(0L, first(r) - start);
-                const long end = std::min(BLOCK, seen(r) - start);
+                const long begin = std::max(0L, span_begin(r) - start);
+                const long end = std::min(BLOCK, span_end(r) - start);
                 if (begin >= end) continue;
                 const long q = r * groups;
                 for (long g = q; g < q + groups; g++)
-                    fade[g] = weigh<false>(l, scores + g * BLOCK, begin, end, most[g], total[g]);
-                gathered(sums + q * stride, stride, fade + q, scores + q * BLOCK, here, next, begin, end, groups);
+                    rescale[g] = softmax_step<false>(l, scores + g * BLOCK, begin, end, max_scores[g], total[g]);
+                accumulate_block(sums + q * stride, stride, rescale + q, scores + q * BLOCK, current, next, begin, end,
+                                 groups);
             }
         }
         finish(sums, stride, total, groups);
@@ -307,40 +311,41 @@ template <class T> struct Tile {
         return out;
     }
 
-    // Row r sees positions first to seen, exclusive.
-    long seen(long r) const { return position + (l.whole ? rows : r + 1); }
-    long first(long r) const { return l.window ? std::max(0L, position + r + 1 - l.window) : 0; }
+    // Row r attends to positions [span_begin(r), span_end(r)).
+    long span_end(long r) const { return position + (l.whole ? rows : r + 1); }
+    long span_begin(long r) const { return l.window ? std::max(0L, position + r + 1 - l.window) : 0; }
 
     const T* query(long r, long h) const {
         return in.cos ? (const T*)in.rotated + (r * l.heads + h) * l.key_dim
                       : (const T*)in.query + r * in.query_row + h * in.query_head;
     }
 
-    // A query as keys are multiplied by it; if it has to be converted, in room for `count` of them.
-    const Element* elements(const T* query, std::vector<Element>& asked, long place, long count) const {
+    // Returns a query in the keys' element type. If necessary it is converted into `buffer`, which holds `count` queries.
+    const Element* elements(const T* query, std::vector<Element>& buffer, long index, long count) const {
         if constexpr (sizeof(Element) == Keys<T>::INPUTS * sizeof(T)) {
             return (const Element*)query;
         } else {
-            asked.resize(count * l.key_dim);
-            Element* out = asked.data() + place * l.key_dim;
+            buffer.resize(count * l.key_dim);
+            Element* out = buffer.data() + index * l.key_dim;
             for (long d = 0; d < l.key_dim; d += LANES) store(out + d, l.key_dim - d, load(query + d, l.key_dim - d));
             return out;
         }
     }
 
-    void scored(const Element* const* queries, const Block<T>& here, const Block<T>& next, long count,
-                float* scores) const {
+    void score_block(const Element* const* queries, const Block<T>& current, const Block<T>& next, long count,
+                     float* scores) const {
         for (; count > 0; count -= QUERIES, queries += QUERIES, scores += QUERIES * BLOCK)
-            together(count, [&](auto number) {
-                score<T, decltype(number)::value>(queries, here, next, l.key_dim, scores);
+            with_query_count(count, [&](auto number) {
+                score<T, decltype(number)::value>(queries, current, next, l.key_dim, scores);
             });
     }
 
-    void gathered(float* sums, long stride, const float* fade, const float* weights, const Block<T>& here,
-                  const Block<T>& next, long begin, long end, long count) const {
-        for (; count > 0; count -= QUERIES, sums += QUERIES * stride, fade += QUERIES, weights += QUERIES * BLOCK)
-            together(count, [&](auto number) {
-                gather_all<T, decltype(number)::value>(sums, stride, fade, weights, here, next, begin, end, l.value_dim);
+    void accumulate_block(float* sums, long stride, const float* rescale, const float* weights, const Block<T>& current,
+                          const Block<T>& next, long begin, long end, long count) const {
+        for (; count > 0; count -= QUERIES, sums += QUERIES * stride, rescale += QUERIES, weights += QUERIES * BLOCK)
+            with_query_count(count, [&](auto number) {
+                accumulate_all_values<T, decltype(number)::value>(sums, stride, rescale, weights, current, next, begin,
+                                                                  end, l.value_dim);
             });
     }
 
@@ -355,7 +360,7 @@ template <class T> struct Tile {
 
 }  // namespace
 
-template <class T> void write(Barrier& team, const Layer& l, const Step& s, const Inputs& in) {
+template <class T> void write_kv(Barrier& team, const Layer& l, const Step& s, const Inputs& in) {
 #pragma omp for schedule(static) nowait
     for (long task = 0; task < s.count * l.kv_heads; task++)
         write_tile<T>(l, s, in, s.tiles + 4 * (task / l.kv_heads), task % l.kv_heads);
@@ -363,14 +368,14 @@ template <class T> void write(Barrier& team, const Layer& l, const Step& s, cons
 }
 
 template <class T> void attend(Barrier& team, const Layer& l, const Step& s, const Inputs& in) {
-    const bool alone = one_tile_each(s);
-    if (!alone) write<T>(team, l, s, in);
+    const bool independent_tiles = one_tile_per_session(s);
+    if (!independent_tiles) write_kv<T>(team, l, s, in);
 #pragma omp for schedule(dynamic) nowait
     for (long task = 0; task < s.count * l.kv_heads; task++) {
         const int64_t* tile = s.tiles + 4 * (task / l.kv_heads);
         const long head = task % l.kv_heads;
-        if (alone) prefetch_tile<T>(l, s, in, tile, head);
-        if (alone) write_tile<T>(l, s, in, tile, head);
+        if (independent_tiles) prefetch_tile<T>(l, s, in, tile, head);
+        if (independent_tiles) write_tile<T>(l, s, in, tile, head);
         Tile<T>{l, in, tile[0], tile[1], tile[2], s.pages + tile[3], head}.attend();
     }
     team.wait();
@@ -379,18 +384,18 @@ template <class T> void attend(Barrier& team, const Layer& l, const Step& s, con
 // For layers.cpp.
 template void attend<float>(Barrier&, const Layer&, const Step&, const Inputs&);
 template void attend<bf16>(Barrier&, const Layer&, const Step&, const Inputs&);
-template void write<float>(Barrier&, const Layer&, const Step&, const Inputs&);
-template void write<bf16>(Barrier&, const Layer&, const Step&, const Inputs&);
+template void write_kv<float>(Barrier&, const Layer&, const Step&, const Inputs&);
+template void write_kv<bf16>(Barrier&, const Layer&, const Step&, const Inputs&);
 
 namespace {
 
-template <class T> void attend_by_team(const Layer& l, const Step& s, const Inputs& in) {
+template <class T> void attend_on_team(const Layer& l, const Step& s, const Inputs& in) {
     run_on_team(s.threads, [&](Barrier& team) { attend<T>(team, l, s, in); });
 }
 
 }  // namespace
 
 extern "C" {
-void paceline_attend_float32(const Layer* l, const Step* s, const Inputs* in) { attend_by_team<float>(*l, *s, *in); }
-void paceline_attend_bfloat16(const Layer* l, const Step* s, const Inputs* in) { attend_by_team<bf16>(*l, *s, *in); }
+void paceline_attend_float32(const Layer* l, const Step* s, const Inputs* in) { attend_on_team<float>(*l, *s, *in); }
+void paceline_attend_bfloat16(const Layer* l, const Step* s, const Inputs* in) { attend_on_team<bf16>(*l, *s, *in); }
 }

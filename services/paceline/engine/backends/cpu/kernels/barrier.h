@@ -1,8 +1,8 @@
-// Where the threads of a team wait for each other: there are hundreds of such places in a step, microseconds apart.
+// The barrier of a thread team. A step passes hundreds of barriers, microseconds apart.
 //
-// Who waits spins for as long as others are usually late, then lets other threads have the processor for as long as
-// others are late on a machine that is shared, then sleeps. OpenMP's own barrier counts its spins: few let threads sleep
-// at every other barrier of a quiet machine, at 20 µs a time; many take the processor from those they wait for.
+// A waiting thread spins for the usual delay, then yields for the delay typical of a shared machine, then sleeps.
+// OpenMP's barrier only counts spins: a low count sleeps at every other barrier of a quiet machine, at 20 µs each, and
+// a high count takes the processor from the threads being waited for.
 #pragma once
 
 #include <linux/futex.h>
@@ -22,10 +22,10 @@
 
 class Barrier {
   public:
-    // Set by each thread for itself, and used up by its next wait.
+    // Set by each thread and consumed by its next wait.
     static inline thread_local Lookahead lookahead;
 
-    // Returns when all threads of the innermost team have called it as often as this one.
+    // Returns when every thread of the innermost team has arrived.
     void wait() {
         const int team = omp_get_num_threads();
         Lookahead ahead = std::exchange(lookahead, {});
@@ -40,7 +40,7 @@ class Barrier {
         }
         while (ahead.step())
             if (round_.load(std::memory_order_acquire) != round) return;
-        if (waited(round, SPIN_NS, pause) || waited(round, YIELD_NS, [] { sched_yield(); })) return;
+        if (wait_for_round(round, SPIN_NS, pause) || wait_for_round(round, YIELD_NS, [] { sched_yield(); })) return;
         sleeping_.fetch_add(1);
         while (round_.load() == round) futex(FUTEX_WAIT_PRIVATE, round);
         sleeping_.fetch_sub(1);
@@ -86,7 +86,7 @@ class Barrier {
         return int64_t(time.tv_sec) * 1'000'000'000 + time.tv_nsec;
     }
 
-    template <class Idle> bool waited(int32_t round, int64_t limit, Idle idle) const {
+    template <class Idle> bool wait_for_round(int32_t round, int64_t limit, Idle idle) const {
         const int64_t end = now() + limit;
         do {
             if (round_.load(std::memory_order_acquire) != round) return true;

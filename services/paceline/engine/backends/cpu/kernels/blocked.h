@@ -1,4 +1,4 @@
-// Cache-blocked matrix products for weights with at most one scale per output.
+// Cache-blocked matmul for weights with at most one scale per output.
 //
 // A verify step has 2 to 12 rows: about as much arithmetic as memory traffic, so the two must overlap. A panel is cut
 // along its inputs into chunks that fit the L1 cache. Every register tile passes over a chunk before the next one is
@@ -11,7 +11,7 @@
 #include <algorithm>
 #include <type_traits>
 
-#include "outputs.h"
+#include "epilogue.h"
 #include "weights.h"
 
 namespace blocked {
@@ -44,10 +44,10 @@ INLINE void multiply_add(Reg (&sums)[ROWS][COUNT], const float* inputs, Weight w
     constexpr int HELD = HOLD_INPUTS ? ROWS : COUNT;
     Reg held[HELD];
 #pragma GCC unroll 8
-    for (int i = 0; i < HELD; i++) held[i] = HOLD_INPUTS ? spread(inputs[i * CHUNK_INPUTS]) : weight(i);
+    for (int i = 0; i < HELD; i++) held[i] = HOLD_INPUTS ? broadcast(inputs[i * CHUNK_INPUTS]) : weight(i);
 #pragma GCC unroll 12
     for (int j = 0; j < ROWS * COUNT / HELD; j++) {
-        const Reg other = HOLD_INPUTS ? weight(j) : spread(inputs[j * CHUNK_INPUTS]);
+        const Reg other = HOLD_INPUTS ? weight(j) : broadcast(inputs[j * CHUNK_INPUTS]);
 #pragma GCC unroll 8
         for (int i = 0; i < HELD; i++) {
             Reg& sum = HOLD_INPUTS ? sums[i][j] : sums[j][i];
@@ -61,7 +61,7 @@ struct Unpacked {
     static constexpr int STEPS = 4, BYTES = STEPS * PANEL * sizeof(float), COLUMN_BYTES = sizeof(Reg);
 
     Reg unpack(const uint8_t* at, int step, int column) const {
-        return part((const float*)at + step * PANEL + column * REGISTER);
+        return load_reg((const float*)at + step * PANEL + column * REGISTER);
     }
 };
 
@@ -89,7 +89,7 @@ template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float
 #pragma GCC unroll 12
         for (int r = 0; r < ROWS; r++)
 #pragma GCC unroll 8
-            for (int c = 0; c < COUNT; c++) sums[r][c] = part(accumulators + r * 2 * PANEL + (column + c) * REGISTER);
+            for (int c = 0; c < COUNT; c++) sums[r][c] = load_reg(accumulators + r * 2 * PANEL + (column + c) * REGISTER);
         const uint8_t* weights = chunk.weights + column / COLUMNS * gap + column % COLUMNS * W::COLUMN_BYTES;
         const float* input = x;
         // With many rows the inputs no longer fit the L2 cache.
@@ -112,7 +112,7 @@ template <int ROWS, class W> void accumulate(const float* x, Chunk& chunk, float
 #pragma GCC unroll 12
         for (int r = 0; r < ROWS; r++)
 #pragma GCC unroll 8
-            for (int c = 0; c < COUNT; c++) put(accumulators + r * 2 * PANEL + (column + c) * REGISTER, sums[r][c]);
+            for (int c = 0; c < COUNT; c++) store_reg(accumulators + r * 2 * PANEL + (column + c) * REGISTER, sums[r][c]);
     }
     chunk.prefetch = ahead;
 }
@@ -124,10 +124,10 @@ INLINE void accumulate_rows(long rows, const float* x, Chunk& chunk, float* sums
     accumulate<ROWS, W>(x, chunk, sums);
 }
 
-// One product; every thread converts all rows for itself.
-template <class W, class T> class Product {
+// Every thread converts all input rows for itself.
+template <class W, class T> class Matmul {
   public:
-    Product(const T* x, const Linear& linear, const T* residual, T* out, long rows, long k, long n)
+    Matmul(const T* x, const Linear& linear, const T* residual, T* out, long rows, long k, long n)
         : linear_(linear), out_{(const T*)linear.bias, residual, out, n}, rows_(rows), k_(k),
           tiles_(std::max(1L, (rows + MAX_TILE_ROWS - 1) / MAX_TILE_ROWS)), tile_rows_(rows / tiles_),
           taller_tiles_(rows % tiles_),
@@ -136,7 +136,7 @@ template <class W, class T> class Product {
             float numbers[LANES];
         };
         const long padded = (k + CHUNK_INPUTS - 1) / CHUNK_INPUTS * CHUNK_INPUTS;
-        sums_ = (float*)room_for<Line>(rows * (2 * PANEL + padded) / LANES);
+        sums_ = (float*)thread_scratch<Line>(rows * (2 * PANEL + padded) / LANES);
         inputs_ = sums_ + rows * 2 * PANEL;
         for (long r = 0; r < rows; r++)
             for (long i = 0; i < k; i += LANES)
@@ -179,8 +179,8 @@ template <class W, class T> class Product {
     void write_out(long panel, const float* sums) const {
         for (long r = 0; r < rows_; r++)
             for (long output = 0; output < PANEL; output += REGISTER) {
-                Reg sum = part(sums + r * 2 * PANEL + output);
-                if constexpr (W::SCALES) sum = fma(sum, part(linear_.scales + panel * PANEL + output), Reg{});
+                Reg sum = load_reg(sums + r * 2 * PANEL + output);
+                if constexpr (W::SCALES) sum = fma(sum, load_reg(linear_.scales + panel * PANEL + output), Reg{});
                 finish(out_, r, panel * PANEL + output, sum);
             }
     }
@@ -188,7 +188,7 @@ template <class W, class T> class Product {
     static void unpack(const uint8_t* chunk, long count, float* out) {
         for (long i = 0; i < count; i += W::STEPS, chunk += W::BYTES)
             for (int s = 0; s < W::STEPS; s++)
-                for (int c = 0; c < COLUMNS; c++) put(out + (i + s) * PANEL + c * REGISTER, W{}.unpack(chunk, s, c));
+                for (int c = 0; c < COLUMNS; c++) store_reg(out + (i + s) * PANEL + c * REGISTER, W{}.unpack(chunk, s, c));
     }
 
     template <class Format> void all_tiles(Chunk& chunk, long begin) const {

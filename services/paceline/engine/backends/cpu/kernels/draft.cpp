@@ -1,11 +1,10 @@
-// Draft steps from token ids to sampled tokens, by one team of threads.
+// Fused draft steps, from token ids to sampled tokens, on one thread team.
 #include <algorithm>
 #include <vector>
 
 #include "kernels.h"
 
 extern "C" {
-// A whole model.
 struct Model {
     const Decoder* decoders;
     long layers;
@@ -17,12 +16,12 @@ struct Model {
     double scaling;
 };
 
-// One draft step: each sequence feeds some rows and samples after its last one. The caller keeps all buffers.
+// One draft step: each sequence feeds some rows and samples after its last one. The caller owns all buffers.
 struct DraftStep {
     Step attention;
     long rows, sequences;
     const int64_t *tokens, *positions;  // [rows]
-    const int64_t *last_rows, *places;  // [sequences]; [sequences, 4], see draw.cpp
+    const int64_t *last_rows, *places;  // [sequences]; noise keys [sequences, 4], see draw.cpp
     const double* options;              // [sequences, 4]
     int64_t* sampled;                   // [sequences]
     double* confidences;                // [sequences]
@@ -31,7 +30,7 @@ struct DraftStep {
 
 // The heads of a block drafter (DSpark, DFlash), whose Model scores a draft vocabulary.
 struct BlockHeads {
-    long steps;                 // tokens drafted: the last so many rows of a block predict
+    long steps;                 // number of draft tokens, predicted by the last rows of a block
     const int64_t* target_ids;  // [draft vocabulary]
     long target_vocab;
     const void* markov_embedding;  // [target_vocab, rank]
@@ -52,73 +51,74 @@ template <class T> void embed(const Model& m, const DraftStep& s) {
 
 template <class T> void draft_step(const Model& m, const DraftStep& s) {
     const long width = m.decoders[0].width;
-    T *x = (T*)s.states, *cos = (T*)s.cos, *sin = (T*)s.sin, *room = (T*)s.room, *logits = (T*)s.logits;
+    T *x = (T*)s.states, *cos = (T*)s.cos, *sin = (T*)s.sin, *scratch = (T*)s.room, *logits = (T*)s.logits;
     embed<T>(m, s);
     run_on_team(s.attention.threads, [&](Barrier& team) {
-        run_layers(team, m.decoders, m.layers, s.attention, x, cos, sin, room, s.rows);
+        run_layers(team, m.decoders, m.layers, s.attention, x, cos, sin, scratch, s.rows);
 #pragma omp for schedule(static) nowait
         for (long i = 0; i < s.sequences; i++)
-            norm_row(x + s.last_rows[i] * width, (const T*)m.norm, float(m.eps), width, room + i * width);
+            norm_row(x + s.last_rows[i] * width, (const T*)m.norm, float(m.eps), width, scratch + i * width);
         team.wait();
-        product<T>(team, room, m.head, nullptr, logits, s.sequences, width, m.vocab);
+        matmul<T>(team, scratch, m.head, nullptr, logits, s.sequences, width, m.vocab);
 #pragma omp for schedule(static) nowait
         for (long i = 0; i < s.sequences; i++)
             s.sampled[i] = draw_draft(logits + i * m.vocab, m.vocab, s.places + 4 * i, s.options + 4 * i, s.confidences + i);
     });
 }
 
-// A target token from logits over the draft vocabulary; negative if they are not finite.
+// Samples from logits over the draft vocabulary. Returns a target token id, or a negative one if they are not finite.
 template <class T>
-long draw_target_token(const BlockHeads& h, const T* logits, long vocab, const int64_t* place, const double* options) {
+long draw_target_token(const BlockHeads& h, const T* logits, long vocab, const int64_t* noise_key, const double* options) {
     if (options[0] == 0) {
-        const long token = draw_draft(logits, vocab, place, options, nullptr);
+        const long token = draw_draft(logits, vocab, noise_key, options, nullptr);
         return token < 0 ? token : h.target_ids[token];
     }
-    // The noise is a function of the target's ids.
-    T impossible;
-    store(&impossible, 1, vector(-INFINITY));
+    // The noise is indexed by target token id, so scatter the logits to the target's vocabulary.
+    T minus_infinity;
+    store(&minus_infinity, 1, vector(-INFINITY));
     static thread_local std::vector<T> all;
-    all.assign(h.target_vocab, impossible);
+    all.assign(h.target_vocab, minus_infinity);
     for (long i = 0; i < vocab; i++) all[h.target_ids[i]] = logits[i];
-    return draw_draft(all.data(), h.target_vocab, place, options, nullptr);
+    return draw_draft(all.data(), h.target_vocab, noise_key, options, nullptr);
 }
 
 template <class T> double confidence_of(const BlockHeads& h, const T* row, long width, const T* previous) {
     float logit = h.confidence[width + h.rank];
-    for (long i = 0; i < width; i++) logit += h.confidence[i] * widened(row[i]);
-    for (long i = 0; i < h.rank; i++) logit += h.confidence[width + i] * widened(previous[i]);
+    for (long i = 0; i < width; i++) logit += h.confidence[i] * to_float(row[i]);
+    for (long i = 0; i < h.rank; i++) logit += h.confidence[width + i] * to_float(previous[i]);
     return 1 / (1 + std::exp(-double(logit)));
 }
 
 // Each sequence feeds its anchor and masks. s.sampled, s.confidences: [steps, sequences].
 template <class T> void draft_block(const Model& m, const BlockHeads& h, const DraftStep& s) {
     const long width = m.decoders[0].width, count = s.sequences;
-    T *x = (T*)s.states, *room = (T*)s.room;
+    T *x = (T*)s.states, *scratch = (T*)s.room;
     std::vector<T> previous(count * h.rank);
-    const auto follow = [&](long i, long token) {
+    const auto set_previous = [&](long i, long token) {
         std::copy_n((const T*)h.markov_embedding + token * h.rank, h.rank, previous.data() + i * h.rank);
     };
-    for (long i = 0; i < count; i++) follow(i, s.tokens[i * (s.rows / count)]);
+    for (long i = 0; i < count; i++) set_previous(i, s.tokens[i * (s.rows / count)]);
     embed<T>(m, s);
     run_on_team(s.attention.threads, [&](Barrier& team) {
-        run_layers(team, m.decoders, m.layers, s.attention, x, (T*)s.cos, (T*)s.sin, room, s.rows);
+        run_layers(team, m.decoders, m.layers, s.attention, x, (T*)s.cos, (T*)s.sin, scratch, s.rows);
 #pragma omp for schedule(static) nowait
         for (long at = 0; at < h.steps * count; at++) {
             const long row = s.last_rows[at % count] + 1 - h.steps + at / count;
-            norm_row(x + row * width, (const T*)m.norm, float(m.eps), width, room + at * width);
+            norm_row(x + row * width, (const T*)m.norm, float(m.eps), width, scratch + at * width);
         }
         team.wait();
-        product<T>(team, room, m.head, nullptr, (T*)s.logits, h.steps * count, width, m.vocab);
+        matmul<T>(team, scratch, m.head, nullptr, (T*)s.logits, h.steps * count, width, m.vocab);
         for (long step = 0; step < h.steps; step++) {
             T* logits = (T*)s.logits + step * count * m.vocab;
-            if (h.rank) product<T>(team, previous.data(), h.markov, logits, logits, count, h.rank, m.vocab);
+            if (h.rank) matmul<T>(team, previous.data(), h.markov, logits, logits, count, h.rank, m.vocab);
 #pragma omp for schedule(static) nowait
             for (long i = 0; i < count; i++) {
                 const long at = step * count + i;
-                const int64_t *first = s.places + 4 * i, place[] = {first[0], first[1], first[2] + step, first[3]};
-                s.sampled[at] = draw_target_token(h, logits + i * m.vocab, m.vocab, place, s.options + 4 * i);
-                if (h.confidence) s.confidences[at] = confidence_of(h, room + at * width, width, previous.data() + i * h.rank);
-                if (s.sampled[at] >= 0) follow(i, s.sampled[at]);
+                const int64_t *first = s.places + 4 * i, noise_key[] = {first[0], first[1], first[2] + step, first[3]};
+                s.sampled[at] = draw_target_token(h, logits + i * m.vocab, m.vocab, noise_key, s.options + 4 * i);
+                if (h.confidence)
+                    s.confidences[at] = confidence_of(h, scratch + at * width, width, previous.data() + i * h.rank);
+                if (s.sampled[at] >= 0) set_previous(i, s.sampled[at]);
             }
             team.wait();
         }

@@ -1,5 +1,5 @@
-// What the processor can do at most: read memory, and multiply and add in registers. Products are set beside it by
-// `paceline doctor`; no loop here is theirs.
+// Measures peak memory bandwidth and FLOP/s, the roofline against which `paceline doctor` compares the matmul kernels.
+// It shares no loop with them.
 #include <ctime>
 
 #include "vectors.h"
@@ -7,15 +7,15 @@
 namespace {
 
 using Line = uint64_t __attribute__((vector_size(64)));
-constexpr int STREAMS = 4, BURST = 4;  // streams of a thread; lines of one until it is the next one's turn
-constexpr int CHAINS = 12;             // that wait for nothing but themselves: more than two units need to stay busy
+constexpr int STREAMS = 4, BURST = 4;  // streams per thread; consecutive cache lines read from each
+constexpr int CHAINS = 12;             // independent dependency chains, more than enough to saturate two FMA units
 
 uint64_t read_through(const Line* lines, long count) {
     Line sums[STREAMS] = {};
-    const long each = count / STREAMS;
-    for (long i = 0; i + BURST <= each; i += BURST)
+    const long lines_per_stream = count / STREAMS;
+    for (long i = 0; i + BURST <= lines_per_stream; i += BURST)
         for (int s = 0; s < STREAMS; s++)
-            for (int line = 0; line < BURST; line++) sums[s] ^= lines[s * each + i + line];
+            for (int line = 0; line < BURST; line++) sums[s] ^= lines[s * lines_per_stream + i + line];
     const Line all = sums[0] ^ sums[1] ^ sums[2] ^ sums[3];
     uint64_t out = 0;
     for (int i = 0; i < 8; i++) out ^= all[i];
@@ -37,12 +37,12 @@ INLINE Sum next(Sum sum) { return __builtin_fmaf(0.5f, 0.5f, sum); }
 #else
 using Sum = Reg;
 constexpr int OPERATIONS = 2 * REGISTER;
-INLINE Sum next(Sum sum) { return fma(spread(0.5f), spread(0.5f), sum); }
+INLINE Sum next(Sum sum) { return fma(broadcast(0.5f), broadcast(0.5f), sum); }
 #endif
 
 float multiply_and_add(long rounds) {
     Sum sums[CHAINS] = {};
-    for (int c = 0; c < CHAINS; c++) sums[c] += float(c);  // or they would be one
+    for (int c = 0; c < CHAINS; c++) sums[c] += float(c);  // keeps the compiler from merging the chains
     for (long round = 0; round < rounds; round++)
 #pragma GCC unroll 12
         for (int c = 0; c < CHAINS; c++) sums[c] = next(sums[c]);
@@ -62,7 +62,7 @@ double thread_s() {
 }  // namespace
 
 extern "C" {
-// Reads `bytes` once, a part on every thread. out: [threads], numbers that nobody needs.
+// Reads `bytes` once, split across the threads. out: [threads], which keeps the reads from being optimised away.
 void paceline_stream(const void* at, long bytes, uint64_t* out, long threads) {
     const long lines = bytes / long(sizeof(Line));
 #pragma omp parallel for schedule(static) num_threads(threads)
@@ -72,8 +72,7 @@ void paceline_stream(const void* at, long bytes, uint64_t* out, long threads) {
     }
 }
 
-// Multiplications and additions a second, of so many rounds on every thread: the sum of what each does while it runs, so
-// that other programs take nothing from it. out: [threads], as above.
+// Returns FLOP/s summed over the threads. It uses thread CPU time, so other processes do not lower it. out: as above.
 double paceline_peak(long rounds, float* out, long threads) {
     double sum = 0;
 #pragma omp parallel for schedule(static) num_threads(threads) reduction(+ : sum)

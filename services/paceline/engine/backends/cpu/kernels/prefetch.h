@@ -8,7 +8,7 @@
 
 constexpr long CACHE_LINE = 64;
 
-// Into the L2 cache, where it survives the next product.
+// Prefetches into the L2 cache, where the data survives the next matmul.
 inline void prefetch(const void* begin, long bytes) {
     for (long offset = 0; offset < bytes; offset += CACHE_LINE) __builtin_prefetch((const uint8_t*)begin + offset, 0, 2);
 }
@@ -24,7 +24,7 @@ inline void prefetch_for_write(const void* begin, long bytes) {
     }
 }
 
-// The two streams of weights with which a thread starts its next product. It reads them while it waits at a barrier.
+// The two streams of weights with which a thread starts its next matmul. It reads them while it waits at a barrier.
 struct Lookahead {
     static constexpr long STEP_BYTES = 1024, MAX_BYTES = 96 * 1024;  // per stream; both fit any L2 cache
 

@@ -1,14 +1,14 @@
-// Cosines and sines of rotary embeddings: one code on every machine, where C libraries' differ in the last bits.
+// RoPE cosines and sines. The C library's functions are not bitwise reproducible across machines.
 #include <vector>
 
 #include "kernels.h"
 
 namespace {
 
-// Cosine and sine of angles up to 2^20, by |r| <= pi / 4 and Taylor polynomials; about one unit in the last place of a
-// double, which a float does not notice.
+// For angles up to 2^20, by reduction to |r| <= pi / 4 and Taylor polynomials. The error is about 1 ulp of a double,
+// which is negligible in a float.
 void cos_sin(double angle, double& cos, double& sin) {
-    const double shift = 0x1.8p52;  // doubles from here on are whole numbers
+    const double shift = 0x1.8p52;  // adding this rounds to an integer
     const double n = angle * 0x1.45f306dc9c883p-1 + shift - shift;
     double r = angle - n * 0x1.921fb544p0;  // pi / 2 in three parts; products with the first two are exact
     r -= n * 0x1.0b4611a6p-34;
@@ -32,7 +32,7 @@ void cos_sin(double angle, double& cos, double& sin) {
 
 template <class T>
 void rotary(const int64_t* positions, const float* frequencies, double scaling, T* cos, T* sin, long rows, long half) {
-    const Denormals count;
+    const EnableDenormals enabled;
     std::vector<float> cosines(half + LANES), sines(half + LANES);
     for (long r = 0; r < rows; r++) {
         for (long i = 0; i < half; i++) {
@@ -52,7 +52,7 @@ template void rotary(const int64_t*, const float*, double, float*, float*, long,
 template void rotary(const int64_t*, const float*, double, bf16*, bf16*, long, long);
 
 extern "C" {
-// positions: [rows]; frequencies: [half], radians a position; cos, sin: [rows, 2 * half], both halves alike, times scaling.
+// positions: [rows]; frequencies: [half], in radians per position; cos, sin: [rows, 2 * half], scaled, with equal halves.
 void paceline_rotary_float32(const int64_t* positions, const float* frequencies, double scaling, float* cos, float* sin,
                              long rows, long half) {
     rotary(positions, frequencies, scaling, cos, sin, rows, half);

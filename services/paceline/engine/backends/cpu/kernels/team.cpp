@@ -1,7 +1,7 @@
 // See team.h.
 #include "team.h"
 
-// Calls callback(argument) in this thread, while the other threads of a team wait for the kernels that it calls.
+// Calls callback(argument) on this thread while the rest of a team waits for the kernels that it launches.
 extern "C" void paceline_hold_team(void (*callback)(void*), void* argument, long threads) {
     if (HeldTeam::current || threads == 1) return callback(argument);
     HeldTeam held;

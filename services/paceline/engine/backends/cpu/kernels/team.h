@@ -8,7 +8,7 @@
 #include "vectors.h"
 
 struct HeldTeam {
-    static inline thread_local HeldTeam* current = nullptr;  // of the thread that holds it, between kernels
+    static inline thread_local HeldTeam* current = nullptr;  // set in the holding thread, between kernels
 
     Barrier barrier;
     void (*job)(const void* work, Barrier&) = nullptr;  // null releases the workers
@@ -18,7 +18,7 @@ struct HeldTeam {
 // Calls work(barrier) on every thread, and returns when all have finished.
 template <class Work> void run_on_team(long threads, const Work& work) {
     const auto job = [](const void* erased, Barrier& team) {
-        const Denormals enabled;
+        const EnableDenormals enabled;
         (*(const Work*)erased)(team);
     };
     if (HeldTeam* held = HeldTeam::current; held && threads > 1) {

@@ -1,12 +1,12 @@
-// Vectors of 16 floats on whatever registers there are: one of 16 lanes (AVX-512), two of 8 (AVX2), four of 4 (NEON), or
-// 16 plain floats. All else in this folder is written on top of them, once.
+// A 16-float vector over any register width: one AVX-512 register, two AVX2, four NEON, or 16 scalars. All kernels are
+// written once on top of it.
 //
-// The registers are the compiler's vector extensions; an intrinsic stands only where those have no word for it. The
-// build forbids contraction, so an operation is rounded where it is written and nowhere else, and sums over lanes are
-// one tree: whatever is computed here has the same bits at every width, with every compiler.
+// Registers use the compiler's vector extensions, with intrinsics only where those have no equivalent. The build
+// disables floating-point contraction and every reduction uses the same tree, so results are bitwise identical for all
+// register widths and compilers.
 //
-// PACELINE_DOTS is bfloat16 as the hardware has it (AVX512-BF16): dot products of pairs that round as Intel defined,
-// and rounding that takes denormals for zero. It is a numerics class of its own.
+// PACELINE_DOTS selects the AVX512-BF16 instructions. Their dot products round differently and their conversions flush
+// denormals to zero, so this variant has its own numerics class.
 #pragma once
 
 #include <cmath>
@@ -38,17 +38,17 @@
 #define INLINE static inline __attribute__((always_inline))
 
 using bf16 = uint16_t;
-constexpr int LANES = 16;                    // of a vector
-constexpr int REGISTER = PACELINE_LANES;     // lanes of a register
-constexpr int REGISTERS = LANES / REGISTER;  // of a vector
+constexpr int LANES = 16;                    // per vector
+constexpr int REGISTER = PACELINE_LANES;     // lanes per register
+constexpr int REGISTERS = LANES / REGISTER;  // per vector
 
-// Registers of floats, and of integers for each of their lanes.
+// A register of floats, and integer registers with the same number of lanes.
 typedef float Reg __attribute__((vector_size(4 * REGISTER)));
 typedef int32_t Ints __attribute__((vector_size(4 * REGISTER)));
 typedef uint32_t Words __attribute__((vector_size(4 * REGISTER)));
 typedef uint16_t Halves __attribute__((vector_size(2 * REGISTER)));
 
-INLINE Reg spread(float x) { return x - Reg{}; }  // x - 0 is x, whatever its sign
+INLINE Reg broadcast(float x) { return x - Reg{}; }  // subtracting 0 preserves the sign of a zero; adding would not
 
 // a · b + c, rounded once.
 INLINE Reg fma(Reg a, Reg b, Reg c) {
@@ -80,7 +80,7 @@ INLINE Reg widen(Halves halves) {
 #endif
 }
 
-// The nearest bfloat16, the even one of two; of NaN the one that torch makes.
+// Converts to bfloat16, rounding to nearest even. NaN gets torch's bit pattern.
 INLINE Halves narrow(Reg x) {
 #ifdef PACELINE_DOTS
     return (Halves)_mm512_cvtneps_pbh(x);
@@ -91,47 +91,47 @@ INLINE Halves narrow(Reg x) {
 #endif
 }
 
-// x · 2^n for n of -152 to 254, rounded once.
-INLINE Reg scaled(Reg x, Reg n) {
+// x · 2^n for n in [-152, 254], rounded once.
+INLINE Reg scale_by_pow2(Reg x, Reg n) {
 #if PACELINE_LANES == 16
     return _mm512_scalef_ps(x, n);
 #else
-    const Ints whole = __builtin_convertvector(n, Ints), half = whole >> 1;
-    return x * (Reg)((half + 127) << 23) * (Reg)((whole - half + 127) << 23);  // the first is exact
+    const Ints exponent = __builtin_convertvector(n, Ints), half = exponent >> 1;
+    return x * (Reg)((half + 127) << 23) * (Reg)((exponent - half + 127) << 23);  // the first multiplication is exact
 #endif
 }
 
-// e^x is 2^n · e^r, to about one unit in the last place, for x = n ln 2 + r with |r| <= ln 2 / 2.
-constexpr float WHOLE = 0x1.8p23f;  // floats from here on are whole numbers, and their last bits count
-INLINE Reg whole(Reg x) { return x * 1.44269504f + WHOLE; }  // n + WHOLE
+// e^x = 2^n · e^r, to about 1 ulp, where x = n ln 2 + r and |r| <= ln 2 / 2.
+constexpr float ROUND_BIAS = 0x1.8p23f;  // adding this rounds to an integer and leaves it in the low mantissa bits
+INLINE Reg biased_exponent(Reg x) { return x * 1.44269504f + ROUND_BIAS; }  // n + ROUND_BIAS
 
 // e^r by its Taylor polynomial.
-INLINE Reg exp_rest(Reg x, Reg n) {
-    Reg r = fma(n, spread(-0.693145752f), x);
-    r = fma(n, spread(-1.42860677e-6f), r);
-    Reg p = spread(1.0f / 5040);
-    p = fma(p, r, spread(1.0f / 720));
-    p = fma(p, r, spread(1.0f / 120));
-    p = fma(p, r, spread(1.0f / 24));
-    p = fma(p, r, spread(1.0f / 6));
-    p = fma(p, r, spread(0.5f));
-    p = fma(p, r, spread(1.0f));
-    return fma(p, r, spread(1.0f));
+INLINE Reg exp_remainder(Reg x, Reg n) {
+    Reg r = fma(n, broadcast(-0.693145752f), x);
+    r = fma(n, broadcast(-1.42860677e-6f), r);
+    Reg p = broadcast(1.0f / 5040);
+    p = fma(p, r, broadcast(1.0f / 720));
+    p = fma(p, r, broadcast(1.0f / 120));
+    p = fma(p, r, broadcast(1.0f / 24));
+    p = fma(p, r, broadcast(1.0f / 6));
+    p = fma(p, r, broadcast(0.5f));
+    p = fma(p, r, broadcast(1.0f));
+    return fma(p, r, broadcast(1.0f));
 }
 
-// e^x. Below -104 it is the least positive number or 0; NaN comes through.
+// e^x. Below -104 the result is the smallest denormal or 0. NaN propagates.
 INLINE Reg exp(Reg x) {
-    x = x < -104.0f ? spread(-104.0f) : x;
-    x = x > 89.0f ? spread(89.0f) : x;
-    const Reg n = whole(x) - WHOLE;
-    return scaled(exp_rest(x, n), n);
+    x = x < -104.0f ? broadcast(-104.0f) : x;
+    x = x > 89.0f ? broadcast(89.0f) : x;
+    const Reg n = biased_exponent(x) - ROUND_BIAS;
+    return scale_by_pow2(exp_remainder(x, n), n);
 }
 
-// e^x for x <= 0, but 0 below -87. Otherwise exp's bits in fewer steps: no result is denormal, so n is added to the
-// exponent's bits. The NaN that arithmetic makes comes through: its last bits are 0.
+// e^x for x <= 0, flushed to 0 below -87 and otherwise bitwise equal to exp. It is faster because no result is
+// denormal, so n can be added to the exponent field. A NaN produced by arithmetic propagates, as its low bits are 0.
 INLINE Reg exp_or_zero(Reg x) {
-    const Reg n = whole(x);
-    const Words power = (Words)exp_rest(x, n - WHOLE) + ((Words)n << 23);
+    const Reg n = biased_exponent(x);
+    const Words power = (Words)exp_remainder(x, n - ROUND_BIAS) + ((Words)n << 23);
     return (Reg)(power & ~(Words)(x < -87.0f));
 }
 
@@ -139,30 +139,33 @@ struct Vector {
     Reg part[REGISTERS];
 };
 
-#define EACH _Pragma("GCC unroll 16") for (int i = 0; i < REGISTERS; i++)
+#define FOR_EACH_REGISTER _Pragma("GCC unroll 16") for (int i = 0; i < REGISTERS; i++)
 
 INLINE Vector vector(float x) {
     Vector out;
-    EACH out.part[i] = spread(x);
+    FOR_EACH_REGISTER out.part[i] = broadcast(x);
     return out;
 }
 
-INLINE Vector operator+(Vector a, Vector b) { EACH a.part[i] += b.part[i]; return a; }
-INLINE Vector operator-(Vector a, Vector b) { EACH a.part[i] -= b.part[i]; return a; }
-INLINE Vector operator*(Vector a, Vector b) { EACH a.part[i] *= b.part[i]; return a; }
-INLINE Vector operator/(Vector a, Vector b) { EACH a.part[i] /= b.part[i]; return a; }
-INLINE Vector fma(Vector a, Vector b, Vector c) { EACH c.part[i] = fma(a.part[i], b.part[i], c.part[i]); return c; }
-INLINE Vector exp(Vector x) { EACH x.part[i] = exp(x.part[i]); return x; }
-INLINE Vector exp_or_zero(Vector x) { EACH x.part[i] = exp_or_zero(x.part[i]); return x; }
+INLINE Vector operator+(Vector a, Vector b) { FOR_EACH_REGISTER a.part[i] += b.part[i]; return a; }
+INLINE Vector operator-(Vector a, Vector b) { FOR_EACH_REGISTER a.part[i] -= b.part[i]; return a; }
+INLINE Vector operator*(Vector a, Vector b) { FOR_EACH_REGISTER a.part[i] *= b.part[i]; return a; }
+INLINE Vector operator/(Vector a, Vector b) { FOR_EACH_REGISTER a.part[i] /= b.part[i]; return a; }
+INLINE Vector fma(Vector a, Vector b, Vector c) {
+    FOR_EACH_REGISTER c.part[i] = fma(a.part[i], b.part[i], c.part[i]);
+    return c;
+}
+INLINE Vector exp(Vector x) { FOR_EACH_REGISTER x.part[i] = exp(x.part[i]); return x; }
+INLINE Vector exp_or_zero(Vector x) { FOR_EACH_REGISTER x.part[i] = exp_or_zero(x.part[i]); return x; }
 
-// The larger of each two; of a NaN in b, a.
-INLINE Vector larger(Vector a, Vector b) {
-    EACH a.part[i] = b.part[i] > a.part[i] ? b.part[i] : a.part[i];
+// Lane-wise maximum. Where b is NaN, returns a.
+INLINE Vector max_lanes(Vector a, Vector b) {
+    FOR_EACH_REGISTER a.part[i] = b.part[i] > a.part[i] ? b.part[i] : a.part[i];
     return a;
 }
 
-// The lanes from begin to end, exclusive, keep x; the others get another number.
-INLINE Vector between(long begin, long end, Vector x, float other) {
+// Keeps lanes [begin, end) of x and fills the rest with `other`.
+INLINE Vector mask_lanes(long begin, long end, Vector x, float other) {
     if (__builtin_expect(begin <= 0 && end >= LANES, 1)) return x;
     float lanes[LANES];
     std::memcpy(lanes, &x, sizeof lanes);
@@ -171,8 +174,8 @@ INLINE Vector between(long begin, long end, Vector x, float other) {
     return x;
 }
 
-// Over all lanes: lane i with i + 8, then i + 4, i + 2, i + 1.
-template <class Join> INLINE float joined(Vector x, Join join) {
+// The fixed reduction tree: lane i with i + 8, then i + 4, i + 2 and i + 1.
+template <class Join> INLINE float reduce_lanes(Vector x, Join join) {
     float lanes[LANES];
     std::memcpy(lanes, &x, sizeof lanes);
     for (int step = LANES / 2; step > 0; step /= 2)
@@ -191,12 +194,12 @@ INLINE float sum(Vector x) {
     const __m128 two = four + _mm_movehl_ps(four, four);
     return two[0] + two[1];
 #else
-    return joined(x, [](float a, float b) { return a + b; });
+    return reduce_lanes(x, [](float a, float b) { return a + b; });
 #endif
 }
 
-// Of the same numbers, in whatever order, there is one largest.
-INLINE float most(Vector x) {
+// A maximum does not depend on the order, so each variant may use its own tree.
+INLINE float reduce_max(Vector x) {
 #if PACELINE_LANES == 16
     return _mm512_reduce_max_ps(x.part[0]);
 #elif PACELINE_LANES == 8
@@ -205,70 +208,70 @@ INLINE float most(Vector x) {
     const __m128 two = _mm_max_ps(four, _mm_movehl_ps(four, four));
     return two[1] > two[0] ? two[1] : two[0];
 #else
-    return joined(x, [](float a, float b) { return b > a ? b : a; });
+    return reduce_lanes(x, [](float a, float b) { return b > a ? b : a; });
 #endif
 }
 
-// 16 numbers, or the first `count` and zeros.
-INLINE Reg part(const float* at) { return read<Reg>(at); }
-INLINE Reg part(const bf16* at) { return widen(read<Halves>(at)); }
+// Loads as float. With `count`, the lanes after the first `count` are zero.
+INLINE Reg load_reg(const float* at) { return read<Reg>(at); }
+INLINE Reg load_reg(const bf16* at) { return widen(read<Halves>(at)); }
 template <class T> INLINE Vector load(const T* at) {
     Vector out;
-    EACH out.part[i] = part(at + i * REGISTER);
+    FOR_EACH_REGISTER out.part[i] = load_reg(at + i * REGISTER);
     return out;
 }
 template <class T> INLINE Vector load(const T* at, long count) {
     if (count >= LANES) return load(at);
-    T room[LANES] = {};
-    std::memcpy(room, at, count * sizeof(T));
-    return load(room);
+    T scratch[LANES] = {};
+    std::memcpy(scratch, at, count * sizeof(T));
+    return load(scratch);
 }
 
-// Takes x by value: sums that are copied from where they stand would be kept there, and written back after every addition.
-INLINE void put(float* at, Reg x) { std::memcpy(at, &x, sizeof x); }
+// Takes x by value: copying an accumulator in place would keep it in memory, with a store after every addition.
+INLINE void store_reg(float* at, Reg x) { std::memcpy(at, &x, sizeof x); }
 INLINE void store(float* at, Vector x) { std::memcpy(at, &x, sizeof x); }
 INLINE void store(bf16* at, Vector x) {
-    EACH {
+    FOR_EACH_REGISTER {
         const Halves halves = narrow(x.part[i]);
         std::memcpy(at + i * REGISTER, &halves, sizeof halves);
     }
 }
 template <class T> INLINE void store(T* at, long count, Vector x) {
     if (count >= LANES) return store(at, x);
-    T room[LANES];
-    store(room, x);
-    std::memcpy(at, room, count * sizeof(T));
+    T scratch[LANES];
+    store(scratch, x);
+    std::memcpy(at, scratch, count * sizeof(T));
 }
 
 // Rounds to T, as torch does after every operation on such tensors.
 template <class T> INLINE Vector rounded(Vector x) {
-    if constexpr (sizeof(T) == sizeof(bf16)) EACH x.part[i] = widen(narrow(x.part[i]));
+    if constexpr (sizeof(T) == sizeof(bf16)) FOR_EACH_REGISTER x.part[i] = widen(narrow(x.part[i]));
     return x;
 }
 
-INLINE float widened(float x) { return x; }
-INLINE float widened(bf16 x) {
+INLINE float to_float(float x) { return x; }
+INLINE float to_float(bf16 x) {
     const uint32_t bits = uint32_t(x) << 16;
     float out;
     std::memcpy(&out, &bits, sizeof out);
     return out;
 }
 
-// Denormal numbers count while one of these lives, whatever the thread it lives in was set to.
-class Denormals {
+// Disables flush-to-zero on this thread for the object's lifetime.
+class EnableDenormals {
   public:
 #if defined(__x86_64__)
-    Denormals() : before_(_mm_getcsr()) { _mm_setcsr(before_ & ~0x8040u); }
-    ~Denormals() { _mm_setcsr(before_); }
+    EnableDenormals() : before_(_mm_getcsr()) { _mm_setcsr(before_ & ~0x8040u); }
+    ~EnableDenormals() { _mm_setcsr(before_); }
 
   private:
     unsigned before_;
 #else
-    Denormals() {
+    EnableDenormals() {
         asm volatile("mrs %0, fpcr" : "=r"(before_));
         asm volatile("msr fpcr, %0" : : "r"(before_ & ~uint64_t(1 << 24)));
     }
-    ~Denormals() { asm volatile("msr fpcr, %0" : : "r"(before_)); }
+    ~EnableDenormals() { asm volatile("msr fpcr, %0" : : "r"(before_)); }
 
   private:
     uint64_t before_;

@@ -1,50 +1,50 @@
-// How packed weights become what rows are multiplied by. packing.py packs.
+// The packed weight formats, as written by packing.py.
 //
-// A panel holds 32 outputs and is read once, front to back. What is unpacked at once, STEPS elements of the input for
-// some registers of outputs, lies in BYTES of it. Elements are what the arithmetic multiplies: one input as float, or a
-// pair of bfloat16. Integers up to 8 bits are both exactly, so unpacking rounds nothing.
+// A panel holds 32 outputs and is read sequentially. Each group of BYTES bytes holds the weights for STEPS input
+// elements. An element is one float input, or a pair of bfloat16 inputs for the dot-product instructions. Both types
+// represent 8-bit integers exactly, so unpacking never rounds.
 #pragma once
 
 #include "vectors.h"
 
 constexpr int PANEL = 32;
-constexpr int AHEAD = 2048;                  // bytes prefetched ahead of use
-constexpr int COLUMNS = PANEL / REGISTER;  // registers of a panel's outputs
+constexpr int PREFETCH_DISTANCE = 2048;
+constexpr int COLUMNS = PANEL / REGISTER;  // registers per panel
 
-// The panel after the one in use. Many rows need a panel several times, from the cache but for the first: all of these
-// passes fetch their part of the next, so that memory is read while there is arithmetic to do.
-struct Next {
+// Prefetches the next panel. With many rows a panel takes several passes, and only the first reads from memory. Each
+// pass therefore fetches a share of the next panel, so that memory traffic overlaps with arithmetic.
+struct PanelPrefetcher {
     const uint8_t* at;
-    long pace;  // bytes a step
+    long stride;  // bytes per step
 
-    Next(const uint8_t* panel, long bytes, long step, long passes)
-        : at(passes > 1 ? panel + bytes : panel), pace(passes > 1 ? step / passes : 0) {}
+    PanelPrefetcher(const uint8_t* panel, long bytes, long step, long passes)
+        : at(passes > 1 ? panel + bytes : panel), stride(passes > 1 ? step / passes : 0) {}
 
     void fetch() {
         __builtin_prefetch(at, 0, 2);
-        at += pace;
+        at += stride;
     }
 };
 
-// One fused multiply-add an input.
-struct Chain {
+// Arithmetic with one fused multiply-add per input.
+struct FmaArithmetic {
     using Element = float;
     using Weight = Reg;
     static constexpr int INPUTS = 1;
 
-    static Weight spread(Element x) { return ::spread(x); }
+    static Weight broadcast(Element x) { return ::broadcast(x); }
     static Reg add(Reg sum, Weight w, Weight x) { return fma(w, x, sum); }
 };
 
 // float: [in][32].
-struct FloatWeights : Chain {
+struct FloatWeights : FmaArithmetic {
     static constexpr int STEPS = 1, BYTES = 128, SCALES = 0, COLUMN_BYTES = 4 * REGISTER;
 
     Weight unpack(const uint8_t* at, int, int column) const { return read<Reg>((const float*)at + column * REGISTER); }
 };
 
 // bfloat16: [in / 2][32][2].
-struct Bfloat16Weights : Chain {
+struct Bfloat16Weights : FmaArithmetic {
     static constexpr int STEPS = 2, BYTES = 128, SCALES = 0, COLUMN_BYTES = 4 * REGISTER;
 
     Weight unpack(const uint8_t* at, int step, int column) const {
@@ -66,7 +66,7 @@ INLINE Ints widen_signed(const uint8_t* at) {
 }
 
 // int8: [in][32].
-struct Int8Weights : Chain {
+struct Int8Weights : FmaArithmetic {
     static constexpr int STEPS = 2, BYTES = 64, SCALES = 1, COLUMN_BYTES = REGISTER;
 
     Weight unpack(const uint8_t* at, int step, int column) const {
@@ -74,9 +74,9 @@ struct Int8Weights : Chain {
     }
 };
 
-// Integers of 0 to 15: [in / 4][32 outputs][2], bytes of two, the even input low.
-struct Int4Weights : Chain {
-    static constexpr int STEPS = 4, BYTES = 64, SCALES = 2;  // what integers are multiplied by, and what is added then
+// uint4: [in / 4][32 outputs][2 bytes], with the even input in the low nibble.
+struct Int4Weights : FmaArithmetic {
+    static constexpr int STEPS = 4, BYTES = 64, SCALES = 2;  // a scale and an offset per group
 
     Weight unpack(const uint8_t* at, int step, int column) const {
         const Words four = __builtin_convertvector(read<Halves>((const uint16_t*)at + column * REGISTER), Words);
@@ -85,28 +85,27 @@ struct Int4Weights : Chain {
 };
 
 #ifdef PACELINE_DOTS
-// One fused dot product of a pair of inputs.
-struct Dots {
+// Arithmetic with one bfloat16 dot product per pair of inputs.
+struct DotArithmetic {
     using Element = int32_t;
     using Weight = __m512bh;
     static constexpr int INPUTS = 2;
 
-    static Weight spread(Element x) { return (__m512bh)_mm512_set1_epi32(x); }
+    static Weight broadcast(Element x) { return (__m512bh)_mm512_set1_epi32(x); }
     static Reg add(Reg sum, Weight w, Weight x) { return _mm512_dpbf16_ps(sum, w, x); }
 };
 
 // bfloat16: as Bfloat16Weights.
-struct Bfloat16Dots : Dots {
+struct Bfloat16Dots : DotArithmetic {
     static constexpr int STEPS = 1, BYTES = 128, SCALES = 0;
 
     Weight unpack(const uint8_t* at, int, int column) const { return (__m512bh)_mm512_loadu_si512(at + column * 64); }
 };
 
-// Integers of -127 to 127 as a sign bit and 7 bits: [in / 2][64], in the order that interleaving two tables' bytes
-// makes [32][2] of.
-struct Int8Dots : Dots {
+// Sign-magnitude int8: [in / 2][64], ordered so that interleaving the two table lookups gives [32][2].
+struct Int8Dots : DotArithmetic {
     static constexpr int STEPS = 1, BYTES = 64, SCALES = 1;
-    __m512i low[2], high[2];  // bytes of the bfloat16 of 0 to 127
+    __m512i low[2], high[2];  // the low and high bytes of bfloat16(0) to bfloat16(127)
 
     Int8Dots() {
         alignas(64) uint8_t lows[128], highs[128];
@@ -124,17 +123,17 @@ struct Int8Dots : Dots {
 
     Weight unpack(const uint8_t* at, int, int column) const {
         const __m512i bytes = _mm512_loadu_si512(at);
-        const __m512i lows = _mm512_permutex2var_epi8(low[0], bytes, low[1]);  // the sign bit is no part of an index
-        const __m512i sized = _mm512_permutex2var_epi8(high[0], bytes, high[1]);
-        const __m512i highs = _mm512_ternarylogic_epi32(sized, bytes, _mm512_set1_epi8(-128), 0xF8);  // a | (b & c)
+        const __m512i lows = _mm512_permutex2var_epi8(low[0], bytes, low[1]);  // the lookup ignores the sign bit
+        const __m512i magnitudes = _mm512_permutex2var_epi8(high[0], bytes, high[1]);
+        const __m512i highs = _mm512_ternarylogic_epi32(magnitudes, bytes, _mm512_set1_epi8(-128), 0xF8);  // a | (b & c)
         return (__m512bh)(column == 0 ? _mm512_unpacklo_epi8(lows, highs) : _mm512_unpackhi_epi8(lows, highs));
     }
 };
 
-// Integers of 0 to 15: [in / 4][32] words of four: of two pairs of inputs, outputs 0 to 15 and 16 to 31.
-struct Int4Dots : Dots {
+// uint4: [in / 4][32] 16-bit words. A word's four weights cover two pairs of inputs, for outputs 0-15 and 16-31.
+struct Int4Dots : DotArithmetic {
     static constexpr int STEPS = 2, BYTES = 64, SCALES = 2;
-    __m512i table;  // the 16 numbers, twice: an index is 5 bits, and what follows a weight in its word does not matter
+    __m512i table;  // 0 to 15 twice, so that the fifth index bit, which belongs to the next weight, has no effect
 
     Int4Dots() {
         alignas(64) uint16_t words[32];

@@ -1,4 +1,4 @@
-// What a transformer does row by row between its products, rounding where torch rounds.
+// RMSNorm and the SwiGLU activation. Intermediate results are rounded wherever torch rounds them.
 #include "kernels.h"
 
 template <class T> void gate_row(const T* gate, const T* up, long width, T* out) {
@@ -28,21 +28,21 @@ template <class T> void norm(Barrier& team, const T* x, const T* weight, float e
     team.wait();
 }
 
-template <class T> void gate(Barrier& team, const T* both, T* out, long rows, long width) {
+template <class T> void gate(Barrier& team, const T* gate_up, T* out, long rows, long width) {
 #pragma omp for schedule(static) nowait
-    for (long r = 0; r < rows; r++) gate_row(both + 2 * r * width, both + (2 * r + 1) * width, width, out + r * width);
+    for (long r = 0; r < rows; r++) gate_row(gate_up + 2 * r * width, gate_up + (2 * r + 1) * width, width, out + r * width);
     team.wait();
 }
 
 namespace {
 
 template <class T>
-void norm_by_team(const T* x, const T* weight, double eps, T* out, long rows, long width, long threads) {
+void norm_on_team(const T* x, const T* weight, double eps, T* out, long rows, long width, long threads) {
     run_on_team(rows >= 4 ? threads : 1, [&](Barrier& team) { norm(team, x, weight, float(eps), out, rows, width); });
 }
 
-template <class T> void gate_by_team(const T* both, T* out, long rows, long width, long threads) {
-    run_on_team(rows >= 4 ? threads : 1, [&](Barrier& team) { gate(team, both, out, rows, width); });
+template <class T> void gate_on_team(const T* gate_up, T* out, long rows, long width, long threads) {
+    run_on_team(rows >= 4 ? threads : 1, [&](Barrier& team) { gate(team, gate_up, out, rows, width); });
 }
 
 }  // namespace
@@ -61,20 +61,20 @@ extern "C" {
 // x, out: [rows, width]; weight: [width].
 void paceline_norm_float32(const float* x, const float* weight, double eps, float* out, long rows, long width,
                            long threads) {
-    norm_by_team(x, weight, eps, out, rows, width, threads);
+    norm_on_team(x, weight, eps, out, rows, width, threads);
 }
 
 void paceline_norm_bfloat16(const bf16* x, const bf16* weight, double eps, bf16* out, long rows, long width,
                             long threads) {
-    norm_by_team(x, weight, eps, out, rows, width, threads);
+    norm_on_team(x, weight, eps, out, rows, width, threads);
 }
 
-// both: [rows, 2 * width], gates then ups; out: [rows, width] = silu(gate) · up.
-void paceline_gate_float32(const float* both, float* out, long rows, long width, long threads) {
-    gate_by_team(both, out, rows, width, threads);
+// gate_up: [rows, 2 * width], gate then up; out: [rows, width] = silu(gate) · up.
+void paceline_gate_float32(const float* gate_up, float* out, long rows, long width, long threads) {
+    gate_on_team(gate_up, out, rows, width, threads);
 }
 
-void paceline_gate_bfloat16(const bf16* both, bf16* out, long rows, long width, long threads) {
-    gate_by_team(both, out, rows, width, threads);
+void paceline_gate_bfloat16(const bf16* gate_up, bf16* out, long rows, long width, long threads) {
+    gate_on_team(gate_up, out, rows, width, threads);
 }
 }

@@ -1,0 +1,320 @@
+"""Resolves model names to local folders. The CLI uses this module, so it imports neither torch nor transformers.
+
+A name is ``demo``, a folder, a GGUF file or a Hugging Face id; the suffix ``@layers=N`` keeps the first N layers.
+Downloads and conversions happen once, under a lock, and are moved into the cache folder atomically.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import gc
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from paceline.engine.loader.model_files import METADATA_PATTERNS, metadata_files, pickled_files
+from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
+
+Progress = Callable[[str], None]
+
+DEMO = "demo"
+DEMO_MODEL_ID = "SmolLM2-135M-Instruct"
+DEMO_REPOSITORY = f"HuggingFaceTB/{DEMO_MODEL_ID}"  # the authors' repository (Apache-2.0)
+DEMO_REVISION = "12fd25f77366fa6b3b4b768ec3050bf629380bac"  # the bundled drafter is tied to these weights
+DEMO_SAMPLING = {"temperature": 0.2, "top_p": 0.9}  # recommended by the authors, but not in the model's files
+
+_LAYERS = "@layers="
+_COUNT = re.compile(r"[1-9][0-9]{0,5}")
+_HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)  # ./here and ../there are folders
+_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")
+_CONVERSION = "3"  # version of convert.py's output; changing it invalidates cached conversions
+_EXIT_INVALID_MODEL = 3
+_LOCK_TIMEOUT_S = 1800.0
+_TOOL_TIMEOUT_S = 1800.0
+_MIN_FREE_BYTES = 1 << 24  # a disk with less counts as full
+
+
+@dataclass(frozen=True, slots=True)
+class ModelName:
+    base: str
+    layers: int | None = None  # first layers kept; None keeps all
+
+    @property
+    def suffix(self) -> str:
+        return "" if self.layers is None else f"{_LAYERS}{self.layers}"
+
+    @property
+    def model_id(self) -> str:
+        """The name reported in responses."""
+        if self.base == DEMO:
+            return DEMO_MODEL_ID + self.suffix
+        path = _path(self.base)
+        name = self.base
+        if os.path.isdir(path):
+            name = path.resolve().name
+        elif path.suffix == ".gguf":
+            split = _SHARD.fullmatch(path.name)
+            name = split[1] if split else path.stem
+        return name.encode(errors="replace").decode() + self.suffix  # file names may not be valid UTF-8
+
+
+@dataclass(frozen=True, slots=True)
+class LocalModel:
+    folder: Path
+    model_id: str
+    layers: int | None = None
+    sampling: Mapping[str, float] = field(default_factory=dict)  # defaults, used if the folder recommends none
+
+
+def parse(name: str) -> ModelName:
+    """Split off ``@layers=N``, unless the whole name is an existing path. Raises InvalidRequest for an invalid N."""
+    base, mark, count = name.rpartition(_LAYERS)
+    if not mark or os.path.exists(_path(name)):  # unlike Path.exists, never raises for an invalid path
+        return ModelName(name)
+    if not base or not _COUNT.fullmatch(count):
+        raise InvalidRequest("model", expected=f"NAME or NAME{_LAYERS}N with N >= 1", got=name)
+    return ModelName(base, int(count))
+
+
+def _path(name: str) -> Path:
+    return Path(os.path.expanduser(name))  # unlike Path.expanduser, never raises for an unknown user
+
+
+def cache_root() -> Path:
+    """Return $PACELINE_HOME, or else ``paceline`` in the user's cache folder."""
+    home = os.environ.get("PACELINE_HOME")
+    if home:
+        return _path(home)
+    return _path(os.environ.get("XDG_CACHE_HOME") or "~/.cache") / "paceline"
+
+
+def resolve(name: str, progress: Progress | None = None) -> LocalModel:
+    """Locate a model, downloading or converting it if necessary.
+
+    Raises InvalidRequest for an invalid name or model, and Unavailable if it cannot be fetched now.
+    """
+    parsed = parse(name)
+    sampling = DEMO_SAMPLING if parsed.base == DEMO else {}
+    folder = _folder_of(parsed.base, progress or (lambda line: None))
+    return LocalModel(folder, parsed.model_id, parsed.layers, sampling)
+
+
+def fetch(name: str, progress: Progress | None = None) -> Path:
+    """Resolve a model and return its folder."""
+    return resolve(name, progress).folder
+
+
+def _folder_of(base: str, progress: Progress) -> Path:
+    path = _path(base)
+    if base == DEMO:
+        return ensure_built(demo_folder(), lambda staging: _fetch_demo(staging, progress), progress)
+    if base and os.path.isdir(path):  # an empty name must not mean the working directory
+        return _with_safetensors(path, progress)
+    if os.path.isfile(path):
+        return _fetch_gguf(path, progress)
+    if _HUB_ID.fullmatch(base):
+        return _with_safetensors(_fetch_hub(base, progress), progress)
+    raise InvalidRequest(
+        "model", expected="`demo`, a model folder, a .gguf file or a Hugging Face id (owner/name)", got=base
+    )
+
+
+def write_cache_file(path: Path, content: bytes) -> None:
+    """Write a file atomically. Errors are ignored, since a missing cache entry only costs time."""
+    staged = path.with_name(f".{path.name}.{os.getpid()}")
+    with contextlib.suppress(OSError):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            staged.write_bytes(content)
+            staged.replace(path)
+        finally:
+            staged.unlink(missing_ok=True)
+
+
+def _free(folder: Path) -> int:
+    return shutil.disk_usage(folder).free
+
+
+def ensure_built(
+    target: Path, build: Callable[[Path], Path], progress: Progress, free_bytes: Callable[[Path], int] = _free
+) -> Path:
+    """Return the folder ``target``, building it first if it is missing.
+
+    ``build`` receives a staging folder and returns the finished folder inside it. Raises Unavailable if the target is
+    not writable or the disk is full.
+    """
+    if target.is_dir():
+        return target
+    try:
+        for folder in (*reversed(target.parent.parents), target.parent):
+            folder.mkdir(mode=0o755, exist_ok=True)  # never writable by others, because code is loaded from here
+        target.with_name(f".{target.name}.lock").touch()
+    except OSError as error:
+        raise Unavailable(f"{error}; set PACELINE_HOME to a writable folder") from error
+    with _lock(target.with_name(f".{target.name}.lock"), progress):
+        if target.is_dir():  # another process was faster
+            return target
+        with tempfile.TemporaryDirectory(prefix=f".{target.name}.", dir=target.parent) as staging:
+            try:
+                build(Path(staging)).replace(target)
+            except (PacelineError, OSError) as error:  # a full disk surfaces as many different errors
+                if free_bytes(target.parent) >= _MIN_FREE_BYTES:
+                    raise
+                hint = "free some space, or set PACELINE_HOME to a folder on another disk"
+                raise Unavailable(f"{target.parent}: the disk is full; {hint}") from error
+    return target
+
+
+@contextlib.contextmanager
+def _lock(path: Path, progress: Progress) -> Iterator[None]:
+    """Hold a file lock, which is released even if the process is killed. Raises Unavailable on timeout."""
+    deadline = time.monotonic() + _LOCK_TIMEOUT_S
+    with path.open("w") as file:
+        reported = False
+        while True:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                if time.monotonic() > deadline:
+                    raise Unavailable(f"{path}: another process has held this lock for too long") from None
+                if not reported:
+                    progress("waiting for another process that prepares the same model")
+                reported = True
+                time.sleep(0.2)
+        yield
+
+
+def demo_folder() -> Path:
+    """Return the demo model's cache folder. Once it exists, the hub is never contacted for that model."""
+    return cache_root() / "models" / f"{DEMO}-{DEMO_REVISION[:12]}"
+
+
+def _fetch_demo(staging: Path, progress: Progress) -> Path:
+    progress(f"downloading {DEMO_MODEL_ID} (270 MB)")
+    folder = _fetch_hub(DEMO_REPOSITORY, progress, revision=DEMO_REVISION, into=staging / "model")
+    shutil.rmtree(folder / ".cache", ignore_errors=True)  # the hub client's download metadata
+    return folder
+
+
+def _fetch_gguf(path: Path, progress: Progress) -> Path:
+    if path.suffix != ".gguf":
+        raise InvalidRequest("model", expected="a .gguf file or a folder", got=str(path))
+    return _converted("gguf", path, gguf_shards(path), progress)
+
+
+def gguf_shards(path: Path) -> list[Path]:
+    """Return all shards of a GGUF model, given any of them. Raises InvalidRequest if one is missing."""
+    if path.is_symlink() and not _SHARD.fullmatch(path.name):  # the other shards are next to the link's target
+        path = path.resolve()
+    split = _SHARD.fullmatch(path.name)
+    if split is None:
+        return [path]
+    count = int(split[3])
+    files = [path.with_name(f"{split[1]}-{number:05}-of-{count:05}.gguf") for number in range(1, count + 1)]
+    if path not in files:
+        return [path]
+    for file in files:
+        if not file.is_file():
+            raise InvalidRequest("model", expected=f"all {count} files of {split[1]}", got=f"no {file.name}")
+    return files
+
+
+def _with_safetensors(folder: Path, progress: Progress) -> Path:
+    """Return the folder, or a converted copy if its weights are pickled."""
+    pickled = pickled_files(folder)
+    return _converted("pickled", folder, [*pickled, *metadata_files(folder)], progress) if pickled else folder
+
+
+def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -> Path:
+    """Convert to safetensors. The result is cached under a hash of ``files``, which must be all the inputs."""
+    progress(f"hashing {source.name}")
+    digest = hashlib.sha256(_CONVERSION.encode())
+    for file in files:
+        with file.open("rb") as stream:
+            digest.update(os.fsencode(file.name) + f" {hashlib.file_digest(stream, 'sha256').hexdigest()}".encode())
+
+    def build(staging: Path) -> Path:
+        progress(f"converting {source.name} to safetensors (half a minute for a small model)")
+        convert(kind, source, staging / "model")
+        return staging / "model"
+
+    return ensure_built(cache_root() / "models" / f"{kind}-{digest.hexdigest()[:32]}", build, progress)
+
+
+def convert(kind: str, source: Path, target: Path) -> None:
+    run_reader("convert", source, [kind, str(source), str(target)])
+
+
+def run_reader(module: str, source: Path, arguments: list[str]) -> None:
+    """Run a loader module that needs transformers in a subprocess. The module must exit with ``exit_code``.
+
+    Raises InvalidRequest if the model is invalid, and Unavailable for any other failure.
+    """
+    failure = f"cannot read {source}"
+    done = _run([sys.executable, "-m", f"paceline.engine.loader.{module}", *arguments], failure)
+    if done.returncode == _EXIT_INVALID_MODEL:
+        raise InvalidRequest("model", expected="a fully loadable model", got=str(source), hint=_last_lines(done, 1))
+    if done.returncode != 0:
+        raise Unavailable(f"{failure}\n{_last_lines(done)}")
+
+
+def exit_code(read: Callable[[], object]) -> int:
+    """Call ``read`` and return the exit code for ``run_reader``. An error becomes the last line on stderr."""
+    try:
+        read()
+    except Exception as error:  # noqa: BLE001  # libraries may raise anything over a broken file
+        message = str(error) if isinstance(error, PacelineError) else f"{type(error).__name__}: {error}"
+        sys.stderr.write("\n" + " ".join(message.split()) + "\n")  # the first newline ends any progress bar
+        return _EXIT_INVALID_MODEL
+    return 0
+
+
+def _fetch_hub(repo: str, progress: Progress, *, revision: str | None = None, into: Path | None = None) -> Path:
+    """Download a model to ``into``, or by default to the Hugging Face cache."""
+    from huggingface_hub import snapshot_download  # noqa: PLC0415  # only needed for hub ids, and slow to import
+
+    progress(f"looking up {repo} on the Hugging Face hub")
+    download = partial(snapshot_download, repo, revision=revision, local_dir=into)
+    try:
+        folder = Path(download(allow_patterns=["*.safetensors", *METADATA_PATTERNS]))
+        if not any(folder.glob("*.safetensors")):  # older models are pickled
+            folder = Path(download(allow_patterns=["pytorch_model*.bin", *METADATA_PATTERNS]))
+        gc.collect()  # the hub client's progress bars redraw over later output until they are collected
+        return folder
+    except (OSError, ValueError) as error:  # the hub's own errors are both
+        reason = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
+        raise Unavailable(
+            f"model {repo} is neither in the local Hugging Face cache nor reachable on the hub ({reason}); "
+            "download it on a machine with network access, or pass a local folder"
+        ) from error
+
+
+def run_tool(command: list[str], failure: str) -> None:
+    """Run a command with a timeout. Raises Unavailable with the end of its output if it fails."""
+    done = _run(command, failure)
+    if done.returncode != 0:
+        raise Unavailable(f"{failure}\n{_last_lines(done)}")
+
+
+def _run(command: list[str], failure: str) -> subprocess.CompletedProcess[str]:
+    try:
+        return subprocess.run(  # noqa: S603  # fixed commands, arguments are paths
+            command, capture_output=True, text=True, timeout=_TOOL_TIMEOUT_S, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise Unavailable(f"{failure} (gave up after {_TOOL_TIMEOUT_S:.0f} s)") from error
+
+
+def _last_lines(done: subprocess.CompletedProcess[str], lines: int = 8) -> str:
+    return "\n".join((done.stderr or done.stdout).strip().splitlines()[-lines:])
