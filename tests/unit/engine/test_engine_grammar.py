@@ -235,7 +235,7 @@ def test_json_may_be_indented_and_cannot_be_all_spaces() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "source", "told"),
+    ("kind", "source", "message"),
     [
         (GrammarKind.REGEX, "(", "unclosed group"),
         (GrammarKind.REGEX, "(?=a)b", "look-around"),

@@ -246,7 +246,7 @@ def _renamed(old: str, new: str) -> Damage:
 
 
 @pytest.mark.parametrize(
-    ("damage", "words"),
+    ("damage", "message"),
     [
         (lambda tensors: tensors.pop("model.norm.weight"), r"weights for every layer, got 'none for .*norm\.weight'"),
         (

@@ -75,7 +75,7 @@ def test_reserving_again_keeps_the_state_and_grows() -> None:
 
 
 @pytest.mark.parametrize(
-    ("bad", "words"),
+    ("bad", "message"),
     [
         (plan(("nobody", 0, 1)), "not reserved"),
         (plan(("a", 4, 1)), "start 4, holds 3"),

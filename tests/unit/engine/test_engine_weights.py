@@ -60,7 +60,7 @@ def _header(entries: object, data: bytes = b"") -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("content", "words"),
+    ("content", "message"),
     [
         (b"", "expected intact safetensors files"),
         (b"\xff" * 64, "expected intact safetensors files"),
@@ -78,7 +78,7 @@ def test_corrupt_files_are_refused(content: bytes, message: str, tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("index", "words"),
+    ("index", "message"),
     [
         (None, "a folder with model.safetensors or model.safetensors.index.json"),
         ("{", "a readable model.safetensors.index.json"),
