@@ -80,7 +80,7 @@ class HiddenStatesSpec:
 def require_layers(layers: Collection[int], count: int, name: str) -> None:
     """Raises InvalidRequest for the setting ``name`` unless ``layers`` are valid in a model with ``count`` layers."""
     if not layers or list(layers) != sorted(set(layers)) or min(layers) < -1 or max(layers) >= count:
-        expected = f"different layers in ascending order, between -1 (the embedding) and {count - 1}"
+        expected = f"distinct layers in ascending order, between -1 (the embedding) and {count - 1}"
         raise InvalidRequest(name, expected=expected, got=list(layers))
 
 

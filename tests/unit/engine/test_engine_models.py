@@ -213,7 +213,7 @@ def test_local_models_load_with_an_unwritable_cache(
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "file" / "home"))
     monkeypatch.setenv(native.SWITCH, "torch")
     assert load_engine(EngineSpec(str(folder), kv_tokens=512)).engine.info.model_id == "tiny-model"
-    with pytest.raises(Unavailable, match="in PACELINE_HOME"):
+    with pytest.raises(Unavailable, match="set PACELINE_HOME"):
         resolver.fetch("demo")
 
 
