@@ -1,0 +1,176 @@
+"""The disk tier always returns and counts the outcome, whatever disks and other processes do."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+from paceline.cache.blocks import CorruptRecordError, make_key, seal, unseal
+from paceline.cache.disk_store import BACKOFF_S, SCAN_INTERVAL_S, DiskStore
+from paceline.cache.segment_folder import METADATA_FILE, SUFFIX, SegmentFolder
+from paceline.cache.store import Index, RecordLocation, Store
+
+from tests.waiting import PATIENCE_S, bounded, until
+
+BUDGET = 1 << 20
+KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(5)]
+PAYLOADS = [b"state of " + key for key in KEYS]
+RECORDS = [seal(key, [payload]) for key, payload in zip(KEYS, PAYLOADS, strict=True)]
+
+
+class Clock:
+    """A manually advanced clock."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+
+    def __call__(self) -> float:
+        return self.now
+
+
+class FakeIndex:
+    def __init__(self) -> None:
+        self.locations: dict[bytes, RecordLocation] = {}
+
+    async def find(self, keys: Sequence[bytes]) -> list[RecordLocation | None]:
+        return [self.locations.get(key) for key in keys]
+
+    async def note(self, locations: dict[bytes, RecordLocation]) -> None:
+        self.locations |= locations
+
+    async def forget(self, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            self.locations.pop(key, None)
+
+
+def store(
+    *paths: Path, index: Index | None = None, clock: Clock | None = None, max_queued_write_bytes: int = BUDGET
+) -> DiskStore:
+    folders = [SegmentFolder(path, budget_bytes=BUDGET) for path in paths]
+    return DiskStore(
+        folders,
+        index=index,
+        clock=clock or Clock(),
+        max_queued_write_bytes=max_queued_write_bytes,
+        timeout_s=PATIENCE_S,
+    )
+
+
+async def fetch_payloads(tier: Store) -> list[bytes | None]:
+    """Return the stored payload of each key."""
+    found = await tier.fetch(KEYS)
+    return [None if record is None else bytes(unseal(key, record)) for key, record in zip(KEYS, found, strict=True)]
+
+
+def corrupt(path: Path) -> None:
+    """Corrupt the payloads in a folder's only segment."""
+    (segment,) = path.glob(f"*{SUFFIX}")
+    segment.write_bytes(segment.read_bytes().replace(b"state", b"stale"))
+
+
+async def test_records_in_all_folders_survive_a_restart(tmp_path: Path) -> None:
+    paths = [tmp_path / "fast", tmp_path / "large"]
+    before = store(*paths)
+    for key, record in zip(KEYS[:4], RECORDS, strict=False):
+        assert await before.keep(key, record, None)
+    assert await before.match_prefix(KEYS) == 4
+    assert await fetch_payloads(before) == [*PAYLOADS[:4], None]
+    assert (before.counts.stored, before.counts.hits, before.counts.misses) == (4, 4, 1)
+    await before.close()
+    assert all(list(path.glob(f"*{SUFFIX}")) for path in paths)
+
+    after = store(*paths)
+    await after.scan()
+    assert await after.match_prefix(KEYS) == 4
+    assert await fetch_payloads(after) == [*PAYLOADS[:4], None]
+    await after.close()
+
+
+async def test_the_index_shares_records_between_processes_immediately(tmp_path: Path) -> None:
+    index = FakeIndex()
+    one, other = store(tmp_path, index=index), store(tmp_path, index=index)
+    await other.scan()
+    await one.keep(KEYS[0], RECORDS[0], None)
+    await other.keep(KEYS[1], RECORDS[1], KEYS[0])
+    assert [await one.match_prefix(KEYS), await other.match_prefix(KEYS)] == [2, 2]
+    assert await fetch_payloads(one) == await fetch_payloads(other) == [*PAYLOADS[:2], None, None, None]
+
+    index.locations[KEYS[2]] = RecordLocation(index.locations[KEYS[0]].folder, 7, 64, 100)  # a stale hint
+    index.locations[KEYS[3]] = elsewhere = RecordLocation(1, 7, 64, 100)  # another machine's folder
+    assert await one.match_prefix(KEYS) == 3
+    assert (await fetch_payloads(one))[2:] == [None, None, None]
+    assert index.locations.keys() == {*KEYS[:2], KEYS[3]}
+    assert index.locations[KEYS[3]] == elsewhere
+    for tier in (one, other):
+        await tier.close()
+
+    index.locations.clear()
+    again = store(tmp_path, index=index)
+    await again.scan()
+    assert index.locations.keys() == set(KEYS[:2]), "a lost index is repopulated"
+    await again.close()
+
+
+async def test_without_an_index_a_periodic_scan_finds_other_records(tmp_path: Path) -> None:
+    clock = Clock()
+    one, other = store(tmp_path), store(tmp_path, clock=clock)
+    await other.scan()
+    await one.keep(KEYS[0], RECORDS[0], None)
+
+    async def found() -> bool:
+        clock.now += SCAN_INTERVAL_S
+        return await other.match_prefix(KEYS) == 1
+
+    await until(found, "the other's record")
+    for tier in (one, other):
+        await tier.close()
+
+
+async def test_a_corrupt_record_is_detected_and_dropped(tmp_path: Path) -> None:
+    tier = store(tmp_path)
+    await tier.keep(KEYS[0], RECORDS[0], None)
+    corrupt(tmp_path)
+    with pytest.raises(CorruptRecordError):
+        await fetch_payloads(tier)
+    await tier.drop(KEYS[:1])
+    assert await tier.match_prefix(KEYS) == 0
+    assert await tier.keep(KEYS[0], RECORDS[0], None)
+    assert (await fetch_payloads(tier))[0] == PAYLOADS[0]
+    await tier.close()
+
+
+async def test_a_failing_folder_is_logged_once_and_backs_off(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / METADATA_FILE).write_text("{}")
+    clock = Clock()
+    tier = store(tmp_path, clock=clock)
+    with caplog.at_level(logging.WARNING):
+        assert not await tier.keep(KEYS[0], RECORDS[0], None)
+        assert not await tier.keep(KEYS[0], RECORDS[0], None)
+        assert await fetch_payloads(tier) == [None] * 5
+    assert len(caplog.messages) == 1
+    assert "expected schema 1, got b'{}'; use another folder or empty this one" in caplog.text
+    assert (tier.counts.rejected, tier.counts.misses) == (1, 5)
+    assert tier.counts.failed >= 1  # a scan may have failed too
+
+    (tmp_path / METADATA_FILE).unlink()
+    clock.now += BACKOFF_S
+    assert await tier.keep(KEYS[0], RECORDS[0], None)
+    await tier.close()
+
+
+async def test_a_full_write_queue_rejects_immediately(tmp_path: Path) -> None:
+    tier = store(tmp_path, max_queued_write_bytes=1)
+    await tier.scan()
+    with (tmp_path / METADATA_FILE).open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)  # blocks the first write
+        first = asyncio.create_task(tier.keep(KEYS[0], RECORDS[0], None))
+        await asyncio.sleep(0)
+        assert not await bounded(tier.keep(KEYS[1], RECORDS[1], None))
+        assert tier.counts.rejected == 1
+    await bounded(first)
+    assert not await tier.keep(KEYS[2], (bytes(BUDGET),), None), "larger than a segment"
+    await tier.close()
