@@ -1,11 +1,11 @@
-"""The target cache: what a drafter is trained on, in DeepSpec's format, version 2.
+"""Target caches: drafter training data in version 2 of DeepSpec's format.
 
-A cache is a folder with ``manifest.json``, ``samples.idx`` and shards, exactly as DeepSpec's own reader expects them.
-Beside them lie files of ours that readers of version 2 don't look at: ``samples.crc``, the samples' checksums;
-``writer-NNNNN.journal``, what each writer has written; ``paceline-cache.json``, which says whose folder it is.
+A cache is a folder with ``manifest.json``, ``samples.idx`` and shards, exactly as DeepSpec's reader expects them.
+Paceline adds files that this reader ignores: ``samples.crc`` (checksums), ``writer-NNNNN.journal`` (one log per
+writer) and ``paceline-cache.json`` (which cache the folder belongs to).
 """
 
-from paceline.datasets.errors import CorruptSample
+from paceline.datasets.integrity import CorruptSample
 from paceline.datasets.layout import Sample
 from paceline.datasets.manifest import CacheSpec, Manifest
 from paceline.datasets.reader import TargetCache

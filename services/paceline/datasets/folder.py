@@ -1,7 +1,7 @@
-"""The folders of a cache that is being written: whose they are, and which shards there are.
+"""The folders of a cache that is being written: marker files and shard allocation.
 
-The main folder holds everything but the shards that went to other roots; of those it holds a symbolic link, so that a
-reader that knows of one folder only finds them all.
+Shards can be spread over several root folders. The main folder holds all other files, and a symbolic link to each
+shard that is stored elsewhere, so that a reader needs only the main folder.
 """
 
 from __future__ import annotations
@@ -20,105 +20,96 @@ from paceline.datasets.manifest import VERSION, CacheSpec
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import check_format_version
 
-MARK_FILE = "paceline-cache.json"
-_SHARD = re.compile(r"shard-(\d{5,})\.bin")
+MARKER_FILE = "paceline-cache.json"
+_SHARD_NAME = re.compile(r"shard-(\d{5,})\.bin")
 
 
-class CacheFolder:
-    """Made by ``open``."""
+def prepare_folders(main: Path, roots: Sequence[Path], spec: CacheSpec) -> None:
+    """Create a cache's folders, or check those that another writer created.
 
-    def __init__(self, main: Path, roots: Sequence[Path], spec: dict[str, Any]) -> None:
-        self.main, self.roots, self.spec = main, tuple(roots), spec
+    Raises InvalidRequest if a folder has unrelated contents or was created with a different spec.
+    """
+    requested = spec.to_json()
+    marker = _read_or_create_marker(main, {"cache_id": uuid.uuid4().hex, "spec": requested})
+    if marker.get("spec") != requested:
+        stored = marker.get("spec") or {}
+        field = next((key for key in {**requested, **stored} if requested.get(key) != stored.get(key)), "spec")
+        hint = f"{main} was created with that value; use the same settings or another folder"
+        raise InvalidRequest(field, expected=repr(stored.get(field)), got=requested.get(field), hint=hint)
+    for root in roots:
+        if root.resolve() != main.resolve():
+            found = _read_or_create_marker(root, {"cache_id": marker["cache_id"], "main": str(main.resolve())})
+            if found["cache_id"] != marker["cache_id"]:
+                got = f"{root}, which belongs to {found.get('main')}"
+                raise InvalidRequest("root", expected=f"a folder of {main}", got=got)
 
-    @classmethod
-    def open(cls, main: Path, roots: Sequence[Path], spec: CacheSpec) -> CacheFolder:
-        """Make a cache's folders, or join writers that did. Shards go to ``roots`` in turn; none is the main folder.
 
-        Raises InvalidRequest for a folder that is not empty and not of this cache, or one that says something else.
-        """
-        said = spec.to_json()
-        mark = _own(main, {"cache_id": uuid.uuid4().hex, "spec": said})
-        if mark.get("spec") != said:
-            theirs = mark.get("spec") or {}
-            field = next((key for key in {**said, **theirs} if said.get(key) != theirs.get(key)), "spec")
-            hint = f"{main} was begun with that; go on with the same settings or take another folder"
-            raise InvalidRequest(field, expected=repr(theirs.get(field)), got=said.get(field), hint=hint)
-        for root in roots:
-            if root.resolve() != main.resolve():
-                held = _own(root, {"cache_id": mark["cache_id"], "main": str(main.resolve())})
-                if held["cache_id"] != mark["cache_id"]:
-                    raise InvalidRequest("root", expected=f"a folder of {main}", got=f"{root}, of {held.get('main')}")
-        return cls(main, roots or (main,), said)
-
-    def claim(self) -> int:
-        """Make the next shard, empty and nobody else's."""
-        shard_id = max(self.shards(), default=-1) + 1
-        while not self._make(shard_id):
-            shard_id += 1
-        return shard_id
-
-    def _make(self, shard_id: int) -> bool:
-        root, name = self.roots[shard_id % len(self.roots)], shard_name(shard_id)
+def claim_shard(main: Path, roots: Sequence[Path]) -> int:
+    """Create the next shard exclusively and return its id. Shards are assigned to ``roots`` round-robin."""
+    shard_id = max(list_shard_ids(main), default=-1) + 1
+    while True:
+        root = roots[shard_id % len(roots)].resolve()
+        name = shard_name(shard_id)
         with contextlib.suppress(FileExistsError):
-            if root.resolve() == self.main.resolve():
-                (self.main / name).touch(exist_ok=False)
-            else:
-                (self.main / name).symlink_to(root.resolve() / name)
-                (root / name).touch(exist_ok=False)
-            return True
-        return False
-
-    def shards(self) -> list[int]:
-        """The shards there are, 0 to the last one."""
-        return shards_in(self.main)
+            if root != main.resolve():
+                (main / name).symlink_to(root / name)
+            (root / name).touch(exist_ok=False)
+            return shard_id
+        shard_id += 1
 
 
-def shards_in(main: Path) -> list[int]:
-    """Shard ids in a main folder, ascending."""
-    return sorted(int(match[1]) for name in os.listdir(main) if (match := _SHARD.fullmatch(name)))
+def list_shard_ids(folder: Path) -> list[int]:
+    return sorted(int(match[1]) for name in os.listdir(folder) if (match := _SHARD_NAME.fullmatch(name)))
 
 
 def load_spec(main: Path) -> dict[str, Any]:
-    """What the writers of a cache agreed on: the manifest's fields. Raises InvalidRequest for any other folder."""
-    mark = _read(main)
-    if mark is None or "spec" not in mark:
-        raise InvalidRequest("cache", expected=f"a folder with {MARK_FILE}", got=str(main))
-    return dict(mark["spec"])
+    """Return the writers' spec as manifest fields. Raises InvalidRequest if this is not a cache's main folder."""
+    marker = _read_marker(main)
+    if marker is None or "spec" not in marker:
+        raise InvalidRequest("cache", expected=f"a folder with {MARKER_FILE}", got=str(main))
+    return dict(marker["spec"])
 
 
-def cache_id(folder: Path) -> str | None:
-    """Which cache a folder is of; None if it doesn't say."""
-    mark = _read(folder)
-    return None if mark is None else str(mark.get("cache_id"))
+def read_cache_id(folder: Path) -> str | None:
+    marker = _read_marker(folder)
+    return None if marker is None else str(marker.get("cache_id"))
 
 
-def _own(folder: Path, mark: dict[str, Any]) -> dict[str, Any]:
-    """The folder's mark, ``mark`` if it had none. Raises InvalidRequest for a folder that others use."""
+def write_atomically(path: Path, content: bytes) -> None:
+    staging = path.with_name(f".{path.name}.{os.getpid()}")
+    with staging.open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    staging.replace(path)
+
+
+def _read_or_create_marker(folder: Path, marker: dict[str, Any]) -> dict[str, Any]:
     folder.mkdir(parents=True, exist_ok=True)
-    if (found := _read(folder)) is not None:
-        return found
-    strangers = sorted(name for name in os.listdir(folder) if not name.startswith("."))
-    if strangers and (found := _read(folder)) is None:
-        got = f"{folder} with {strangers[0]} in it"
-        raise InvalidRequest("folder", expected="an empty folder, or one of this cache", got=got)
-    staging = folder / f".{MARK_FILE}.{uuid.uuid4().hex}"
-    staging.write_text(json.dumps({"version": VERSION, **mark}, indent=2, sort_keys=True) + "\n")
-    with contextlib.suppress(FileExistsError):  # another writer was first
-        os.link(staging, folder / MARK_FILE)
+    if (existing := _read_marker(folder)) is not None:
+        return existing
+    files = sorted(name for name in os.listdir(folder) if not name.startswith("."))
+    if files and _read_marker(folder) is None:  # another writer may have created the marker meanwhile
+        got = f"{folder}, which contains {files[0]}"
+        raise InvalidRequest("folder", expected="an empty folder, or one that belongs to this cache", got=got)
+    staging = folder / f".{MARKER_FILE}.{uuid.uuid4().hex}"
+    staging.write_text(json.dumps({"version": VERSION, **marker}, indent=2, sort_keys=True) + "\n")
+    with contextlib.suppress(FileExistsError):  # another writer won the race
+        os.link(staging, folder / MARKER_FILE)
     staging.unlink()
-    written = _read(folder)
+    written = _read_marker(folder)
     assert written is not None, folder
     return written
 
 
-def _read(folder: Path) -> dict[str, Any] | None:
+def _read_marker(folder: Path) -> dict[str, Any] | None:
     try:
-        mark = json.loads((folder / MARK_FILE).read_bytes())
+        marker = json.loads((folder / MARKER_FILE).read_bytes())
     except FileNotFoundError:
         return None
     except ValueError as error:
-        raise InvalidRequest(str(folder / MARK_FILE), expected="JSON", got=str(error)) from error
-    if not isinstance(mark, dict):
+        raise InvalidRequest(str(folder / MARKER_FILE), expected="JSON", got=str(error)) from error
+    if not isinstance(marker, dict):
         return {}
-    check_format_version(folder / MARK_FILE, mark, VERSION, "version")
-    return mark
+    check_format_version(folder / MARKER_FILE, marker, VERSION, "version")
+    return marker

@@ -1,61 +1,51 @@
-"""What one writer has written: pairs of an index record and a checksum record, appended after each sample.
+"""A writer's journal: one entry per sample, made of its index record and its checksum record.
 
-A record without tokens says that the writer claimed a shard. A pair is written by one call after its sample, so that
-what a killed writer leaves is a sample without a pair, or half a pair; both are cut off when it resumes.
+An entry with no tokens records that the writer claimed a shard. An entry is appended after its sample's data, so a
+killed writer leaves either data without an entry or a partial entry. Both are truncated when it resumes.
 """
 
 from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from paceline.datasets.layout import CHECKS, INDEX, PARTS, Record, checks_record, index_record, record_sum
-from paceline.datasets.manifest import replace_file
+from paceline.datasets.layout import CHECKSUM_RECORD, INDEX_RECORD, PARTS, record_crc
 
-PAIR = np.dtype([("index", INDEX), ("checks", CHECKS)])
-Pairs = NDArray[Any]  # of PAIR
+ENTRY = np.dtype([("index", INDEX_RECORD), ("checksums", CHECKSUM_RECORD)])
 
-_JOURNAL = re.compile(r"writer-(\d{5,})\.journal")
+_FILE_NAME = re.compile(r"writer-(\d{5,})\.journal")
 
 
-def journal_path(main: Path, writer: int) -> Path:
-    """Where a writer keeps its journal."""
-    return main / f"writer-{writer:05d}.journal"
-
-
-def journals(main: Path) -> list[Path]:
-    """The journals of a cache, by writer."""
-    found = [(int(match[1]), main / name) for name in os.listdir(main) if (match := _JOURNAL.fullmatch(name))]
+def journals(folder: Path) -> list[Path]:
+    """Return a cache's journal files, ordered by writer number."""
+    found = [(int(match[1]), folder / name) for name in os.listdir(folder) if (match := _FILE_NAME.fullmatch(name))]
     return [path for _, path in sorted(found)]
 
 
-def claim_pair(shard_id: int) -> Record:
-    """Says that a shard is the writer's."""
-    index = index_record(0, shard_id, 0, (0,) * len(PARTS))
-    return pair(index, checks_record(0, (0,) * len(PARTS), index))
+def encode_entry(key: int, shard_id: int, seq_len: int, offsets: Sequence[int], crcs: Sequence[int]) -> bytes:
+    index = np.array((key, shard_id, seq_len, *offsets), INDEX_RECORD)
+    checksums = np.array((key, *crcs, 0), CHECKSUM_RECORD)
+    checksums["record"] = record_crc(index, checksums)
+    return index.tobytes() + checksums.tobytes()
 
 
-def pair(index: Record, checks: Record) -> Record:
-    """One entry of a journal."""
-    return np.array((index, checks), PAIR)[()]
+def encode_claim(shard_id: int) -> bytes:
+    zeros = (0,) * len(PARTS)
+    return encode_entry(0, shard_id, 0, zeros, zeros)
 
 
-def load(path: Path) -> Pairs:
-    """A journal's pairs, but for those that are not as they were written."""
+def load(path: Path) -> NDArray[Any]:
+    """Return a journal's entries, skipping corrupt ones. A missing journal has none."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:
         content = b""
-    pairs = np.frombuffer(content, PAIR, len(content) // PAIR.itemsize)
-    sound = [int(each["checks"]["record"]) == record_sum(each["index"], each["checks"]) for each in pairs]
-    return pairs[np.array(sound, np.bool_)]
-
-
-def rewrite(path: Path, pairs: Pairs) -> None:
-    """Put a journal in place that holds these pairs and no others."""
-    replace_file(path, pairs.tobytes())
+    entries = np.frombuffer(content, ENTRY, len(content) // ENTRY.itemsize)
+    intact = [int(entry["checksums"]["record"]) == record_crc(entry["index"], entry["checksums"]) for entry in entries]
+    return entries[np.array(intact, np.bool_)]

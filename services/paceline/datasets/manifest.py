@@ -1,35 +1,34 @@
-"""The manifest: what is in a cache, and where it came from."""
+"""The manifest, which describes the contents and provenance of a target cache."""
 
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from paceline.datasets.layout import INDEX, MANIFEST_FILE, SampleShape
+from paceline.datasets.layout import INDEX_RECORD, MANIFEST_FILE, SampleShape
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.format_version import check_format_version
 
 VERSION = 2
-_FIXED = {
+_CONSTANT_FIELDS = {
     "version": VERSION,
     "hidden_dtype": "bfloat16",
     "token_dtype": "int32",
     "mask_dtype": "uint8",
-    "index_record_size": INDEX.itemsize,
+    "index_record_size": INDEX_RECORD.itemsize,
 }
-_COUNTED = ("num_samples", "num_shards", "target_layer_ids", "hidden_size", "shards")
+_CONTENT_FIELDS = ("num_samples", "num_shards", "target_layer_ids", "hidden_size", "shards")
 
 
 @dataclass(frozen=True, slots=True)
 class CacheSpec:
-    """What all samples of a cache share, and where they come from. Field names are DeepSpec's.
+    """The shape and provenance that all samples of a cache share. The field names are DeepSpec's.
 
-    Layer -1 is the embedding's output, layer i that of decoder layer i.
+    Layer id -1 is the embedding output, and i is the output of decoder layer i.
     """
 
     target_layer_ids: tuple[int, ...]
@@ -42,7 +41,7 @@ class CacheSpec:
     project_name: str | None = None
     exp_name: str | None = None
     git_sha: str = ""
-    more: Mapping[str, Any] = field(default_factory=dict)  # provenance DeepSpec has no field for; JSON
+    extra: Mapping[str, Any] = field(default_factory=dict)  # further provenance; must be JSON-serialisable
 
     def __post_init__(self) -> None:
         ids = self.target_layer_ids
@@ -56,15 +55,12 @@ class CacheSpec:
         return SampleShape(len(self.target_layer_ids), self.hidden_size)
 
     def to_json(self) -> dict[str, Any]:
-        """The manifest's fields of a spec."""
         fields = asdict(self)
-        return {**fields.pop("more"), **json.loads(json.dumps(fields))}
+        return {**fields.pop("extra"), **json.loads(json.dumps(fields))}
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """``manifest.json``."""
-
     num_samples: int
     target_layer_ids: tuple[int, ...]
     hidden_size: int
@@ -77,13 +73,13 @@ class Manifest:
 
     @property
     def target_model(self) -> str:
-        """What the target was called where the cache was made; empty if it is not said."""
+        """The target's name on the machine that wrote the cache, or an empty string."""
         return str(self.provenance.get("target_model_name_or_path", ""))
 
     def to_json(self) -> dict[str, Any]:
         return {
             **self.provenance,
-            **_FIXED,
+            **_CONSTANT_FIELDS,
             "num_samples": self.num_samples,
             "num_shards": len(self.shards),
             "target_layer_ids": list(self.target_layer_ids),
@@ -93,61 +89,51 @@ class Manifest:
 
     @classmethod
     def from_json(cls, fields: Any) -> Manifest:
-        """Raises InvalidRequest naming the field that is wrong."""
+        """Raises InvalidRequest or Unsupported, naming the offending field."""
         if not isinstance(fields, dict):
             raise InvalidRequest(MANIFEST_FILE, expected="a JSON object", got=type(fields).__name__)
         check_format_version(MANIFEST_FILE, fields, VERSION, "version")
         fields = {"version": VERSION, **fields}
-        for name in (*_FIXED, *_COUNTED):
+        required = (*_CONSTANT_FIELDS, *_CONTENT_FIELDS)
+        for name in required:
             if name not in fields:
-                raise InvalidRequest(f"{MANIFEST_FILE}.{name}", expected="it present", got=None)
-        for name, value in _FIXED.items():
+                raise InvalidRequest(f"{MANIFEST_FILE}.{name}", expected="a value", got=None)
+        for name, value in _CONSTANT_FIELDS.items():
             if fields[name] != value:
-                raise Unsupported(f"{MANIFEST_FILE}.{name}", got=fields[name], hint=f"this version reads {value!r}")
+                raise Unsupported(f"{MANIFEST_FILE}.{name}", got=fields[name], hint=f"only {value!r} is supported")
         try:
             manifest = cls(
                 num_samples=int(fields["num_samples"]),
                 target_layer_ids=tuple(int(layer) for layer in fields["target_layer_ids"]),
                 hidden_size=int(fields["hidden_size"]),
-                shards=_names(fields["shards"]),
-                provenance={key: value for key, value in fields.items() if key not in (*_FIXED, *_COUNTED)},
+                shards=_shard_names(fields["shards"]),
+                provenance={key: value for key, value in fields.items() if key not in required},
             )
-            counted = int(fields["num_shards"])
+            num_shards = int(fields["num_shards"])
         except (TypeError, ValueError, KeyError) as error:
             raise InvalidRequest(MANIFEST_FILE, expected="version 2's fields", got=repr(error)) from error
-        if counted != len(manifest.shards):
-            raise InvalidRequest(f"{MANIFEST_FILE}.num_shards", expected=str(len(manifest.shards)), got=counted)
-        CacheSpec(manifest.target_layer_ids, manifest.hidden_size, "")
+        if num_shards != len(manifest.shards):
+            raise InvalidRequest(f"{MANIFEST_FILE}.num_shards", expected=str(len(manifest.shards)), got=num_shards)
+        CacheSpec(manifest.target_layer_ids, manifest.hidden_size, "")  # validates both
         return manifest
 
     @classmethod
     def load(cls, folder: Path) -> Manifest:
-        """Raises InvalidRequest if the folder holds none, or one we can't read."""
+        """Raises InvalidRequest if the manifest is missing or invalid."""
         path = folder / MANIFEST_FILE
         try:
             fields = json.loads(path.read_bytes())
         except FileNotFoundError as error:
-            hint = "a cache that is still being written has none"
-            raise InvalidRequest(
-                "cache", expected=f"a folder with {MANIFEST_FILE}", got=str(folder), hint=hint
-            ) from error
+            expected = f"a folder with {MANIFEST_FILE}"
+            hint = "a cache has no manifest until it is sealed"
+            raise InvalidRequest("cache", expected=expected, got=str(folder), hint=hint) from error
         except ValueError as error:
             raise InvalidRequest(str(path), expected="JSON", got=str(error)) from error
         return cls.from_json(fields)
 
 
-def _names(shards: Any) -> tuple[str, ...]:
-    for place, shard in enumerate(shards):
-        if int(shard["shard_id"]) != place:
-            raise InvalidRequest(f"{MANIFEST_FILE}.shards", expected=f"shard_id {place} next", got=shard["shard_id"])
+def _shard_names(shards: Any) -> tuple[str, ...]:
+    for index, shard in enumerate(shards):
+        if int(shard["shard_id"]) != index:
+            raise InvalidRequest(f"{MANIFEST_FILE}.shards", expected=f"shard_id {index} next", got=shard["shard_id"])
     return tuple(str(shard["file_name"]) for shard in shards)
-
-
-def replace_file(path: Path, content: bytes) -> None:
-    """Put a file in place whole, and on disk. Whoever reads it sees the old one or the new one."""
-    staging = path.with_name(f".{path.name}.{os.getpid()}")
-    with staging.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    staging.replace(path)

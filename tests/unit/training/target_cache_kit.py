@@ -1,4 +1,4 @@
-"""Samples to write, and a reader of DeepSpec's format that shares nothing with ours but the format's page."""
+"""Test samples, and an independent reader written from DeepSpec's format documentation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SPEC = CacheSpec(LAYERS, HIDDEN, "tiny/target", source_jsonl_paths=("prompts.jso
 
 
 def sample(key: int, seq_len: int = 3, *, spec: CacheSpec = SPEC) -> Sample:
-    """A sample that is a function of its key and length."""
+    """Return a sample determined by its key and length."""
     rng = np.random.default_rng((key, seq_len))
     width = len(spec.target_layer_ids) * spec.hidden_size
     return Sample(
@@ -31,14 +31,14 @@ def sample(key: int, seq_len: int = 3, *, spec: CacheSpec = SPEC) -> Sample:
 
 
 def same(one: Sample, other: Sample) -> bool:
-    """Whether two samples hold the same, wherever they lie."""
+    """Compare two samples, ignoring their sample ids."""
     return one.key == other.key and all(
         a.dtype == b.dtype and np.array_equal(a, b) for a, b in zip(one.parts, other.parts, strict=True)
     )
 
 
 def deepspec_read(folder: Path) -> list[tuple[NDArray[Any], ...]]:
-    """Every sample's parts, read as the format's page says and checked as its reader does."""
+    """Read every sample's parts, with the checks that DeepSpec's reader makes."""
     manifest = json.loads((folder / "manifest.json").read_text())
     assert manifest["version"] == 2
     assert (manifest["hidden_dtype"], manifest["token_dtype"], manifest["mask_dtype"]) == ("bfloat16", "int32", "uint8")
@@ -51,9 +51,9 @@ def deepspec_read(folder: Path) -> list[tuple[NDArray[Any], ...]]:
     index = (folder / "samples.idx").read_bytes()
     assert len(index) == 56 * manifest["num_samples"]
     samples = []
-    for place, record in enumerate(struct.iter_unpack("<QIIQQQQQ", index)):
+    for position, record in enumerate(struct.iter_unpack("<QIIQQQQQ", index)):
         sample_id, shard_id, length, *offsets = record
-        assert sample_id == place, "sample ids are not dense"
+        assert sample_id == position, "sample ids are not dense"
         shard = files[shard_id].read_bytes()
         shapes = [(length,), (length,), (length,), (length, len(layers) * hidden), (length, hidden)]
         parts = [

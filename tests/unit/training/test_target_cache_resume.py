@@ -1,4 +1,4 @@
-"""Killed at any byte, a writer goes on: nothing is lost but the sample it was writing."""
+"""A writer killed at any byte resumes, losing only the sample in progress."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from paceline.datasets import TargetCache, TargetCacheWriter, seal
-from paceline.datasets import writer as writing
-from paceline.datasets.journal import PAIR
+from paceline.datasets import writer as writer_module
+from paceline.datasets.journal import ENTRY
 from paceline.datasets.verify import verify
 from paceline.types.errors import Unavailable
 
@@ -27,7 +27,7 @@ def begin(folder: Path, **options: Any) -> list[tuple[int, int]]:
         for key, length in enumerate(LENGTHS):
             writer.write(sample(key, length))
             sizes.append(sizes_of(folder))
-    return [(0, PAIR.itemsize), *sizes]
+    return [(0, ENTRY.itemsize), *sizes]
 
 
 def sizes_of(folder: Path) -> tuple[int, int]:
@@ -35,45 +35,50 @@ def sizes_of(folder: Path) -> tuple[int, int]:
 
 
 def finish(folder: Path, **options: Any) -> int:
-    """Resume, write what is missing, and check all of it; returns how many samples were still there."""
+    """Resume, write the missing samples and verify the cache. Return how many samples had survived."""
     with TargetCacheWriter(folder, SPEC, **options) as writer:
-        held = len(writer)
-        assert [key in writer for key in range(len(LENGTHS))] == [key < held for key in range(len(LENGTHS))]
-        for key in range(held, len(LENGTHS)):
+        num_survivors = len(writer)
+        assert [key in writer for key in range(len(LENGTHS))] == [key < num_survivors for key in range(len(LENGTHS))]
+        for key in range(num_survivors, len(LENGTHS)):
             writer.write(sample(key, LENGTHS[key]))
     seal(folder)
     cache = TargetCache.open(folder)
-    assert verify(cache).sound
-    assert all(same(*pair) for pair in zip(cache, (sample(*each) for each in enumerate(LENGTHS)), strict=True))
+    assert verify(cache).intact
+    assert all(
+        same(*entry_end) for entry_end in zip(cache, (sample(*item) for item in enumerate(LENGTHS)), strict=True)
+    )
     assert len(deepspec_read(folder)) == len(LENGTHS)
-    return held
+    return num_survivors
 
 
-def near(begin: int, end: int) -> list[int]:
-    """Bytes from one state to the next: both, their neighbours, and some of each part between."""
+def cut_points(begin: int, end: int) -> list[int]:
+    """Return offsets in a range: both ends, their neighbours and some within each part."""
     return sorted({begin, begin + 1, *range(begin + 5, end, 11), end - 1, end})
 
 
-def test_a_writer_killed_at_any_byte_of_a_sample_loses_that_one_only(tmp_path: Path) -> None:
+def test_a_kill_at_any_byte_loses_only_that_sample(tmp_path: Path) -> None:
     states = begin(tmp_path / "whole")
     whole = sizes_of(tmp_path / "whole")
-    # Bytes arrive in this order: a sample's, then its pair's. So these are all the states a kill can leave.
+    # A sample's bytes are written first, then its journal entry's. So a kill can only leave these states.
     cuts = []
     for (shard, entries), (next_shard, next_entries) in pairwise(states):
-        cuts += [(at, entries) for at in near(shard, next_shard)]
-        cuts += [(next_shard, at) for at in near(entries, next_entries)]
+        cuts += [(at, entries) for at in cut_points(shard, next_shard)]
+        cuts += [(next_shard, at) for at in cut_points(entries, next_entries)]
     for shard_bytes, journal_bytes in cuts:
         folder = tmp_path / "cut"
         shutil.copytree(tmp_path / "whole", folder)
         for name, size in (("shard-00000.bin", shard_bytes), ("writer-00000.journal", journal_bytes)):
             with (folder / name).open("r+b") as file:
                 file.truncate(size)
-        assert finish(folder) == sum(journal_bytes >= pair for _, pair in states[1:]), (shard_bytes, journal_bytes)
-        assert sizes_of(folder) == whole, "nothing is left of what was cut off"
+        assert finish(folder) == sum(journal_bytes >= entry_end for _, entry_end in states[1:]), (
+            shard_bytes,
+            journal_bytes,
+        )
+        assert sizes_of(folder) == whole, "partial data was removed"
         shutil.rmtree(folder)
 
 
-def test_a_writer_killed_before_its_first_claim_was_entered_begins_anew(tmp_path: Path) -> None:
+def test_a_kill_before_the_first_claim_is_journalled_starts_afresh(tmp_path: Path) -> None:
     begin(tmp_path)
     for name in ("shard-00000.bin", "writer-00000.journal"):
         with (tmp_path / name).open("r+b") as file:
@@ -81,7 +86,7 @@ def test_a_writer_killed_before_its_first_claim_was_entered_begins_anew(tmp_path
     assert finish(tmp_path) == 0
 
 
-def test_a_killed_claim_on_another_root_leaves_a_cache_that_can_be_read(tmp_path: Path) -> None:
+def test_an_interrupted_claim_on_another_root_leaves_a_readable_cache(tmp_path: Path) -> None:
     begin(tmp_path / "main", roots=[tmp_path / "root"])
     (tmp_path / "main/shard-00001.bin").symlink_to(tmp_path / "root/shard-00001.bin")
     assert finish(tmp_path / "main", roots=[tmp_path / "root"]) == len(LENGTHS)
@@ -98,16 +103,18 @@ def test_pages_lost_by_a_power_failure_lose_their_sample_only(tmp_path: Path, lo
         writer.write(sample(lost, LENGTHS[lost]))
     seal(tmp_path)
     cache = TargetCache.open(tmp_path)
-    assert verify(cache).sound
-    assert all(same(*pair) for pair in zip(cache, (sample(*each) for each in enumerate(LENGTHS)), strict=True))
+    assert verify(cache).intact
+    assert all(
+        same(*entry_end) for entry_end in zip(cache, (sample(*item) for item in enumerate(LENGTHS)), strict=True)
+    )
 
 
-def test_a_shard_that_is_not_there_stops_its_writer(tmp_path: Path) -> None:
+def test_a_missing_shard_stops_its_writer(tmp_path: Path) -> None:
     begin(tmp_path / "main", roots=[tmp_path / "root"])
     (tmp_path / "root").rename(tmp_path / "unmounted")
     (tmp_path / "root").mkdir()
-    for _ in range(2):  # and the first try leaves nothing behind that would change the second
-        with pytest.raises(Unavailable, match=r"shard-00000.bin is gone"):
+    for _ in range(2):  # the first attempt must not affect the second
+        with pytest.raises(Unavailable, match=r"shard-00000.bin is missing"):
             TargetCacheWriter(tmp_path / "main", SPEC)
     (tmp_path / "root").rmdir()
     (tmp_path / "unmounted").rename(tmp_path / "root")
@@ -116,7 +123,7 @@ def test_a_shard_that_is_not_there_stops_its_writer(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("call", range(6))
 def test_a_full_disk_loses_nothing_that_was_written(tmp_path: Path, call: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls, write = 0, writing._write
+    calls, write = 0, writer_module._write_all
 
     def failing(file: Any, content: Any) -> None:
         nonlocal calls
@@ -129,7 +136,7 @@ def test_a_full_disk_loses_nothing_that_was_written(tmp_path: Path, call: int, m
     with TargetCacheWriter(tmp_path, SPEC) as writer:
         writer.write(sample(0, LENGTHS[0]))
         with monkeypatch.context() as patch:
-            patch.setattr(writing, "_write", failing)
+            patch.setattr(writer_module, "_write_all", failing)
             with pytest.raises(OSError, match="no space"):
                 writer.write(sample(1, LENGTHS[1]))
         assert 1 not in writer
@@ -138,7 +145,7 @@ def test_a_full_disk_loses_nothing_that_was_written(tmp_path: Path, call: int, m
     assert finish(tmp_path) == len(LENGTHS)
 
 
-def test_a_sealed_cache_can_be_added_to(tmp_path: Path) -> None:
+def test_a_sealed_cache_can_be_extended(tmp_path: Path) -> None:
     begin(tmp_path)
     assert seal(tmp_path).samples == 3
     with TargetCacheWriter(tmp_path, SPEC, writer=1) as writer:
@@ -146,5 +153,5 @@ def test_a_sealed_cache_can_be_added_to(tmp_path: Path) -> None:
         before = TargetCache.open(tmp_path)
         assert len(before) == 3
         assert seal(tmp_path).samples == 4
-        assert same(before[2], sample(2, 1)), "an open cache stays what it was"
+        assert same(before[2], sample(2, 1)), "an open cache is a snapshot"
     assert same(TargetCache.open(tmp_path)[3], sample(3))
