@@ -1,4 +1,4 @@
-"""Tiny EAGLE-3 drafters, and their folders as others write them."""
+"""Tiny EAGLE-3 drafters, and their third-party checkpoint layouts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CONFIG = EagleConfig(
     target_layer_ids=(-1, 1, 3),
     draft_tokens=5,
 )
-SAFE_LAYERS = [0, 2, 4]  # the same, as ``eagle_config`` says it by layers' inputs
+SAFE_LAYERS = [0, 2, 4]  # the same layers, numbered by their inputs as in ``eagle_config``
 
 
 def small_eagle(config: EagleConfig = CONFIG, *, seed: int = 1, embedding: Tensor | None = None) -> EagleDrafter:
@@ -38,20 +38,20 @@ def small_eagle(config: EagleConfig = CONFIG, *, seed: int = 1, embedding: Tenso
     drafter = EagleDrafter(config, vocabulary, own if embedding is None else embedding)
     with torch.no_grad():
         for name, tensor in drafter.named_parameters():
-            if "norm" in name:  # ones would hide a norm left out
+            if "norm" in name:  # unit weights would hide a missing norm
                 tensor.add_(torch.randn_like(tensor) * 0.2)
-        drafter.lm_head.weight.mul_(4)  # drafts that are not all alike
+        drafter.lm_head.weight.mul_(4)  # makes the drafts vary
     return drafter.eval().requires_grad_(False)
 
 
 def safe_tensors(drafter: EagleDrafter) -> dict[str, Tensor]:
-    """Its tensors by the names of SafeAILab's code."""
+    """Return the tensors under SafeAILab's names."""
     named = {name.replace("layers.0.", "midlayer."): tensor for name, tensor in drafter.state_dict().items()}
-    return named | {"d2t": drafter.vocabulary.offsets(), "t2d": drafter.vocabulary.membership()}
+    return named | {"d2t": drafter.vocabulary.d2t(), "t2d": drafter.vocabulary.t2d()}
 
 
 def safe_config(config: EagleConfig = CONFIG) -> dict[str, Any]:
-    """Its config as SafeAILab, SGLang and SpecForge write it: flat, and without what is a default."""
+    """Return the config as SafeAILab, SGLang and SpecForge write it: flat, and without defaults."""
     return {
         "architectures": ["LlamaForCausalLMEagle3"],
         "model_type": "llama",

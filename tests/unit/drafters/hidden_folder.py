@@ -1,4 +1,4 @@
-"""Folders of drafters with random weights, for the demo model cut short and for the fake one."""
+"""Drafter checkpoints with random weights for the truncated demo model."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ DEMO = "demo@layers=2"
 
 
 def demo_drafter(folder: Path, *, layers: tuple[int, ...] = (-1, 1), name: str = DEMO) -> Path:
-    """A drafter of the demo model's first two layers, for every sixth token."""
-    weights, vocabulary, shape = _of(name, layers)
+    """Write a DSpark checkpoint whose draft vocabulary is every sixth token."""
+    weights, vocabulary, shape = _target_setup(name, layers)
     config = dataclasses.replace(hidden_kit.CONFIG, **shape)
     network = HiddenDrafter(config, vocabulary, weights.embedding().float(), weights.head().float())
     checkpoint.save(folder, network)
@@ -30,18 +30,15 @@ def demo_drafter(folder: Path, *, layers: tuple[int, ...] = (-1, 1), name: str =
 
 
 def demo_eagle(folder: Path, *, layers: tuple[int, ...] = (-1, 0, 1), name: str = DEMO) -> Path:
-    """The same, of EAGLE-3."""
-    weights, vocabulary, shape = _of(name, layers)
+    """Write an EAGLE-3 checkpoint like ``demo_drafter``."""
+    weights, vocabulary, shape = _target_setup(name, layers)
     config = dataclasses.replace(eagle_kit.CONFIG, fc_norm=True, **shape)
     checkpoint.save(folder, EagleDrafter(config, vocabulary, weights.embedding().float()))
     return folder
 
 
-def _of(name: str, layers: tuple[int, ...]) -> tuple[TargetWeights, DraftVocabulary, dict[str, Any]]:
-    """A target's weights, a vocabulary of every sixth token, and what a drafter's configuration says of both.
-
-    The next weights that are drawn are always the same.
-    """
+def _target_setup(name: str, layers: tuple[int, ...]) -> tuple[TargetWeights, DraftVocabulary, dict[str, Any]]:
+    """Return the target's weights, a draft vocabulary and matching config fields. Also seeds torch."""
     target = models.resolve(name)
     weights = TargetWeights(target.folder)
     vocab, hidden = weights.embedding().shape

@@ -81,7 +81,7 @@ CONFIG = HiddenConfig(
 
 
 def dflash(config: HiddenConfig = CONFIG, *, sample_from_anchor: bool = False) -> HiddenConfig:
-    """The same without heads."""
+    """Return the config without the Markov and confidence heads."""
     return dataclasses.replace(
         config,
         drafter="dflash",
@@ -101,7 +101,7 @@ def small_drafter(config: HiddenConfig = CONFIG, *, seed: int = 1) -> HiddenDraf
     drafter = HiddenDrafter(config, vocabulary, embedding, embedding)
     with torch.no_grad():
         for name, tensor in drafter.named_parameters():
-            if "norm" in name:  # ones would hide a norm left out
+            if "norm" in name:  # unit weights would hide a missing norm
                 tensor.add_(torch.randn_like(tensor) * 0.2)
             if "markov_w1" in name:
                 tensor.mul_(50)

@@ -1,4 +1,4 @@
-"""The EAGLE-3 drafter as it is served: rows of the target's features, then of its own, against computing all anew."""
+"""Incremental EAGLE-3 serving, compared with full recomputation."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ VARIANTS = [
 ]
 
 
-class Counting(EagleDrafter):
-    """Counts the rows it computes for their keys and values alone."""
+class CountingDrafter(EagleDrafter):
+    """Counts the rows for which only keys and values are computed."""
 
     counted = 0
 
@@ -48,7 +48,7 @@ class Counting(EagleDrafter):
         return super().keys_values(tokens, hidden, positions)
 
 
-def drafter_of(network: EagleDrafter, tokens: int = 1024) -> ContextDrafter:
+def make_drafter(network: EagleDrafter, tokens: int = 1024) -> ContextDrafter:
     served = ServedNetwork(network, EagleBackend(network, tokens), projector="p", model_id="tiny-eagle3")
     return ContextDrafter(served, DraftShaping(vocab_size=VOCAB, eos=(2,)), clock=lambda: 0.0)
 
@@ -71,71 +71,71 @@ def causal(layer: int, queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
     return torch.einsum("hqk,khd->qhd", scores.softmax(-1), values)
 
 
-def anew(network: EagleDrafter, base_len: int, drafts: Sequence[int]) -> Tensor:
-    """Logits over the target's vocabulary of the draft after these, every row computed anew for each of them."""
+def recompute_logits(network: EagleDrafter, base_len: int, drafts: Sequence[int]) -> Tensor:
+    """Return the logits that follow ``drafts`` over the target's vocabulary, without a KV cache."""
     hidden = FEATURES[: base_len - 1]
     out = hidden
     for step in range(len(drafts) + 1):
         tokens = torch.tensor([*TOKENS[1:base_len], *drafts[:step]])
-        out = network.rows(tokens, hidden, torch.arange(len(tokens)), causal)
+        out = network.forward(tokens, hidden, torch.arange(len(tokens)), causal)
         hidden = torch.cat((hidden, out[-1:]))
     full = torch.full((VOCAB,), -torch.inf)
-    full[network.target_ids] = network.head(out[-1])
+    full[network.target_ids] = network.compute_logits(out[-1])
     return full
 
 
 def greedy(network: EagleDrafter, base_len: int, count: int) -> tuple[int, ...]:
     drafts: list[int] = []
     while len(drafts) < count:
-        drafts.append(int(anew(network, base_len, drafts).argmax()))
+        drafts.append(int(recompute_logits(network, base_len, drafts).argmax()))
     return tuple(drafts)
 
 
 @pytest.mark.parametrize("config", VARIANTS)
-def test_a_row_depends_on_itself_and_those_before(config: EagleConfig) -> None:
+def test_rows_are_causal(config: EagleConfig) -> None:
     network = small_eagle(config)
     states = torch.randn(12, len(config.target_layer_ids) * HIDDEN)
     hidden = network.project(states)
     tokens, positions = torch.tensor(TOKENS[1:13]), torch.arange(12)
-    rows = network.rows(tokens, hidden, positions, causal)
+    rows = network.forward(tokens, hidden, positions, causal)
     assert hidden.shape == rows.shape == (12, HIDDEN)
-    assert network.head(rows).shape == (12, config.draft_vocab_size)
+    assert network.compute_logits(rows).shape == (12, config.draft_vocab_size)
     keys, values = network.keys_values(tokens, hidden, positions)
     assert keys.shape == values.shape == (12, config.num_key_value_heads, config.head_dim)
     tokens[7] += 1
-    changed = (network.rows(tokens, hidden, positions, causal) != rows).any(1)
+    changed = (network.forward(tokens, hidden, positions, causal) != rows).any(1)
     assert changed.tolist() == [False] * 7 + [True] * 5
-    other = network.rows(tokens, hidden + torch.arange(12)[:, None].eq(4), positions, causal)
+    other = network.forward(tokens, hidden + torch.arange(12)[:, None].eq(4), positions, causal)
     assert (other != rows).any(1).tolist() == [False] * 4 + [True] * 8
 
 
 @pytest.mark.parametrize("config", VARIANTS)
-def test_after_any_acceptance_drafts_are_those_of_computing_all_anew(config: EagleConfig) -> None:
+def test_drafts_match_recomputation_after_any_acceptance(config: EagleConfig) -> None:
     network = small_eagle(config)
-    drafter = drafter_of(network)
+    drafter = make_drafter(network)
     assert isinstance(drafter, FeatureDrafter)
     assert (drafter.name, drafter.needs_features) == ("eagle3", True)
     opened = session(known=12)
     drafter.open(opened)
     at, seen = 0, set()
     for base_len in (12, 13, 17, 18, 40, 45):  # rounds that committed 1, 4, 1, 22 and 5
-        drafter.feed([features(at, base_len - 1)])  # of tokens, some of which are not known yet
+        drafter.feed([features(at, base_len - 1)])  # some of their tokens are not known yet
         at = base_len - 1
         opened.tokens.extend(TOKENS[len(opened.tokens) : base_len])
         [proposal] = drafter.propose([DraftRequest("a", base_len, 32)])
         assert proposal.tokens == greedy(network, base_len, K)
         assert (proposal.drafter, proposal.proposer_model_id) == ("eagle3", "tiny-eagle3")
         seen.add(proposal.tokens)
-    assert drafter.propose([DraftRequest("a", 45, 32)])[0].tokens == proposal.tokens  # asked again
+    assert drafter.propose([DraftRequest("a", 45, 32)])[0].tokens == proposal.tokens  # a repeated request
     assert len(seen) > 3
 
 
 def test_nothing_is_computed_twice() -> None:
     like = small_eagle()
-    network = Counting(CONFIG, like.vocabulary, like.embed_tokens.weight)
+    network = CountingDrafter(CONFIG, like.vocabulary, like.embed_tokens.weight)
     network.load_state_dict(like.state_dict())
     network.requires_grad_(False)
-    drafter = drafter_of(network)
+    drafter = make_drafter(network)
     opened = session(known=20)
     drafter.open(opened)
     network.counted, at = 0, 0
@@ -149,14 +149,14 @@ def test_nothing_is_computed_twice() -> None:
         opened.tokens.extend(TOKENS[len(opened.tokens) : base_len])
         drafter.propose([DraftRequest("a", base_len, 3)])
         counts.append((fed, network.counted))
-    # By an ask, all rows but its own last are there. A prompt's tokens are known, so its rows need not wait for it;
-    # of what a round committed, one row is computed as drafting's first step, and the others' tokens come with the ask.
+    # A request needs all context rows but the last, which is drafting's first step. Prompt rows are computed when
+    # their features arrive; later rows wait for the request, which brings their tokens.
     assert counts == [(18, 18), (18, 20), (20, 20), (20, 25)]
 
 
-def test_sessions_are_drafted_for_together_as_alone() -> None:
+def test_batched_drafts_match_unbatched_ones() -> None:
     network = small_eagle()
-    drafter = drafter_of(network)
+    drafter = make_drafter(network)
     lengths = {"a": (30, 5), "b": (12, 2), "c": (61, 4)}
     for name in lengths:
         drafter.open(session(name))
@@ -167,37 +167,37 @@ def test_sessions_are_drafted_for_together_as_alone() -> None:
 
 
 def test_without_features_there_are_no_drafts() -> None:
-    drafter = drafter_of(small_eagle())
+    drafter = make_drafter(small_eagle())
     drafter.open(session())
-    assert drafter.propose([DraftRequest("a", 1, 4)])[0].tokens == ()  # complete, but there is no row to begin with
+    assert drafter.propose([DraftRequest("a", 1, 4)])[0].tokens == ()  # the context is complete but empty
     drafter.feed([features(0, 20)])
     assert drafter.propose([DraftRequest("a", 30, 4)])[0].tokens == ()
     drafter.feed([features(20, 29)])
     assert drafter.propose([DraftRequest("a", 30, 4)])[0].tokens
 
 
-def test_temperature_draws_with_the_noise_of_the_target_over_its_token_ids() -> None:
+def test_sampling_uses_the_targets_noise_and_token_ids() -> None:
     network = small_eagle()
     sampling = dataclasses.replace(GREEDY, temperature=0.9, seed=1234)
     seen = set()
     for choice in range(6):
-        drafter = drafter_of(network)
+        drafter = make_drafter(network)
         opened = session(sampling=sampling)
         opened.choice = choice
         drafter.open(opened)
         drafter.feed([features(0, 29)])
         [proposal] = drafter.propose([DraftRequest("a", 30, 3)])
         for step, token in enumerate(proposal.tokens):
-            logits = anew(network, 30, proposal.tokens[:step])
+            logits = recompute_logits(network, 30, proposal.tokens[:step])
             assert token == int(sample(logits[None], [Row(sampling, 20 + step, choice)])[0])
         assert not proposal.distributions
         seen.add(proposal.tokens)
     assert len(seen) > 1
 
 
-def test_in_rejection_mode_each_draft_comes_with_what_it_was_drawn_from() -> None:
+def test_rejection_mode_sends_each_tokens_distribution() -> None:
     network = small_eagle()
-    drafter = drafter_of(network)
+    drafter = make_drafter(network)
     mode = VerificationMode.REJECTION
     drafter.open(session(sampling=SamplingParams(temperature=1.0, max_tokens=64, seed=7, verification_mode=mode)))
     drafter.feed([features(0, 29)])
@@ -205,30 +205,30 @@ def test_in_rejection_mode_each_draft_comes_with_what_it_was_drawn_from() -> Non
     assert len(proposal.distributions) == len(proposal.tokens) == K
     for step, (token, sent) in enumerate(zip(proposal.tokens, proposal.distributions, strict=True)):
         assert token in sent.ids
-        p = anew(network, 30, proposal.tokens[:step]).double().softmax(0)
+        p = recompute_logits(network, 30, proposal.tokens[:step]).double().softmax(0)
         assert math.fsum(sent.probabilities) == pytest.approx(1, abs=1e-5)
-        for each, probability in zip(sent.ids, sent.probabilities, strict=True):
-            assert probability == pytest.approx(float(p[each]), rel=1e-3)
+        for item, probability in zip(sent.ids, sent.probabilities, strict=True):
+            assert probability == pytest.approx(float(p[item]), rel=1e-3)
 
 
-def test_on_the_engines_products_it_drafts_alike() -> None:
+def test_native_matmuls_give_the_same_drafts() -> None:
     proposals = []
     for native in (False, True):
         network = small_eagle().to(torch.bfloat16)
         if native and put_on_kernels(network) is None:
-            pytest.skip("no native products on this machine")
-        drafter = drafter_of(network)
+            pytest.skip("no native matmul kernels on this machine")
+        drafter = make_drafter(network)
         for name in "ab":
             drafter.open(session(name))
         drafter.feed([features(0, 40), features(0, 20, "b")])
         proposals.append(
-            [each.tokens for each in drafter.propose([DraftRequest("a", 41, 2), DraftRequest("b", 21, K)])]
+            [item.tokens for item in drafter.propose([DraftRequest("a", 41, 2), DraftRequest("b", 21, K)])]
         )
     assert proposals[0] == proposals[1]
 
 
 @pytest.mark.parametrize("change", [{}, {"norm_before_fc": True}, {"fc_norm": True}])
-def test_the_targets_projector_computes_its_features(tmp_path: Path, change: dict[str, bool]) -> None:
+def test_the_projector_matches_the_networks_projection(tmp_path: Path, change: dict[str, bool]) -> None:
     network = small_eagle(dataclasses.replace(CONFIG, **change))  # type: ignore[arg-type]  # flags
     checkpoint.save(tmp_path, network, dtype=torch.float32)
     projector = read_projector(tmp_path)

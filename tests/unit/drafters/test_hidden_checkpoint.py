@@ -1,4 +1,4 @@
-"""Drafter folders: what is saved comes back, and only for the target it was trained for."""
+"""Drafter checkpoints round-trip, and load only for the target that they were trained for."""
 
 from __future__ import annotations
 
@@ -28,36 +28,38 @@ def target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalModel:
 
 
 @pytest.mark.parametrize("config", [CONFIG, dflash(), dataclasses.replace(CONFIG, draft_vocab_size=VOCAB)])
-def test_a_drafter_comes_back_with_the_targets_embedding(tmp_path: Path, target: LocalModel, config: object) -> None:
+def test_a_checkpoint_round_trips_with_the_targets_embedding(
+    tmp_path: Path, target: LocalModel, config: object
+) -> None:
     assert isinstance(config, type(CONFIG))
     drafter = small_drafter(dataclasses.replace(config, target_fingerprint=fingerprint(target.folder)))
     checkpoint.save(tmp_path / "drafter", drafter, dtype=torch.float32)
-    again = checkpoint.load(tmp_path / "drafter", target, dtype=torch.float32)
-    assert again.config == drafter.config
-    assert again.vocabulary.target_ids.tolist() == drafter.vocabulary.target_ids.tolist()
+    loaded = checkpoint.load(tmp_path / "drafter", target, dtype=torch.float32)
+    assert loaded.config == drafter.config
+    assert loaded.vocabulary.target_ids.tolist() == drafter.vocabulary.target_ids.tolist()
     state = drafter.state_dict()
-    assert state.keys() == again.state_dict().keys()
-    for name, tensor in again.state_dict().items():
+    assert state.keys() == loaded.state_dict().keys()
+    for name, tensor in loaded.state_dict().items():
         assert torch.equal(tensor, state[name]), name
     assert not {"embed_tokens", "lm_head"} & state.keys()
     embedding = TargetWeights(target.folder).embedding().float()
-    assert torch.equal(again.embed_tokens, embedding)
-    assert torch.equal(again.lm_head, embedding[again.vocabulary.target_ids])
+    assert torch.equal(loaded.embed_tokens, embedding)
+    assert torch.equal(loaded.lm_head, embedding[loaded.vocabulary.target_ids])
 
 
 def test_int8_is_close_and_half_the_size(tmp_path: Path, target: LocalModel) -> None:
     drafter = small_drafter(dataclasses.replace(CONFIG, intermediate_size=4096))
     checkpoint.save(tmp_path / "wide", drafter)
     checkpoint.save(tmp_path / "narrow", drafter, int8=True)
-    again = checkpoint.load(tmp_path / "narrow", target, dtype=torch.float32)
+    loaded = checkpoint.load(tmp_path / "narrow", target, dtype=torch.float32)
     for name, tensor in drafter.state_dict().items():
         step = tensor.abs().amax() / 127
-        assert float((again.state_dict()[name] - tensor).abs().max()) <= float(step), name
+        assert float((loaded.state_dict()[name] - tensor).abs().max()) <= float(step), name
     sizes = [(tmp_path / name / checkpoint.WEIGHTS).stat().st_size for name in ("wide", "narrow")]
     assert sizes[1] < 0.6 * sizes[0]
 
 
-def test_a_projector_is_the_same_read_alone(tmp_path: Path) -> None:
+def test_the_projector_can_be_read_alone(tmp_path: Path) -> None:
     drafter, folder = small_drafter(dataclasses.replace(CONFIG, target_fingerprint="of the target")), tmp_path
     scales = {"fc.weight.int8_scale": torch.rand(HIDDEN) + 0.5}
     matrix = {"fc.weight": torch.randint(-127, 128, drafter.fc.weight.shape, dtype=torch.int8)}
@@ -85,7 +87,7 @@ def test_another_target_is_refused(tmp_path: Path, target: LocalModel) -> None:
 
 def test_missing_and_misshapen_tensors_are_named(tmp_path: Path, target: LocalModel) -> None:
     drafter = small_drafter()
-    tensors = dict(drafter.state_dict()) | {"d2t": drafter.vocabulary.offsets()}
+    tensors = dict(drafter.state_dict()) | {"d2t": drafter.vocabulary.d2t()}
     folder, config = tmp_path / "drafter", CONFIG.to_json()
     checkpoint.write(folder, config, {name: t for name, t in tensors.items() if name != "fc.weight"})
     with pytest.raises(InvalidRequest, match=r"fc\.weight"):
@@ -101,9 +103,9 @@ def test_missing_and_misshapen_tensors_are_named(tmp_path: Path, target: LocalMo
         checkpoint.load(folder, target)
 
 
-def test_numbers_of_another_kind_are_named(tmp_path: Path, target: LocalModel) -> None:
+def test_wrong_dtypes_are_named(tmp_path: Path, target: LocalModel) -> None:
     drafter = small_drafter()
-    tensors = dict(drafter.state_dict()) | {"d2t": drafter.vocabulary.offsets()}
+    tensors = dict(drafter.state_dict()) | {"d2t": drafter.vocabulary.d2t()}
     for change, name in (
         ({"fc.weight": torch.ones_like(tensors["fc.weight"], dtype=torch.int8)}, r"fc\.weight"),  # without its scales
         ({"norm.weight": torch.ones(HIDDEN, dtype=torch.int64)}, r"norm\.weight"),
@@ -129,28 +131,28 @@ def test_damaged_files_are_refused_in_one_line(name: str, damage: str, tmp_path:
         assert "\n" not in str(refused.value)
 
 
-def test_a_drafter_may_be_in_several_files(tmp_path: Path, target: LocalModel) -> None:
+def test_a_checkpoint_may_be_sharded(tmp_path: Path, target: LocalModel) -> None:
     drafter = small_drafter()
     checkpoint.save(tmp_path, drafter, dtype=torch.float32)
     tensors = load_file(tmp_path / checkpoint.WEIGHTS)
     (tmp_path / checkpoint.WEIGHTS).unlink()
     names = sorted(tensors)
-    places = {name: f"{number % 2}.safetensors" for number, name in enumerate(names)}
-    for file in set(places.values()):
-        save_file({name: tensors[name] for name in names if places[name] == file}, tmp_path / file)
+    weight_map = {name: f"{number % 2}.safetensors" for number, name in enumerate(names)}
+    for file in set(weight_map.values()):
+        save_file({name: tensors[name] for name in names if weight_map[name] == file}, tmp_path / file)
     save_file(tensors, tmp_path / "3.safetensors")  # which the index doesn't name
-    (tmp_path / INDEX).write_text(json.dumps({"weight_map": places}))
-    again = checkpoint.load(tmp_path, target, dtype=torch.float32).state_dict()
-    assert all(torch.equal(again[name], tensor) for name, tensor in drafter.state_dict().items())
+    (tmp_path / INDEX).write_text(json.dumps({"weight_map": weight_map}))
+    loaded = checkpoint.load(tmp_path, target, dtype=torch.float32).state_dict()
+    assert all(torch.equal(loaded[name], tensor) for name, tensor in drafter.state_dict().items())
 
 
-def test_a_drafter_for_another_width_is_refused(tmp_path: Path, target: LocalModel) -> None:
+def test_a_drafter_for_another_hidden_size_is_refused(tmp_path: Path, target: LocalModel) -> None:
     wide = dataclasses.replace(CONFIG, hidden_size=2 * HIDDEN)
-    with pytest.raises(InvalidRequest, match=r"drafter: expected one for \[vocabulary, width\] \[64, 32\]"):
-        checkpoint.build(wide, {"d2t": small_drafter().vocabulary.offsets()}, target)
+    with pytest.raises(InvalidRequest, match=r"drafter: expected the target's \[vocab_size, hidden_size\] \[64, 32\]"):
+        checkpoint.build(wide, {"d2t": small_drafter().vocabulary.d2t()}, target, torch.bfloat16)
 
 
-def test_layers_without_weights_are_not_made_up(tmp_path: Path, target: LocalModel) -> None:
+def test_a_huge_layer_count_is_refused(tmp_path: Path, target: LocalModel) -> None:
     checkpoint.save(tmp_path, small_drafter())
     data = json.loads((tmp_path / "config.json").read_text())
     data["transformer_layer_config"] |= {"num_hidden_layers": 10**9}
@@ -168,7 +170,7 @@ def test_a_projector_of_another_shape_is_refused(tmp_path: Path) -> None:
             read_projector(tmp_path)
 
 
-def test_a_folder_that_is_no_drafter_is_refused(tmp_path: Path, target: LocalModel) -> None:
+def test_a_folder_without_a_drafter_is_refused(tmp_path: Path, target: LocalModel) -> None:
     with pytest.raises(InvalidRequest, match=r"config\.json"):
         checkpoint.load(tmp_path, target)
     (tmp_path / "config.json").write_text(json.dumps({"speculators_model_type": "medusa"}))
@@ -176,7 +178,7 @@ def test_a_folder_that_is_no_drafter_is_refused(tmp_path: Path, target: LocalMod
         checkpoint.load(tmp_path, target)
 
 
-def test_an_eagle3_drafter_is_refused_where_only_the_others_do(tmp_path: Path, target: LocalModel) -> None:
+def test_load_refuses_an_eagle3_checkpoint(tmp_path: Path, target: LocalModel) -> None:
     checkpoint.save(tmp_path, small_eagle())
     with pytest.raises(Unsupported, match="only dspark and dflash"):
         checkpoint.load(tmp_path, target)

@@ -1,1 +1,1 @@
-"""Drafters that run on the target's hidden states: DSpark and DFlash, one network in two configurations."""
+"""Drafters that read the target's hidden states: DSpark and DFlash, which share one network, and EAGLE-3."""

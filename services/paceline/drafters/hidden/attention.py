@@ -1,6 +1,6 @@
-"""What a block attends to: the context before its anchor, and all of its own rows (bidirectionally).
+"""Reference block attention, for training and for any device.
 
-The reference implementation, for training and for any device: blocks that read one context are computed together.
+Each row of a block attends to the context before the block's anchor and, bidirectionally, to the block itself.
 """
 
 from __future__ import annotations
@@ -12,51 +12,41 @@ from torch import Tensor
 
 from paceline.drafters.hidden.layers import Attend
 
-_SPARE = 256  # positions a cache grows by at least
+_MIN_GROWTH_TOKENS = 256
 
 
 class ContextCache:
-    """Keys and values of one session's context, all layers; positions 0 .. len - 1 in order.
-
-    Committed positions are appended once and stay. Drafts that want keys of their own are cut off again.
-    """
+    """A contiguous KV cache for one session. Committed positions are appended once, and draft positions truncated."""
 
     def __init__(self) -> None:
-        self._store: Tensor | None = None  # [2, layers, capacity, kv heads, d]
+        self._kv: Tensor | None = None  # [2, layers, capacity, kv heads, d]
         self._length = 0
 
     def __len__(self) -> int:
         return self._length
 
     def append(self, keys: Tensor, values: Tensor) -> None:
-        """Take on the next N positions: [layers, N, kv heads, d] each, as ``HiddenDrafter.context`` makes them."""
-        count = keys.shape[1]
-        store = self._grown(keys, count)
-        store[0, :, self._length : self._length + count] = keys
-        store[1, :, self._length : self._length + count] = values
-        self._length += count
+        """Append N positions. Both arguments are [layers, N, kv heads, d]."""
+        num_layers, num_tokens, num_heads, head_dim = keys.shape
+        end = self._length + num_tokens
+        if self._kv is None or self._kv.shape[2] < end:
+            capacity = max(end + _MIN_GROWTH_TOKENS, 2 * self._length)
+            grown = keys.new_empty((2, num_layers, capacity, num_heads, head_dim))
+            if self._kv is not None:
+                grown[:, :, : self._length] = self._kv[:, :, : self._length]
+            self._kv = grown
+        self._kv[0, :, self._length : end] = keys
+        self._kv[1, :, self._length : end] = values
+        self._length = end
 
-    def cut(self, length: int) -> None:
-        """Give up positions from ``length`` on."""
+    def truncate(self, length: int) -> None:
         assert length <= self._length, (length, self._length)
         self._length = length
 
     def layer(self, index: int) -> tuple[Tensor, Tensor]:
-        """Keys and values of a layer, [len, kv heads, d] each. At least one position must be there."""
-        assert self._store is not None, "an empty context has no layers"
-        return self._store[0, index, : self._length], self._store[1, index, : self._length]
-
-    def _grown(self, like: Tensor, count: int) -> Tensor:
-        needed = self._length + count
-        if self._store is not None and self._store.shape[2] >= needed:
-            return self._store
-        capacity = max(needed + _SPARE, 2 * self._length)
-        layers, _, heads, dim = like.shape
-        store = torch.empty((2, layers, capacity, heads, dim), dtype=like.dtype, device=like.device)
-        if self._store is not None:
-            store[:, :, : self._length] = self._store[:, :, : self._length]
-        self._store = store
-        return store
+        """Return a layer's keys and values, each [len, kv heads, d]."""
+        assert self._kv is not None, "the cache is empty"
+        return self._kv[0, index, : self._length], self._kv[1, index, : self._length]
 
 
 def attend_blocks(
@@ -68,49 +58,46 @@ def attend_blocks(
     block: int,
     lengths: Tensor | None = None,
 ) -> Tensor:
-    """Attention of A blocks that read one context.
+    """Compute attention for A blocks of ``block`` rows that share one context. The result is shaped like ``queries``.
 
     Args:
         queries: [A * block, heads, d].
-        keys, values: of the blocks' own rows, [A * block, kv heads, d].
-        context: keys and values, [S, kv heads, d] each.
-        lengths: [A], context positions each block sees; None lets every block see all S.
-
-    Returns [A * block, heads, d].
+        keys, values: The blocks' own, [A * block, kv heads, d].
+        context: Keys and values, each [S, kv heads, d].
+        lengths: [A], the number of context positions that each block sees. Defaults to all S.
     """
-    rows, heads, dim = queries.shape
-    blocks, kv_heads = rows // block, keys.shape[1]
+    # Axes in the comments: k is the KV head, a the block, g the query head within its group, and b the row.
+    num_rows, heads, dim = queries.shape
+    blocks = num_rows // block
+    kv_heads = keys.shape[1]
     group = heads // kv_heads
-    past_keys, past_values = context
-    asked = (queries * dim**-0.5).view(blocks, block, kv_heads, group, dim).permute(2, 0, 3, 1, 4)  # k a g b d
-    flat = asked.reshape(kv_heads, blocks * group * block, dim)
-    past = torch.matmul(flat, past_keys.permute(1, 2, 0))  # k (a g b) S
-    own_keys = keys.view(blocks, block, kv_heads, dim).permute(2, 0, 3, 1)  # k a d b
-    own = torch.matmul(asked.reshape(kv_heads, blocks, group * block, dim), own_keys)  # k a (g b) b
-    length = past.shape[-1]
-    past = past.view(kv_heads, blocks, group * block, length)
+    context_keys, context_values = context
+    length = len(context_keys)
+    scaled = (queries * dim**-0.5).view(blocks, block, kv_heads, group, dim).permute(2, 0, 3, 1, 4)  # k a g b d
+    context_scores = torch.matmul(scaled.reshape(kv_heads, num_rows * group, dim), context_keys.permute(1, 2, 0))
+    block_keys = keys.view(blocks, block, kv_heads, dim).permute(2, 0, 3, 1)  # k a d b
+    block_scores = torch.matmul(scaled.reshape(kv_heads, blocks, group * block, dim), block_keys)  # k a (g b) b
+    context_scores = context_scores.view(kv_heads, blocks, group * block, length)  # k a (g b) S
     if lengths is not None:
-        hidden = torch.arange(length, device=lengths.device)[None, :] >= lengths[:, None]
-        past = past.masked_fill(hidden[None, :, None, :], -torch.inf)
-    shares = torch.softmax(torch.cat((past, own), dim=-1), dim=-1, dtype=torch.float32).to(values.dtype)
-    seen = torch.matmul(
-        shares[..., :length].reshape(kv_heads, blocks * group * block, length), past_values.transpose(0, 1)
-    )
-    own_values = values.view(blocks, block, kv_heads, dim).permute(2, 0, 1, 3)  # k a b d
-    mixed = torch.matmul(shares[..., length:], own_values) + seen.view(kv_heads, blocks, group * block, dim)
-    ordered = mixed.view(kv_heads, blocks, group, block, dim).permute(1, 3, 0, 2, 4)  # a b k g d
-    return ordered.reshape(rows, heads, dim)
+        masked = torch.arange(length, device=lengths.device)[None, :] >= lengths[:, None]
+        context_scores = context_scores.masked_fill(masked[None, :, None, :], -torch.inf)
+    probs = torch.softmax(torch.cat((context_scores, block_scores), -1), dim=-1, dtype=torch.float32).to(values.dtype)
+    context_probs = probs[..., :length].reshape(kv_heads, num_rows * group, length)
+    context_out = torch.matmul(context_probs, context_values.transpose(0, 1))
+    block_values = values.view(blocks, block, kv_heads, dim).permute(2, 0, 1, 3)  # k a b d
+    out = torch.matmul(probs[..., length:], block_values) + context_out.view(kv_heads, blocks, group * block, dim)
+    return out.view(kv_heads, blocks, group, block, dim).permute(1, 3, 0, 2, 4).reshape(num_rows, heads, dim)
 
 
-def attend_caches(caches: Sequence[ContextCache], block: int) -> Attend:
-    """Attention of one block per session, each with its own context, of any lengths. An empty context is fine."""
+def attend_caches(caches: Sequence[ContextCache], block_size: int) -> Attend:
+    """Return attention for one block per session. The contexts can have any lengths, including zero."""
 
     def attend(layer: int, queries: Tensor, keys: Tensor, values: Tensor) -> Tensor:
         out = torch.empty_like(queries)
         for index, cache in enumerate(caches):
-            rows = slice(index * block, (index + 1) * block)
+            rows = slice(index * block_size, (index + 1) * block_size)
             context = cache.layer(layer) if len(cache) else (keys[:0], values[:0])
-            out[rows] = attend_blocks(queries[rows], keys[rows], values[rows], context, block=block)
+            out[rows] = attend_blocks(queries[rows], keys[rows], values[rows], context, block=block_size)
         return out
 
     return attend

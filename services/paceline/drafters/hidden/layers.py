@@ -1,28 +1,26 @@
-"""The drafter's decoder layer: Qwen3's (norms of each query and key head), reading keys and values from elsewhere.
+"""The building blocks of drafter networks. The decoder layer is Qwen3's, with query and key norms.
 
-The layer itself attends to nothing: it hands queries, keys and values of its rows to an ``Attend``, so that training,
-serving and other kernels run the same arithmetic around different attention.
+A layer delegates attention to an ``Attend`` callback, so that training and serving share all other arithmetic.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Protocol
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from paceline.drafters.hidden.config import HiddenConfig, RopeScaling
+from paceline.drafters.hidden.base_config import BaseDrafterConfig, RopeScaling
 
-# (layer, queries [R, heads, d], keys [R, kv heads, d], values [R, kv heads, d]) -> [R, heads, d]; rotated already
 Attend = Callable[[int, Tensor, Tensor, Tensor], Tensor]
-Rotation = tuple[Tensor, Tensor]  # cosines and sines, [N, 1, d] each
+"""(layer index, queries [N, heads, d], keys and values [N, kv heads, d]) -> [N, heads, d]. RoPE is already applied."""
+CosSin = tuple[Tensor, Tensor]  # [N, 1, d] each
 
 
 class DrafterRMSNorm(nn.Module):
-    """``weight * x / rms(x)`` over the last dimension, computed in float32."""
+    """RMSNorm, computed in float32."""
 
     def __init__(self, size: int, eps: float) -> None:
         super().__init__()
@@ -30,84 +28,64 @@ class DrafterRMSNorm(nn.Module):
         self.eps = eps
 
     def forward(self, x: Tensor) -> Tensor:
-        wide = x.float()
-        scale = torch.rsqrt(wide.pow(2).mean(-1, keepdim=True) + self.eps)
-        return self.weight * (wide * scale).to(x.dtype)
+        x_float = x.float()
+        scale = torch.rsqrt(x_float.pow(2).mean(-1, keepdim=True) + self.eps)
+        return self.weight * (x_float * scale).to(x.dtype)
 
 
 def frequencies(head_dim: int, theta: float, device: torch.device) -> Tensor:
-    """The rotary embedding's radians per position, [head_dim / 2]."""
-    rates: Tensor = theta ** -(torch.arange(0, head_dim, 2, dtype=torch.float32, device=device) / head_dim)
-    return rates
+    """Return the RoPE frequencies in radians per position, [d / 2]."""
+    inv_freq: Tensor = theta ** -(torch.arange(0, head_dim, 2, dtype=torch.float32, device=device) / head_dim)
+    return inv_freq
 
 
-def rotation(
+def rope_cos_sin(
     positions: Tensor, head_dim: int, theta: float, dtype: torch.dtype, scaling: RopeScaling | None = None
-) -> Rotation:
-    """Cosines and sines of the rotary embedding (Su et al., arXiv 2104.09864) at these positions, [N] -> [N, 1, d]."""
-    rates = frequencies(head_dim, theta, positions.device)
-    if scaling is not None:
-        rates = _stretched(rates, scaling)
-    angles = positions.float()[:, None] * rates[None, :]
-    both = torch.cat((angles, angles), dim=-1)[:, None, :]
-    return both.cos().to(dtype), both.sin().to(dtype)
+) -> CosSin:
+    """Compute the rotary embedding (Su et al., arXiv 2104.09864) for positions [N]."""
+    inv_freq = frequencies(head_dim, theta, positions.device)
+    if scaling is not None:  # scale low frequencies, keep high ones and interpolate in between
+        turns = scaling.original_max_position_embeddings * inv_freq / (2 * math.pi)
+        kept = ((turns - scaling.low_freq_factor) / (scaling.high_freq_factor - scaling.low_freq_factor)).clamp(0, 1)
+        inv_freq = (1 - kept) * inv_freq / scaling.factor + kept * inv_freq
+    angles = positions.float()[:, None] * inv_freq[None, :]
+    angles = torch.cat((angles, angles), dim=-1)[:, None, :]
+    return angles.cos().to(dtype), angles.sin().to(dtype)
 
 
-def _stretched(frequencies: Tensor, scaling: RopeScaling) -> Tensor:
-    """Llama 3.1's frequencies: slow ones slower by a factor, fast ones as they are, those between a mixture."""
-    turns = scaling.original_max_position_embeddings * frequencies / (2 * math.pi)
-    kept = ((turns - scaling.low_freq_factor) / (scaling.high_freq_factor - scaling.low_freq_factor)).clamp(0, 1)
-    return (1 - kept) * frequencies / scaling.factor + kept * frequencies
-
-
-def rotate(x: Tensor, by: Rotation) -> Tensor:
-    """Apply a rotation to heads [N, heads, d]."""
-    cosines, sines = by
+def apply_rope(x: Tensor, rope: CosSin) -> Tensor:
+    cos, sin = rope
     first, second = x.chunk(2, dim=-1)
-    return x * cosines + torch.cat((-second, first), dim=-1) * sines
+    return x * cos + torch.cat((-second, first), dim=-1) * sin
 
 
 class DrafterAttention(nn.Module):
-    """Projections and norms around an attention."""
+    """The projections and norms of an attention block."""
 
-    def __init__(self, config: HiddenConfig) -> None:
+    def __init__(self, config: BaseDrafterConfig, input_size: int) -> None:
         super().__init__()
-        self.heads, self.kv_heads, self.head_dim = (
-            config.num_attention_heads,
-            config.num_key_value_heads,
-            config.head_dim,
-        )
-        self.q_proj = nn.Linear(config.hidden_size, self.heads * self.head_dim, bias=False)
-        self.k_proj = nn.Linear(config.hidden_size, self.kv_heads * self.head_dim, bias=False)
-        self.v_proj = nn.Linear(config.hidden_size, self.kv_heads * self.head_dim, bias=False)
+        self.heads = config.num_attention_heads
+        self.kv_heads = config.num_key_value_heads
+        self.head_dim = config.head_dim
+        self.q_proj = nn.Linear(input_size, self.heads * self.head_dim, bias=False)
+        self.k_proj = nn.Linear(input_size, self.kv_heads * self.head_dim, bias=False)
+        self.v_proj = nn.Linear(input_size, self.kv_heads * self.head_dim, bias=False)
         self.o_proj = nn.Linear(self.heads * self.head_dim, config.hidden_size, bias=False)
         self.q_norm = DrafterRMSNorm(self.head_dim, config.rms_norm_eps)
         self.k_norm = DrafterRMSNorm(self.head_dim, config.rms_norm_eps)
 
-    def queries(self, x: Tensor, by: Rotation) -> Tensor:
-        """[N, H] -> [N, heads, d]."""
-        return rotate(self.q_norm(self.q_proj(x).unflatten(-1, (self.heads, self.head_dim))), by)
+    def queries(self, x: Tensor, rope: CosSin) -> Tensor:
+        """[N, input_size] -> [N, heads, d]."""
+        return apply_rope(self.q_norm(self.q_proj(x).unflatten(-1, (self.heads, self.head_dim))), rope)
 
-    def keys_values(self, x: Tensor, by: Rotation) -> tuple[Tensor, Tensor]:
-        """[N, H] -> keys and values, [N, kv heads, d] each: of block rows, and of projected context features."""
+    def keys_values(self, x: Tensor, rope: CosSin) -> tuple[Tensor, Tensor]:
+        """[N, input_size] -> [N, kv heads, d] each."""
         keys = self.k_norm(self.k_proj(x).unflatten(-1, (self.kv_heads, self.head_dim)))
-        return rotate(keys, by), self.v_proj(x).unflatten(-1, (self.kv_heads, self.head_dim))
-
-
-class Widths(Protocol):
-    """Of a configuration, what a feed-forward layer needs."""
-
-    @property
-    def hidden_size(self) -> int: ...
-
-    @property
-    def intermediate_size(self) -> int: ...
+        return apply_rope(keys, rope), self.v_proj(x).unflatten(-1, (self.kv_heads, self.head_dim))
 
 
 class DrafterMLP(nn.Module):
-    """Gated feed-forward layer."""
-
-    def __init__(self, config: Widths) -> None:
+    def __init__(self, config: BaseDrafterConfig) -> None:
         super().__init__()
         self.gate_proj = nn.Linear(config.hidden_size, config.intermediate_size, bias=False)
         self.up_proj = nn.Linear(config.hidden_size, config.intermediate_size, bias=False)
@@ -119,21 +97,18 @@ class DrafterMLP(nn.Module):
 
 
 class DrafterLayer(nn.Module):
-    """One layer over the rows of blocks, [R, H] -> [R, H]."""
-
-    def __init__(self, config: HiddenConfig, index: int) -> None:
+    def __init__(self, config: BaseDrafterConfig, index: int) -> None:
         super().__init__()
         self.index = index
-        self.self_attn = DrafterAttention(config)
+        self.self_attn = DrafterAttention(config, config.hidden_size)
         self.mlp = DrafterMLP(config)
         self.input_layernorm = DrafterRMSNorm(config.hidden_size, config.rms_norm_eps)
         self.post_attention_layernorm = DrafterRMSNorm(config.hidden_size, config.rms_norm_eps)
 
-    def forward(self, rows: Tensor, by: Rotation, attend: Attend) -> Tensor:
-        normed = self.input_layernorm(rows)
-        queries = self.self_attn.queries(normed, by)
-        keys, values = self.self_attn.keys_values(normed, by)
-        mixed = attend(self.index, queries, keys, values).flatten(1)
-        rows = rows + self.self_attn.o_proj(mixed)
-        out: Tensor = rows + self.mlp(self.post_attention_layernorm(rows))
+    def forward(self, hidden: Tensor, rope: CosSin, attend: Attend) -> Tensor:
+        normed = self.input_layernorm(hidden)
+        queries = self.self_attn.queries(normed, rope)
+        keys, values = self.self_attn.keys_values(normed, rope)
+        hidden = hidden + self.self_attn.o_proj(attend(self.index, queries, keys, values).flatten(1))
+        out: Tensor = hidden + self.mlp(self.post_attention_layernorm(hidden))
         return out

@@ -1,9 +1,9 @@
-"""The network of a hidden-state drafter (DSpark, arXiv 2607.05147; DFlash is the same without its two heads).
+"""The DSpark network (arXiv 2607.05147). DFlash is the same network without the Markov and confidence heads.
 
-The target's hidden states of a few layers become, by one shared projection, one vector per position; its keys and
-values are injected into every drafter layer. A block of B rows (the anchor, which is the last committed token, and
-B - 1 masks) reads them and itself in one pass. The target's own head, cut to the draft vocabulary, scores the rows; the
-Markov head adds what the token before says, the confidence head estimates acceptance.
+One projection turns the hidden states of a few target layers into a context feature per position, whose keys and values
+are injected into every drafter layer. A block, made of the anchor (the last committed token) and mask tokens, attends
+to them and to itself in one pass. The target's LM head, restricted to the draft vocabulary, computes the logits. The
+Markov head adds a bias for the previous token, and the confidence head estimates the acceptance probability.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from torch.nn import functional
 
 from paceline.drafters.hidden.attention import ContextCache, attend_caches
 from paceline.drafters.hidden.config import HiddenConfig
-from paceline.drafters.hidden.layers import Attend, DrafterLayer, DrafterRMSNorm, rotation
+from paceline.drafters.hidden.layers import Attend, DrafterLayer, DrafterRMSNorm, rope_cos_sin
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 
 
 class MarkovHead(nn.Module):
-    """First-order bias of low rank r: ``logits_k += W2 W1[x_(k-1)]``.
+    """A low-rank bigram bias: ``logits_k += W2 W1[x_(k-1)]``.
 
-    W1 has a row for every token of the target (the anchor can be any), W2 one for every token of the draft vocabulary.
+    W1 covers the target's vocabulary, because the anchor can be any token. W2 covers the draft vocabulary.
     """
 
     def __init__(self, config: HiddenConfig) -> None:
@@ -33,13 +33,12 @@ class MarkovHead(nn.Module):
         nn.init.normal_(self.markov_w1.weight, std=0.01)
 
     def forward(self, previous: Tensor) -> Tensor:
-        """Token ids of the target [N] -> bias over the draft vocabulary [N, Vd]."""
         out: Tensor = self.markov_w2(self.markov_w1(previous))
         return out
 
 
 class ConfidenceHead(nn.Module):
-    """Logit of the probability that a row's draft is accepted, given that those before it were."""
+    """Predicts the logit of a draft token's acceptance probability, given that the earlier ones were accepted."""
 
     def __init__(self, size: int) -> None:
         super().__init__()
@@ -51,18 +50,14 @@ class ConfidenceHead(nn.Module):
 
 
 class HiddenDrafter(nn.Module):
-    """A drafter's weights, and the target's embedding and head rows it borrows (frozen, never saved).
+    """``embedding`` and ``head`` [V, H] are the target's, and are neither trained nor saved.
 
-    Args:
-        config: its shape.
-        vocabulary: which target tokens it can draft.
-        embedding: the target's, [V, H]; kept as given, shared, never trained.
-        head: the target's LM head, [V, H]; its rows of the draft vocabulary are copied.
+    The embedding is shared, and the head's rows for the draft vocabulary are copied.
     """
 
     embed_tokens: Tensor
     lm_head: Tensor
-    target_ids: Tensor  # of the draft vocabulary, on the weights' device
+    target_ids: Tensor  # the draft vocabulary, on the weights' device
 
     def __init__(self, config: HiddenConfig, vocabulary: DraftVocabulary, embedding: Tensor, head: Tensor) -> None:
         super().__init__()
@@ -86,61 +81,48 @@ class HiddenDrafter(nn.Module):
         return self.fc.weight.dtype
 
     def project(self, states: Tensor) -> Tensor:
-        """The target's hidden states, layers side by side, [N, L * H] -> one feature vector per position [N, H]."""
+        """Turn the target's concatenated hidden states [N, L * H] into context features [N, H]."""
         out: Tensor = self.hidden_norm(self.fc(states))
         return out
 
-    def context(self, projected: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
-        """Keys and values of context positions for every layer.
+    def context_kv(self, features: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
+        """Return keys and values, each [layers, N, kv heads, d], for context features [N, H] at absolute positions [N].
 
-        Each position's depend on itself alone: new ones are appended to a ``ContextCache``, none ever changes.
-
-        Args:
-            projected: [N, H], of ``project``.
-            positions: [N], absolute.
-
-        Returns [layers, N, kv heads, d] twice.
+        Positions are independent of each other, so cached keys and values never change.
         """
-        by = rotation(positions, self.config.head_dim, self.config.rope_theta, projected.dtype)
-        pairs = [layer.self_attn.keys_values(projected, by) for layer in self._layers()]
+        rope = rope_cos_sin(positions, self.config.head_dim, self.config.rope_theta, features.dtype)
+        pairs = [
+            layer.self_attn.keys_values(features, rope) for layer in self.layers if isinstance(layer, DrafterLayer)
+        ]
         return torch.stack([keys for keys, _ in pairs]), torch.stack([values for _, values in pairs])
 
-    def block(self, anchors: Tensor, positions: Tensor, caches: Sequence[ContextCache]) -> Tensor:
-        """Draft rows of one block per session.
+    def forward_cached(self, anchors: Tensor, positions: Tensor, caches: Sequence[ContextCache]) -> Tensor:
+        """Run one block per session against that session's KV cache."""
+        return self.forward(anchors, positions, attend_caches(caches, self.config.block_size))
 
-        Args:
-            anchors: [S] token ids, each session's last committed token.
-            positions: [S], the anchors' positions: ``len(cache)`` when the context is complete.
-            caches: each session's context.
-
-        Returns [S, K, H]: row k scores the token k + 1 after the anchor.
-        """
-        return self.rows(anchors, positions, attend_caches(caches, self.config.block_size))
-
-    def rows(self, anchors: Tensor, positions: Tensor, attend: Attend) -> Tensor:
-        """``block`` with an attention of the caller's: [A] anchors and positions -> [A, K, H]."""
+    def forward(self, anchors: Tensor, positions: Tensor, attend: Attend) -> Tensor:
+        """Run one block per anchor token [A] at positions [A]. Row k of the result [A, K, H] predicts draft token k."""
         size = self.config.block_size
         ids = torch.full((len(anchors), size), self.config.mask_token_id, dtype=torch.long, device=anchors.device)
         ids[:, 0] = anchors
-        places = positions[:, None] + torch.arange(size, device=positions.device)
-        by = rotation(places.flatten(), self.config.head_dim, self.config.rope_theta, self.dtype)
+        row_positions = positions[:, None] + torch.arange(size, device=positions.device)
+        rope = rope_cos_sin(row_positions.flatten(), self.config.head_dim, self.config.rope_theta, self.dtype)
         hidden = functional.embedding(ids.flatten(), self.embed_tokens).to(self.dtype)
-        for layer in self._layers():
-            hidden = layer(hidden, by, attend)
-        predicting = hidden.view(len(anchors), size, -1)[:, self.config.first_row :]
-        out: Tensor = self.norm(predicting)
+        for layer in self.layers:
+            hidden = layer(hidden, rope, attend)
+        out: Tensor = self.norm(hidden.view(len(anchors), size, -1)[:, self.config.first_row :])
         return out
 
-    def head(self, hidden: Tensor) -> Tensor:
-        """Base logits over the draft vocabulary, [..., H] -> [..., Vd]."""
+    def compute_logits(self, hidden: Tensor) -> Tensor:
+        """[..., H] -> [..., Vd], without the Markov bias."""
         return functional.linear(hidden, self.lm_head.to(hidden.dtype))
 
-    def biased(self, logits: Tensor, previous: Tensor) -> Tensor:
-        """Base logits [N, Vd] with what the Markov head says after these tokens [N] (target ids)."""
+    def add_markov_bias(self, logits: Tensor, previous: Tensor) -> Tensor:
+        """Bias logits [N, Vd] by the previous tokens [N], which are target ids."""
         return logits if self.markov_head is None else logits + self.markov_head(previous)
 
     def confidence(self, hidden: Tensor, previous: Tensor) -> Tensor | None:
-        """Estimated conditional acceptance, as a logit: rows [N, H] after tokens [N] -> [N]; None without that head."""
+        """Return acceptance logits [N] for rows [N, H] and previous tokens [N], or None without a confidence head."""
         if self.confidence_head is None:
             return None
         if self.config.confidence_head_with_markov:
@@ -150,23 +132,15 @@ class HiddenDrafter(nn.Module):
         return out
 
     def greedy(self, hidden: Tensor, anchors: Tensor) -> tuple[Tensor, Tensor | None]:
-        """The likeliest draft of each block, left to right.
-
-        Args:
-            hidden: [S, K, H], of ``block``.
-            anchors: [S].
-
-        Returns target token ids [S, K], and acceptance estimates [S, K] (probabilities) if there is a head for them.
-        """
-        base = self.head(hidden)
-        drafts, estimates, previous = [], [], anchors
+        """Decode the output of ``forward`` greedily into target ids [A, K] and any acceptance probabilities [A, K]."""
+        logits = self.compute_logits(hidden)
+        tokens = []
+        confidences = []
+        previous = anchors
         for step in range(hidden.shape[1]):
-            estimate = self.confidence(hidden[:, step], previous)
-            if estimate is not None:
-                estimates.append(estimate.float().sigmoid())
-            previous = self.target_ids[self.biased(base[:, step], previous).argmax(-1)]
-            drafts.append(previous)
-        return torch.stack(drafts, 1), torch.stack(estimates, 1) if estimates else None
-
-    def _layers(self) -> list[DrafterLayer]:
-        return [layer for layer in self.layers if isinstance(layer, DrafterLayer)]
+            confidence = self.confidence(hidden[:, step], previous)
+            if confidence is not None:
+                confidences.append(confidence.float().sigmoid())
+            previous = self.target_ids[self.add_markov_bias(logits[:, step], previous).argmax(-1)]
+            tokens.append(previous)
+        return torch.stack(tokens, 1), torch.stack(confidences, 1) if confidences else None

@@ -1,6 +1,7 @@
-"""The draft vocabulary: the target tokens a drafter can say, ascending, mapped as in EAGLE-3 and ``speculators``.
+"""The draft vocabulary: the subset of target tokens that a drafter can propose.
 
-``d2t[i] = verifier id - i`` (an offset), ``t2d[t]`` says whether target token t is one of them.
+Checkpoints store it as EAGLE-3 and ``speculators`` do: ``d2t[i]`` is draft token i's target id minus i, and ``t2d[t]``
+is whether target token t is included.
 """
 
 from __future__ import annotations
@@ -12,19 +13,12 @@ from paceline.types.errors import InvalidRequest
 
 
 class DraftVocabulary:
-    """Which target tokens can be drafted.
-
-    ``target_ids``: [Vd], ascending; ``draft_ids``: [V], the place of a target token in it, -1 for none.
-    """
-
     def __init__(self, target_ids: Tensor, vocab_size: int) -> None:
-        """Raises InvalidRequest unless the ids ascend and are below ``vocab_size``."""
         ids = target_ids.to(torch.long)
         if not len(ids) or int(ids[0]) < 0 or int(ids[-1]) >= vocab_size or bool((ids[1:] <= ids[:-1]).any()):
             raise InvalidRequest("d2t", expected=f"ascending token ids below {vocab_size}", got=ids[:8].tolist())
-        self.target_ids = ids
-        self.vocab_size = vocab_size
-        self.draft_ids = torch.full((vocab_size,), -1, dtype=torch.long)
+        self.target_ids = ids  # [Vd], indexed by draft id
+        self.draft_ids = torch.full((vocab_size,), -1, dtype=torch.long)  # [V], indexed by target id; -1 if excluded
         self.draft_ids[ids] = torch.arange(len(ids))
 
     @property
@@ -33,26 +27,22 @@ class DraftVocabulary:
 
     @classmethod
     def full(cls, vocab_size: int) -> DraftVocabulary:
-        """Every target token."""
         return cls(torch.arange(vocab_size), vocab_size)
 
     @classmethod
     def by_frequency(cls, counts: Tensor, size: int) -> DraftVocabulary:
-        """The ``size`` likeliest of the tokens counted, [V]; among equals the lower id."""
+        """Select the ``size`` most frequent tokens from counts [V]. Ties go to the lower id."""
         if not 1 <= size <= len(counts):
             raise InvalidRequest("draft_vocab_size", expected=f"1 .. {len(counts)}", got=size)
         order = torch.argsort(counts, descending=True, stable=True)[:size]
         return cls(order.sort().values, len(counts))
 
     @classmethod
-    def from_offsets(cls, d2t: Tensor, vocab_size: int) -> DraftVocabulary:
-        """From the ``d2t`` of a checkpoint."""
+    def from_d2t(cls, d2t: Tensor, vocab_size: int) -> DraftVocabulary:
         return cls(d2t.to(torch.long) + torch.arange(len(d2t)), vocab_size)
 
-    def offsets(self) -> Tensor:
-        """``d2t``: [Vd] int64."""
+    def d2t(self) -> Tensor:
         return self.target_ids - torch.arange(self.size)
 
-    def membership(self) -> Tensor:
-        """``t2d``: [V] bool."""
+    def t2d(self) -> Tensor:
         return self.draft_ids >= 0

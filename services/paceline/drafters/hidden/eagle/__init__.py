@@ -1,1 +1,1 @@
-"""EAGLE-3 (arXiv 2503.01840): a drafter that writes token by token, on the target's hidden states and then its own."""
+"""EAGLE-3 (arXiv 2503.01840): an autoregressive drafter that reads the target's hidden states, then its own."""

@@ -1,11 +1,11 @@
-"""The network of an EAGLE-3 drafter (Li et al., arXiv 2503.01840, section 3), as ``speculators`` lays it out.
+"""The EAGLE-3 network (Li et al., arXiv 2503.01840, section 3), with the module layout of ``speculators``.
 
-The target's hidden states of a few layers become one vector a position, its *features*. Row i of the drafter sees the
-features of position i and the token after it, and predicts the one after that. Its layer's output then stands in for
-the features of the next position, which the target has not computed: so it drafts on, as far as one likes.
+The hidden states of a few target layers are projected to one context feature per position. Row i takes the feature of
+position i and token i + 1, and predicts token i + 2. Its output then replaces the feature of the next position, which
+the target has not computed yet, so drafting can continue for any number of steps.
 
-There is one layer, so the keys and values of a row depend on that row alone: of rows the target's features are there
-for, all but the newest need nothing else computed.
+With a single layer, a row's keys and values depend only on its own inputs. Context rows other than the newest therefore
+need no attention or MLP.
 """
 
 from __future__ import annotations
@@ -14,92 +14,56 @@ import torch
 from torch import Tensor, nn
 
 from paceline.drafters.hidden.eagle.config import QWEN3, EagleConfig
-from paceline.drafters.hidden.layers import Attend, DrafterMLP, DrafterRMSNorm, Rotation, rotate, rotation
+from paceline.drafters.hidden.layers import Attend, CosSin, DrafterAttention, DrafterMLP, DrafterRMSNorm, rope_cos_sin
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 
 
-class EagleAttention(nn.Module):
-    """Projections around an attention, of inputs twice as wide: a token's embedding beside a hidden state."""
-
-    def __init__(self, config: EagleConfig) -> None:
-        super().__init__()
-        self.heads, self.kv_heads, self.head_dim = (
-            config.num_attention_heads,
-            config.num_key_value_heads,
-            config.head_dim,
-        )
-        self.q_proj = nn.Linear(2 * config.hidden_size, self.heads * self.head_dim, bias=False)
-        self.k_proj = nn.Linear(2 * config.hidden_size, self.kv_heads * self.head_dim, bias=False)
-        self.v_proj = nn.Linear(2 * config.hidden_size, self.kv_heads * self.head_dim, bias=False)
-        self.o_proj = nn.Linear(self.heads * self.head_dim, config.hidden_size, bias=False)
-        normed = config.model_type == QWEN3
-        self.q_norm = DrafterRMSNorm(self.head_dim, config.rms_norm_eps) if normed else nn.Identity()
-        self.k_norm = DrafterRMSNorm(self.head_dim, config.rms_norm_eps) if normed else nn.Identity()
-
-    def queries(self, x: Tensor, by: Rotation) -> Tensor:
-        """[N, 2 H] -> [N, heads, d]."""
-        return rotate(self.q_norm(self.q_proj(x).unflatten(-1, (self.heads, self.head_dim))), by)
-
-    def keys_values(self, x: Tensor, by: Rotation) -> tuple[Tensor, Tensor]:
-        """[N, 2 H] -> keys and values, [N, kv heads, d] each."""
-        keys = self.k_norm(self.k_proj(x).unflatten(-1, (self.kv_heads, self.head_dim)))
-        return rotate(keys, by), self.v_proj(x).unflatten(-1, (self.kv_heads, self.head_dim))
-
-
 class EagleLayer(nn.Module):
-    """The one layer: rows of embeddings and hidden states, [N, H] each -> [N, H]."""
+    """A decoder layer whose attention input concatenates a token embedding and a hidden state."""
 
     def __init__(self, config: EagleConfig) -> None:
         super().__init__()
         self.norm_before_residual = config.norm_before_residual
-        self.self_attn = EagleAttention(config)
+        self.self_attn = DrafterAttention(config, 2 * config.hidden_size)
+        if config.model_type != QWEN3:  # Llama has no query or key norm
+            self.self_attn.add_module("q_norm", nn.Identity())
+            self.self_attn.add_module("k_norm", nn.Identity())
         self.mlp = DrafterMLP(config)
-        self.input_layernorm = DrafterRMSNorm(config.hidden_size, config.rms_norm_eps)  # of embeddings
+        self.input_layernorm = DrafterRMSNorm(config.hidden_size, config.rms_norm_eps)
         self.hidden_norm = DrafterRMSNorm(config.hidden_size, config.rms_norm_eps)
         self.post_attention_layernorm = DrafterRMSNorm(config.hidden_size, config.rms_norm_eps)
 
-    def keys_values(self, embedded: Tensor, hidden: Tensor, by: Rotation) -> tuple[Tensor, Tensor]:
-        """[N, kv heads, d] twice."""
-        return self.self_attn.keys_values(self._together(embedded, self.hidden_norm(hidden)), by)
+    def keys_values(self, embeddings: Tensor, hidden: Tensor, rope: CosSin) -> tuple[Tensor, Tensor]:
+        return self.self_attn.keys_values(self._attention_input(embeddings, self.hidden_norm(hidden)), rope)
 
-    def forward(self, embedded: Tensor, hidden: Tensor, by: Rotation, attend: Attend) -> Tensor:
+    def forward(self, embeddings: Tensor, hidden: Tensor, rope: CosSin, attend: Attend) -> Tensor:
         normed = self.hidden_norm(hidden)
-        both = self._together(embedded, normed)
-        keys, values = self.self_attn.keys_values(both, by)
-        mixed = attend(0, self.self_attn.queries(both, by), keys, values).flatten(1)
-        rows = (normed if self.norm_before_residual else hidden) + self.self_attn.o_proj(mixed)
-        out: Tensor = rows + self.mlp(self.post_attention_layernorm(rows))
+        inputs = self._attention_input(embeddings, normed)
+        keys, values = self.self_attn.keys_values(inputs, rope)
+        attended = attend(0, self.self_attn.queries(inputs, rope), keys, values).flatten(1)
+        hidden = (normed if self.norm_before_residual else hidden) + self.self_attn.o_proj(attended)
+        out: Tensor = hidden + self.mlp(self.post_attention_layernorm(hidden))
         return out
 
-    def _together(self, embedded: Tensor, normed: Tensor) -> Tensor:
-        return torch.cat((self.input_layernorm(embedded), normed), dim=-1)
+    def _attention_input(self, embeddings: Tensor, normed: Tensor) -> Tensor:
+        return torch.cat((self.input_layernorm(embeddings), normed), dim=-1)
 
 
-class EmbeddingTable(nn.Module):
-    """An embedding: the target's, which is not saved, or one of the drafter's own."""
-
+class FrozenEmbedding(nn.Module):
     weight: Tensor
 
-    def __init__(self, weight: Tensor, *, own: bool) -> None:
+    def __init__(self, weight: Tensor, *, persistent: bool) -> None:
         super().__init__()
-        self.register_buffer("weight", weight, persistent=own)
+        self.register_buffer("weight", weight, persistent=persistent)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """[N] -> [N, H]."""
         return self.weight[tokens]
 
 
 class EagleDrafter(nn.Module):
-    """A drafter's weights: its head is its own, its embedding the target's unless it brings one.
+    """``embedding`` [V, H] is the target's and is not saved, unless ``own_embedding`` is set."""
 
-    Args:
-        config: its shape.
-        vocabulary: which target tokens it can draft.
-        embedding: [V, H]; kept as given.
-        own_embedding: whether it is the drafter's own and saved with it.
-    """
-
-    target_ids: Tensor  # of the draft vocabulary, on the weights' device
+    target_ids: Tensor  # the draft vocabulary, on the weights' device
 
     def __init__(
         self, config: EagleConfig, vocabulary: DraftVocabulary, embedding: Tensor, *, own_embedding: bool = False
@@ -109,11 +73,13 @@ class EagleDrafter(nn.Module):
         assert embedding.shape == (config.vocab_size, config.hidden_size), embedding.shape
         self.config = config
         self.vocabulary = vocabulary
-        size, eps, count = config.hidden_size, config.rms_norm_eps, len(config.target_layer_ids)
-        self.embed_tokens = EmbeddingTable(embedding, own=own_embedding)
-        self.input_norm = DrafterRMSNorm(count * size, eps) if config.norm_before_fc else None
-        self.fc_norm = nn.ModuleList(DrafterRMSNorm(size, eps) for _ in range(count)) if config.fc_norm else None
-        self.fc = nn.Linear(count * size, size, bias=False)
+        size = config.hidden_size
+        eps = config.rms_norm_eps
+        num_inputs = len(config.target_layer_ids)
+        self.embed_tokens = FrozenEmbedding(embedding, persistent=own_embedding)
+        self.input_norm = DrafterRMSNorm(num_inputs * size, eps) if config.norm_before_fc else None
+        self.fc_norm = nn.ModuleList(DrafterRMSNorm(size, eps) for _ in range(num_inputs)) if config.fc_norm else None
+        self.fc = nn.Linear(num_inputs * size, size, bias=False)
         self.layers = nn.ModuleList([EagleLayer(config)])
         self.norm = DrafterRMSNorm(size, eps)
         self.lm_head = nn.Linear(size, config.draft_vocab_size, bias=False)
@@ -124,7 +90,7 @@ class EagleDrafter(nn.Module):
         return self.norm.weight.dtype
 
     def project(self, states: Tensor) -> Tensor:
-        """The target's hidden states, layers side by side, [N, L * H] -> features, one vector a position [N, H]."""
+        """Turn the target's concatenated hidden states [N, L * H] into context features [N, H]."""
         if self.input_norm is not None:
             states = self.input_norm(states)
         if self.fc_norm is not None:
@@ -134,34 +100,27 @@ class EagleDrafter(nn.Module):
         return out
 
     def keys_values(self, tokens: Tensor, hidden: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
-        """Keys and values of rows.
-
-        Args:
-            tokens: [N], of the target, each the one after its row's position.
-            hidden: [N, H], features, or what ``rows`` returned of the position before.
-            positions: [N], absolute.
-
-        Returns [N, kv heads, d] twice.
-        """
-        return self._layer.keys_values(self.embed_tokens(tokens), hidden, self._rotation(positions))
-
-    def rows(self, tokens: Tensor, hidden: Tensor, positions: Tensor, attend: Attend) -> Tensor:
-        """Rows as for ``keys_values`` -> [N, H]: what ``head`` scores the next token by, and the ``hidden`` of the
-        rows after them."""
-        out: Tensor = self._layer(self.embed_tokens(tokens), hidden, self._rotation(positions), attend)
-        return self.norm(out) if self.config.norm_output else out
-
-    def head(self, rows: Tensor) -> Tensor:
-        """Logits over the draft vocabulary, [..., H] -> [..., Vd]."""
-        out: Tensor = self.lm_head(rows if self.config.norm_output else self.norm(rows))
-        return out
-
-    @property
-    def _layer(self) -> EagleLayer:
+        """Compute only the keys and values of ``forward``, each [N, kv heads, d]."""
         layer = self.layers[0]
         assert isinstance(layer, EagleLayer), layer
-        return layer
+        return layer.keys_values(self.embed_tokens(tokens), hidden, self._rope(positions))
 
-    def _rotation(self, positions: Tensor) -> Rotation:
+    def forward(self, tokens: Tensor, hidden: Tensor, positions: Tensor, attend: Attend) -> Tensor:
+        """Return [N, H], which is both the input of ``compute_logits`` and the next step's ``hidden``.
+
+        Args:
+            tokens: [N], the target id of the token after each position.
+            hidden: [N, H], context features or the previous step's output.
+            positions: [N], absolute.
+        """
+        out: Tensor = self.layers[0](self.embed_tokens(tokens), hidden, self._rope(positions), attend)
+        return self.norm(out) if self.config.norm_output else out
+
+    def compute_logits(self, hidden: Tensor) -> Tensor:
+        """[..., H] -> [..., Vd]."""
+        out: Tensor = self.lm_head(hidden if self.config.norm_output else self.norm(hidden))
+        return out
+
+    def _rope(self, positions: Tensor) -> CosSin:
         config = self.config
-        return rotation(positions, config.head_dim, config.rope_theta, self.dtype, config.rope_scaling)
+        return rope_cos_sin(positions, config.head_dim, config.rope_theta, self.dtype, config.rope_scaling)

@@ -1,4 +1,4 @@
-"""Drafters to and from others' folders. That ``speculators`` computes the same is for ``bench interchange``."""
+"""Drafter import and export. ``bench interchange`` checks that ``speculators`` computes the same logits."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from paceline.drafters.hidden import checkpoint, exchange
+from paceline.drafters.hidden import checkpoint, convert
 from paceline.drafters.hidden.__main__ import main
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.network import HiddenDrafter
@@ -21,7 +21,7 @@ from safetensors.torch import load_file, save_file
 
 from tests.unit.drafters.hidden_kit import CONFIG, VOCAB, dflash, small_drafter, write_target
 
-WHOLE = dataclasses.replace(CONFIG, draft_vocab_size=VOCAB)
+FULL_VOCAB = dataclasses.replace(CONFIG, draft_vocab_size=VOCAB)
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalModel:
 
 
 def _drafter(config: HiddenConfig, target: LocalModel) -> HiddenDrafter:
-    """With the target's own embedding and head, which random drafters don't have."""
+    """Return a random drafter with the target's embedding and LM head."""
     weights = TargetWeights(target.folder)
     like = small_drafter(config)
     drafter = HiddenDrafter(config, like.vocabulary, weights.embedding().float(), weights.head().float())
@@ -39,9 +39,9 @@ def _drafter(config: HiddenConfig, target: LocalModel) -> HiddenDrafter:
     return drafter.eval()
 
 
-def _out(tmp_path: Path, drafter: HiddenDrafter, form: str) -> Path:
+def _export(tmp_path: Path, drafter: HiddenDrafter, form: str) -> Path:
     folder = tmp_path / form
-    exchange.export(drafter, folder, form=form, verifier="owner/name", dtype=torch.float32)
+    convert.export(drafter, folder, form=form, verifier="owner/name", dtype=torch.float32)
     return folder
 
 
@@ -49,42 +49,42 @@ def _out(tmp_path: Path, drafter: HiddenDrafter, form: str) -> Path:
     ("config", "form"),
     [
         (CONFIG, "speculators"),
-        (WHOLE, "speculators"),
+        (FULL_VOCAB, "speculators"),
         (dflash(), "speculators"),
-        (WHOLE, "deepspec"),
-        (dflash(WHOLE, sample_from_anchor=True), "deepspec"),
+        (FULL_VOCAB, "deepspec"),
+        (dflash(FULL_VOCAB, sample_from_anchor=True), "deepspec"),
     ],
 )
-def test_a_drafter_comes_back_from_others_folders(
-    tmp_path: Path, target: LocalModel, config: HiddenConfig, form: str
-) -> None:
+def test_export_and_import_round_trip(tmp_path: Path, target: LocalModel, config: HiddenConfig, form: str) -> None:
     drafter = _drafter(config, target)
-    again = exchange.imported(_out(tmp_path, drafter, form), target)
+    imported = convert.import_drafter(_export(tmp_path, drafter, form), target)
     named = {"target_model": "tiny", "target_fingerprint": fingerprint(target.folder)}
     if form == "deepspec":
         named["target_architecture"] = ""
-    assert again.config == dataclasses.replace(config, **named)  # type: ignore[arg-type]  # all of them str
-    assert again.vocabulary.target_ids.tolist() == drafter.vocabulary.target_ids.tolist()
+    assert imported.config == dataclasses.replace(config, **named)  # type: ignore[arg-type]  # all of them str
+    assert imported.vocabulary.target_ids.tolist() == drafter.vocabulary.target_ids.tolist()
     state = drafter.state_dict()
-    for name, tensor in again.state_dict().items():
+    for name, tensor in imported.state_dict().items():
         assert torch.equal(tensor, state[name]), name
 
 
-def test_speculators_gets_the_heads_rows_of_a_reduced_vocabulary(tmp_path: Path, target: LocalModel) -> None:
+def test_speculators_export_includes_the_reduced_lm_head(tmp_path: Path, target: LocalModel) -> None:
     drafter = _drafter(CONFIG, target)
-    tensors = load_file(_out(tmp_path, drafter, "speculators") / checkpoint.WEIGHTS)
+    tensors = load_file(_export(tmp_path, drafter, "speculators") / checkpoint.WEIGHTS)
     assert torch.equal(tensors["lm_head.weight"], drafter.lm_head)
     assert tensors["t2d"].sum() == len(tensors["d2t"]) == CONFIG.draft_vocab_size
     config = json.loads((tmp_path / "speculators" / "config.json").read_text())
     assert config["speculators_config"]["verifier"]["name_or_path"] == "owner/name"
 
 
-@pytest.mark.parametrize(("config", "field"), [(CONFIG, "draft_vocab_size"), (dflash(WHOLE), "sample_from_anchor")])
-def test_what_deepspec_cannot_hold_is_refused(
+@pytest.mark.parametrize(
+    ("config", "field"), [(CONFIG, "draft_vocab_size"), (dflash(FULL_VOCAB), "sample_from_anchor")]
+)
+def test_configs_that_deepspec_cannot_represent_are_refused(
     tmp_path: Path, target: LocalModel, config: HiddenConfig, field: str
 ) -> None:
     with pytest.raises(Unsupported) as refused:
-        _out(tmp_path, _drafter(config, target), "deepspec")
+        _export(tmp_path, _drafter(config, target), "deepspec")
     assert refused.value.field == field
 
 
@@ -97,32 +97,32 @@ def test_what_deepspec_cannot_hold_is_refused(
         ({"target_layer_ids": None}, "target_layer_ids"),
     ],
 )
-def test_deepspecs_other_drafters_are_refused_by_name(
+def test_unsupported_deepspec_drafters_are_refused_by_name(
     tmp_path: Path, target: LocalModel, change: dict[str, Any], field: str
 ) -> None:
-    folder = _out(tmp_path, _drafter(WHOLE, target), "deepspec")
+    folder = _export(tmp_path, _drafter(FULL_VOCAB, target), "deepspec")
     data = json.loads((folder / "config.json").read_text()) | change
     if change.get(field, "") is None:
         del data[field]
     with pytest.raises(InvalidRequest) as refused:
-        exchange.config_of(data)
+        convert.parse_config(data)
     assert refused.value.field.endswith(field)
 
 
 def test_a_drafter_of_another_target_is_refused(tmp_path: Path, target: LocalModel) -> None:
-    folder = _out(tmp_path, _drafter(CONFIG, target), "speculators")
+    folder = _export(tmp_path, _drafter(CONFIG, target), "speculators")
     tensors = load_file(folder / checkpoint.WEIGHTS)
     save_file(tensors | {"lm_head.weight": tensors["lm_head.weight"] + 1}, folder / checkpoint.WEIGHTS)
     with pytest.raises(Unsupported, match=r"lm_head\.weight"):
-        exchange.imported(folder, target)
+        convert.import_drafter(folder, target)
     data = json.loads((folder / "config.json").read_text())
     data["transformer_layer_config"]["vocab_size"] = 128
     (folder / "config.json").write_text(json.dumps(data))
     with pytest.raises(InvalidRequest, match="drafter"):
-        exchange.imported(folder, target)
+        convert.import_drafter(folder, target)
 
 
-def test_out_and_in_from_the_command_line(
+def test_export_and_import_from_the_command_line(
     tmp_path: Path, target: LocalModel, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = dataclasses.replace(CONFIG, target_fingerprint=fingerprint(target.folder))
@@ -131,8 +131,8 @@ def test_out_and_in_from_the_command_line(
     common = ["--model", str(target.folder), "--dtype", "float32"]
     assert main(["export", str(tmp_path / "own"), str(tmp_path / "theirs"), *common]) == 0
     assert main(["import", str(tmp_path / "theirs"), str(tmp_path / "again"), *common]) == 0
-    again = checkpoint.load(tmp_path / "again", target, dtype=torch.float32)
-    for name, tensor in again.state_dict().items():
+    imported = checkpoint.load(tmp_path / "again", target, dtype=torch.float32)
+    for name, tensor in imported.state_dict().items():
         assert torch.equal(tensor, drafter.state_dict()[name]), name
     assert main(["export", str(tmp_path / "own"), str(tmp_path / "no"), "--format", "deepspec", *common]) == 2
     assert "draft_vocab_size" in capsys.readouterr().err

@@ -1,0 +1,108 @@
+"""Samples draft tokens left to right, because each step's logits depend on the previous token.
+
+Sampling matches the target's: it uses the request's parameters and the position's noise, over the target's token ids.
+Tokens outside the draft vocabulary have probability zero.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from paceline.drafters.hidden.backend import Drafting
+from paceline.drafters.interface import DraftSession
+from paceline.sampling import batch_sampler
+from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
+from paceline.types.messages import SparseDistribution
+
+
+@dataclass(slots=True)
+class DraftInProgress:
+    session: DraftSession
+    base_len: int
+    max_tokens: int
+    stop_tokens: frozenset[int]
+    shaping: LogitsProcessor | None  # in its state after the first base_len tokens
+    drafts: list[int] = field(default_factory=list)
+    distributions: list[SparseDistribution] = field(default_factory=list)  # one per token, in rejection mode
+    blocked: bool = False  # the request's constraints exclude the whole draft vocabulary
+
+    @property
+    def needs_token(self) -> bool:
+        if self.blocked or len(self.drafts) >= self.max_tokens:
+            return False
+        return not self.drafts or self.drafts[-1] not in self.stop_tokens
+
+    @property
+    def previous(self) -> int:
+        """The token that precedes the next draft token."""
+        return self.drafts[-1] if self.drafts else self.session.tokens[self.base_len - 1]
+
+    def sampler_row(self) -> Row:
+        session = self.session
+        position = self.base_len + len(self.drafts) - session.prompt_len
+        shaping = self.shaping.row(self.drafts) if self.shaping else None
+        return Row(session.sampling, position, session.choice, shaping, proposes=session.sampling.rejects)
+
+    def forced_token(self) -> int | None:
+        """Return the token that the grammar forces. Rejection mode must sample it, to send its distribution."""
+        if self.shaping is None or self.session.sampling.rejects:
+            return None
+        return next(iter(self.shaping.forced(self.drafts)), None)
+
+    def add_token(self, token: int, distribution: SparseDistribution | None = None) -> None:
+        if token == NO_TOKEN:
+            self.blocked = True
+            return
+        self.drafts.append(token)
+        if distribution is not None:
+            self.distributions.append(distribution)
+
+
+class DraftSampler:
+    """``target_ids`` [Vd] is the draft vocabulary, on the device of the logits."""
+
+    def __init__(self, target_ids: Tensor, vocab_size: int, fast_sampler: FastSampler | None = None) -> None:
+        self._target_ids = target_ids
+        self._vocab_size = vocab_size
+        self._fast_sampler = fast_sampler
+        self._logits_buffer = torch.empty(0, vocab_size)
+
+    def sample_drafts(self, drafting: Drafting, batch: Sequence[DraftInProgress]) -> list[tuple[float, ...]]:
+        """Complete one draft per session. Return their confidences, which are empty without a confidence head."""
+        device = self._target_ids.device
+        previous_by_step: list[list[int]] = []
+        for step in range(drafting.steps):
+            active = [index for index, draft in enumerate(batch) if draft.needs_token]
+            if not active:
+                break
+            previous_by_step.append([draft.previous for draft in batch])
+            previous = torch.tensor([previous_by_step[-1][index] for index in active], device=device)
+            self._sample_step(drafting.logits(step, previous, active), [batch[index] for index in active])
+        confidences = drafting.confidence(torch.tensor(previous_by_step, device=device)) if previous_by_step else None
+        return [()] * len(batch) if confidences is None else [tuple(column) for column in confidences.T.tolist()]
+
+    def _sample_step(self, logits: Tensor, batch: Sequence[DraftInProgress]) -> None:
+        if all(draft.shaping is None and draft.session.sampling.greedy for draft in batch):
+            for draft, token in zip(batch, self._target_ids[logits.argmax(-1)].tolist(), strict=True):
+                draft.add_token(token)
+            return
+        logits = self._to_target_vocab(logits)
+        sampled = batch_sampler.draw(logits, [draft.sampler_row() for draft in batch], self._fast_sampler)
+        for draft, token, distribution in zip(batch, sampled.tokens, sampled.distributions, strict=True):
+            forced = draft.forced_token()
+            draft.add_token(token if forced is None else forced, distribution)
+
+    def _to_target_vocab(self, logits: Tensor) -> Tensor:
+        """[N, Vd] -> [N, V], with -inf outside the draft vocabulary."""
+        if len(self._target_ids) == self._vocab_size:
+            return logits
+        if len(self._logits_buffer) < len(logits) or self._logits_buffer.dtype != logits.dtype:
+            self._logits_buffer = logits.new_full((len(logits), self._vocab_size), -torch.inf)
+        full_logits = self._logits_buffer[: len(logits)]
+        full_logits[:, self._target_ids] = logits
+        return full_logits
