@@ -116,6 +116,7 @@ def test_an_embedding_is_kept_only_if_it_is_not_the_targets(tmp_path: Path, targ
         checkpoint.save(tmp_path / "ours", imported, dtype=torch.float32)
         assert ("embed_tokens.weight" in load_file(tmp_path / "ours" / checkpoint.WEIGHTS)) == kept
         ours = convert.load_for_export(tmp_path / "ours", target)
+        assert isinstance(ours, EagleDrafter)
         assert torch.equal(ours.embed_tokens.weight, imported.embed_tokens.weight)
 
 
