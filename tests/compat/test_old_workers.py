@@ -1,26 +1,31 @@
-"""The old names of the verifier work with one warning, and a verifier of the old protocol is refused."""
+"""The old names of the verifier work with one warning, and workers of an old protocol are refused."""
 
 from __future__ import annotations
 
 import importlib
+import logging
 import re
 import runpy
 import sys
 import warnings
+from contextlib import AsyncExitStack
 from importlib import metadata
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
-from paceline.router.links import Codecs, VerifierAdapter
+from paceline.router.links import Codecs, DraftAdapter, VerifierAdapter
 from paceline.router.router import Router
-from paceline.types.errors import Unavailable
+from paceline.types.errors import Unavailable, Unsupported
 from paceline.types.messages import SAMPLER_VERSION
-from paceline.v1 import generation_pb2, verifier_pb2, verifier_pb2_grpc
+from paceline.v1 import draft_pb2, generation_pb2, verifier_pb2, verifier_pb2_grpc
 
-from tests.waiting import PATIENCE_S
+from tests.unit.router.router_kit import ask, collect, tokens_of
+from tests.unit.router.router_workers import ScriptedVerifier
+from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until
 from tools.compat.config_keys import RouterConfig
 
-# A TargetDescription as 6cae906 encodes it: protocol_version (field 1) is "1", sampler_version (field 2) is "2".
+# Either worker's description in 6cae906: protocol_version (field 1) is "1", sampler_version (field 2) is "2".
 OLD_DESCRIPTION = b"\x0a\x011\x12\x012"
 
 
@@ -60,6 +65,41 @@ async def test_another_service_is_not_taken_for_an_old_verifier(worker_address):
     async with grpc.aio.insecure_channel(worker_address) as channel:
         with pytest.raises(Unavailable, match="UNIMPLEMENTED"):
             await adapter.handshake(adapter.stub(channel), PATIENCE_S)
+
+
+@pytest.mark.parametrize("worker_address", ["paceline.v1.DraftService"], indirect=True)
+async def test_router_refuses_an_old_draft_worker_and_names_both_versions(worker_address, caplog):
+    caplog.set_level(logging.INFO, "paceline.router")
+    verifier = ScriptedVerifier()
+    async with AsyncExitStack() as stack:
+        config = RouterConfig(verifiers=(await verifier.start(),), drafts=(worker_address,), **PATIENT_ROUTER)
+        stack.push_async_callback(verifier.kill)
+        router = await Router.connect(config, timeout_s=PATIENCE_S)
+        stack.push_async_callback(router.close)
+        await until(lambda: "incompatible draft worker" in router.snapshot().workers[1].error)
+        refused = router.snapshot().workers[1]
+        assert len(tokens_of(await collect(router, ask(3)))) == 3  # the verifier still serves, without drafts
+    assert not refused.up
+    assert "paceline 0.1.0, protocol 1, sampler version 2" in refused.error
+    assert f"paceline {metadata.version('paceline')}, protocol 1, sampler version {SAMPLER_VERSION}" in refused.error
+    assert refused.error in caplog.text
+
+
+async def handshake_with_draft_worker(**versions):
+    stub = AsyncMock()
+    stub.Describe.return_value = draft_pb2.DraftDescription(**versions)
+    return await DraftAdapter(print).handshake(stub, PATIENCE_S)
+
+
+@pytest.mark.parametrize("sampler_version", ["3", "4"])  # 82cfeeb's, and a later one that may match a later verifier
+async def test_a_current_or_newer_draft_worker_is_accepted(sampler_version):
+    info = await handshake_with_draft_worker(protocol_version="1", sampler_version=sampler_version)
+    assert info.sampler_version == sampler_version
+
+
+async def test_a_draft_worker_of_another_protocol_version_is_refused_with_both_named():
+    with pytest.raises(Unsupported, match=r"'0'.* 1"):
+        await handshake_with_draft_worker(protocol_version="0", sampler_version=SAMPLER_VERSION)
 
 
 def test_old_entry_point_runs_the_verifier(monkeypatch, capsys):

@@ -1,4 +1,4 @@
-"""What the two ingresses ask of a router, and the stand-in that answers until a target has been reached."""
+"""The router as its frontends see it, and a proxy that stands in for it until a verifier is connected."""
 
 from __future__ import annotations
 
@@ -15,146 +15,117 @@ from paceline.types.requests import Event, Model, Request, ToolCall
 
 log = logging.getLogger(__name__)
 
-_PAUSE_S = 0.25
-_PAUSE_MAX_S = 2.0
+_INITIAL_BACKOFF_S = 0.25
+_MAX_BACKOFF_S = 2.0
+_NOT_CONNECTED = "the router is not connected to a verifier yet"
 
 
 class TokenReader(Protocol):
-    """Reads an answer's tokens one after the other, special ones spelled out."""
+    """An incremental detokenizer that spells out special tokens."""
 
     def read(self, token: int) -> str:
-        """What a token would read like in the next place; nothing, if it ends within a character."""
-        ...
+        """Return the text that the token would add next, without consuming it. Empty if it ends mid-character."""
 
     def feed(self, token: int) -> str:
-        """Go on with a token; the text that is complete with it."""
-        ...
+        """Consume a token and return the text that it completes."""
 
 
 class Backend(Protocol):
-    """A router as its ingresses see it."""
-
     def generate(self, request: Request) -> AsyncGenerator[Event, None]:
-        """Started, then Committed per round, then Completed; closing the generator ends the answer.
+        """Yield Started, one Committed per round, then Completed. Closing the generator aborts the request."""
 
-        Raises:
-            PacelineError: the answer cannot begin or go on.
-        """
-        ...
-
-    def models(self) -> Sequence[Model]:
-        """Models served, and by how many."""
-        ...
+    def models(self) -> Sequence[Model]: ...
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
-        """Of a model's tokens after a prompt; None where no tokenizer is known."""
-        ...
+        """Return a detokenizer positioned after the prompt, or None if the model has no tokenizer."""
 
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
-        """A model's tokenizer, if it is known, and its context length. Raises NotFound if nobody serves it."""
-        ...
+        """Return the model's tokenizer, if any, and its context length. Raises NotFound."""
 
     def tool_format(self, model: str) -> str:
-        """How a model writes calls of tools; see ``text.tools.formats``. Raises NotFound for one that isn't served."""
-        ...
+        """Return the model's tool call format (``text.tools.formats``). Raises NotFound."""
 
-    def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        """An answer that has just been completed called tools: for its trace."""
-        ...
+    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
+        """Add the tool calls of a request that has just completed to its trace and audit record."""
 
     def stats(self) -> Mapping[str, Any]:
-        """Counters and gauges, JSON-ready."""
-        ...
+        """Return JSON-serialisable counters and gauges."""
 
     async def close(self, grace_s: float) -> None:
-        """Let go of the workers once all answers have ended, those that take longer than ``grace_s`` with Leaving."""
-        ...
+        """Wait up to ``grace_s`` for running requests, fail the rest with Leaving, and disconnect from the workers."""
 
 
-class Connecting:
-    """A backend that connects to its router in the background.
+class LazyBackend:
+    """A backend that connects in the background, and until then lists no models and raises Unavailable.
 
-    Until then it serves no model and answers Unavailable, so that ingresses can listen (and say so) before the first
-    target is up, and a target that comes late needs no restart.
+    The frontends can therefore listen before the first verifier is up, and a late verifier needs no router restart.
     """
 
     def __init__(self, connect: Callable[[], Awaitable[Backend]]) -> None:
-        self._connect = connect
         self._router: Backend | None = None
-        self._reason = "the router has not reached a target yet"
-        self._since = time.monotonic()
-        self._complain = RateLimitedLogger(log)
-        self._task = asyncio.get_running_loop().create_task(self._keep_connecting())
+        self._connect_error = _NOT_CONNECTED
+        self._started_at = time.monotonic()
+        self._task = asyncio.get_running_loop().create_task(self._keep_connecting(connect))
 
-    async def _keep_connecting(self) -> None:
-        pause = _PAUSE_S
+    async def _keep_connecting(self, connect: Callable[[], Awaitable[Backend]]) -> None:
+        warn = RateLimitedLogger(log)
+        backoff_s = _INITIAL_BACKOFF_S
         while self._router is None:
-            began = time.monotonic()
+            attempt_start = time.monotonic()
             try:
-                self._router = await self._connect()
+                self._router = await connect()
             except PacelineError as error:
-                self._reason = f"the router has not reached a target yet: {error}"
-                if time.monotonic() - began > _PAUSE_MAX_S:
-                    pause = _PAUSE_S  # it has waited long enough, for targets that may come at any moment
-                self._complain("%s; it goes on trying", self._reason)
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, _PAUSE_MAX_S)
+                self._connect_error = f"{_NOT_CONNECTED}: {error}"
+                if time.monotonic() - attempt_start > _MAX_BACKOFF_S:
+                    backoff_s = _INITIAL_BACKOFF_S  # the attempt itself waited, and a verifier may appear at any time
+                warn("%s; retrying", self._connect_error)
+                await asyncio.sleep(backoff_s)
+                backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
 
-    async def attempted(self, within_s: float) -> None:
-        """Wait until there is a router, but no longer than ``within_s``."""
-        await asyncio.wait((self._task,), timeout=within_s)
+    async def wait_connected(self, timeout_s: float) -> None:
+        """Return when connected or after the timeout."""
+        await asyncio.wait((self._task,), timeout=timeout_s)
 
     @property
     def failure(self) -> BaseException | None:
-        """The bug that ended the attempts to connect, if one did."""
-        if not self._task.done() or self._task.cancelled():
-            return None
-        return self._task.exception()
+        """The unexpected exception that ended the connection attempts, if any."""
+        return self._task.exception() if self._task.done() and not self._task.cancelled() else None
 
     @property
-    def reason(self) -> str:
-        """Why no target is served yet; empty once one is."""
+    def unready_reason(self) -> str:
+        """Why no model is served; empty if one is."""
         if any(model.verifiers for model in self.models()):
             return ""
-        return self._reason if self._router is None else "no target verifier is up"
+        return self._connect_error if self._router is None else "no verifier is up"
 
     def generate(self, request: Request) -> AsyncGenerator[Event, None]:
-        """As the router's; raises Unavailable before there is one."""
         return self._connected().generate(request)
 
     def models(self) -> Sequence[Model]:
-        """As the router's; none before there is one."""
         return self._router.models() if self._router else ()
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
-        """As the router's; asked only about answers it has begun."""
-        assert self._router is not None, "no router, no answer"
-        return self._router.token_reader(model, prompt)
+        return self._connected().token_reader(model, prompt)
 
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
-        """As the router's; raises Unavailable before there is one."""
         return self._connected().codec(model)
 
     def tool_format(self, model: str) -> str:
-        """As the router's; raises Unavailable before there is one."""
         return self._connected().tool_format(model)
 
-    def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        """As the router's."""
-        self._connected().note_calls(session_id, calls)
+    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
+        self._connected().record_tool_calls(session_id, calls)
 
     def _connected(self) -> Backend:
         if self._router is None:
-            raise Unavailable("the router has not reached a target yet")  # why is not for clients: it names workers
+            raise Unavailable(_NOT_CONNECTED)  # the cause names workers, which clients must not see
         return self._router
 
     def stats(self) -> Mapping[str, Any]:
-        """As the router's, with how long this ingress has been up."""
-        uptime = {"connected": self._router is not None, "uptime_s": round(time.monotonic() - self._since, 3)}
-        return uptime | dict(self._router.stats() if self._router else {})
+        own = {"connected": self._router is not None, "uptime_s": round(time.monotonic() - self._started_at, 3)}
+        return own | dict(self._router.stats() if self._router else {})
 
     async def close(self, grace_s: float) -> None:
-        """Stop connecting, and close the router as it says."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
         if self._router is not None:

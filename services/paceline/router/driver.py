@@ -1,10 +1,11 @@
-"""Drives ``rounds`` with asyncio and gRPC: does what is ready, brings it messages, wakes it at its deadlines."""
+"""Runs the sans-I/O ``rounds`` core on asyncio and gRPC: performs its actions, feeds it messages, sets its timer."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -26,30 +27,24 @@ from paceline.types.workers import CacheTier, Side, UnusedDrafter, VerifierInfo
 
 log = logging.getLogger(__name__)
 
-MAX_CALLS = 8192  # Open and Release under way; beyond that releases are left to the workers' time to live
-CLOSE_S = 1.0
-
-Deliver = Callable[[str, "Event | PacelineError"], None]
+MAX_PENDING_CALLS = 8192  # Open and Release RPCs; beyond this, releases are left to the workers' session TTL
+CLOSE_TIMEOUT_S = 1.0
 
 
 class Driver:
-    """One router's connections and clockwork. It belongs to one event loop.
+    """Owns a router's worker links, whose ``Listener`` it is. Belongs to one event loop.
 
-    Args:
-        deliver: takes events and ends of answers, by session id; must not call back into the driver.
-        clock: monotonic seconds, for deadlines.
-        perf: seconds, for measuring the router's own time.
+    ``deliver`` receives each session's events and final error, and must not call back into the driver.
     """
 
     def __init__(
         self,
         config: RouterConfig,
         rounds: Rounds,
+        deliver: Callable[[str, Event | PacelineError], None],
         *,
-        deliver: Deliver,
         router_id: str,
         clock: Callable[[], float],
-        perf: Callable[[], float],
         rng: random.Random,
     ) -> None:
         self.codecs = Codecs()
@@ -58,50 +53,44 @@ class Driver:
         self._clock = clock
         self._calls: set[asyncio.Task[None]] = set()
         self._timer: tuple[float, asyncio.TimerHandle] | None = None
-        self._changed = asyncio.Event()  # a worker came or went
-        self._caches: dict[str, tuple[CacheTier, ...]] = {}  # by verifier, as it told last
+        self._changed = asyncio.Event()  # a worker connected or disconnected
+        self._caches: dict[str, tuple[CacheTier, ...]] = {}  # the latest report of each verifier
         verifiers = VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
         self._adapters: dict[Side, WorkerAdapter[Any]] = {
             Side.VERIFIER: verifiers,
             Side.DRAFT: DraftAdapter(self._on_drafts),
         }
-        self._config, self._trust, self._router_id, self._rng, self._perf = (
-            config,
-            Trust.of(config),
-            router_id,
-            rng,
-            perf,
-        )
+        self._config = config
+        self._trust = Trust.of(config)
+        self._router_id = router_id
+        self._rng = rng
         self._membership = rounds.workers.membership
         self._links: dict[WorkerKey, Link[Any]] = {}
         self._logged_unused: set[UnusedDrafter] = set()
-        self._made = 0  # links so far
-        self._following: asyncio.Task[None] | None = None
-
-    # Life -------------------------------------------------------------------------------------------------------
+        self._num_links_created = 0
+        self._registry_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin connecting to all workers, and to those that come."""
-        self._following = asyncio.get_running_loop().create_task(self._follow(), name="registry")
+        """Connect to the configured workers, and to any that the registry lists now or later."""
+        self._registry_task = asyncio.get_running_loop().create_task(self._watch_registry(), name="registry")
 
     @property
-    def members(self) -> int:
-        """Workers it has links to, up or not."""
+    def num_links(self) -> int:
         return len(self._links)
 
-    async def _follow(self) -> None:
+    async def _watch_registry(self) -> None:
         while True:
             try:
-                async with aclosing(members(self._config, self._trust)) as lists:
-                    async for listed in lists:
-                        self._change(self._membership.update(listed))
-            except Exception:  # a router that nobody joins any more would run dry with the next rollout
-                log.exception("the registry: a bug")
+                async with aclosing(members(self._config, self._trust)) as updates:
+                    async for listed in updates:
+                        self._apply_membership(self._membership.update(listed))
+            except Exception:  # if this loop ended, a rollout would leave the router with no workers
+                log.exception("internal error while watching the registry")
                 await asyncio.sleep(self._config.reconnect_max_s)
             else:
                 return
 
-    def _change(self, change: MembershipChange) -> None:
+    def _apply_membership(self, change: MembershipChange) -> None:
         for side, address in change.forget:
             link = self._links.pop((side, address))
             link.cancel()
@@ -109,32 +98,31 @@ class Driver:
             self._caches.pop(address, None)
             self._rounds.forget(side, address)
         for side, address in change.connect:
-            self._made += 1
+            self._num_links_created += 1
             self._links[side, address] = Link(
                 address,
                 self._adapters[side],
                 self,
                 connect=partial(self._trust.channel, side=side),
-                router_id=f"{self._router_id}.{self._made}",  # a worker may still know an earlier link to it
+                router_id=f"{self._router_id}.{self._num_links_created}",  # the worker may remember an earlier link
                 retry_max_s=self._config.reconnect_max_s,
                 rng=random.Random(self._rng.getrandbits(64)),  # noqa: S311 - jitter
-                perf=self._perf,
+                perf=time.perf_counter,
             )
             self._links[side, address].start()
 
-    async def until(self, reached: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until something holds that changes with workers coming and going; False if it did not in time."""
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """Wait for a condition on the set of connected workers. Return False on timeout."""
         try:
             async with asyncio.timeout(timeout_s):
-                while not reached():
+                while not condition():
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            return reached()
+            return condition()
         return True
 
     def up(self, side: Side, address: str, info: Info, router_id: str) -> None:
-        """See Listener."""
         self._membership.up((side, address))
         if isinstance(info, VerifierInfo):
             self._rounds.verifier_up(address, info, router_id, self._clock())
@@ -145,7 +133,7 @@ class Driver:
         self._log_unused_drafters()
 
     def _log_unused_drafters(self) -> None:
-        """Once for each cause, however many workers share it and however often they reconnect."""
+        """Warn once per cause, however many workers share it and however often they reconnect."""
         workers = self._rounds.workers
         for address in workers.draft_workers:
             for unused in workers.unused_drafters(address, self._config.default_drafter):
@@ -155,8 +143,7 @@ class Driver:
                         "drafter %s at %s is unused for %s: %s", unused.name, address, unused.target, unused.reason
                     )
 
-    def leaving(self, side: Side, address: str) -> None:
-        """See Listener."""
+    def draining(self, side: Side, address: str) -> None:
         if side is Side.VERIFIER:
             self._rounds.verifier_draining(address, self._clock())
         else:
@@ -164,43 +151,38 @@ class Driver:
         self.flush()
 
     def down(self, side: Side, address: str) -> None:
-        """See Listener."""
         if side is Side.VERIFIER:
             self._rounds.verifier_down(address, self._clock())
         else:
             self._rounds.draft_worker_down(address, self._clock())
         self._changed.set()
         self.flush()
-        self._change(self._membership.down((side, address)))
+        self._apply_membership(self._membership.down((side, address)))
 
-    def spent(self, tasks: Sequence[Task], start: float) -> None:
-        """See Listener."""
+    def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
         self._rounds.record_router_time([task.fence.session_id for task in tasks], start)
 
-    def unreached(self, side: Side) -> str:
-        """Why workers of a kind are away, for an error's text."""
+    def connection_errors(self, side: Side) -> str:
         reasons = [f"{address}: {link.last_error}" for (kind, address), link in self._links.items() if kind is side]
-        return "; ".join(reasons) or "none is configured, or in the registry"
+        return "; ".join(reasons) or "none is configured or registered"
 
     async def close(self) -> None:
-        """Let releases under way finish for a moment, then drop all connections."""
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.gather(self._following, return_exceptions=True)
+        """Give pending releases a moment to finish, then close all links."""
+        if self._registry_task is not None:
+            self._registry_task.cancel()
+            await asyncio.gather(self._registry_task, return_exceptions=True)
         self.flush()
         if self._timer is not None:
             self._timer[1].cancel()
             self._timer = None
         if self._calls:
-            await asyncio.wait(self._calls, timeout=CLOSE_S)
+            await asyncio.wait(self._calls, timeout=CLOSE_TIMEOUT_S)
         await asyncio.gather(*(link.close() for link in self._links.values()))
         for call in self._calls:
             call.cancel()
         await asyncio.gather(*self._calls, return_exceptions=True)
         if self._timer is not None:  # links going down may have set it again
             self._timer[1].cancel()
-
-    # Messages ---------------------------------------------------------------------------------------------------
 
     def _on_drafts(self, address: str, results: Sequence[DraftResult], start: float) -> None:
         self._rounds.on_drafts(address, results, self._clock())
@@ -222,12 +204,12 @@ class Driver:
         self.flush()
 
     def flush(self) -> None:
-        """Do what is ready. Call it after every input."""
+        """Perform all pending actions. Call this after every input to ``rounds``."""
         while actions := self._rounds.take_actions():  # delivering can end a session, whose releases come next
-            self._do(actions)
-        self._arm()
+            self._perform(actions)
+        self._arm_timer()
 
-    def _do(self, actions: Actions) -> None:
+    def _perform(self, actions: Actions) -> None:
         for address, drafts in actions.drafts.items():
             self._links[Side.DRAFT, address].put(drafts)
         for address, verifies in actions.verifies.items():
@@ -235,12 +217,12 @@ class Driver:
         for opening in actions.opens:
             self._spawn(self._open(opening))
         for release in actions.releases:
-            if len(self._calls) < MAX_CALLS:
+            if len(self._calls) < MAX_PENDING_CALLS:
                 self._spawn(self._release(release))
         for session_id, event in actions.events:
             self._deliver(session_id, event)
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         deadline = self._rounds.next_deadline()
         if self._timer is not None:
             if self._timer[0] == deadline:
@@ -248,10 +230,8 @@ class Driver:
             self._timer[1].cancel()
             self._timer = None
         if deadline is not None:
-            wait = max(0.0, deadline - self._clock())
-            self._timer = deadline, asyncio.get_running_loop().call_later(wait, self._on_timer)
-
-    # Calls ------------------------------------------------------------------------------------------------------
+            delay_s = max(0.0, deadline - self._clock())
+            self._timer = deadline, asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
@@ -259,7 +239,7 @@ class Driver:
         task.add_done_callback(self._calls.discard)
 
     def _link(self, call: Open | Release) -> Link[Any]:
-        """Raises Unavailable if its worker was forgotten since the call was asked for."""
+        """Raises Unavailable if the worker was removed after the call was scheduled."""
         link = self._links.get((call.side, call.address))
         if link is None:
             raise Unavailable(f"a {call.side.value} worker is gone")
@@ -268,9 +248,9 @@ class Driver:
     async def _open(self, call: Open) -> None:
         try:
             incarnation = await self._link(call).open(call.opening, call.timeout_s)
-        except Exception as error:  # whatever it is, the session waits for it
+        except Exception as error:  # the session waits for a result, so every failure must be reported
             if not isinstance(error, PacelineError):
-                log.exception("%s on %s: a bug", call.opening.session_id, call.address)
+                log.exception("internal error while opening session %s on %s", call.opening.session_id, call.address)
                 error = Unavailable(f"a {call.side.value} worker did not open the session")
             self._rounds.open_failed(call, error, self._clock())
         else:
@@ -283,12 +263,10 @@ class Driver:
         except PacelineError as error:
             log.debug("release of %s on %s: %s", call.session_id, call.address, error)
 
-    # Facts ------------------------------------------------------------------------------------------------------
-
     def workers(self) -> tuple[WorkerState, ...]:
-        """Every member, as the router sees it; verifiers first."""
+        """Return the state of every worker, verifiers first."""
         states = (self._state(side, address, link) for (side, address), link in self._links.items())
-        return tuple(sorted(states, key=lambda each: (each.side != Side.VERIFIER.value, each.address)))
+        return tuple(sorted(states, key=lambda state: (state.side != Side.VERIFIER.value, state.address)))
 
     def _state(self, side: Side, address: str, link: Link[Any]) -> WorkerState:
         known = self._rounds.workers.by_side(side).get(address)

@@ -94,13 +94,13 @@ class Listener(Protocol):
 
     def up(self, side: Side, address: str, info: Info, router_id: str) -> None: ...
 
-    def leaving(self, side: Side, address: str) -> None:
+    def draining(self, side: Side, address: str) -> None:
         """The worker is draining. The link stays up until the worker exits."""
         ...
 
     def down(self, side: Side, address: str) -> None: ...
 
-    def spent(self, tasks: Sequence[Task], start: float) -> None:
+    def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
         """Record the router time spent encoding these tasks since ``start``, on the ``perf`` clock."""
         ...
 
@@ -273,7 +273,7 @@ class Link(Generic[TaskT]):
             tasks, self._outbox = self._outbox, []
             start = self._perf()
             messages = list(self._messages(tasks))
-            self._listener.spent(tasks, start)
+            self._listener.record_encode_time(tasks, start)
             for message in messages:
                 async with asyncio.timeout(WRITE_TIMEOUT_S):
                     await call.write(message)
@@ -301,7 +301,7 @@ class Link(Generic[TaskT]):
                 raise Unavailable("the worker ended the stream")
             start = self._perf()
             if message.leaving:
-                self._listener.leaving(self._adapter.side, self.address)
+                self._listener.draining(self._adapter.side, self.address)
             sessions = self._adapter.receive(self.address, message, start)
             self.counters.messages_received += sessions > 0  # heartbeats do not count
             self.counters.bytes_received += message.ByteSize()
@@ -322,6 +322,8 @@ T = TypeVar("T")
 
 MAX_TOKENIZER_BYTES = 64 * 1024 * 1024
 MAX_CODECS = 64
+# Drafts are only used by a verifier with the same sampler, and the verifiers with these are refused (TargetService).
+OUTDATED_SAMPLER_VERSIONS = frozenset({"1", "2"})
 
 OnDrafts = Callable[[str, Sequence[DraftResult], float], None]
 OnVerdicts = Callable[[str, Sequence[VerifyResult], StepReport, float], None]
@@ -362,6 +364,16 @@ class Codecs:
         self._by_fingerprint[fingerprint] = TextCodec(contents)
 
 
+def _outdated(worker: str, description: Any, old_service: str, service: str) -> Unavailable:
+    """Build the error that refuses a worker of release 6cae906, naming both versions."""
+    return Unavailable(
+        f"incompatible {worker}: it serves {old_service} (paceline 0.1.0, protocol {description.protocol_version}, "
+        f"sampler version {description.sampler_version}), but this router needs {service} "
+        f"(paceline {metadata.version('paceline')}, protocol {PROTOCOL_VERSION}, "
+        f"sampler version {SAMPLER_VERSION}); upgrade the {worker}"
+    )
+
+
 class DraftAdapter:
     side = Side.DRAFT
 
@@ -374,9 +386,12 @@ class DraftAdapter:
 
     async def handshake(self, stub: Any, timeout_s: float) -> Info:
         try:
-            return wire.from_draft_description(await stub.Describe(common.DescribeRequest(), timeout=timeout_s))
+            description = await stub.Describe(common.DescribeRequest(), timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
             raise error_of(error) from error
+        if description.sampler_version in OUTDATED_SAMPLER_VERSIONS:
+            raise _outdated("draft worker", description, "DraftService", "DraftService")
+        return wire.from_draft_description(description)
 
     def encode(self, router_id: str, tasks: Sequence[DraftTask]) -> Any:
         return wire.to_draft_batch(router_id, tasks)
@@ -402,12 +417,7 @@ class _VerifierStub(verifier_grpc.VerifierServiceStub):
         """Raise Unavailable, naming both versions, if the worker serves TargetService."""
         with suppress(grpc.aio.AioRpcError):
             old = await self._describe_target(common.DescribeRequest(), timeout=timeout_s)
-            raise Unavailable(
-                f"incompatible verifier: it serves TargetService (paceline 0.1.0, protocol {old.protocol_version}, "
-                f"sampler version {old.sampler_version}), but this router needs VerifierService "
-                f"(paceline {metadata.version('paceline')}, protocol {PROTOCOL_VERSION}, "
-                f"sampler version {SAMPLER_VERSION}); upgrade the verifier"
-            )
+            raise _outdated("verifier", old, "TargetService", "VerifierService")
 
 
 class VerifierAdapter:

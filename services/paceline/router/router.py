@@ -1,6 +1,6 @@
-"""The router: admits requests, fills in their defaults, and hands each client the events of its answer.
+"""The router: admits requests, resolves their defaults and streams their events to the frontends.
 
-Rounds are run by ``rounds``, connections kept by the driver.
+``rounds`` schedules the rounds, and ``driver`` owns the connections to the workers.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from paceline.rounds.rounds import Rounds
 from paceline.rounds.session import SessionSpec
 from paceline.rounds.steering import Steering
 from paceline.rounds.workers import Workers
-from paceline.router.admission import Admission, Places, Ticket, Work, most_work
+from paceline.router.admission import Admission, ConcurrencySlots, Ticket, Work, estimate_max_work
+from paceline.router.affinity_index import AffinityIndex
 from paceline.router.backend import TokenReader
 from paceline.router.driver import Driver
-from paceline.router.oversight import Oversight
-from paceline.router.placements import Placements
-from paceline.router.resolve import resolve, texts_of
+from paceline.router.monitors import Monitors
+from paceline.router.resolve import resolve, texts_to_encode
 from paceline.router.spans import NoSpans, RouterSpans
 from paceline.runtime.trust import Trust
 from paceline.text.codec import TextCodec
@@ -42,56 +42,53 @@ from paceline.types.messages import Finish
 from paceline.types.requests import Committed, Completed, Event, Model, Request, Started, ToolCall
 from paceline.types.workers import Side, VerifierInfo
 
-# Delivery -------------------------------------------------------------------------------------------------------------
-# Off the round path: rounds put events in and never wait for the client to take them.
+CONNECT_TIMEOUT_S = 10.0
+SETTLE_S = 1.0  # how long connect() waits for the other workers once a verifier is up
+MAX_REPORTED_TENANTS = 16
+HIGH_WATERMARK = 256  # unread events, one per round, at which a session is paused
+LOW_WATERMARK = 64  # unread events at which it resumes
+_SHUTTING_DOWN = "this router is shutting down; retry or resume the request on another"
 
 
-FULL, READ = 256, 64  # events, one a round: where a client is behind, and where it has caught up
+class EventQueue:
+    """One request's events in order, then its error if any. Rounds add events without waiting for the client.
 
-
-class Mailbox:
-    """Events of one answer, in order, and its end.
-
-    Args:
-        behind: is called with True when the client leaves too much unread, and with False when it has caught up. No
-            round begins in between, so what is unread has a bound.
+    ``set_paused`` applies backpressure. No round starts while the session is paused, which bounds the queue.
     """
 
-    def __init__(self, behind: Callable[[bool], None]) -> None:
-        self.answer_tokens = 0  # until now, read or not
+    def __init__(self, set_paused: Callable[[bool], None]) -> None:
+        self.num_output_tokens = 0  # including unread ones
         self._events: deque[Event] = deque()
         self._error: BaseException | None = None
         self._loop = asyncio.get_running_loop()
-        self._reader: asyncio.Future[None] | None = None  # there is one at most, and it is woken in every round
-        self._tell_behind, self._behind = behind, False
+        self._reader: asyncio.Future[None] | None = None  # at most one, woken every round
+        self._set_paused = set_paused
+        self._paused = False
 
     def put(self, event: Event) -> None:
-        """Add an event."""
         self._events.append(event)
         self._wake()
         if isinstance(event, Committed):
-            self.answer_tokens = event.index + len(event.verdict.tokens)
-        if len(self._events) >= FULL and not self._behind:
-            self._behind = True
-            self._tell_behind(True)
+            self.num_output_tokens = event.index + len(event.verdict.tokens)
+        if len(self._events) >= HIGH_WATERMARK and not self._paused:
+            self._paused = True
+            self._set_paused(True)
 
     def fail(self, error: BaseException) -> None:
-        """The answer ends with an error, after the events already in."""
         if self._error is None:
             self._error = error
             self._wake()
 
     async def get(self) -> Event:
-        """The next event. Raises the error the answer ended with."""
         while not self._events:
             if self._error is not None:
                 raise self._error
             self._reader = self._loop.create_future()
             await self._reader
         event = self._events.popleft()
-        if self._behind and len(self._events) <= READ:
-            self._behind = False
-            self._tell_behind(False)
+        if self._paused and len(self._events) <= LOW_WATERMARK:
+            self._paused = False
+            self._set_paused(False)
         return event
 
     def _wake(self) -> None:
@@ -99,17 +96,7 @@ class Mailbox:
             self._reader.set_result(None)
 
 
-# The router -----------------------------------------------------------------------------------------------------------
-
-
-CONNECT_TIMEOUT_S = 10.0
-TENANTS_TOLD = 16
-SETTLE_S = 1.0  # how much longer connect() waits for the other workers once a target is up
-_LEAVING = "this router is about to stop; the answer can go on elsewhere"
-
-
-def policy_of(config: RouterConfig) -> RoundPolicy:
-    """The part of the configuration that is about rounds."""
+def _round_policy(config: RouterConfig) -> RoundPolicy:
     return RoundPolicy(
         draft_deadline_s=None if config.draft_deadline_ms is None else config.draft_deadline_ms / 1e3,
         heartbeat_timeout_s=config.heartbeat_timeout_ms / 1e3,
@@ -122,26 +109,15 @@ def policy_of(config: RouterConfig) -> RoundPolicy:
     )
 
 
-def _check_files(config: RouterConfig) -> None:
-    """Raise InvalidRequest for unusable credentials or guardrails, before any background task is started.
-
-    A half-constructed router cannot be closed, so it would leak its tasks and threads on every retry.
-    """
-    Trust.of(config)
-    if config.guardrails_file:
-        read_rules(config.guardrails_file)
-
-
 class Router:
-    """Answers requests with the workers of one configuration. Make it with ``connect``; it belongs to one event loop.
+    """Serves requests with the configured workers, as a ``Backend``. Create it with ``connect``, on one event loop.
 
     Args:
         clock: monotonic seconds.
-        rng: seeds and ids are drawn from it; by default the operating system's.
-        spans: telemetry.
-        texts: encodes long texts. The caller closes a pool it passes in; by default the router owns one.
-        on_round: told of every round that ends.
-        on_answer: told of every request that is over.
+        rng: source of seeds and ids; by default the operating system's.
+        texts: tokenises long texts. The caller closes a pool it passes in; by default the router owns one.
+        on_round: called when a round ends.
+        on_request: called when a request ends.
     """
 
     def __init__(
@@ -153,69 +129,48 @@ class Router:
         spans: RouterSpans | None = None,
         texts: TextPool | None = None,
         on_round: RoundObserver | None = None,
-        on_answer: Callable[[RequestFact], None] | None = None,
+        on_request: Callable[[RequestFact], None] | None = None,
     ) -> None:
-        _check_files(config)
+        # Check the files first: a half-constructed router cannot be closed, and would leak tasks on every retry.
+        Trust.of(config)
+        if config.guardrails_file:
+            read_rules(config.guardrails_file)
         self.config = config
         self._clock = clock
         self._rng = rng or random.SystemRandom()
         self._spans: RouterSpans = spans or NoSpans()
         self.router_id = f"router-{self._rng.getrandbits(64):016x}"
-        policy = policy_of(config)
+        policy = _round_policy(config)
         self._workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=config.reconnect_max_s)
-        self._on_answer = on_answer
-        self._oversight = Oversight(config, self.router_id, self._spans, steer=self._steer, clock=clock)
-        spanned = tuple(self._spans.observers)
+        self._on_request = on_request
+        self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer, clock=clock)
+        span_observers = tuple(self._spans.observers)
         self._rounds = Rounds(
             policy,
             self._workers,
-            observers=(*spanned, *self._oversight.observers, *((on_round,) if on_round else ())),
-            traced=bool(spanned),
+            observers=(*span_observers, *self._monitors.observers, *((on_round,) if on_round else ())),
+            traced=bool(span_observers),
             perf=time.perf_counter,
         )
-        self._driver = Driver(
-            config,
-            self._rounds,
-            deliver=self._deliver,
-            router_id=self.router_id,
-            clock=clock,
-            perf=time.perf_counter,
-            rng=self._rng,
-        )
+        self._driver = Driver(config, self._rounds, self._deliver, router_id=self.router_id, clock=clock, rng=self._rng)
         self._texts = texts or TextPool()
         self._owns_texts = texts is None
-        self._placements = Placements(config.affinity_redis) if config.affinity and config.affinity_redis else None
-        self._places = Places(config.max_sessions, config.max_waiting)
-        self._admission = Admission(self._places, clock)
-        self._mail: dict[str, Mailbox] = {}
-        self._facts: dict[str, RequestFact] = {}  # of answers under way, by session
-        self._ended = asyncio.Event()  # an answer has
+        self._affinity = AffinityIndex(config.affinity_redis) if config.affinity and config.affinity_redis else None
+        self._slots = ConcurrencySlots(config.max_sessions, config.max_waiting)
+        self._admission = Admission(self._slots, clock)
+        self._queues: dict[str, EventQueue] = {}
+        self._facts: dict[str, RequestFact] = {}  # of running requests, by session id
+        self._request_ended = asyncio.Event()
         self._closed = False
 
     @classmethod
-    async def connect(
-        cls,
-        config: RouterConfig,
-        *,
-        clock: Callable[[], float] = time.monotonic,
-        rng: random.Random | None = None,
-        spans: RouterSpans | None = None,
-        texts: TextPool | None = None,
-        timeout_s: float = CONNECT_TIMEOUT_S,
-        on_round: RoundObserver | None = None,
-        on_answer: Callable[[RequestFact], None] | None = None,
-    ) -> Router:
-        """Start connecting to all workers; returns once a target is up and the others had a moment to come.
+    async def connect(cls, config: RouterConfig, *, timeout_s: float = CONNECT_TIMEOUT_S, **options: Any) -> Router:
+        """Connect to the workers and return once a verifier is up. ``options`` are the constructor's.
 
-        Workers that are away are tried again for as long as the router lives. For the arguments see the class.
+        Unreachable workers are retried for the router's lifetime. Raises Unavailable if no verifier is up in time.
         A failed or cancelled attempt stops everything it started and leaves its arguments usable for a retry.
-
-        Raises:
-            Unavailable: no target was reached within ``timeout_s``.
         """
-        router = cls(
-            config, clock=clock, rng=rng, spans=spans, texts=texts, on_round=on_round, on_answer=on_answer
-        )  # fmt: skip
+        router = cls(config, **options)
         try:
             await router._start(timeout_s)
         except BaseException:
@@ -226,145 +181,138 @@ class Router:
     async def _start(self, timeout_s: float) -> None:
         workers = self._workers
         self._driver.start()
-        if self._placements is not None:
-            await self._placements.start()
-        if not await self._driver.until(lambda: workers.num_up(Side.VERIFIER) > 0, timeout_s):
-            raise Unavailable(f"no target verifier reached ({self._driver.unreached(Side.VERIFIER)})")
-        await self._driver.until(lambda: sum(map(workers.num_up, Side)) == self._driver.members, SETTLE_S)
+        if self._affinity is not None:
+            await self._affinity.start()
+        if not await self._driver.wait_until(lambda: workers.num_up(Side.VERIFIER) > 0, timeout_s):
+            raise Unavailable(f"no verifier is reachable ({self._driver.connection_errors(Side.VERIFIER)})")
+        await self._driver.wait_until(lambda: sum(map(workers.num_up, Side)) == self._driver.num_links, SETTLE_S)
 
     async def close(self, grace_s: float = 0.0) -> None:
-        """Let answers under way come to their end for ``grace_s`` seconds, end the others with Leaving, then let go of
-        the workers."""
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
-                while self._places.under_way:
-                    self._ended.clear()
-                    await self._ended.wait()
+                while self._slots.num_running:
+                    self._request_ended.clear()
+                    await self._request_ended.wait()
         self._closed = True
-        why = Leaving(_LEAVING)
-        for session_id, mailbox in list(self._mail.items()):
-            mailbox.fail(why)
+        error = Leaving(_SHUTTING_DOWN)
+        for session_id, queue in list(self._queues.items()):
+            queue.fail(error)
             self._rounds.cancel(session_id, self._clock())
         await self._driver.close()
-        if self._placements is not None:
-            await self._placements.aclose()
-        await self._oversight.close()
+        if self._affinity is not None:
+            await self._affinity.aclose()
+        await self._monitors.close()
         if self._owns_texts:
             self._texts.close()
 
-    # Answers ----------------------------------------------------------------------------------------------------
-
     def models(self) -> list[Model]:
-        """Models served, and by how many workers just now."""
         return self._workers.models()
 
     async def generate(self, request: Request) -> AsyncGenerator[Event, None]:
-        """One answer: Started, Committed per round, Completed. Closing the generator ends it on both workers at once.
+        """Yield Started, one Committed per round, then Completed. Closing the generator releases the session.
 
         Raises:
-            NotFound: no such model; InvalidRequest: a field is wrong; Overloaded: too many wait already;
-            DeadlineExceeded: the request's deadline passed; StaleLease: the answer is held under a newer lease;
-            Unavailable: no verifier can go on with it.
+            NotFound: the model is not served.
+            StaleLease: the session was resumed under a newer lease.
+            Unavailable: no verifier can continue the request.
+            Overloaded: the queue is full.
+            InvalidRequest, DeadlineExceeded: a field is invalid, or the request timed out.
         """
-        arrived, auditor = self._clock(), self._oversight.auditor
-        deadline = arrived + (request.timeout_s or self.config.request_timeout_s)
+        arrived_at, auditor = self._clock(), self._monitors.auditor
+        deadline = arrived_at + (request.timeout_s or self.config.request_timeout_s)
         request = replace(
             request,
             request_id=request.request_id or f"r-{self._rng.getrandbits(96):024x}",
             content=self.config.tenant_content.get(request.tenant, self.config.content),
         )
-        span = self._spans.start_request(request, self._oversight.versions())
+        span = self._spans.start_request(request, self._monitors.versions())
         fact = RequestFact(request=request, trace=span.trace())
         outcome: Completed | BaseException | None = None
         try:
-            model, codec, texts = self._refuse_at_once(request)
+            model, codec, texts = self._precheck(request)
             fact.model = model.model_id
-            most = most_work(request, texts, self.config.max_tokens_limit or model.context_length)
-            ticket = Ticket(request.tenant, request.quota, most)
-            await self._admission.enter(ticket, deadline - self._clock())
-            fact.admitted_s = self._clock() - arrived
-            spec, mailbox, spent = None, None, Work(most.prompt)
+            max_work = estimate_max_work(request, texts, self.config.max_tokens_limit or model.context_length)
+            ticket = Ticket(request.tenant, request.quota, max_work)
+            await self._admission.acquire(ticket, deadline - self._clock())
+            fact.admitted_s = self._clock() - arrived_at
+            spec = queue = None
+            actual_work = Work(max_work.prompt_tokens)
             try:
                 spec, finish = await self._resolve(request, model, codec, texts, deadline)
-                spec = replace(spec, deadline=deadline, trace=span.trace(), arrived_at=arrived)
+                spec = replace(spec, deadline=deadline, trace=span.trace(), arrived_at=arrived_at)
                 fact.prompt_tokens = len(spec.prompt)
                 request.charge(len(spec.prompt))
-                self._begin(fact, spec, codec)
-                self._spans.place(span, spec.session_id, spec.sampling)
-                mailbox = self._submit(spec, model, finish)
+                self._start_session(fact, spec, codec)
+                self._spans.bind_session(span, spec.session_id, spec.sampling)
+                queue = self._submit(spec, model, finish)
                 while outcome is None:
-                    event = await mailbox.get()
+                    event = await queue.get()
                     if auditor is not None:
-                        event = await auditor.recorded(spec.session_id, event, deadline - self._clock())
+                        event = await auditor.wait_recorded(spec.session_id, event, deadline - self._clock())
                     outcome = event if isinstance(event, Completed) else None
                     yield event
             finally:
-                if spec is not None and mailbox is not None:
-                    self._end(spec.session_id, mailbox)
-                    spent = Work(len(spec.prompt), mailbox.answer_tokens)
-                    request.charge(mailbox.answer_tokens)
-                self._admission.leave(ticket, spent)
-                self._ended.set()
+                if spec is not None and queue is not None:
+                    self._end_session(spec.session_id, queue)
+                    actual_work = Work(len(spec.prompt), queue.num_output_tokens)
+                    request.charge(queue.num_output_tokens)
+                self._admission.release(ticket, actual_work)
+                self._request_ended.set()
         except BaseException as error:
             outcome = outcome or error
             raise
         finally:
-            assert outcome is not None, "an answer ends completed or with an error"
-            fact.lasted_s, fact.outcome = self._clock() - arrived, outcome
-            self._told(fact)
+            assert outcome is not None, "a request either completes or fails"
+            fact.lasted_s = self._clock() - arrived_at
+            fact.outcome = outcome
+            self._report_end(fact)
             self._spans.end_request(span, outcome, drifted=fact.drifted)
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
-        """Of a model's tokens after a prompt; None where no tokenizer is known."""
         try:
             codec = self._driver.codecs.get(self._workers.resolve(model).codec_fingerprint)
-        except NotFound:  # its last target has just left
+        except NotFound:  # its last verifier has just left
             return None
         return codec.detokenizer(prompt, special=True) if codec else None
 
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
-        """A model's tokenizer, if it is known, and its context length. Raises NotFound if nobody serves it."""
         info = self._workers.resolve(model)
         return self._driver.codecs.get(info.codec_fingerprint), info.context_length
 
     def tool_format(self, model: str) -> str:
-        """How a model writes calls of tools, by its chat template or as configured. Raises NotFound for another."""
         codec, _ = self.codec(model)
         return self.config.tool_format or (codec.tool_format if codec else JSON)
 
-    def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        """An answer that has just been completed called tools: for its trace and its record."""
+    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
         if session_id in self._facts:
             self._facts[session_id].calls = tuple(calls)
-        self._spans.note_calls(session_id, calls)
+        self._spans.record_tool_calls(session_id, calls)
 
     def stats(self) -> Mapping[str, Any]:
-        """``snapshot`` as plain values, with its averages: JSON-ready."""
         snapshot = self.snapshot()
         names = ("messages", "messages_per_token", "sessions_per_message", "router_share")
         return asdict(snapshot) | {name: getattr(snapshot, name) for name in names}
 
     def snapshot(self) -> RouterStats:
-        """What was counted since the start, and how things are just now."""
         return RouterStats(
-            under_way=self._places.under_way,
-            waiting=self._places.waiting,
-            tenants=self._places.tenants(TENANTS_TOLD),
+            under_way=self._slots.num_running,
+            waiting=self._slots.num_waiting,
+            tenants=self._slots.busiest_tenants(MAX_REPORTED_TENANTS),
             rounds=replace(self._rounds.counters),
             workers=self._driver.workers(),
             leases=self._rounds.leases(),
-            oversight=self._oversight.counters(),
+            oversight=self._monitors.counters(),
         )
 
-    def _refuse_at_once(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, RequestTexts]:
-        """What can be refused by a look at it needs no place. Else the model, its codec, and what is to be encoded."""
+    def _precheck(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, RequestTexts]:
+        """Run the cheap checks, which need no slot. Return the model, its codec and the texts to tokenise."""
         if self._closed:
-            raise Leaving(_LEAVING)
+            raise Leaving(_SHUTTING_DOWN)
         model = self._workers.resolve(request.model)
         codec = self._driver.codecs.get(model.codec_fingerprint)
         if codec is not None and request.text is not None:
             require_text_fits(codec, request.text, model.context_length)
-        return model, codec, texts_of(request, codec)
+        return model, codec, texts_to_encode(request, codec)
 
     async def _resolve(
         self, request: Request, model: VerifierInfo, codec: TextCodec | None, texts: RequestTexts, deadline: float
@@ -375,77 +323,77 @@ class Router:
                 async with asyncio.timeout(deadline - self._clock()):
                     encoded = await self._texts.encode(codec, texts, model.context_length)
             except TimeoutError:
-                raise DeadlineExceeded("the deadline passed while the prompt was encoded") from None
+                raise DeadlineExceeded("the deadline passed while the prompt was being tokenised") from None
         spec, finish = resolve(request, encoded, model, codec, config=self.config, workers=self._workers, rng=self._rng)
-        if self._placements is not None and len(self._workers.verifiers) > 1:
-            spec = replace(spec, cached_tokens=await self._placements.find(spec.tenant, spec.prompt))
+        if self._affinity is not None and len(self._workers.verifiers) > 1:
+            spec = replace(spec, cached_tokens=await self._affinity.lookup(spec.tenant, spec.prompt))
         return spec, finish
 
-    def _begin(self, fact: RequestFact, spec: SessionSpec, codec: TextCodec | None) -> None:
-        """A request has its session. Whoever has that so far must be the same tenant, or its records would be taken."""
+    def _start_session(self, fact: RequestFact, spec: SessionSpec, codec: TextCodec | None) -> None:
+        """Bind the request to its session id. Another tenant must not take over a running session and its records."""
         if self._closed:
-            raise Leaving(_LEAVING)
-        earlier = self._facts.get(spec.session_id)
-        if earlier is not None and earlier.request.tenant != spec.tenant:
+            raise Leaving(_SHUTTING_DOWN)
+        previous = self._facts.get(spec.session_id)
+        if previous is not None and previous.request.tenant != spec.tenant:
             raise NotFound(f"session {spec.session_id} is not known")
-        fact.session_id, fact.prompt, fact.sampling = spec.session_id, spec.prompt, spec.sampling
-        self._oversight.began(fact, codec)
+        fact.session_id = spec.session_id
+        fact.prompt = spec.prompt
+        fact.sampling = spec.sampling
+        self._monitors.session_started(fact, codec)
         self._facts[spec.session_id] = fact
 
-    def _told(self, fact: RequestFact) -> None:
+    def _report_end(self, fact: RequestFact) -> None:
         if self._facts.get(fact.session_id) is fact:
             del self._facts[fact.session_id]
-        self._oversight.ended(fact)
-        if self._on_answer is not None:
-            self._on_answer(fact)
+        self._monitors.request_ended(fact)
+        if self._on_request is not None:
+            self._on_request(fact)
 
     def _steer(self, steering: Steering) -> None:
         if not self._closed:
             self._rounds.steer(steering, self._clock())
             self._driver.flush()
 
-    def _submit(self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None) -> Mailbox:
-        """Run a session's rounds, unless it has its finish already; its events come by the mailbox."""
+    def _submit(self, spec: SessionSpec, model: VerifierInfo, finish: Finish | None) -> EventQueue:
+        """Start the session's rounds, unless it had already finished, and return its event queue."""
         session_id, now = spec.session_id, self._clock()
-        earlier = self._rounds.sessions.get(session_id)
-        if earlier is not None:  # the client came back before its lost stream was noticed here
-            spec = replace(spec, lease_epoch=max(spec.lease_epoch, earlier.epoch))
-            self._mail[session_id].fail(StaleLease(f"session {session_id} was resumed on another stream"))
+        previous = self._rounds.sessions.get(session_id)
+        if previous is not None:  # the client resumed before the loss of its old stream was detected
+            spec = replace(spec, lease_epoch=max(spec.lease_epoch, previous.epoch))
+            self._queues[session_id].fail(StaleLease(f"session {session_id} was resumed on another stream"))
             self._rounds.cancel(session_id, now)
         if finish is not None:
-            return _whole(spec, model, finish)
-        mailbox = self._mail[session_id] = Mailbox(partial(self._behind, session_id))
+            return _already_finished(spec, model, finish)
+        queue = self._queues[session_id] = EventQueue(partial(self._set_backpressure, session_id))
         self._rounds.submit(spec, model, now)
         session = self._rounds.sessions.get(session_id)
-        if self._placements is not None and session is not None and session.verifier is not None:
-            self._placements.note(spec.tenant, spec.prompt, session.verifier.worker)
+        if self._affinity is not None and session is not None and session.verifier is not None:
+            self._affinity.record(spec.tenant, spec.prompt, session.verifier.worker)
         self._driver.flush()
-        return mailbox
+        return queue
 
-    def _behind(self, session_id: str, behind: bool) -> None:
-        """The client reads slowly, or has caught up."""
-        self._rounds.set_backpressure(session_id, self._clock(), behind)
-        if not behind:
+    def _set_backpressure(self, session_id: str, paused: bool) -> None:
+        self._rounds.set_backpressure(session_id, self._clock(), paused)
+        if not paused:
             self._driver.flush()
 
-    def _end(self, session_id: str, mailbox: Mailbox) -> None:
-        """The client has its answer, or left: a session still under way is released on both workers at once."""
-        if self._mail.get(session_id) is mailbox:
-            del self._mail[session_id]
+    def _end_session(self, session_id: str, queue: EventQueue) -> None:
+        """Release the session on both workers if it is still running and was not resumed on another stream."""
+        if self._queues.get(session_id) is queue:
+            del self._queues[session_id]
             self._rounds.cancel(session_id, self._clock())
             self._driver.flush()
 
     def _deliver(self, session_id: str, event: Event | PacelineError) -> None:
-        mailbox = self._mail.get(session_id)
-        if mailbox is not None:
+        if (queue := self._queues.get(session_id)) is not None:
             if isinstance(event, PacelineError):
-                mailbox.fail(event)
+                queue.fail(event)
             else:
-                mailbox.put(event)
+                queue.put(event)
 
 
-def _whole(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> Mailbox:
-    """The events of a resumed answer of which nothing is missing."""
+def _already_finished(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> EventQueue:
+    """Return the events of a resumed request whose output was already complete."""
     started = Started(
         request_id=spec.request_id,
         session_id=spec.session_id,
@@ -457,7 +405,7 @@ def _whole(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> Mailbox:
         lease_epoch=spec.lease_epoch,
         sampling=spec.sampling,
     )
-    mailbox = Mailbox(lambda _: None)
-    mailbox.put(started)
-    mailbox.put(Completed(finish, len(spec.prompt), len(spec.committed)))
-    return mailbox
+    queue = EventQueue(lambda _: None)
+    queue.put(started)
+    queue.put(Completed(finish, len(spec.prompt), len(spec.committed)))
+    return queue

@@ -1,79 +1,61 @@
-"""The telemetry seam: what the router tells of requests and rounds. The default tells nobody."""
+"""The router's tracing interface, and a default that records nothing."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from paceline.rounds.actions import RoundObserver
-from paceline.types.messages import NO_TRACE, Trace
+from paceline.types.messages import Trace
 from paceline.types.params import SamplingParams
 from paceline.types.requests import Completed, Request, ToolCall
 
 
 class RequestSpan(Protocol):
-    """A request's span."""
-
     def trace(self) -> Trace:
-        """The context that the spans of its rounds, and of workers outside of rounds, hang under."""
-        ...
+        """Return the parent context for the request's round spans and for worker spans outside rounds."""
 
 
 class RouterSpans(Protocol):
-    """Told of every request. Calls must not block."""
+    """Traces requests. No method may block."""
 
     @property
-    def observers(self) -> Sequence[RoundObserver]:
-        """Who wants to know of rounds."""
-        ...
+    def observers(self) -> Sequence[RoundObserver]: ...
 
     @property
     def lost(self) -> int:
-        """Spans that no collector got."""
-        ...
+        """The number of spans that reached no collector."""
 
-    def start_request(self, request: Request, versions: Mapping[str, str] | None = None) -> RequestSpan: ...
+    def start_request(self, request: Request, versions: Mapping[str, str] | None = None, /) -> RequestSpan: ...
 
-    def note_ruling(self, session_id: str, words: str, guardrails: str) -> None:
-        """A guardrail has decided something, over a session's round or end, or none's."""
-        ...
+    def record_decision(self, session_id: str, message: str, guardrails_version: str, /) -> None:
+        """Record a guardrail decision. ``session_id`` is empty if no session triggered it."""
 
-    def place(self, handle: Any, session_id: str, sampling: SamplingParams) -> None:
-        """What the request left open is settled: its session, the seed of its noise, the model's own options."""
-        ...
+    def bind_session(self, span: Any, session_id: str, sampling: SamplingParams, /) -> None:
+        """Record the request's session and its resolved sampling parameters, including the seed."""
 
-    def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        """Tools that a session's answer called, told before its request ends."""
-        ...
+    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall], /) -> None:
+        """Called before the session's request ends."""
 
-    def end_request(self, handle: Any, outcome: Completed | BaseException, *, drifted: bool = False) -> None: ...
+    def end_request(self, span: Any, outcome: Completed | BaseException, /, *, drifted: bool = False) -> None: ...
 
 
-class NoHandle:
-    """A span nobody keeps; the caller's own context goes through to the workers."""
-
-    __slots__ = ("_trace",)
-
-    def __init__(self, trace: Trace = NO_TRACE) -> None:
-        self._trace = trace
+@dataclass(slots=True)
+class _NoSpan:
+    parent: Trace  # the caller's context, which passes through to the workers
 
     def trace(self) -> Trace:
-        return self._trace
+        return self.parent
 
 
 class NoSpans:
-    """Tells nobody."""
-
     observers: Sequence[RoundObserver] = ()
     lost = 0
 
-    def note_ruling(self, session_id: str, words: str, guardrails: str) -> None: ...
+    def start_request(self, request: Request, versions: Mapping[str, str] | None = None) -> RequestSpan:
+        return _NoSpan(request.trace)
 
-    def start_request(self, request: Request, versions: Mapping[str, str] | None = None) -> NoHandle:
-        return NoHandle(request.trace)
+    def _ignore(self, *args: object, **kwargs: object) -> None: ...
 
-    def place(self, handle: Any, session_id: str, sampling: SamplingParams) -> None: ...
-
-    def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None: ...
-
-    def end_request(self, handle: Any, outcome: Completed | BaseException, *, drifted: bool = False) -> None: ...
+    record_decision = bind_session = record_tool_calls = end_request = _ignore

@@ -1,4 +1,4 @@
-"""A target for the router's host process that lives in the test."""
+"""An in-process verifier for tests of the router's host process."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ STEP_S = 0.02
 
 
 class CountingVerifier(verifier_grpc.VerifierServiceServicer):
-    """Every token is its position in the session; one per round, without drafts."""
+    """Generates one token per round, without drafts. Each token's id is its position."""
 
     def __init__(self) -> None:
         self.limits: dict[str, int] = {}
-        self.finishing = False  # the next token of every answer is its last one
+        self.finishing = False  # when set, every session's next token is its last
 
     async def Describe(self, request: Any, context: Any) -> verifier.VerifierDescription:  # noqa: N802
         model = common.ModelDescription(
@@ -71,7 +71,7 @@ class CountingVerifier(verifier_grpc.VerifierServiceServicer):
 
 @contextlib.asynccontextmanager
 async def counting_verifier(port: int = 0) -> AsyncIterator[tuple[str, CountingVerifier]]:
-    """Its address and itself; on a port that is reserved, if one is given."""
+    """Yield the address and the verifier. A given port must be reserved."""
     service = CountingVerifier()
 
     def add(server: grpc.aio.Server) -> None:

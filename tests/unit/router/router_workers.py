@@ -1,4 +1,4 @@
-"""Scripted workers behind real grpc.aio servers: a table instead of a model, a pause instead of a forward pass."""
+"""Scripted workers on real grpc.aio servers. A hash replaces the model, and a sleep the forward pass."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ TOKENIZER = text.fingerprint(FILES)
 
 
 def next_token(tokens: Sequence[int], seed: int) -> int:
-    """What the scripted target says after a prefix: a letter, repeating itself often."""
+    """Return the scripted target's next token: a letter, with frequent repeats."""
     digest = hashlib.blake2b(bytes(str((tuple(tokens[-2:]), len(tokens) % 7, seed)), "ascii"), digest_size=2).digest()
     return 97 + int.from_bytes(digest) % 26
 
@@ -63,20 +63,20 @@ HEARTBEAT_S = 0.25
 
 
 @dataclass
-class Held:
+class OpenSession:
     opening: SessionOpen
     tokens: list[int]
 
 
 class Scripted(ABC):
-    """What both kinds share: a server on a port of its own, sessions, a log of what came."""
+    """The base of both workers: a server on its own port, its sessions and a record of the calls received."""
 
     def __init__(self, incarnation: str) -> None:
         self.incarnation = incarnation
-        self.sessions: dict[str, Held] = {}
-        self.opened = 0  # sessions, so far
+        self.sessions: dict[str, OpenSession] = {}
+        self.opened = 0  # total sessions opened
         self.released: list[str] = []
-        self.leaving = False  # says so with every answer
+        self.leaving = False  # reports draining in every result
         self.message_sizes: list[int] = []  # sessions per round message received
         self.server: grpc.aio.Server | None = None
         self.address = ""
@@ -101,7 +101,7 @@ class Scripted(ABC):
     async def Open(self, request: Any, context: Any) -> Any:  # noqa: N802
         opening = wire.from_open(request)
         self.opened += 1
-        self.sessions[opening.session_id] = Held(opening, list(opening.tokens))
+        self.sessions[opening.session_id] = OpenSession(opening, list(opening.tokens))
         return common.OpenResponse(incarnation=self.incarnation)
 
     async def Release(self, request: Any, context: Any) -> Any:  # noqa: N802
@@ -109,32 +109,30 @@ class Scripted(ABC):
         return common.ReleaseResponse(released=self.sessions.pop(request.session_id, None) is not None)
 
     def refusal(self, fence: Fence) -> Resync | None:
-        held = self.sessions.get(fence.session_id)
-        if held is None or held.opening.lease_epoch != fence.lease_epoch:
+        session = self.sessions.get(fence.session_id)
+        if session is None or session.opening.lease_epoch != fence.lease_epoch:
             return Resync(ResyncReason.UNKNOWN_SESSION)
-        if PrefixDigest(held.tokens).value != fence.prefix_digest:
-            return Resync(ResyncReason.PREFIX_MISMATCH, len(held.tokens))
+        if PrefixDigest(session.tokens).value != fence.prefix_digest:
+            return Resync(ResyncReason.PREFIX_MISMATCH, len(session.tokens))
         return None
 
 
 @dataclass
 class VerifierScript:
-    """How a scripted target behaves."""
-
     step_s: float = 0.002
     model_id: str = "scripted"
     numerics_class: str = "class-a"
     max_sessions: int = 256
-    silent: bool = False  # takes rounds and never answers
+    silent: bool = False  # accepts rounds and never responds
     tokenizer_fingerprint: str = TOKENIZER
     files: Mapping[str, bytes] = field(default_factory=lambda: FILES)
     overloaded: bool = False
-    sessions_first: int = 0  # no step is taken before so many sessions are open
-    pause: bool = False  # no step ends as long as it is set
+    sessions_first: int = 0  # the first step waits until this many sessions have been opened
+    pause: bool = False  # steps do not finish while this is set
 
 
 class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
-    """One step at a time, for everything that waits."""
+    """Runs one step at a time, over all queued tasks."""
 
     def __init__(self, script: VerifierScript | None = None, incarnation: str = "t-1") -> None:
         super().__init__(incarnation)
@@ -172,7 +170,7 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
 
     async def Rounds(self, requests: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         waiting: list[Any] = []
-        came = asyncio.Event()
+        task_arrived = asyncio.Event()
 
         async def read() -> None:
             async for message in requests:
@@ -181,19 +179,19 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
                     continue
                 self.message_sizes.append(len(message.tasks))
                 waiting.extend(wire.from_verify_task(task) for task in message.tasks)
-                came.set()
+                task_arrived.set()
 
         reader = asyncio.get_running_loop().create_task(read())
         try:
             while True:
                 try:
                     async with asyncio.timeout(HEARTBEAT_S):
-                        await came.wait()
+                        await task_arrived.wait()
                 except TimeoutError:
-                    if not self.script.silent:  # it has no round
+                    if not self.script.silent:  # an idle verifier sends heartbeats
                         yield verifier.VerifyBatchResult(heartbeat=verifier.Heartbeat())
                     continue
-                came.clear()
+                task_arrived.clear()
                 tasks, waiting[:] = list(waiting), []
                 await asyncio.sleep(self.script.step_s)
                 await until(lambda: not self.script.pause and self.opened >= self.script.sessions_first)
@@ -210,17 +208,17 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
         refusal = self.refusal(task.fence)
         if refusal is not None:
             return VerifyResult(task.fence, refusal)
-        held = self.sessions[task.fence.session_id]
-        sampling, prompt_len = held.opening.sampling, held.opening.prompt_len
+        session = self.sessions[task.fence.session_id]
+        sampling, prompt_len = session.opening.sampling, session.opening.prompt_len
         samples: list[int] = []
         for drafted in (*task.proposal.tokens, None):
-            samples.append(next_token([*held.tokens, *task.proposal.tokens[: len(samples)]], sampling.seed))
+            samples.append(next_token([*session.tokens, *task.proposal.tokens[: len(samples)]], sampling.seed))
             del drafted
         agreement = agree(task.proposal.tokens, samples)
-        left = sampling.max_tokens - (len(held.tokens) - prompt_len)
+        left = sampling.max_tokens - (len(session.tokens) - prompt_len)
         tokens = agreement.tokens[:left]
-        held.tokens.extend(tokens)
-        done = len(held.tokens) - prompt_len >= sampling.max_tokens
+        session.tokens.extend(tokens)
+        done = len(session.tokens) - prompt_len >= sampling.max_tokens
         verdict = Verdict(
             tokens=tokens,
             sources=agreement.sources[:left],
@@ -236,11 +234,9 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
 
 @dataclass
 class DraftScript:
-    """How a scripted draft worker behaves."""
-
     delay_s: float = 0.0
     model_id: str = "guess"
-    wrong_every: int = 5  # every so many positions it guesses wrong
+    wrong_every: int = 5  # the interval between wrong draft tokens
     silent: bool = False
     drafters: tuple[str, ...] = ("ngram", "model")
     tokenizer_fingerprint: str = TOKENIZER
@@ -248,7 +244,7 @@ class DraftScript:
 
 
 class ScriptedDraft(Scripted, draft_grpc.DraftServiceServicer):
-    """Guesses what the scripted target will say."""
+    """Drafts the scripted target's tokens, with periodic errors."""
 
     def __init__(self, script: DraftScript | None = None, incarnation: str = "d-1") -> None:
         super().__init__(incarnation)
@@ -281,20 +277,20 @@ class ScriptedDraft(Scripted, draft_grpc.DraftServiceServicer):
             yield draft.DraftBatchResult(results=results, leaving=self.leaving)
 
     def propose(self, task: Any) -> DraftResult:
-        held = self.sessions.get(task.fence.session_id)
+        session = self.sessions.get(task.fence.session_id)
         if task.fence.session_id in self.script.resync_once:
             self.script.resync_once.discard(task.fence.session_id)
             self.sessions.pop(task.fence.session_id, None)
             return DraftResult(task.fence, Resync(ResyncReason.UNKNOWN_SESSION))
-        if held is not None:
-            held.tokens[task.append_from :] = task.appended
+        if session is not None:
+            session.tokens[task.append_from :] = task.appended
         refusal = self.refusal(task.fence)
-        if refusal is not None or held is None:
+        if refusal is not None or session is None:
             return DraftResult(task.fence, refusal or Resync(ResyncReason.UNKNOWN_SESSION))
-        tokens = list(held.tokens)
+        tokens = list(session.tokens)
         for _ in range(task.max_draft_tokens):
-            token = next_token(tokens, held.opening.sampling.seed)
+            token = next_token(tokens, session.opening.sampling.seed)
             tokens.append(token if len(tokens) % self.script.wrong_every else 97 + (token - 96) % 26)
         return DraftResult(
-            task.fence, Proposal(tuple(tokens[len(held.tokens) :]), held.opening.drafter, self.script.model_id)
+            task.fence, Proposal(tuple(tokens[len(session.tokens) :]), session.opening.drafter, self.script.model_id)
         )

@@ -1,4 +1,4 @@
-"""A router that answers from a script: what the ingresses are tested against."""
+"""A scripted router backend for testing the frontends."""
 
 from __future__ import annotations
 
@@ -37,7 +37,6 @@ class Round:
     accepted: int = 0
 
     def verdict(self) -> Verdict:
-        """What the target would have said."""
         if not self.verified:
             last = TokenSource.TARGET_ONLY
         else:
@@ -53,10 +52,10 @@ ROUNDS = (Round("Once "), Round("upon a ", 4, 3, 2), Round("time", 3, 3, 3), Rou
 
 @dataclass(slots=True)
 class ScriptedRouter:
-    """Answers every request with the same rounds.
+    """Responds to every request with the same rounds.
 
-    ``refuse`` is raised before the first event, ``fail`` after the last round; with ``hold`` the answer waits, after
-    its rounds, until it is closed.
+    ``refuse`` is raised before the first event and ``fail`` after the last round. With ``hold``, the generator waits
+    after its rounds until it is closed.
     """
 
     rounds: Sequence[Round] = ROUNDS
@@ -70,7 +69,7 @@ class ScriptedRouter:
     asked: asyncio.Event = field(default_factory=asyncio.Event)
     """Set by the first request."""
     closed: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when an answer ended before it was complete."""
+    """Set when a generator is closed before completion."""
     shut: bool = False
     tools_as: str = "hermes"
     noted: list[tuple[str, tuple[ToolCall, ...]]] = field(default_factory=list)
@@ -96,11 +95,11 @@ class ScriptedRouter:
             request.request_id or "made", session, "fake", model.fingerprint, model.numerics_class, prompt, seed, 1
         )
         stats, index = RoundStats(), 0
-        for number, each in enumerate(self.rounds, start=1):
+        for number, scripted in enumerate(self.rounds, start=1):
             await asyncio.sleep(self.pause_s)
-            verdict = _scored(each.verdict(), request.sampling, prompt if not index else ())
-            stats.add(verdict, each.drafted, missed=False)
-            yield _committed(each, verdict, index, number)
+            verdict = _scored(scripted.verdict(), request.sampling, prompt if not index else ())
+            stats.add(verdict, scripted.drafted, missed=False)
+            yield _committed(scripted, verdict, index, number)
             index += len(verdict.tokens)
         if self.fail is not None:
             raise self.fail
@@ -120,7 +119,7 @@ class ScriptedRouter:
     def tool_format(self, model: str) -> str:
         return self.tools_as
 
-    def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
+    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
         self.noted.append((session_id, tuple(calls)))
 
     def stats(self) -> Mapping[str, Any]:
@@ -140,13 +139,11 @@ class _Names:
 
 
 def _scored(verdict: Verdict, sampling: SamplingRequest, prompt: Sequence[int]) -> Verdict:
-    """With log probabilities as asked for: of token t it is -t, and the likeliest ones are 50, 51, …"""
+    """Add the requested log probabilities: -t for token t, with 50, 51, … as the top tokens."""
 
-    def scores(tokens: Sequence[int], likeliest: int) -> tuple[TokenLogprobs, ...]:
-        top = tuple(range(50, 50 + likeliest))
-        return tuple(
-            TokenLogprobs(-float(token), 9, top, tuple(-0.5 * i for i in range(likeliest))) for token in tokens
-        )
+    def scores(tokens: Sequence[int], num_top: int) -> tuple[TokenLogprobs, ...]:
+        top = tuple(range(50, 50 + num_top))
+        return tuple(TokenLogprobs(-float(token), 9, top, tuple(-0.5 * i for i in range(num_top))) for token in tokens)
 
     if sampling.logprobs is not None:
         verdict = replace(verdict, logprobs=scores(verdict.tokens, sampling.logprobs))
@@ -155,13 +152,13 @@ def _scored(verdict: Verdict, sampling: SamplingRequest, prompt: Sequence[int]) 
     return verdict
 
 
-def _committed(each: Round, verdict: Verdict, index: int, number: int) -> Committed:
+def _committed(scripted: Round, verdict: Verdict, index: int, number: int) -> Committed:
     return Committed(
         index=index,
         verdict=verdict,
         round_id=number,
         lease_epoch=1,
-        drafted=each.drafted,
-        drafter="ngram" if each.drafted else "",
-        proposer_model_id="ngram" if each.accepted else "",
+        drafted=scripted.drafted,
+        drafter="ngram" if scripted.drafted else "",
+        proposer_model_id="ngram" if scripted.accepted else "",
     )

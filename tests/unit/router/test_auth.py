@@ -1,4 +1,4 @@
-"""API keys: who is who, and what a keys file may say."""
+"""API keys, the keys file and the Host header check."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.auth import EVERYBODY, OPEN, Caller, Names, load_keys
+from paceline.router.auth import ANONYMOUS, OPEN, AllowedHosts, Caller, load_keys
 from paceline.runtime.ports import is_loopback
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from paceline.types.requests import Quota
@@ -30,24 +30,25 @@ def config_of(folder: Path, text: str) -> RouterConfig:
 @pytest.mark.parametrize("entry", [SECRET, f"sha256:{DIGEST}"])
 def test_a_key_has_its_tenant(tmp_path: Path, entry: str) -> None:
     keys = load_keys(config_of(tmp_path, f'"{entry}": acme\nother-key-1: initech\n'))
-    assert keys.required
+    with pytest.raises(Unauthenticated, match="required"):
+        keys.authenticate({})
     assert keys.caller(SECRET) == Caller("acme")
     assert keys.caller("other-key-1") == Caller("initech")
-    for stranger in ("", "nobody", DIGEST, f"sha256:{DIGEST}", SECRET + " ", "\ud800"):
+    for unknown_key in ("", "nobody", DIGEST, f"sha256:{DIGEST}", SECRET + " ", "\ud800"):
         with pytest.raises(Unauthenticated) as caught:
-            keys.caller(stranger)
-        assert not stranger or stranger not in str(caught.value)
+            keys.caller(unknown_key)
+        assert not unknown_key or unknown_key not in str(caught.value)
 
 
 def test_without_a_file_everyone_is_the_default_tenant() -> None:
     keys = load_keys(RouterConfig())
     assert keys is OPEN
-    assert (keys.required, keys.caller(""), keys.caller("x")) == (False, EVERYBODY, EVERYBODY)
+    assert (keys.authenticate({}), keys.caller(""), keys.caller("x")) == (ANONYMOUS, ANONYMOUS, ANONYMOUS)
 
 
 @pytest.mark.parametrize("field", ["grpc_host", "http_host"])
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "router.example"])
-def test_strangers_need_keys(field: str, host: str) -> None:
+def test_keys_are_required_beyond_loopback(field: str, host: str) -> None:
     with pytest.raises(InvalidRequest, match=f"{field} is not on loopback"):
         load_keys(RouterConfig.model_validate({field: host}))
 
@@ -87,29 +88,29 @@ def test_loopback() -> None:
         ),
     ],
 )
-def test_a_wrong_file_is_told_without_its_secrets(tmp_path: Path, text: str, message: str) -> None:
+def test_an_invalid_file_is_reported_without_its_secrets(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(InvalidRequest, match=message) as caught:
         load_keys(config_of(tmp_path, text))
     assert SECRET not in str(caught.value)
     assert DIGEST not in str(caught.value)
 
 
-def test_a_missing_file_is_told() -> None:
+def test_a_missing_file_is_reported() -> None:
     with pytest.raises(InvalidRequest, match="api_keys_file: expected a readable file"):
         load_keys(RouterConfig(api_keys_file="/nowhere/keys.yaml"))
 
 
 @pytest.mark.parametrize("key", ["12345678", "2024-13-45", "0b______", "1_000_000_000.5e99", "12:30:45.5"])
-def test_a_key_is_a_text_whatever_it_looks_like(tmp_path: Path, key: str) -> None:
+def test_a_key_is_always_parsed_as_a_string(tmp_path: Path, key: str) -> None:
     assert load_keys(config_of(tmp_path, f"{key}: 7")).caller(key) == Caller("7")
 
 
-def test_an_admin_is_named_as_one(tmp_path: Path) -> None:
+def test_the_admin_flag_is_read(tmp_path: Path) -> None:
     keys = load_keys(config_of(tmp_path, f"{SECRET}: {{tenant: ops, admin: true}}"))
     assert keys.caller(SECRET) == Caller("ops", admin=True)
 
 
-def test_a_tenant_has_the_same_quota_by_all_its_keys(tmp_path: Path) -> None:
+def test_quotas_default_to_the_router_configuration(tmp_path: Path) -> None:
     text = f"{SECRET}: {{tenant: acme, weight: 3, max_waiting: 0}}\nother-key-1: initech"
     config = config_of(tmp_path, text).model_copy(update={"tenant_max_sessions": 7, "tenant_max_waiting": 9})
     keys = load_keys(config)
@@ -118,32 +119,30 @@ def test_a_tenant_has_the_same_quota_by_all_its_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("mode", "key", "told"),
+    ("mode", "key", "num_warnings"),
     [(0o600, SECRET, 0), (0o640, SECRET, 0), (0o644, SECRET, 1), (0o644, f"sha256:{DIGEST}", 0)],
 )
-def test_keys_that_others_can_read_are_told(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: int, key: str, told: int
+def test_world_readable_plain_text_keys_cause_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: int, key: str, num_warnings: int
 ) -> None:
     config = config_of(tmp_path, f"'{key}': acme")
     Path(config.api_keys_file).chmod(mode)
     assert load_keys(config).caller(SECRET).tenant == "acme"
-    assert len(caplog.records) == told
+    assert len(caplog.records) == num_warnings
     assert SECRET not in caplog.text
 
 
-def test_keys_that_others_can_write_are_refused(tmp_path: Path) -> None:
+def test_a_world_writable_file_is_refused(tmp_path: Path) -> None:
     config = config_of(tmp_path, f"{SECRET}: acme")
     Path(config.api_keys_file).chmod(0o646)
-    with pytest.raises(InvalidRequest, match="others can't write"):
+    with pytest.raises(InvalidRequest, match="not world-writable"):
         load_keys(config)
 
 
-async def test_a_changed_file_is_taken_over_and_a_wrong_one_is_not(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_changed_file_is_reloaded_unless_invalid(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR)
     keys = load_keys(config := config_of(tmp_path, f"{SECRET}: acme"))
-    following = asyncio.create_task(keys.follow(config, every_s=0.01))
+    watcher = asyncio.create_task(keys.watch_file(config, interval_s=0.01))
 
     def known(key: str) -> bool:
         try:
@@ -163,11 +162,11 @@ async def test_a_changed_file_is_taken_over_and_a_wrong_one_is_not(
     await until(lambda: caplog.records)
     config_of(tmp_path, f"{SECRET}: acme")
     await until(lambda: known(SECRET) and not known("another-key"))
-    following.cancel()
+    watcher.cancel()
 
 
-HERE = ["", "localhost", "LOCALHOST:8000", "localhost.", "127.0.0.1:8000", "[::1]:8000", "192.0.2.1"]
-ELSEWHERE = [
+LOCAL_HOSTS = ["", "localhost", "LOCALHOST:8000", "localhost.", "127.0.0.1:8000", "[::1]:8000", "192.0.2.1"]
+FOREIGN_HOSTS = [
     "a@localhost",
     "localhost/x",
     "evil.example",
@@ -181,21 +180,21 @@ ELSEWHERE = [
 
 
 @pytest.mark.parametrize(
-    ("settings", "answered", "refused"),
+    ("settings", "accepted", "refused"),
     [
-        ({}, HERE, ELSEWHERE),
-        ({"http_allowed_hosts": ("Models.example",)}, [*HERE, "models.example:80"], ELSEWHERE),
-        ({"http_allowed_hosts": ("*",)}, HERE + ELSEWHERE, []),
-        ({"http_host": "0.0.0.0"}, HERE + ELSEWHERE, []),
-        ({"http_host": "0.0.0.0", "http_allowed_hosts": ("models.example",)}, ["models.example"], ELSEWHERE),
+        ({}, LOCAL_HOSTS, FOREIGN_HOSTS),
+        ({"http_allowed_hosts": ("Models.example",)}, [*LOCAL_HOSTS, "models.example:80"], FOREIGN_HOSTS),
+        ({"http_allowed_hosts": ("*",)}, LOCAL_HOSTS + FOREIGN_HOSTS, []),
+        ({"http_host": "0.0.0.0"}, LOCAL_HOSTS + FOREIGN_HOSTS, []),
+        ({"http_host": "0.0.0.0", "http_allowed_hosts": ("models.example",)}, ["models.example"], FOREIGN_HOSTS),
     ],
 )
-def test_on_loopback_a_foreign_name_is_not_answered_to(
-    settings: dict[str, object], answered: list[str], refused: list[str]
+def test_unknown_host_names_are_refused_on_loopback(
+    settings: dict[str, object], accepted: list[str], refused: list[str]
 ) -> None:
-    names = Names(RouterConfig.model_validate(settings))
-    for host in answered:
-        names.check(host)
+    allowed_hosts = AllowedHosts(RouterConfig.model_validate(settings))
+    for host in accepted:
+        allowed_hosts.check(host)
     for host in refused:
         with pytest.raises(InvalidRequest, match="http_allowed_hosts"):
-            names.check(host)
+            allowed_hosts.check(host)

@@ -1,4 +1,4 @@
-"""Who is let in, who waits, who is turned away; and delivery that never holds up a round."""
+"""Waiting for a concurrency slot, and the event queue's backpressure."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import time
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.router.admission import Admission, Places, Ticket, Work
-from paceline.router.router import FULL, READ, Mailbox
+from paceline.router.admission import Admission, ConcurrencySlots, Ticket, Work
+from paceline.router.router import HIGH_WATERMARK, LOW_WATERMARK, EventQueue
 from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
 from paceline.types.messages import TokenSource, Verdict
 from paceline.types.requests import Committed, Quota
@@ -21,66 +21,66 @@ def committed(index: int) -> Committed:
     return Committed(index, Verdict((1,), (TokenSource.TARGET_ONLY,), 0, 0, verifier_model_id="m"), index, 1)
 
 
-def admission_of(most: int, most_waiting: int) -> tuple[Places, Admission]:
-    places = Places(most, most_waiting)
-    return places, Admission(places, time.monotonic)
+def make_admission(max_running: int, max_waiting: int) -> tuple[ConcurrencySlots, Admission]:
+    slots = ConcurrencySlots(max_running, max_waiting)
+    return slots, Admission(slots, time.monotonic)
 
 
 def ticket(tenant: str = "a") -> Ticket:
     return Ticket(tenant, Quota(), Work(1, 10))
 
 
-async def test_places_are_given_in_order() -> None:
-    places, admission = admission_of(1, 2)
+async def test_slots_are_granted_in_order() -> None:
+    slots, admission = make_admission(1, 2)
     entered = []
 
-    async def visit(name: str) -> None:
-        mine = ticket()
-        await admission.enter(mine, PATIENCE_S)
+    async def run_request(name: str) -> None:
+        own_ticket = ticket()
+        await admission.acquire(own_ticket, PATIENCE_S)
         entered.append(name)
         await asyncio.sleep(0.01)
-        admission.leave(mine, mine.most)
+        admission.release(own_ticket, own_ticket.max_work)
 
-    await asyncio.gather(*(visit(name) for name in "abc"))
+    await asyncio.gather(*(run_request(name) for name in "abc"))
     assert entered == list("abc")
-    assert (places.under_way, places.waiting) == (0, 0)
+    assert (slots.num_running, slots.num_waiting) == (0, 0)
 
 
-async def test_a_full_queue_refuses_at_once_and_says_when_to_come_back() -> None:
-    _, admission = admission_of(1, 0)
-    await admission.enter(ticket(), PATIENCE_S)
-    with pytest.raises(Overloaded, match="1 answers are under way and 0 requests wait") as caught:
-        await admission.enter(ticket(), PATIENCE_S)
+async def test_a_full_queue_rejects_with_retry_after() -> None:
+    _, admission = make_admission(1, 0)
+    await admission.acquire(ticket(), PATIENCE_S)
+    with pytest.raises(Overloaded, match="1 requests are running and 0 are waiting") as caught:
+        await admission.acquire(ticket(), PATIENCE_S)
     assert 0 < caught.value.retry_after_s <= 60
 
 
 async def test_waiting_ends_with_the_deadline() -> None:
-    places, admission = admission_of(1, 1)
-    inside = ticket()
-    await admission.enter(inside, PATIENCE_S)
+    slots, admission = make_admission(1, 1)
+    running = ticket()
+    await admission.acquire(running, PATIENCE_S)
     with pytest.raises(DeadlineExceeded):
-        await admission.enter(ticket(), 0.01)
-    assert places.waiting == 0
-    admission.leave(inside, inside.most)
-    assert places.under_way == 0
+        await admission.acquire(ticket(), 0.01)
+    assert slots.num_waiting == 0
+    admission.release(running, running.max_work)
+    assert slots.num_running == 0
 
 
-@pytest.mark.parametrize("first_it_is", ["cancelled", "let in"])
-async def test_a_place_is_not_lost_on_one_that_is_cancelled(first_it_is: str) -> None:
-    places, admission = admission_of(1, 2)
-    inside = ticket()
-    await admission.enter(inside, PATIENCE_S)
-    waiting = [asyncio.create_task(admission.enter(ticket(), PATIENCE_S)) for _ in range(2)]
+@pytest.mark.parametrize("first", ["cancelled", "admitted"])
+async def test_a_cancelled_waiter_leaks_no_slot(first: str) -> None:
+    slots, admission = make_admission(1, 2)
+    running = ticket()
+    await admission.acquire(running, PATIENCE_S)
+    waiting = [asyncio.create_task(admission.acquire(ticket(), PATIENCE_S)) for _ in range(2)]
     await asyncio.sleep(0)
-    if first_it_is == "let in":  # in the same moment
-        admission.leave(inside, inside.most)
+    if first == "admitted":  # in the same loop iteration
+        admission.release(running, running.max_work)
         waiting[0].cancel()
     else:
         waiting[0].cancel()
         await asyncio.sleep(0)
-        admission.leave(inside, inside.most)
+        admission.release(running, running.max_work)
     await waiting[1]
-    assert (places.under_way, places.waiting) == (1, 0)
+    assert (slots.num_running, slots.num_waiting) == (1, 0)
 
 
 STEPS = st.sampled_from(["enter", "enter other", "enter soon over", "leave", "cancel", "turn", "turn"])
@@ -89,59 +89,57 @@ STEPS = st.sampled_from(["enter", "enter other", "enter soon over", "leave", "ca
 @given(st.lists(STEPS, max_size=40), st.integers(1, 3), st.integers(0, 3))
 @example(["enter", "enter", "turn", "cancel", "leave"], 1, 1)
 @example(["enter", "enter", "enter soon over", "turn", "enter other", "turn", "leave"], 1, 2)
-async def test_no_place_is_lost_or_given_twice_whatever_happens_in_one_turn(
-    steps: list[str], most: int, waiting: int
-) -> None:
-    """Deadlines, cancellations, places and refusals fall into one turn of the loop in every order."""
-    places, admission = admission_of(most, waiting)
-    visits, inside = list[asyncio.Task[None]](), list[Ticket]()
+async def test_no_slot_is_leaked_or_granted_twice(steps: list[str], max_running: int, waiting: int) -> None:
+    """Timeouts, cancellations, admissions and rejections coincide in one loop iteration, in every order."""
+    slots, admission = make_admission(max_running, waiting)
+    requests, running = list[asyncio.Task[None]](), list[Ticket]()
 
-    async def visit(tenant: str, timeout_s: float) -> None:
-        mine = ticket(tenant)
-        await admission.enter(mine, timeout_s)
-        inside.append(mine)
+    async def run_request(tenant: str, timeout_s: float) -> None:
+        own_ticket = ticket(tenant)
+        await admission.acquire(own_ticket, timeout_s)
+        running.append(own_ticket)
 
     for step in steps:
         if step.startswith("enter"):
             tenant, timeout_s = "b" if "other" in step else "a", 0.0 if "over" in step else PATIENCE_S
-            visits.append(asyncio.create_task(visit(tenant, timeout_s)))
-        elif step == "cancel" and visits:
-            visits[len(visits) // 2].cancel()
-        elif step == "leave" and inside:
-            admission.leave(inside.pop(), Work(1, 1))
+            requests.append(asyncio.create_task(run_request(tenant, timeout_s)))
+        elif step == "cancel" and requests:
+            requests[len(requests) // 2].cancel()
+        elif step == "leave" and running:
+            admission.release(running.pop(), Work(1, 1))
         elif step == "turn":
             await asyncio.sleep(0)
-        assert len(inside) <= places.under_way <= most
-    for _ in visits:  # whoever is let in leaves, which lets in others
+        assert len(running) <= slots.num_running <= max_running
+    for _ in requests:  # release every admitted request, which admits others
         for _ in range(4):
             await asyncio.sleep(0)
-        while inside:
-            admission.leave(inside.pop(), Work(1, 1))
-    ends = await bounded(asyncio.gather(*visits, return_exceptions=True))
+        while running:
+            admission.release(running.pop(), Work(1, 1))
+    ends = await bounded(asyncio.gather(*requests, return_exceptions=True))
     assert all(isinstance(end, None | DeadlineExceeded | Overloaded | asyncio.CancelledError) for end in ends), ends
-    assert (places.under_way, places.waiting) == (0, 0)
+    assert (slots.num_running, slots.num_waiting) == (0, 0)
 
 
 async def test_events_come_out_in_order_and_the_error_last() -> None:
-    mailbox = Mailbox(lambda _: None)
-    mailbox.put(committed(0))
-    mailbox.put(committed(1))
-    mailbox.fail(Unavailable("gone"))
-    assert mailbox.answer_tokens == 2
-    assert [(await mailbox.get()), (await mailbox.get())] == [committed(0), committed(1)]
+    queue = EventQueue(lambda _: None)
+    queue.put(committed(0))
+    queue.put(committed(1))
+    queue.fail(Unavailable("gone"))
+    assert queue.num_output_tokens == 2
+    assert [(await queue.get()), (await queue.get())] == [committed(0), committed(1)]
     with pytest.raises(Unavailable):
-        await mailbox.get()
+        await queue.get()
 
 
-async def test_a_client_that_reads_slowly_is_behind_until_it_has_caught_up() -> None:
-    told = list[bool]()
-    mailbox = Mailbox(told.append)
-    for index in range(FULL + 2):  # the round under way may still end
-        mailbox.put(committed(index))
-    assert told == [True]
-    read = [await mailbox.get() for _ in range(FULL + 1 - READ)]
-    assert told == [True]
-    read.append(await mailbox.get())
-    assert told == [True, False]
-    read += [await mailbox.get() for _ in range(READ)]
-    assert read == [committed(index) for index in range(FULL + 2)]
+async def test_a_slow_reader_pauses_its_session_until_it_catches_up() -> None:
+    pauses = list[bool]()
+    queue = EventQueue(pauses.append)
+    for index in range(HIGH_WATERMARK + 2):  # a round in flight may still finish
+        queue.put(committed(index))
+    assert pauses == [True]
+    read = [await queue.get() for _ in range(HIGH_WATERMARK + 1 - LOW_WATERMARK)]
+    assert pauses == [True]
+    read.append(await queue.get())
+    assert pauses == [True, False]
+    read += [await queue.get() for _ in range(LOW_WATERMARK)]
+    assert read == [committed(index) for index in range(HIGH_WATERMARK + 2)]

@@ -1,4 +1,4 @@
-"""Workers that die, fall silent or come back, and answers that are resumed: the same tokens each time."""
+"""Worker failures, restarts and resumed requests never change the output tokens."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def test_a_verifier_killed_mid_stream_changes_no_token() -> None:
     assert epochs[-1] > epochs[0]
 
 
-async def test_an_answer_leaves_workers_that_are_leaving_and_loses_no_round() -> None:
+async def test_a_session_migrates_off_draining_workers_and_loses_no_round() -> None:
     targets = [ScriptedVerifier(VerifierScript(step_s=0.005), incarnation=f"t-{i}") for i in range(2)]
     drafts = [ScriptedDraft(incarnation=f"d-{i}") for i in range(2)]
     workers: list[Scripted] = [*targets, *drafts]
@@ -94,14 +94,14 @@ async def test_an_answer_leaves_workers_that_are_leaving_and_loses_no_round() ->
             if sum(bool(worker.sessions) for worker in workers) == 2 and not any(each.leaving for each in workers):
                 for worker in workers:
                     worker.leaving = bool(worker.sessions)
-        told = router.snapshot()
+        stats = router.snapshot()
     assert tokens_of(events) == plain(PROMPT, 400, 1)
-    assert {each.address: each.leaving for each in told.workers} == {each.address: each.leaving for each in workers}
-    assert (told.rounds.verifier_opens, told.rounds.draft_opens) == (2, 2)
-    assert told.rounds.verifier_resyncs + told.rounds.draft_resyncs + told.rounds.verifiers_lost == 0
+    assert {each.address: each.leaving for each in stats.workers} == {each.address: each.leaving for each in workers}
+    assert (stats.rounds.verifier_opens, stats.rounds.draft_opens) == (2, 2)
+    assert stats.rounds.verifier_resyncs + stats.rounds.draft_resyncs + stats.rounds.verifiers_lost == 0
 
 
-async def test_an_answer_moved_to_another_numerics_class_is_told_by_a_second_started() -> None:
+async def test_a_migration_to_another_numerics_class_sends_a_second_started() -> None:
     scripts = [VerifierScript(step_s=0.005, numerics_class=name) for name in ("class-a", "class-b")]
     targets = [ScriptedVerifier(script) for script in scripts]
     async with cluster(targets) as router:
@@ -116,7 +116,7 @@ async def test_an_answer_moved_to_another_numerics_class_is_told_by_a_second_sta
     assert starts[1].lease_epoch > starts[0].lease_epoch
 
 
-async def test_the_last_verifier_gone_ends_the_answer_after_the_grace_period() -> None:
+async def test_losing_the_last_verifier_fails_the_request_after_the_grace_period() -> None:
     target = ScriptedVerifier(VerifierScript(step_s=0.005))
     async with cluster([target], reconnect_max_s=0.1) as router:
         stream = router.generate(ask(500))
@@ -133,7 +133,7 @@ async def test_the_last_verifier_gone_ends_the_answer_after_the_grace_period() -
         assert "127.0.0.1" not in str(error.value), "where workers are is nobody's business"
 
 
-async def test_a_verifier_lost_while_it_opens_a_session_is_told_as_such() -> None:
+async def test_a_verifier_lost_during_open_is_reported() -> None:
     target, asked = ScriptedVerifier(), asyncio.Event()
 
     async def hang(request: Any, context: Any) -> Any:
@@ -150,7 +150,7 @@ async def test_a_verifier_lost_while_it_opens_a_session_is_told_as_such() -> Non
     assert "CANCELLED" not in str(caught.value)
 
 
-async def test_a_verifier_that_comes_back_in_time_goes_on_with_the_answer() -> None:
+async def test_a_verifier_that_returns_in_time_continues_the_request() -> None:
     target = ScriptedVerifier(VerifierScript(step_s=0.005), incarnation="t-1")
     async with cluster([target]) as router:
         tokens: list[int] = []
@@ -165,7 +165,7 @@ async def test_a_verifier_that_comes_back_in_time_goes_on_with_the_answer() -> N
     assert tuple(tokens) == plain(PROMPT, 100, 1)
 
 
-async def test_sessions_of_a_silent_verifier_move_to_one_that_is_there() -> None:
+async def test_sessions_of_a_silent_verifier_migrate_to_a_live_one() -> None:
     silent, other = workers = [ScriptedVerifier(VerifierScript(silent=True)), ScriptedVerifier()]
     async with cluster(workers, heartbeat_timeout_ms=4e3 * HEARTBEAT_S) as router:
         answers = await asyncio.gather(*(collect(router, ask(20, seed)) for seed in range(4)))
@@ -187,7 +187,7 @@ async def test_a_resync_of_the_draft_worker_costs_one_round_without_drafts() -> 
     pytest.fail(f"nothing was drafted after {resyncs} resyncs")
 
 
-async def test_a_resumed_answer_goes_on_after_its_tokens_with_the_same_text() -> None:
+async def test_a_resumed_request_continues_with_the_same_text() -> None:
     whole = plain(PROMPT, 50, 9)
     resume = Resume(PROMPT, whole[:20], seed=9, numerics_class="class-a", lease_epoch=3, session_id="s-lost")
     request = Request(resume=resume, sampling=SamplingRequest(max_tokens=50))
@@ -204,7 +204,7 @@ async def test_a_resumed_answer_goes_on_after_its_tokens_with_the_same_text() ->
     assert completed(events).completion_tokens == 50
 
 
-async def test_a_resumed_answer_in_another_class_is_flagged() -> None:
+async def test_a_request_resumed_in_another_class_is_flagged() -> None:
     resume = Resume(PROMPT, (97,), seed=9, numerics_class="class-of-old", lease_epoch=3, session_id="s-lost")
     async with cluster([ScriptedVerifier()]) as router:
         events = await collect(router, Request(resume=resume, sampling=SamplingRequest(max_tokens=5)))
@@ -212,7 +212,7 @@ async def test_a_resumed_answer_in_another_class_is_flagged() -> None:
     assert events[0].class_changed
 
 
-async def test_a_resumed_answer_that_was_whole_completes_at_once() -> None:
+async def test_a_resumed_request_that_had_finished_completes_immediately() -> None:
     resume = Resume(PROMPT, (97, 257), seed=9, numerics_class="class-a", lease_epoch=3, session_id="s-lost")
     async with cluster([ScriptedVerifier()]) as router:
         events = await collect(router, Request(resume=resume, sampling=SamplingRequest(max_tokens=50)))
@@ -220,7 +220,7 @@ async def test_a_resumed_answer_that_was_whole_completes_at_once() -> None:
     assert completed(events).finish.stop_token_id == 257
 
 
-async def test_a_resume_takes_over_from_a_stream_that_was_not_noticed_to_be_lost() -> None:
+async def test_a_resume_takes_over_from_a_stream_whose_loss_was_undetected() -> None:
     target = ScriptedVerifier()
     async with cluster([target], [ScriptedDraft()]) as router:
         lost = router.generate(ask(80, 3))
@@ -242,10 +242,10 @@ async def test_a_resume_takes_over_from_a_stream_that_was_not_noticed_to_be_lost
 
 
 @pytest.mark.parametrize(
-    ("fields", "says"), [({"session_id": ""}, "session_id"), ({"lease_epoch": 2**63}, "lease_epoch")]
+    ("fields", "message"), [({"session_id": ""}, "session_id"), ({"lease_epoch": 2**63}, "lease_epoch")]
 )
-async def test_a_malformed_resume_is_refused_by_name(fields: dict[str, Any], says: str) -> None:
+async def test_a_malformed_resume_is_refused_by_name(fields: dict[str, Any], message: str) -> None:
     resume = replace(Resume(PROMPT, (97,), 1, "class-a", 1, "s-1"), **fields)
     async with cluster([ScriptedVerifier()]) as router:
-        with pytest.raises(InvalidRequest, match=says):
+        with pytest.raises(InvalidRequest, match=message):
             await collect(router, Request(resume=resume))

@@ -1,4 +1,4 @@
-"""A link comes back from whatever ends its connection."""
+"""A link reconnects after any failure."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def forever() -> Any:
 
 @dataclass
 class Call:
-    """A Rounds stream whose ends do as they are told."""
+    """A Rounds stream with scripted reads and writes."""
 
     reading: Callable[[], Any] = forever
     writing: Callable[[], Any] = forever
@@ -44,7 +44,7 @@ class Call:
 
 @dataclass
 class Adapter:
-    """The first connection has a call that goes wrong, all others have one that says nothing."""
+    """The first connection's call fails, and later calls stay idle."""
 
     first: Call
     encode_error: Exception | None = None
@@ -78,13 +78,13 @@ class Listener:
     def up(self, side: Side, address: str, info: Info, router_id: str) -> None:
         self.ups.put_nowait(router_id)
 
-    def leaving(self, side: Side, address: str) -> None:
+    def draining(self, side: Side, address: str) -> None:
         pass
 
     def down(self, side: Side, address: str) -> None:
         self.downs += 1
 
-    def spent(self, tasks: Sequence[Task], start: float) -> None:
+    def record_encode_time(self, tasks: Sequence[Task], start: float) -> None:
         pass
 
 
@@ -111,10 +111,10 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("what", LOSSES)
-async def test_a_link_comes_back_after(what: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_link_reconnects_after(what: str, dead_address: str, caplog: pytest.LogCaptureFixture) -> None:
     adapter, listener = LOSSES[what], Listener()
     link: Link[Any] = Link(
-        "127.0.0.1:1",
+        dead_address,
         adapter,
         listener,
         connect=OPEN.channel,

@@ -1,4 +1,4 @@
-"""What the router tells of relaxed acceptance: a round's word becomes the answer's, on every way out."""
+"""With relaxed acceptance, one lossy round marks the whole response lossy in every output format."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ STARTED = Started("r", "s", "m", "f", "c", (1,), 7, 1)
 
 
 @pytest.mark.parametrize("rounds", [[False, True, False], [False, False]])
-def test_an_answer_is_lossy_if_one_of_its_rounds_was(rounds: list[bool]) -> None:
+def test_a_response_is_lossy_if_any_round_was(rounds: list[bool]) -> None:
     stats = RoundStats()
     for index, lossy in enumerate(rounds):
         stats.add(Verdict((5,), (TokenSource.ACCEPTED,), 1, 1, lossy=lossy), drafted=1, missed=False)

@@ -1,4 +1,4 @@
-"""An answer that moves to another numerics class under way, as HTTP clients see it."""
+"""A running request that migrates to another numerics class, as HTTP clients see it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.waiting import PATIENCE_S
 
 
 class Moving(ScriptedRouter):
-    """After its first round it goes on in class "other"."""
+    """Migrates to class "other" after its first round."""
 
     async def generate(self, request: Request) -> AsyncGenerator[Event, None]:
         started: Started | None = None
@@ -31,7 +31,7 @@ class Moving(ScriptedRouter):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_a_move_across_classes_is_flagged_and_the_text_goes_on(stream: bool) -> None:
+async def test_a_migration_across_classes_is_flagged_and_the_text_continues(stream: bool) -> None:
     transport = httpx.ASGITransport(http_app(Moving(), OPEN))
     async with httpx.AsyncClient(transport=transport, base_url="http://router", timeout=PATIENCE_S) as http:
         body = {"prompt": "x", "stream": stream} | ({"stream_options": {"include_usage": True}} if stream else {})

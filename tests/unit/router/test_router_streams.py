@@ -20,7 +20,7 @@ from tests.unit.router.router_workers import CONTEXT, FILES, ScriptedDraft, Scri
 from tests.waiting import until
 
 
-async def test_an_answer_is_started_committed_and_completed_with_the_targets_own_tokens() -> None:
+async def test_a_request_yields_started_committed_and_completed_with_the_targets_tokens() -> None:
     async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router:
         events = await collect(router, ask())
     started, end = events[0], completed(events)
@@ -40,7 +40,7 @@ async def test_an_answer_is_started_committed_and_completed_with_the_targets_own
 
 
 async def test_each_models_chats_are_rendered_with_its_own_template() -> None:
-    """They have one tokenizer.json; one of them has no template."""
+    """The models share a tokenizer.json, and one has no chat template."""
     scripts = [
         VerifierScript(model_id=name, files={**FILES, "chat_template.jinja": template})
         for name, template in {"a": b"A{{ messages[0].content }}", "b": b"B", "none": b""}.items()
@@ -54,7 +54,7 @@ async def test_each_models_chats_are_rendered_with_its_own_template() -> None:
             await collect(router, ask(1, model="none", tokens=None, messages=(("user", "hi"),)))
 
 
-async def test_sixteen_sessions_ride_in_messages_of_eight_and_more() -> None:
+async def test_sixteen_sessions_are_batched_at_least_eight_per_message() -> None:
     target, drafts = ScriptedVerifier(VerifierScript(step_s=0.01, sessions_first=16)), ScriptedDraft()
     async with cluster([target], [drafts], cohorts=1) as router:
         answers = await asyncio.gather(*(collect(router, ask(120, seed)) for seed in range(16)))
@@ -92,7 +92,7 @@ async def test_text_and_chat_are_tokenized_with_the_targets_tokenizer() -> None:
 
 
 @pytest.mark.parametrize(
-    ("request_", "error", "says"),
+    ("request_", "error", "message"),
     [
         (ask(model="nobody"), NotFound, "scripted"),
         (ask(tokens=()), InvalidRequest, "prompt"),
@@ -102,9 +102,9 @@ async def test_text_and_chat_are_tokenized_with_the_targets_tokenizer() -> None:
         (ask(speculation=SpeculationParams(drafter="oracle")), InvalidRequest, "ngram"),
     ],
 )
-async def test_a_wrong_request_is_refused_by_name(request_: Request, error: type[Exception], says: str) -> None:
+async def test_an_invalid_request_is_refused_by_name(request_: Request, error: type[Exception], message: str) -> None:
     async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router:
-        with pytest.raises(error, match=says):
+        with pytest.raises(error, match=message):
             await collect(router, request_)
 
 
@@ -133,7 +133,7 @@ async def test_an_overloaded_target_refuses_with_its_own_retry_after() -> None:
     assert caught.value.retry_after_s == 0.7
 
 
-async def test_the_requests_deadline_ends_an_answer() -> None:
+async def test_a_request_ends_at_its_deadline() -> None:
     async with cluster([ScriptedVerifier(VerifierScript(step_s=0.05))]) as router:
         with pytest.raises(DeadlineExceeded):
             await collect(router, ask(1000, timeout_s=0.3))
@@ -147,12 +147,12 @@ async def test_speculation_off_asks_no_draft_worker() -> None:
     assert completed(events).stats.by_source[TokenSource.TARGET_ONLY] == 40
 
 
-async def test_connect_without_a_target_says_why() -> None:
-    with pytest.raises(Unavailable, match=r"127\.0\.0\.1:9"):
-        await Router.connect(RouterConfig(verifiers=("127.0.0.1:9",)), timeout_s=0.3)
+async def test_connect_without_a_verifier_reports_the_cause(dead_address: str) -> None:
+    with pytest.raises(Unavailable, match=dead_address):
+        await Router.connect(RouterConfig(verifiers=(dead_address,)), timeout_s=0.3)
 
 
-async def test_models_and_stats_tell_what_is_served() -> None:
+async def test_models_and_stats_report_what_is_served() -> None:
     async with cluster([ScriptedVerifier(), ScriptedVerifier()], [ScriptedDraft()]) as router:
         (model,) = router.models()
         await collect(router, ask())
@@ -162,7 +162,7 @@ async def test_models_and_stats_tell_what_is_served() -> None:
     assert 0 < stats["router_share"] < 1
 
 
-async def test_a_long_text_is_encoded_elsewhere_and_only_once_it_has_a_place() -> None:
+async def test_a_long_text_is_tokenised_in_the_pool_only_after_admission() -> None:
     long = Request(text="x" * 10 * CONTEXT, sampling=SamplingRequest(max_tokens=2))
     async with cluster([ScriptedVerifier(VerifierScript(step_s=0.01))], max_sessions=1, max_waiting=0) as router:
         async with aclosing(router.generate(ask(1000))) as events:

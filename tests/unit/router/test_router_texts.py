@@ -1,4 +1,4 @@
-"""Texts as long as strangers like: refused by their length, or read beside the rounds."""
+"""Arbitrarily long texts are refused by length, or tokenised in helper processes off the event loop."""
 
 from __future__ import annotations
 
@@ -61,19 +61,19 @@ def workers() -> list[psutil.Process]:
         RequestTexts(prompt="short", words=("a",)),
     ],
 )
-async def test_elsewhere_a_text_is_the_same_tokens(pool: TextPool, texts: RequestTexts) -> None:
+async def test_the_pool_gives_the_same_tokens(pool: TextPool, texts: RequestTexts) -> None:
     assert await pool.encode(CODEC, texts, ROOM) == encode(CODEC, texts, ROOM)
     assert len(workers()) == (texts.characters > INLINE_CHARACTERS)
 
 
-async def test_several_choices_of_an_answer_are_encoded_once(pool: TextPool) -> None:
+async def test_the_choices_of_a_request_are_encoded_once(pool: TextPool) -> None:
     texts = RequestTexts(prompt=LONG)
     answers = await asyncio.gather(*(pool.encode(CODEC, texts, ROOM) for _ in range(500)))
     assert answers == [encode(CODEC, texts, ROOM)] * 500
     assert len(workers()) == 1
 
 
-async def test_texts_that_nobody_waits_for_any_more_make_room(pool: TextPool) -> None:
+async def test_abandoned_texts_free_their_capacity(pool: TextPool) -> None:
     asking = [
         asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=f"{LONG}{i}"), ROOM)) for i in range(MAX_JOBS)
     ]
@@ -87,7 +87,7 @@ async def test_texts_that_nobody_waits_for_any_more_make_room(pool: TextPool) ->
     assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
 
 
-async def test_one_who_leaves_takes_no_text_from_others(pool: TextPool) -> None:
+async def test_cancelling_one_waiter_does_not_affect_the_others(pool: TextPool) -> None:
     def ask() -> asyncio.Future[EncodedTexts]:
         return asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM))
 
@@ -99,11 +99,11 @@ async def test_one_who_leaves_takes_no_text_from_others(pool: TextPool) -> None:
     alone = ask()
     await asyncio.sleep(0)
     alone.cancel()
-    assert (await ask()).prompt  # though somebody has just given it up
+    assert (await ask()).prompt  # although another request has just abandoned it
 
 
 async def test_a_template_writes_todays_date() -> None:
-    """A chat is remembered for its other choices, not for the next day."""
+    """A rendered chat is cached for the request's other choices, but not until the next day."""
     now = [0.0]
     pool = TextPool(clock=lambda: now[0])
     codec = TextCodec(fake_tokenizer_files() | {TEMPLATE_FILE: b"{{ strftime_now('%H%M%S%f') }}"})
@@ -115,9 +115,7 @@ async def test_a_template_writes_todays_date() -> None:
     pool.close()
 
 
-async def test_where_no_process_can_be_started_the_text_is_not_to_be_had(
-    pool: TextPool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failing_to_start_a_process_raises_unavailable(pool: TextPool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/nowhere/python")
     with pytest.raises(Unavailable, match="no process could be started"):
         await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)
@@ -125,7 +123,7 @@ async def test_where_no_process_can_be_started_the_text_is_not_to_be_had(
     assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
 
 
-async def test_what_is_refused_elsewhere_is_refused_in_the_same_words(pool: TextPool) -> None:
+async def test_the_pool_raises_the_same_errors(pool: TextPool) -> None:
     files = fake_tokenizer_files()
     refusing = TextCodec(files | {TEMPLATE_FILE: b"{{ raise_exception('no ' + messages[0]['role']) }}"})
     del files[TEMPLATE_FILE]
@@ -152,23 +150,23 @@ async def test_a_process_that_dies_is_replaced(pool: TextPool) -> None:
     assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
     [worker] = workers()
     worker.kill()
-    # To its parent it has ended when its last thread has.
+    # A process exits, as its parent sees it, only when its last thread has.
     await until(lambda: os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
     assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
 
 
-async def test_a_text_that_takes_too_long_is_given_up() -> None:
+async def test_a_slow_text_times_out() -> None:
     pool = TextPool(timeout_s=1)
     late = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM))
     await until(workers)
-    workers()[0].send_signal(signal.SIGSTOP)  # before it has loaded what it reads with
+    workers()[0].send_signal(signal.SIGSTOP)  # before it has loaded its tokenizer
     with pytest.raises(DeadlineExceeded):
         await bounded(late)
     await until(lambda: not workers())
     pool.close()
 
 
-async def test_closing_ends_whatever_is_under_way() -> None:
+async def test_closing_fails_pending_work() -> None:
     pool = TextPool()
     job = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG * 50), 50 * ROOM))
     await until(workers)
@@ -188,18 +186,18 @@ async def test_closing_ends_whatever_is_under_way() -> None:
         (json.dumps({"a": {str(i): {} for i in range(200)}}), False),
     ],
 )
-async def test_json_is_weighed_by_its_values(pool: TextPool, content: str, fits: bool) -> None:
+async def test_json_size_is_measured_by_its_values(pool: TextPool, content: str, fits: bool) -> None:
     assert await pool.json_within_limit(content.encode(), 1000) is fits
 
 
 @pytest.mark.parametrize("content", ["{", "[" * 100_000, "[" + "[]," * 100_000 + "x", '{"a": 1, "a": 2}', "[NaN]"])
-async def test_what_is_no_json_is_seen_where_it_is_weighed(pool: TextPool, content: str) -> None:
+async def test_invalid_json_is_detected_while_it_is_measured(pool: TextPool, content: str) -> None:
     with pytest.raises(InvalidRequest, match="body: expected valid JSON"):
         await pool.json_within_limit(content.encode(), 1000)
 
 
 def byte_level(**options: Any) -> Tokenizer:
-    """Made of all bytes and one long token."""
+    """Build a tokenizer of all bytes and one long token."""
     alphabet = pre_tokenizers.ByteLevel.alphabet()
     vocabulary = {symbol: i for i, symbol in enumerate([*alphabet, "ab", "abab"])}
     tokenizer = Tokenizer(models.BPE(vocabulary, [("a", "b"), ("ab", "ab")], **options))
@@ -231,7 +229,7 @@ def test_no_token_stands_for_more_text_than_it_may(name: str, text: str) -> None
     assert most is None or len(text) <= most * len(tokenizer.encode(text).ids)
 
 
-def test_where_text_can_vanish_there_is_no_limit() -> None:
+def test_a_tokenizer_that_drops_text_has_no_length_limit() -> None:
     assert characters_per_token(byte_level()) == 4
     swallowing, long, splitting = byte_level(), byte_level(), byte_level()
     swallowing.add_special_tokens([AddedToken("<end>", rstrip=True)])

@@ -1,19 +1,19 @@
-"""The gRPC ingress: GenerationService over a router. It translates, calls, translates."""
+"""The gRPC frontend: serves GenerationService from a router backend."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 
-import grpc
 from paceline_client._config import ROUNDS_KEY
 
 from paceline.router.auth import Keys
 from paceline.router.backend import Backend
-from paceline.router.context import baggage_of, headers_of, trace_of
-from paceline.router.grpc.wire import from_generate, refuse_unknown, to_model, to_response, to_rounds
-from paceline.router.limits import longest_context
+from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response, to_rounds
+from paceline.router.headers import merge_headers, parse_baggage, parse_trace_context
+from paceline.router.validation import longest_context
 from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.server import WorkerServer
@@ -23,57 +23,58 @@ from paceline.v1 import generation_pb2 as generation
 from paceline.v1 import generation_pb2_grpc as generation_grpc
 
 SERVICE_NAME = generation.DESCRIPTOR.services_by_name["GenerationService"].full_name
-MAX_ROUNDS = 64  # in one message: with all log probabilities about 1 MB
+MAX_ROUNDS_PER_MESSAGE = 64  # per message, which is about 1 MB with all log probabilities
 
 Write = Callable[[generation.GenerateResponse], Awaitable[None]]
 
 
 class GenerationService(generation_grpc.GenerationServiceServicer):
-    """The public API."""
-
     def __init__(
         self, backend: Backend, keys: Keys, *, http_port: int = 0, slow_reader_s: float = SLOW_READER_S
     ) -> None:
-        self._backend, self._keys, self._slow_reader_s = backend, keys, slow_reader_s
+        self._backend = backend
+        self._keys = keys
+        self._slow_reader_s = slow_reader_s
         self._http_port = http_port
 
     async def Generate(self, message: generation.GenerateRequest, context: Context) -> None:  # noqa: N802
-        """One answer. Written rather than yielded: a cancelled call then closes the router's generator at once."""
+        """Write responses instead of yielding them, so that cancelling the call closes the generator at once."""
         try:
-            headers = headers_of(context.invocation_metadata() or ())
-            request, together = self._request(message, headers, context), _rounds_per_message(headers)
+            headers = merge_headers(context.invocation_metadata() or ())
+            request = self._parse_request(message, headers, context)
+            rounds_per_message = _rounds_per_message(headers)
             async with (
-                writing(context, self._slow_reader_s) as write,  # who stops reading must not hold a session for ever
+                writing(context, self._slow_reader_s) as write,  # a stalled reader must not hold a session for ever
                 aclosing(self._backend.generate(request)) as events,
             ):
-                await _send(events, write, together)
+                await _send(events, write, rounds_per_message)
         except TimeoutError:
             await abort(context, DeadlineExceeded(f"the client read nothing for {self._slow_reader_s:g} s"))
-        except Exception as error:  # noqa: BLE001 - told to the caller as a status; a bug is logged
+        except Exception as error:  # noqa: BLE001  # becomes the call's status; abort logs internal errors
             await abort(context, error)
 
     async def ListModels(  # noqa: N802
         self, message: generation.ListModelsRequest, context: Context
     ) -> generation.ListModelsResponse:
-        """What is served just now."""
         try:
-            refuse_unknown(message)
+            reject_unknown_fields(message)
             models = [to_model(model) for model in self._backend.models()]
             return generation.ListModelsResponse(models=models, http_port=self._http_port)
         except Exception as error:
             await abort(context, error)
             raise  # abort always raises
 
-    def _request(self, message: generation.GenerateRequest, headers: Mapping[str, str], context: Context) -> Request:
-        caller = self._keys.caller_of(headers)
+    def _parse_request(self, message: generation.GenerateRequest, headers: dict[str, str], context: Context) -> Request:
+        caller = self._keys.authenticate(headers)
         caller.rate.admit()
         context.set_trailing_metadata(tuple(caller.rate.headers().items()))
         timeout_s = context.time_remaining()
         if timeout_s is not None and timeout_s <= 0:
             raise DeadlineExceeded("the deadline passed before the request was read")
-        most = longest_context(self._backend.models())
-        asked = from_generate(message, caller=caller, timeout_s=timeout_s, trace=trace_of(headers), most_tokens=most)
-        return replace(asked, baggage=baggage_of(headers))
+        max_tokens = longest_context(self._backend.models())
+        trace = parse_trace_context(headers)
+        request = from_generate(message, caller=caller, timeout_s=timeout_s, trace=trace, max_input_tokens=max_tokens)
+        return replace(request, baggage=parse_baggage(headers))
 
 
 def grpc_ingress(
@@ -87,57 +88,50 @@ def grpc_ingress(
     http_port: int = 0,
     certificates: Certificates | None = None,
 ) -> WorkerServer:
-    """The gRPC server of one router; ``shared`` lets other replicas listen on the same port.
-
-    Args:
-        http_port: of the HTTP ingress beside it, which clients are told of.
-    """
+    """Create the gRPC server. ``shared`` lets other replicas use the port; ``http_port`` is advertised to clients."""
     service = GenerationService(backend, keys, http_port=http_port)
-    add: Callable[[grpc.aio.Server], None] = lambda server: (  # noqa: E731
-        generation_grpc.add_GenerationServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call]
-    )
     return WorkerServer(
         host,
         port,
         services=(SERVICE_NAME,),
-        add=add,
+        add=partial(generation_grpc.add_GenerationServiceServicer_to_server, service),
         max_calls=max_calls,
         reuse_port=shared,
         certificates=certificates,
-        interceptors=[AuthInterceptor(lambda metadata: keys.caller_of(headers_of(metadata)))],
+        interceptors=[AuthInterceptor(lambda metadata: keys.authenticate(merge_headers(metadata)))],
     )
 
 
 def _rounds_per_message(headers: Mapping[str, str]) -> int:
-    asked = headers.get(ROUNDS_KEY, "1")
-    if asked not in map(str, range(1, MAX_ROUNDS + 1)):
-        raise InvalidRequest(ROUNDS_KEY, expected=f"a whole number from 1 to {MAX_ROUNDS}", got=asked)
-    return int(asked)
+    value = headers.get(ROUNDS_KEY, "1")
+    if value not in map(str, range(1, MAX_ROUNDS_PER_MESSAGE + 1)):
+        raise InvalidRequest(ROUNDS_KEY, expected=f"a whole number from 1 to {MAX_ROUNDS_PER_MESSAGE}", got=value)
+    return int(value)
 
 
-async def _send(events: AsyncIterator[Event], write: Write, together: int) -> None:
-    """Write an answer's events in their order, so many rounds in a message.
+async def _send(events: AsyncIterator[Event], write: Write, rounds_per_message: int) -> None:
+    """Write the events in order, batching rounds.
 
-    The first round goes alone: it shows the client that the request gets on, and may be large with a prompt's scores.
+    The first round is sent alone: it shows the client progress, and prompt log probabilities can make it large.
     """
-    held: list[Committed] = []
-    holding = False
+    batch: list[Committed] = []
+    batching = False
 
     async def flush() -> None:
-        if held:
-            await write(to_rounds(held))
-            held.clear()
+        if batch:
+            await write(to_rounds(batch))
+            batch.clear()
 
     try:
         async for event in events:
-            if holding and isinstance(event, Committed):
-                held.append(event)
-                if len(held) == together:
+            if batching and isinstance(event, Committed):
+                batch.append(event)
+                if len(batch) == rounds_per_message:
                     await flush()
             else:
                 await flush()
                 await write(to_response(event))
-                holding = together > 1 and isinstance(event, Committed)
+                batching = rounds_per_message > 1 and isinstance(event, Committed)
     except PacelineError:
-        await flush()  # the client resumes after all that was committed
+        await flush()  # the client resumes after the last committed token
         raise

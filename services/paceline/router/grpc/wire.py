@@ -8,8 +8,7 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from paceline.router.auth import Caller
-from paceline.router.context import checked_id, role_of
-from paceline.router.limits import UNKNOWN_CONTEXT, require_few
+from paceline.router.validation import check_count, normalise_role, validate_id
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import TokenSource as Source
 from paceline.types.messages import Trace
@@ -19,7 +18,7 @@ from paceline.types.wire import SAMPLING_FIELDS, biases_of, from_grammar, to_fin
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 
-MAX_UNKNOWN_BYTES = 4096  # more of unknown fields aren't looked through for a name to tell
+MAX_UNKNOWN_BYTES = 4096  # beyond this, the message is not searched for the unknown field's path
 _MODES = {
     generation.SPECULATION_MODE_UNSPECIFIED: SpeculationMode.AUTO,
     generation.SPECULATION_MODE_AUTO: SpeculationMode.AUTO,
@@ -28,71 +27,65 @@ _MODES = {
 }
 
 
-def refuse_unknown(message: Message) -> None:
-    """A field this version does not know is refused, never ignored: it may change what the answer ought to be."""
+def reject_unknown_fields(message: Message) -> None:
+    """Unknown fields are never ignored, because they might be meant to change the output."""
     known = type(message)()
     known.CopyFrom(message)
     known.DiscardUnknownFields()
     unknown = message.ByteSize() - known.ByteSize()
     if unknown > MAX_UNKNOWN_BYTES:
-        raise _strange(message.DESCRIPTOR.name, f"{unknown} bytes of others")
+        raise _unknown_field_error(message.DESCRIPTOR.name, f"{unknown} bytes of unknown fields")
     if unknown:
-        _name_unknown(message, "")
+        _raise_for_unknown_field(message, "")
 
 
-def _name_unknown(message: Message, path: str) -> None:
+def _raise_for_unknown_field(message: Message, path: str) -> None:
     unknown = UnknownFieldSet(message)
     if len(unknown):
-        raise _strange(path or message.DESCRIPTOR.name, f"field number {unknown[0].field_number}")
+        raise _unknown_field_error(path or message.DESCRIPTOR.name, f"field number {unknown[0].field_number}")
     for field, value in message.ListFields():
         if field.message_type is None or field.message_type.GetOptions().map_entry:  # our maps hold numbers
             continue
         inner = f"{path}.{field.name}" if path else field.name
-        for each in value if field.is_repeated else (value,):
-            _name_unknown(each, inner)
+        for item in value if field.is_repeated else (value,):
+            _raise_for_unknown_field(item, inner)
 
 
-def _strange(where: str, got: str) -> InvalidRequest:
-    return InvalidRequest(where, expected="only fields of this version", got=got, hint="is the client newer?")
+def _unknown_field_error(where: str, got: str) -> InvalidRequest:
+    return InvalidRequest(
+        where, expected="only fields of this version", got=got, hint="is the client newer than the server?"
+    )
 
 
-def _refuse_many(message: generation.GenerateRequest, most_tokens: int) -> None:
-    """Count before anything is looked at: messages of a few bytes can hold millions of things."""
+def _check_counts(message: generation.GenerateRequest, max_input_tokens: int) -> None:
+    """Count items before parsing any, because a small message can hold millions."""
     sampling, resume = message.sampling, message.resume
-    require_few("messages", len(message.chat.messages))
+    check_count("messages", len(message.chat.messages))
     for name in ("stop", "stop_token_ids", "logit_bias", "bad_words"):
-        require_few(name, len(getattr(sampling, name)))
+        check_count(name, len(getattr(sampling, name)))
     for word in sampling.bad_words:
-        require_few("bad_words.ids", len(word.ids), MAX_BAD_WORD_TOKENS)
-    require_few("prompt", len(message.tokens.ids), most_tokens)
-    require_few("resume", len(resume.prompt_token_ids) + len(resume.committed_token_ids), most_tokens)
+        check_count("bad_words.ids", len(word.ids), MAX_BAD_WORD_TOKENS)
+    check_count("prompt", len(message.tokens.ids), max_input_tokens)
+    check_count("resume", len(resume.prompt_token_ids) + len(resume.committed_token_ids), max_input_tokens)
 
 
 def from_generate(
-    message: generation.GenerateRequest,
-    *,
-    caller: Caller,
-    timeout_s: float | None,
-    trace: Trace,
-    most_tokens: int = UNKNOWN_CONTEXT,
+    message: generation.GenerateRequest, *, caller: Caller, timeout_s: float | None, trace: Trace, max_input_tokens: int
 ) -> Request:
-    """A request as the router takes it; with more than ``most_tokens`` token ids there is no model for it."""
-    _refuse_many(message, most_tokens)
-    refuse_unknown(message)
+    _check_counts(message, max_input_tokens)
+    reject_unknown_fields(message)
     kind = message.WhichOneof("input")
     resume = _resume(message.resume) if message.HasField("resume") else None
     if kind is None and resume is None:
         raise InvalidRequest("input", expected="one of text, chat and tokens", got="none of them")
     if kind is not None and resume is not None:
-        raise InvalidRequest(
-            "resume", expected=f"no {kind} beside it", got="both", hint="it brings the prompt's tokens"
-        )
+        raise InvalidRequest("resume", expected=f"no {kind} with it", got="both", hint="resume contains the prompt")
     return Request(
-        request_id=checked_id(message.request_id, "request_id"),
+        request_id=validate_id(message.request_id, "request_id"),
         model=message.model,
         text=message.text if kind == "text" else None,
         messages=_chat(message.chat) if kind == "chat" else None,
-        tokens=_tokens(message),
+        tokens=_tokens(message.tokens) if kind == "tokens" else None,
         sampling=_sampling(message.sampling),
         speculation=_speculation(message.speculation),
         choice=message.choice,
@@ -105,19 +98,18 @@ def from_generate(
     )
 
 
-def _tokens(message: generation.GenerateRequest) -> tuple[int, ...] | None:
-    if message.WhichOneof("input") != "tokens":
-        return None
-    if not message.tokens.ids:
+def _tokens(message: generation.TokenIds) -> tuple[int, ...]:
+    if not message.ids:
         raise InvalidRequest("tokens.ids", expected="at least one token id", got=[])
-    return tuple(message.tokens.ids)
+    return tuple(message.ids)
 
 
 def _chat(message: generation.Chat) -> tuple[tuple[str, str], ...]:
     if not message.messages:
         raise InvalidRequest("chat.messages", expected="at least one message", got=[])
     return tuple(
-        (role_of(each.role, f"chat.messages.{index}.role"), each.content) for index, each in enumerate(message.messages)
+        (normalise_role(turn.role, f"chat.messages.{index}.role"), turn.content)
+        for index, turn in enumerate(message.messages)
     )
 
 
@@ -156,36 +148,34 @@ def _speculation(message: generation.SpeculationOptions) -> SpeculationParams:
 
 def _resume(message: generation.Resume) -> Resume:
     if not message.prompt_token_ids:
-        raise InvalidRequest("resume.prompt_token_ids", expected="the prompt of the lost answer", got=[])
+        raise InvalidRequest("resume.prompt_token_ids", expected="the prompt of the interrupted request", got=[])
     if not message.session_id:
-        raise InvalidRequest("resume.session_id", expected="the session of the lost answer", got="")
+        raise InvalidRequest("resume.session_id", expected="the session of the interrupted request", got="")
     return Resume(
         prompt_tokens=tuple(message.prompt_token_ids),
         committed=tuple(message.committed_token_ids),
         seed=message.seed,
         numerics_class=message.numerics_class,
         lease_epoch=message.lease_epoch,
-        session_id=checked_id(message.session_id, "resume.session_id"),
+        session_id=validate_id(message.session_id, "resume.session_id"),
     )
 
 
 def to_response(event: Event) -> generation.GenerateResponse:
-    """An event as the client gets it."""
     if isinstance(event, Started):
         return generation.GenerateResponse(started=_started(event))
     if isinstance(event, Committed):
         response = generation.GenerateResponse()
-        _committed(event, response.tokens)
+        _fill_tokens(event, response.tokens)
         return response
     return generation.GenerateResponse(completed=_completed(event))
 
 
 def to_rounds(events: Iterable[Committed]) -> generation.GenerateResponse:
-    """Several rounds as one message."""
     response = generation.GenerateResponse()
     add = response.rounds.rounds.add
     for event in events:
-        _committed(event, add())
+        _fill_tokens(event, add())
     return response
 
 
@@ -203,8 +193,8 @@ def _started(event: Started) -> generation.Started:
     )
 
 
-def _committed(event: Committed, tokens: generation.Tokens) -> None:
-    """Field by field, as in ``types.wire``: there is one for every round."""
+def _fill_tokens(event: Committed, tokens: generation.Tokens) -> None:
+    """Fill the message in place, as ``types.wire`` does, because this runs every round."""
     verdict = event.verdict
     tokens.index = event.index
     tokens.token_ids.extend(verdict.tokens)
@@ -257,7 +247,6 @@ def _completed(event: Completed) -> generation.Completed:
 
 
 def to_model(model: Model) -> generation.ModelInfo:
-    """A model as ListModels tells it."""
     return generation.ModelInfo(
         id=model.model_id,
         fingerprint=model.fingerprint,

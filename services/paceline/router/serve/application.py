@@ -1,7 +1,7 @@
-"""The router for a Ray cluster that somebody else runs: ``serve deploy deploy/ray/serve.yaml``, or a RayService.
+"""The router for an existing Ray cluster: ``serve deploy deploy/ray/serve.yaml``, or a RayService.
 
-Its ``user_config`` is a router's configuration. A node has one replica, which binds the configured ports there; no
-request passes Serve's proxies, so Serve's own count of requests is 0, and ``policy`` scales by what replicas report.
+``user_config`` is the router configuration. Each node runs one replica, which binds the configured ports. Requests
+bypass Serve's proxies, so Serve counts none, and ``policy`` scales on the load that the replicas report.
 """
 
 from __future__ import annotations
@@ -17,69 +17,67 @@ from ray import serve
 
 from paceline.config.loading import expand_env, parse
 from paceline.config.router import RouterConfig
-from paceline.router.serve.assembly import checked, replica_of
+from paceline.router.serve.assembly import build_replica, check_config
 from paceline.router.serve.replica import Replica
 from paceline.types.errors import InvalidRequest
 
-FULL = 0.6  # of its places, or of its one core: what a replica is meant to use
-SIGNALS = ("places", "cpu")
+TARGET_UTILISATION = 0.6  # of a replica's concurrency slots, or of its one core
+SIGNALS = ("places", "cpu")  # Ray metric names; "places" is the use of concurrency slots
 
 
 class NodeRouter:
-    """The deployment's class. Serve calls all of its methods."""
+    """The deployment class. All its methods are hooks that Serve calls."""
 
     def __init__(self) -> None:
         logging.basicConfig(level=logging.WARNING)  # to standard error, which Ray keeps
         logging.getLogger("paceline").setLevel(logging.INFO)
         self._replica: Replica | None = None
-        self._looked = time.monotonic(), time.process_time()
+        self._last_sample = time.monotonic(), time.process_time()
 
     async def reconfigure(self, user_config: dict[str, Any]) -> None:
-        """Serve by a configuration. The router before it leaves only once the new one listens on the same ports."""
-        config = checked(parse(RouterConfig, expand_env(user_config), source="user_config"))
+        """Apply a configuration. The previous router drains only once the new one listens on the same ports."""
+        config = check_config(parse(RouterConfig, expand_env(user_config), source="user_config"))
         if not (config.grpc_port and config.http_port):
-            raise InvalidRequest("grpc_port, http_port", expected="ports that clients can know", got=0)
-        replica = replica_of(config, config.grpc_port, config.http_port)
+            raise InvalidRequest("grpc_port, http_port", expected="fixed, non-zero ports", got=0)
+        replica = build_replica(config, config.grpc_port, config.http_port)
         try:
             await replica.start()
         except BaseException:
             await replica.stop()
             raise
-        before, self._replica = self._replica, replica
-        if before is not None:
-            await before.stop()
+        previous, self._replica = self._replica, replica
+        if previous is not None:
+            await previous.stop()
 
     async def check_health(self) -> None:
-        """A replica that raises is replaced."""
         if self._replica is None:
             raise InvalidRequest("user_config", expected="a router's configuration", got=None)
         self._replica.check()
 
     async def record_autoscaling_stats(self) -> dict[str, float]:
-        """Shares of its places that are wanted, and of a core that it has used since it was last asked."""
-        (since, used), self._looked = self._looked, (time.monotonic(), time.process_time())
-        cpu = (self._looked[1] - used) / max(self._looked[0] - since, 1e-3)
+        """Report the demand for slots and the CPU use since the last call, as fractions of capacity."""
+        last_wall_s, last_cpu_s = self._last_sample
+        wall_s, cpu_s = self._last_sample = time.monotonic(), time.process_time()
+        cpu = (cpu_s - last_cpu_s) / max(wall_s - last_wall_s, 1e-3)
         return {"places": self._replica.load if self._replica is not None else 0.0, "cpu": cpu}
 
     async def __del__(self) -> None:
-        """Awaited by Serve when it stops the replica."""
         if self._replica is not None:
             await asyncio.shield(self._replica.stop())
 
 
 def policy(contexts: Mapping[Any, Any]) -> tuple[dict[Any, int], dict[Any, dict[str, Any]]]:
-    """Serve's application-level policy: as many routers as keep the scarcer of places and CPU at FULL.
+    """Serve's application-level autoscaling policy: keep the busier of slots and CPU at TARGET_UTILISATION.
 
-    Args:
-        contexts: an AutoscalingContext by DeploymentID. Serve applies bounds and delays to what is returned.
+    ``contexts`` maps each DeploymentID to its AutoscalingContext. Serve applies its bounds and delays to the result.
     """
-    wanted = {}
+    num_replicas = {}
     for deployment, context in contexts.items():
         reports = [(context.aggregated_metrics or {}).get(signal, {}) for signal in SIGNALS]
-        needed = math.ceil(max(sum(report.values()) for report in reports) / FULL)
-        silent = min(map(len, reports)) < context.current_num_replicas  # who hasn't reported may be the busiest
-        wanted[deployment] = max(1, needed, context.target_num_replicas if silent else 0)
-    return wanted, {deployment: {} for deployment in contexts}
+        needed = math.ceil(max(sum(report.values()) for report in reports) / TARGET_UTILISATION)
+        silent = min(map(len, reports)) < context.current_num_replicas  # a silent replica may be the busiest
+        num_replicas[deployment] = max(1, needed, context.target_num_replicas if silent else 0)
+    return num_replicas, {deployment: {} for deployment in contexts}
 
 
 _deployment: Any = serve.deployment(

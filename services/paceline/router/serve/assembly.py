@@ -1,10 +1,9 @@
-"""A router's replica, put together from its configuration: the same on a Ray of its own and on another's."""
+"""Builds a replica from its configuration, for both the router's private Ray and an existing cluster."""
 
 from __future__ import annotations
 
 import gc
 import uuid
-from contextlib import ExitStack
 from pathlib import Path
 
 from paceline.audit.writer import prepare
@@ -24,14 +23,14 @@ from paceline.telemetry.series import Book
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest
 
-_YOUNG_OBJECTS = 20_000  # before garbage is looked for: more than a batch of rounds makes, and frees by itself
+_GC_THRESHOLD = 20_000  # more objects than a batch of rounds allocates, and reference counting frees those
 
 
-def checked(config: RouterConfig) -> RouterConfig:
-    """The configuration, as far as it can be checked before anything is started. Raises InvalidRequest."""
+def check_config(config: RouterConfig) -> RouterConfig:
+    """Run every check that is possible before start-up and return the configuration. Raises InvalidRequest."""
     registry = config.registry
     if not (config.verifiers or registry.redis or registry.selector):
-        hint = "or have them found, by registry.redis or registry.selector"
+        hint = "or set registry.redis or registry.selector to discover them"
         raise InvalidRequest("verifiers", expected="at least one verifier, host:port", got=[], hint=hint)
     if registry.redis and registry.selector:
         raise InvalidRequest("registry", expected="redis or selector", got="both")
@@ -50,27 +49,21 @@ def checked(config: RouterConfig) -> RouterConfig:
     return config
 
 
-def replica_of(config: RouterConfig, grpc_port: int, http_port: int, folder: Path | None = None) -> Replica:
-    """A replica with its telemetry, yet to be started.
-
-    Args:
-        folder: of metrics, in which all replicas behind these ports count.
-    """
-    beside = ExitStack()
+def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_folder: Path | None = None) -> Replica:
+    """Create an unstarted replica with its telemetry. All replicas on the same ports share ``metrics_folder``."""
     tracing = setup(config.telemetry, "router", uuid.uuid4().hex)
-    beside.callback(tracing.shutdown)
     spans = OtelRouterSpans(tracing)
-    metrics = RouterMetrics(Book(folder), config.vllm_metrics) if config.telemetry.metrics else None
+    metrics = RouterMetrics(Book(metrics_folder), config.vllm_metrics) if config.telemetry.metrics else None
 
     async def connect(config: RouterConfig, texts: TextPool) -> Router:
         if metrics is None:
             return await Router.connect(config, spans=spans, texts=texts)
         return metrics.watch(
             await Router.connect(
-                config, spans=spans, texts=texts, on_round=metrics.round_ended, on_answer=metrics.answer_ended
+                config, spans=spans, texts=texts, on_round=metrics.round_ended, on_request=metrics.answer_ended
             )
         )
 
-    gc.freeze()  # Ray's modules stay: looking through them for garbage would hold up every answer
-    gc.set_threshold(_YOUNG_OBJECTS)
-    return Replica(config, grpc_port, http_port, connect, metrics, shut_down=beside.close)
+    gc.freeze()  # Ray's modules are permanent, and scanning them would stall every request
+    gc.set_threshold(_GC_THRESHOLD)
+    return Replica(config, grpc_port, http_port, connect, metrics, on_stop=tracing.shutdown)

@@ -1,8 +1,8 @@
 """The router on Ray Serve.
 
-Serve places the replicas, checks their health and restarts them. Its proxies are not started: each replica serves its
-clients itself (``serve_replica``), at plain grpc.aio cost, with real status codes, on the host and port it was told.
-Import this module only when the environment of ``serve_home.Home`` is set: Ray reads it when it is imported.
+Serve places the replicas, checks their health and restarts them. Its proxies are disabled: each replica serves clients
+directly on the configured host and port, at plain grpc.aio cost and with real status codes.
+Import this module only inside a ``RayEnvironment``, because Ray reads environment variables on import.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import contextlib
 import io
 import logging
 import os
+import re
 import signal
 import time
 from pathlib import Path
@@ -20,10 +21,10 @@ import ray
 from ray import serve
 
 from paceline.config.router import RouterConfig
-from paceline.router.serve.assembly import replica_of
-from paceline.router.serve.head import lean
-from paceline.router.serve.home import Home, RayFailed
-from paceline.router.serve.replica import LISTEN_ANYWAY_S, TELL_S, Facts
+from paceline.router.serve.assembly import build_replica
+from paceline.router.serve.head import minimal_head
+from paceline.router.serve.ray_environment import RayEnvironment, RayStartError
+from paceline.router.serve.replica import ABORT_GRACE_S, CONNECT_WAIT_S, ReplicaStatus
 from paceline.runtime.ports import Reservation
 from paceline.runtime.rate_limited_log import ErrorRateLimitFilter
 from paceline.types.errors import Unavailable
@@ -32,93 +33,88 @@ log = logging.getLogger(__name__)
 
 APPLICATION = "router"
 _CALL_TIMEOUT_S = 10.0
-_SERVE_STOP_S = 30.0  # Serve waits so long for its replicas to stop, and no longer; once they have, it doesn't wait
+_SERVE_STOP_S = 30.0  # the longest that one serve.shutdown() waits for the replicas
 _POLL_S = 0.1
-_OBJECT_STORE_BYTES = 80 << 20  # Ray's minimum is 75 MiB; nothing of ours goes through it
-_MAX_WORDS_CHARS = 300
+_OBJECT_STORE_BYTES = 80 << 20  # Ray's minimum is 75 MiB; Paceline stores nothing in it
+_MAX_ERROR_CHARS = 300
 _DAEMONS = ("gcs_server", "raylet")
-_LIBRARIES = ("asyncio", "grpc", "uvicorn")  # whose errors are told, too
+_LIBRARIES = ("asyncio", "grpc", "uvicorn")  # their errors go to the same log
 _LOG_FORMAT = "%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s"
 
 
 class ServedRouter:
-    """The deployment's class: a Replica with the methods Serve looks for."""
+    """The deployment class: a Replica with the hooks that Serve calls."""
 
     async def __init__(  # type: ignore[misc]
         self, config: dict[str, Any], grpc_port: int, http_port: int, log_path: str, deadline: float, *, folder: str
     ) -> None:
-        """
-        Args:
-            deadline: of the host's start, by the machine's monotonic clock; a later replica has passed it.
-            folder: of metrics, which all replicas count in.
+        """``folder`` holds the metrics that all replicas share.
+
+        ``deadline`` ends the host's start-up, on the monotonic clock. A replacement replica starts after it.
         """
         _log_to(log_path)
-        self._replica = replica_of(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
-        await self._replica.start(max(deadline - time.monotonic(), LISTEN_ANYWAY_S))
+        self._replica = build_replica(RouterConfig.model_validate(config), grpc_port, http_port, Path(folder))
+        await self._replica.start(max(deadline - time.monotonic(), CONNECT_WAIT_S))
 
     async def check_health(self) -> None:
-        """Called by Serve every second; a replica that raises is replaced."""
         self._replica.check()
 
-    async def facts(self) -> Facts:
-        """Called by the host."""
-        return self._replica.facts()
+    async def status(self) -> ReplicaStatus:
+        return self._replica.status()
 
     async def __del__(self) -> None:
-        """Called, and awaited, by Serve when it stops the replica."""
         await self._replica.stop()
 
 
 class RayRouter:
-    """Ray, Serve and the replicas, from ``start`` to ``stop``."""
+    """Runs a private Ray instance, Serve and the replicas."""
 
-    def __init__(self, config: RouterConfig, grpc_port: Reservation, http_port: Reservation, home: Home) -> None:
-        self._config, self._grpc_port, self._http_port, self._home = config, grpc_port, http_port, home
-        self._stop_s = config.drain_timeout_s + 2 * TELL_S  # what a replica may take
+    def __init__(
+        self, config: RouterConfig, grpc_port: Reservation, http_port: Reservation, environment: RayEnvironment
+    ) -> None:
+        self._config = config
+        self._grpc_port = grpc_port
+        self._http_port = http_port
+        self._environment = environment
+        self._stop_timeout_s = config.drain_timeout_s + 2 * ABORT_GRACE_S  # per replica
         self._daemons: list[int] = []
 
-    def start(self) -> list[Facts]:
-        """Start; returns when every replica has a target to serve with.
-
-        Raises:
-            RayFailed: Ray itself did not get that far.
-            Unavailable: the replicas did not.
-        """
+    def start(self) -> list[ReplicaStatus]:
+        """Return once every replica has a verifier. Raises RayStartError, or Unavailable if the replicas fail."""
         deadline = time.monotonic() + self._config.start_timeout_s
         try:
             self._start_ray()
-        except Exception as error:  # Ray raises plain ones, of many kinds
-            words = " ".join((str(error) or repr(error)).split())[:_MAX_WORDS_CHARS]
-            raise RayFailed(f"Ray did not start, as happens where a machine is busy: {words}") from error
+        except Exception as error:  # Ray raises many built-in exception types
+            detail = " ".join((str(error) or repr(error)).split())[:_MAX_ERROR_CHARS]
+            raise RayStartError(f"Ray did not start (the machine may be overloaded): {detail}") from error
         return self._start_replicas(deadline)
 
     def _start_ray(self) -> None:
         handler = signal.getsignal(signal.SIGTERM)
-        with lean():
+        with minimal_head():
             ray.init(
                 address="local",
                 include_dashboard=False,
-                # Replicas are placed by count, not by share; it is how many workers Ray starts beforehand, for the
-                # controller and the replicas.
+                # Replicas reserve no CPUs. This only sets how many workers Ray prestarts: controller plus replicas.
                 num_cpus=1 + self._config.replicas,
                 object_store_memory=_OBJECT_STORE_BYTES,
                 log_to_driver=False,
                 logging_level=logging.ERROR,
-                _temp_dir=self._home.ray_folder,
+                _temp_dir=self._environment.ray_folder,
             )
-        signal.signal(signal.SIGTERM, handler)  # ray.init put one of its own there, which aborts the process
-        self._daemons = [pid for pid in _children(os.getpid()) if _command(pid) in _DAEMONS]
+        signal.signal(signal.SIGTERM, handler)  # ray.init installs a handler that aborts the process
+        self._daemons = _child_daemons()
         logging.getLogger("ray.serve").setLevel(logging.WARNING)
         serve.start(proxy_location="Disabled")
 
-    def _start_replicas(self, deadline: float) -> list[Facts]:
+    def _start_replicas(self, deadline: float) -> list[ReplicaStatus]:
         deployment = serve.deployment(
             name=APPLICATION,
             num_replicas=self._config.replicas,
             max_ongoing_requests=100_000,
             max_queued_requests=-1,
             graceful_shutdown_wait_loop_s=0.1,
-            graceful_shutdown_timeout_s=self._stop_s,
+            graceful_shutdown_timeout_s=self._stop_timeout_s,
             health_check_period_s=1,
             max_constructor_retry_count=3,
             ray_actor_options={"num_cpus": 0},
@@ -129,7 +125,7 @@ class RayRouter:
             self._http_port.port,
             f"/proc/{os.getpid()}/fd/2",
             deadline,
-            folder=f"{self._home.folder}/metrics",
+            folder=f"{self._environment.folder}/metrics",
         )
         try:
             handle = serve.run(application, name=APPLICATION, route_prefix=None)
@@ -137,78 +133,68 @@ class RayRouter:
             raise Unavailable(f"the router's replicas did not start: {error}") from error
         return self._await_verifiers(handle, deadline)
 
-    def _await_verifiers(self, handle: Any, deadline: float) -> list[Facts]:
-        """Ask whichever replica Serve picks, until each has answered that it has a target."""
-        ready: dict[int, Facts] = {}
+    def _await_verifiers(self, handle: Any, deadline: float) -> list[ReplicaStatus]:
+        """Poll whichever replica Serve picks, until each has reported a verifier."""
+        ready: dict[int, ReplicaStatus] = {}
         while len(ready) < self._config.replicas:
-            facts = _ask(handle)
-            if not facts.waiting_for:
-                ready[facts.pid] = facts
+            try:
+                status = handle.status.remote().result(timeout_s=_CALL_TIMEOUT_S)
+            except TimeoutError:
+                status = ReplicaStatus(0, "a replica has not responded yet", "")
+            if not status.unready_reason:
+                ready[status.pid] = status
             elif time.monotonic() > deadline:
-                raise Unavailable(f"{facts.waiting_for} (waited {self._config.start_timeout_s:g} s; is one running?)")
+                raise Unavailable(
+                    f"{status.unready_reason} (waited {self._config.start_timeout_s:g} s; is one running?)"
+                )
             else:
                 time.sleep(_POLL_S)
         return list(ready.values())
 
     @property
     def alive(self) -> bool:
-        """Whether Ray's own daemons are; without them no replica lives for long."""
-        return all(_command(pid) in _DAEMONS for pid in self._daemons)
+        """Whether Ray's daemons are running. No replica survives long without them."""
+        return all(_daemon_parent(pid) is not None for pid in self._daemons)
 
     def stop(self) -> None:
-        """Have the replicas leave, end Ray. One that is dying is left to the janitor: asked to shut down, it hangs."""
+        """Drain the replicas and shut Ray down. A dying Ray would hang, so it is left to the reaper."""
         if not self.alive:
             return
-        with contextlib.redirect_stderr(io.StringIO()):  # Ray reports that the controller it ends has ended
+        with contextlib.redirect_stderr(io.StringIO()):  # Ray reports the controller's expected exit as an error
             if ray.is_initialized():
-                for _ in range(1 + int(self._stop_s / _SERVE_STOP_S)):
+                for _ in range(1 + int(self._stop_timeout_s / _SERVE_STOP_S)):
                     with contextlib.suppress(Exception):
                         serve.shutdown()  # type: ignore[no-untyped-call]
             ray.shutdown()
 
 
-def _ask(handle: Any) -> Facts:
+def _child_daemons() -> list[int]:
+    """Return the pids of the Ray daemons that this process started. Empty on systems without /proc."""
+    pids = (int(entry.name) for entry in Path("/proc").glob("[0-9]*"))
+    return [pid for pid in pids if _daemon_parent(pid) == os.getpid()]
+
+
+def _daemon_parent(pid: int) -> int | None:
+    """Return the parent pid of a live Ray daemon, or None for any other process."""
     try:
-        facts: Facts = handle.facts.remote().result(timeout_s=_CALL_TIMEOUT_S)
-    except TimeoutError:
-        return Facts(0, "a replica has not answered yet", "")
-    return facts
-
-
-def _children(pid: int) -> list[int]:
-    """Child processes; none where there is no /proc."""
-    stats = (entry.parent.name for entry in Path("/proc").glob("[0-9]*/stat"))
-    return [int(name) for name in stats if _stat(int(name))[1:2] == [str(pid)]]
-
-
-def _command(pid: int) -> str:
-    """The name of a live process; empty for one that has ended."""
-    if _stat(pid)[:1] in ([], ["Z"]):
-        return ""
-    with contextlib.suppress(OSError):
-        return Path(f"/proc/{pid}/comm").read_text(encoding="utf-8").strip()
-    return ""
-
-
-def _stat(pid: int) -> list[str]:
-    """State, parent and so on; empty for a process that is gone."""
-    with contextlib.suppress(OSError):
-        # The name stands before, in parentheses, and may hold anything.
-        return Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()
-    return []
+        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return None
+    match = re.match(r"\d+ \((.*)\) [^Z] (\d+)", stat, re.DOTALL)  # pid (name) state parent; Z is a zombie
+    return int(match[2]) if match and match[1] in _DAEMONS else None
 
 
 def _log_to(path: str) -> None:
-    """Have a replica's log lines where the host's are; Ray would hide them in its session folder."""
-    stream: logging.Handler
+    """Send a replica's log to the host's standard error. Ray would hide it in its session folder."""
+    handler: logging.Handler
     try:
-        stream = logging.FileHandler(path)
+        handler = logging.FileHandler(path)
     except OSError:  # a socket, or not Linux
-        stream = logging.StreamHandler()
-    stream.setFormatter(logging.Formatter(_LOG_FORMAT))
-    stream.addFilter(ErrorRateLimitFilter())
+        handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter(_LOG_FORMAT))
+    handler.addFilter(ErrorRateLimitFilter())
     logging.getLogger("paceline").setLevel(logging.INFO)
     for name in ("paceline", *_LIBRARIES):
         logger = logging.getLogger(name)
-        logger.addHandler(stream)
+        logger.addHandler(handler)
         logger.propagate = False

@@ -1,8 +1,8 @@
-"""Ray's head node without the processes nobody here asks anything of.
+"""Starts Ray's head node without the processes that the router does not use.
 
-``ray.init`` has no option to leave them out: an autoscaler (there is one node, and stays one), an API server (for a
-dashboard and usage reports, both off) and a forwarder of log lines (off). Together they take a quarter of Ray's time to
-start and 280 MB. Import this module only when the environment of ``serve_home.Home`` is set.
+``ray.init`` has no option to omit the autoscaler (there is only one node), the API server (the dashboard and usage
+reports are off) or the log monitor (also off). Together they take a quarter of Ray's start-up time and 280 MB.
+Import this module only inside a ``RayEnvironment``.
 """
 
 from __future__ import annotations
@@ -13,27 +13,24 @@ from typing import Any
 
 from ray._private import node as ray_node
 
-node: Any = ray_node  # private, and more than its types say: a class is put in another's place
+node: Any = ray_node  # untyped, because its Node class is replaced below
 
 
-class Head(node.Node):  # type: ignore[misc]
-    """Overrides what starts them. Should Ray name that differently one day, they are started again."""
+class _MinimalNode(node.Node):  # type: ignore[misc]
+    """If Ray renames these private methods, the processes simply start again."""
 
-    def start_monitor(self) -> None:
-        """The autoscaler."""
+    def start_monitor(self) -> None: ...  # the autoscaler
 
-    def start_log_monitor(self) -> None:
-        """The forwarder of log lines."""
+    def start_log_monitor(self) -> None: ...
 
-    def start_api_server(self, **options: Any) -> None:
-        """The dashboard's server."""
+    def start_api_server(self, **options: Any) -> None: ...
 
 
 @contextlib.contextmanager
-def lean() -> Iterator[None]:
-    """A ``ray.init`` inside starts a ``Head``."""
+def minimal_head() -> Iterator[None]:
+    """Make ``ray.init`` start a minimal head node within this context."""
     original = node.Node
-    node.Node = Head
+    node.Node = _MinimalNode
     try:
         yield
     finally:

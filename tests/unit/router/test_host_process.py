@@ -1,4 +1,4 @@
-"""The router's host process: Ray Serve, two replicas on one port, and a target that lives in this test."""
+"""The router's host process with Ray Serve, against an in-process verifier."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ import grpc
 import httpx
 import psutil
 import pytest
-from paceline.router.serve.janitor import MARK
-from paceline.router.serve.replica import LISTEN_ANYWAY_S
+from paceline.router.serve.reaper import MARKER_VARIABLE
+from paceline.router.serve.replica import CONNECT_WAIT_S
 from paceline.runtime.command import EXIT_FAILED, EXIT_RETRY, EXIT_USAGE
 from paceline.runtime.ports import Reservation
 from paceline.runtime.process import ReadyLine, parse_ready
@@ -30,25 +30,23 @@ from paceline.v1 import generation_pb2_grpc as generation_grpc
 from tests.unit.router.ingress_kit import CountingVerifier, counting_verifier
 from tests.waiting import PATIENCE_S, bounded, until
 
-MANY = 4000  # tokens of answers that go on until they are told to finish
+MAX_TOKENS = 4000  # long enough to run until the verifier is set to finish
 STREAMS = 20
 
 
 @dataclass
 class Host:
-    """The process, and what it said."""
-
     process: asyncio.subprocess.Process
     ready: ReadyLine
     errors: Path
 
     @property
-    def home(self) -> str:
-        """Ray's folder, as the replicas know it."""
+    def ray_folder(self) -> str:
+        """Ray's folder, from a replica's environment."""
         for pid in self.ready.pids:
             with contextlib.suppress(OSError):
                 for entry in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
-                    if entry.startswith(MARK.encode()):
+                    if entry.startswith(MARKER_VARIABLE.encode()):
                         return entry.decode().partition("=")[2]
         raise AssertionError("no replica lives")
 
@@ -72,7 +70,7 @@ async def starting(errors: Path, *settings: str) -> AsyncIterator[asyncio.subpro
         await process.wait()
 
 
-async def ready_of(process: asyncio.subprocess.Process) -> ReadyLine:
+async def read_ready_line(process: asyncio.subprocess.Process) -> ReadyLine:
     assert process.stdout is not None
     line = (await bounded(process.stdout.readline())).decode()
     ready = parse_ready(line)
@@ -83,31 +81,30 @@ async def ready_of(process: asyncio.subprocess.Process) -> ReadyLine:
 @contextlib.asynccontextmanager
 async def hosted(errors: Path, *settings: str) -> AsyncIterator[Host]:
     async with starting(errors, *settings) as process:
-        yield Host(process, await ready_of(process), errors)
+        yield Host(process, await read_ready_line(process), errors)
 
 
-def processes_of(home: str) -> list[int]:
+def ray_processes(ray_folder: str) -> list[int]:
     """Live processes that Ray started for the host."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if f"{MARK}={home}".encode() in (entry / "environ").read_bytes().split(b"\0"):
+            if f"{MARKER_VARIABLE}={ray_folder}".encode() in (entry / "environ").read_bytes().split(b"\0"):
                 found.append(int(entry.name))
     return found
 
 
-def leftovers(home: str) -> list[object]:
-    """What is left of a host: processes and the folder."""
-    return [*processes_of(home), *([home] if Path(home).exists() else [])]
+def leftovers(ray_folder: str) -> list[object]:
+    """Return the host's remaining processes and folder."""
+    return [*ray_processes(ray_folder), *([ray_folder] if Path(ray_folder).exists() else [])]
 
 
-def told(host: Host) -> str:
-    """What the host and its replicas logged."""
+def log_text(host: Host) -> str:
     return host.errors.read_text()
 
 
 def listeners() -> set[str]:
-    """Addresses listened on by processes of this machine that are not on loopback, as inode numbers."""
+    """Return the inodes of this machine's listening sockets that are not on loopback."""
     inodes = set()
     for table in ("tcp", "tcp6"):
         for line in Path(f"/proc/net/{table}").read_text().splitlines()[1:]:
@@ -135,60 +132,60 @@ async def generate(address: str, tokens: int) -> AsyncIterator[int]:
                 yield token
 
 
-async def replica_of(http: str) -> int:
+async def serving_pid(http: str) -> int:
     async with httpx.AsyncClient(base_url=f"http://{http}", timeout=PATIENCE_S) as client:
         return int((await client.get("/internal/status")).json()["pid"])
 
 
 @pytest.mark.e2e
 async def test_two_replicas_share_a_port_survive_each_other_and_leave_nothing(tmp_path: Path) -> None:
-    async with counting_verifier() as (worker, target):
+    async with counting_verifier() as (worker, verifier):
         settings = (f"verifiers=[{worker}]", "replicas=2", "grpc_port=0", "http_port=0")
         async with hosted(tmp_path / "stderr", *settings) as host:
-            ready, home = host.ready, host.home
+            ready, ray_folder = host.ready, host.ray_folder
             assert (ready.service, ready.model_id, len(set(ready.pids))) == ("router", "counting", 2)
             assert [token async for token in generate(ready.address, 4)] == [3, 4, 5, 6]
-            only_what_is_needed_runs(home)
-            only_this_user_gets_into(Path(home))
+            only_what_is_needed_runs(ray_folder)
+            only_this_user_can_access(Path(ray_folder))
             await the_kernel_spreads_connections(ready)
-            await every_replica_tells_of_all_answers(ready, 1)
-            await a_killed_replica_breaks_its_streams_and_comes_back(ready, target)
-            await every_replica_tells_of_all_answers(ready, 1 + STREAMS + 1)
+            await every_replica_reports_all_requests(ready, 1)
+            await a_killed_replica_breaks_its_streams_and_comes_back(ready, verifier)
+            await every_replica_reports_all_requests(ready, 1 + STREAMS + 1)
             nothing_else_may_take_the_port(ready)
             host.process.send_signal(signal.SIGTERM)
             assert await bounded(host.process.wait()) == 0
-            assert leftovers(home) == []
-        assert "Traceback" not in told(host)
+            assert leftovers(ray_folder) == []
+        assert "Traceback" not in log_text(host)
 
 
-def only_what_is_needed_runs(home: str) -> None:
-    lines = [" ".join(psutil.Process(pid).cmdline()) for pid in processes_of(home)]
+def only_what_is_needed_runs(ray_folder: str) -> None:
+    lines = [" ".join(psutil.Process(pid).cmdline()) for pid in ray_processes(ray_folder)]
     assert any("raylet" in line for line in lines)
     for script in ("dashboard/dashboard.py", "autoscaler/", "log_monitor.py"):
         assert not [line for line in lines if script in line and "raylet/raylet" not in line], lines
 
 
-def only_this_user_gets_into(home: Path) -> None:
+def only_this_user_can_access(ray_folder: Path) -> None:
     """Ray's logs and sockets are there."""
-    assert list(home.glob("*/session_*/sockets/*"))
-    assert home.stat().st_mode & 0o077 == 0
+    assert list(ray_folder.glob("*/session_*/sockets/*"))
+    assert ray_folder.stat().st_mode & 0o077 == 0
 
 
 async def the_kernel_spreads_connections(ready: ReadyLine) -> None:
     seen: set[int] = set()
 
     async def both() -> bool:
-        seen.add(await replica_of(ready.http))
+        seen.add(await serving_pid(ready.http))
         return seen >= set(ready.pids)
 
     await until(both, "both replicas to be reached")
     assert seen == set(ready.pids)
 
 
-async def every_replica_tells_of_all_answers(ready: ReadyLine, count: int) -> None:
-    """Those that a killed one began included."""
+async def every_replica_reports_all_requests(ready: ReadyLine, count: int) -> None:
+    """The count includes requests that a killed replica started."""
     name = f"{FIRST_TOKEN.name}_count"
-    for _ in range(8):  # whichever is asked
+    for _ in range(8):  # to reach both replicas
         async with httpx.AsyncClient(base_url=f"http://{ready.http}", timeout=PATIENCE_S) as client:
             text = (await client.get("/metrics")).raise_for_status().text
         assert [line for line in text.splitlines() if line.startswith(name)] == [
@@ -196,27 +193,27 @@ async def every_replica_tells_of_all_answers(ready: ReadyLine, count: int) -> No
         ]
 
 
-async def a_killed_replica_breaks_its_streams_and_comes_back(ready: ReadyLine, target: CountingVerifier) -> None:
-    under_way: list[int] = []
-    streams = {asyncio.create_task(drain(ready.address, under_way)) for _ in range(STREAMS)}
-    await until(lambda: len(under_way) == len(streams), "every stream to have begun")
+async def a_killed_replica_breaks_its_streams_and_comes_back(ready: ReadyLine, verifier: CountingVerifier) -> None:
+    first_tokens: list[int] = []
+    streams = {asyncio.create_task(drain(ready.address, first_tokens)) for _ in range(STREAMS)}
+    await until(lambda: len(first_tokens) == len(streams), "every stream to have begun")
     os.kill(ready.pids[0], signal.SIGKILL)
-    target.finishing = True
+    verifier.finishing = True
     outcomes = await bounded(asyncio.gather(*streams))
-    target.finishing = False
+    verifier.finishing = False
     assert set(outcomes) == {grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE}, outcomes  # all on one replica: 2^-19
     assert [token async for token in generate(ready.address, 2)] == [3, 4]
 
     async def another() -> bool:
-        return await replica_of(ready.http) not in ready.pids
+        return await serving_pid(ready.http) not in ready.pids
 
-    await until(another, "a new replica in the dead one's place")
+    await until(another, "a replacement replica")
 
 
-async def drain(address: str, under_way: list[int]) -> grpc.StatusCode:
-    tokens = generate(address, MANY)
+async def drain(address: str, first_tokens: list[int]) -> grpc.StatusCode:
+    tokens = generate(address, MAX_TOKENS)
     try:
-        under_way.append(await anext(tokens))
+        first_tokens.append(await anext(tokens))
         async for _ in tokens:
             pass
     except grpc.aio.AioRpcError as error:
@@ -233,29 +230,32 @@ def nothing_else_may_take_the_port(ready: ReadyLine) -> None:
 
 
 @pytest.mark.e2e
-async def test_a_router_waits_for_its_target_and_listens_only_then(tmp_path: Path) -> None:
+async def test_a_router_listens_only_once_it_has_a_verifier(tmp_path: Path) -> None:
     errors = tmp_path / "stderr"
-    with closing(Reservation("port", "127.0.0.1", 0)) as place, closing(Reservation("port", "127.0.0.1", 0)) as front:
-        front.close()  # a port that is free
-        settings = (f"verifiers=[{place.address}]", f"grpc_port={front.port}", "http_port=0")
+    with (
+        closing(Reservation("port", "127.0.0.1", 0)) as worker_port,
+        closing(Reservation("port", "127.0.0.1", 0)) as grpc_port,
+    ):
+        grpc_port.close()  # a port that is free
+        settings = (f"verifiers=[{worker_port.address}]", f"grpc_port={grpc_port.port}", "http_port=0")
         async with starting(errors, *settings) as process:
 
             async def looked() -> bool:
-                return f"verifier worker {place.address}: " in errors.read_text()
+                return f"verifier worker {worker_port.address}: " in errors.read_text()
 
-            await until(looked, "a replica to look for its target")
-            await asyncio.sleep(LISTEN_ANYWAY_S + 0.5)
+            await until(looked, "a replica to try its verifier")
+            await asyncio.sleep(CONNECT_WAIT_S + 0.5)
             with pytest.raises(ConnectionRefusedError):
-                await asyncio.open_connection("127.0.0.1", front.port)
-            async with counting_verifier(place.port):
-                ready = await ready_of(process)
+                await asyncio.open_connection("127.0.0.1", grpc_port.port)
+            async with counting_verifier(worker_port.port):
+                ready = await read_ready_line(process)
                 assert [token async for token in generate(ready.address, 2)] == [3, 4]
             process.send_signal(signal.SIGTERM)
             assert await bounded(process.wait()) == 0
 
 
 @pytest.mark.e2e
-async def test_a_router_that_finds_no_target_in_time_says_so(tmp_path: Path) -> None:
+async def test_a_router_without_a_verifier_exits_after_its_start_timeout(tmp_path: Path) -> None:
     code: int | None = EXIT_RETRY
     for _ in range(3):  # Ray itself may fail to start on a busy machine, which its supervisor would try again
         if code == EXIT_RETRY:
@@ -263,7 +263,7 @@ async def test_a_router_that_finds_no_target_in_time_says_so(tmp_path: Path) -> 
             code, errors = await run_host("verifiers=['127.0.0.1:1']", *settings)
     assert code == EXIT_FAILED, errors
     last = errors.splitlines()[-1]
-    assert last.startswith("paceline router: the router has not reached a target yet"), errors
+    assert last.startswith("paceline router: the router is not connected to a verifier yet"), errors
     assert last.endswith("(waited 2 s; is one running?)")
 
 
@@ -271,28 +271,28 @@ async def test_a_router_that_finds_no_target_in_time_says_so(tmp_path: Path) -> 
 async def test_a_killed_host_leaves_nothing_and_its_ray_is_not_open_to_the_network(tmp_path: Path) -> None:
     async with counting_verifier() as (worker, _):
         async with hosted(tmp_path / "stderr", f"verifiers=[{worker}]", "grpc_port=0", "http_port=0") as host:
-            home = host.home
+            ray_folder = host.ray_folder
             outside = listeners()
-            exposed = [pid for pid in processes_of(home) if open_sockets(pid) & outside]
+            exposed = [pid for pid in ray_processes(ray_folder) if open_sockets(pid) & outside]
             assert set(exposed) <= set(host.ready.pids), "only Serve's port between replicas, which asks for a token"
             host.process.kill()
             await host.process.wait()
-        await until(lambda: not leftovers(home), "the janitor to have swept", lambda: str(leftovers(home)))
+        await until(lambda: not leftovers(ray_folder), "the reaper to clean up", lambda: str(leftovers(ray_folder)))
 
 
 @pytest.mark.e2e
 async def test_a_host_whose_ray_dies_ends_and_leaves_nothing(tmp_path: Path) -> None:
     async with counting_verifier() as (worker, _):
         async with hosted(tmp_path / "stderr", f"verifiers=[{worker}]", "grpc_port=0", "http_port=0") as host:
-            home = host.home
-            os.kill(daemon_of(host.ready.pid), signal.SIGKILL)
+            ray_folder = host.ray_folder
+            os.kill(raylet_pid(host.ready.pid), signal.SIGKILL)
             assert await bounded(host.process.wait()) == EXIT_FAILED
-            assert leftovers(home) == []
-        assert "Ray has ended by itself" in told(host)
+            assert leftovers(ray_folder) == []
+        assert "Ray exited unexpectedly" in log_text(host)
 
 
 @pytest.mark.e2e
-async def test_a_ray_that_does_not_start_ends_with_one_line_and_may_be_tried_again(
+async def test_a_failed_ray_start_exits_with_one_line_and_the_retry_code(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"object_store_memory": 1}')
@@ -301,7 +301,7 @@ async def test_a_ray_that_does_not_start_ends_with_one_line_and_may_be_tried_aga
     assert errors.startswith("paceline router: Ray did not start")
 
 
-def daemon_of(pid: int) -> int:
+def raylet_pid(pid: int) -> int:
     """The host's raylet."""
     [raylet] = [child.pid for child in psutil.Process(pid).children() if child.name() == "raylet"]
     return int(raylet)
@@ -321,7 +321,7 @@ def daemon_of(pid: int) -> int:
         (("http_host=0.0.0.0",), "api_keys_file: expected a file of API keys, as http_host is not on loopback"),
     ],
 )
-async def test_a_wrong_configuration_ends_with_one_line(settings: tuple[str, ...], message: str) -> None:
+async def test_an_invalid_configuration_exits_with_one_line(settings: tuple[str, ...], message: str) -> None:
     code, errors = await run_host("verifiers=['127.0.0.1:1']", *settings)
     assert (code, len(errors.splitlines())) == (EXIT_USAGE, 1)
     assert errors.startswith(f"paceline router: {message}")
@@ -329,7 +329,7 @@ async def test_a_wrong_configuration_ends_with_one_line(settings: tuple[str, ...
 
 @pytest.mark.parametrize("field", ["grpc_port", "http_port"])
 @pytest.mark.parametrize("sharing", [False, True])
-async def test_a_taken_port_ends_with_one_line(field: str, sharing: bool) -> None:
+async def test_an_occupied_port_exits_with_one_line(field: str, sharing: bool) -> None:
     with socket.socket() as taken:
         taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, int(sharing))
         taken.bind(("127.0.0.1", 0))

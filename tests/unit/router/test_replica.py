@@ -1,4 +1,4 @@
-"""Parts of the front door: the replica without Ray, its backend before there is a target, ports, the janitor."""
+"""The replica without Ray, its lazy backend, port reservations and the reaper."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.config.router import RouterConfig
-from paceline.router.backend import Backend, Connecting
-from paceline.router.serve import janitor
-from paceline.router.serve.home import Home
+from paceline.router.backend import Backend, LazyBackend
+from paceline.router.serve import reaper
+from paceline.router.serve.ray_environment import RayEnvironment
 from paceline.router.serve.replica import Replica
 from paceline.runtime.ports import Reservation, bracketed, shared_socket
 from paceline.text.pool import TextPool
@@ -34,7 +34,7 @@ def connects_at(attempt: int, router: ScriptedRouter, attempts: list[int]) -> Ca
     async def connect() -> Backend:
         attempts.append(len(attempts) + 1)
         if len(attempts) < attempt:
-            raise Unavailable("no target verifier reached")
+            raise Unavailable("no verifier is reachable")
         return router
 
     return connect
@@ -46,13 +46,13 @@ SLEEPER = [sys.executable, "-c", f"import time; time.sleep({FOREVER_S})"]
 async def test_a_backend_connects_in_the_background() -> None:
     attempts: list[int] = []
     router = ScriptedRouter()
-    backend = Connecting(connects_at(2, router, attempts))
-    with pytest.raises(Unavailable, match="has not reached a target"):
+    backend = LazyBackend(connects_at(2, router, attempts))
+    with pytest.raises(Unavailable, match="not connected to a verifier"):
         await anext(backend.generate(Request(text="x")))
     assert (backend.models(), backend.stats()["connected"]) == ((), False)
 
     async def connected() -> bool:
-        return not backend.reason
+        return not backend.unready_reason
 
     await until(connected)
     events = [event async for event in backend.generate(Request(text="x"))]
@@ -60,30 +60,29 @@ async def test_a_backend_connects_in_the_background() -> None:
     assert attempts == [1, 2]
     assert backend.stats()["connected"]
     router.served = ()
-    assert backend.reason.endswith("is up")
+    assert backend.unready_reason.endswith("is up")
     await backend.close(0)
     assert router.shut
 
 
-async def test_a_bug_while_connecting_is_seen() -> None:
+async def test_an_unexpected_error_while_connecting_is_exposed() -> None:
     async def connect() -> Backend:
         raise KeyError("a bug")
 
-    backend = Connecting(connect)
+    backend = LazyBackend(connect)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert isinstance(backend.failure, KeyError)
     await backend.close(0)
 
 
-async def told(channel: grpc.aio.Channel, status: int) -> bool:
-    """Whether the health service says so."""
-    answer = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
-    return bool(answer.status == status)
+async def has_health(channel: grpc.aio.Channel, status: int) -> bool:
+    response = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
+    return bool(response.status == status)
 
 
-def failure_of(replica: Replica) -> str:
-    """Why a replica had better be replaced; empty if it needn't be."""
+def health_error(replica: Replica) -> str:
+    """Return the health check's error, or "" if it passes."""
     try:
         replica.check()
     except Unavailable as error:
@@ -91,7 +90,7 @@ def failure_of(replica: Replica) -> str:
     return ""
 
 
-async def test_a_replica_serves_both_ways_and_says_when_it_is_ready() -> None:
+async def test_a_replica_serves_both_protocols_and_reports_readiness() -> None:
     router = ScriptedRouter(served=())
 
     async def connect(config: RouterConfig, texts: TextPool) -> Backend:
@@ -107,19 +106,19 @@ async def test_a_replica_serves_both_ways_and_says_when_it_is_ready() -> None:
         grpc.aio.insecure_channel(ports[0].address) as channel,
         httpx.AsyncClient(base_url=f"http://{ports[1].address}", timeout=PATIENCE_S) as client,
     ):
-        await until(lambda: told(channel, health_pb2.HealthCheckResponse.NOT_SERVING))
-        assert replica.facts().waiting_for == "no target verifier is up"
+        await until(lambda: has_health(channel, health_pb2.HealthCheckResponse.NOT_SERVING))
+        assert replica.status().unready_reason == "no verifier is up"
         assert (await client.get("/readyz")).status_code == 503
         router.served = ScriptedRouter().served
-        await until(lambda: told(channel, health_pb2.HealthCheckResponse.SERVING))
-        assert (replica.facts().waiting_for, replica.facts().model_id) == ("", "fake")
+        await until(lambda: has_health(channel, health_pb2.HealthCheckResponse.SERVING))
+        assert (replica.status().unready_reason, replica.status().model_id) == ("", "fake")
         stub = generation_grpc.GenerationServiceStub(channel)  # type: ignore[no-untyped-call]
         assert [_ async for _ in stub.Generate(generation.GenerateRequest(text="x"))]
         assert (await client.post("/v1/completions", json={"prompt": "x"})).status_code == 200
         assert (await client.get("/internal/status")).json()["pid"] == os.getpid()
     replica.check()
-    await replica._grpc.stop(0)  # as if it had ended by itself
-    await until(lambda: failure_of(replica) == "the task gRPC server has ended")
+    await replica._grpc.stop(0)  # simulates a crash
+    await until(lambda: health_error(replica) == "the gRPC server task has stopped")
     await replica.stop()
     assert router.shut
     for port in ports:
@@ -146,10 +145,10 @@ async def test_a_replica_listens_when_it_can_serve_or_has_waited_long_enough() -
     early = Replica(RouterConfig(), ports[0].port, ports[1].port, connect)
     starting = asyncio.create_task(early.start(FOREVER_S))
     await bounded(asked.wait())
-    assert not await listens()  # the kernel sends nobody here yet
+    assert not await listens()  # so the kernel routes no connection to it
     late = Replica(RouterConfig(), ports[0].port, ports[1].port, connect)
     await late.start(0.05)
-    assert await listens()  # to say that there is no target
+    assert await listens()  # to report that it has no verifier
     await late.stop()
     reached.set()
     await bounded(starting)
@@ -159,7 +158,7 @@ async def test_a_replica_listens_when_it_can_serve_or_has_waited_long_enough() -
         port.close()
 
 
-def test_a_reserved_port_is_shared_by_those_who_were_told() -> None:
+def test_a_reserved_port_can_be_shared_but_not_reserved_again() -> None:
     reservation = Reservation("grpc_port", "127.0.0.1", 0)
     with shared_socket("127.0.0.1", reservation.port) as first, shared_socket("127.0.0.1", reservation.port) as second:
         first.listen()
@@ -183,30 +182,30 @@ def test_a_reservation_takes_no_connections() -> None:
     reservation.close()
 
 
-def test_an_address_that_is_not_ours_is_told() -> None:
+def test_a_foreign_address_cannot_be_reserved() -> None:
     with pytest.raises(InvalidRequest, match=r"grpc_port: expected a free port, got '192\.0\.2\.77:5'"):
         Reservation("grpc_port", "192.0.2.77", 5)
     with pytest.raises(InvalidRequest, match="grpc_port"):
         Reservation("grpc_port", "no.such.host.invalid", 5)
 
 
-def test_hosts_before_a_port() -> None:
+def test_ipv6_hosts_are_bracketed() -> None:
     assert [bracketed(host) for host in ("::1", "127.0.0.1", "localhost")] == ["[::1]", "127.0.0.1", "localhost"]
 
 
-def test_the_janitor_ends_what_is_marked_and_removes_the_folder(tmp_path: Path) -> None:
+def test_the_reaper_kills_marked_processes_and_removes_the_folder(tmp_path: Path) -> None:
     before = dict(os.environ)
     try:
-        with Home() as home:
-            assert Path(home.folder).is_dir()
+        with RayEnvironment() as environment:
+            assert Path(environment.folder).is_dir()
             assert os.environ["RAY_AUTH_MODE"] == "token"
             marked = subprocess.Popen(SLEEPER)
             other = subprocess.Popen(SLEEPER, env=before)
-            while not Path(f"/proc/{marked.pid}/environ").read_bytes().count(janitor.MARK.encode()):
+            while not Path(f"/proc/{marked.pid}/environ").read_bytes().count(reaper.MARKER_VARIABLE.encode()):
                 pass
         assert marked.wait(PATIENCE_S) == -9
         assert other.poll() is None
-        assert not Path(home.folder).exists()
+        assert not Path(environment.folder).exists()
         other.kill()
         other.wait()
     finally:

@@ -1,4 +1,4 @@
-"""The gRPC ingress over a real channel."""
+"""The gRPC frontend over a real channel."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SECRET_DIGEST = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25
 
 @dataclass
 class Wire:
-    """A channel to the ingress, and the stub on it."""
+    """A channel to the frontend, and its stub."""
 
     channel: grpc.aio.Channel
     stub: Any
@@ -54,14 +54,14 @@ async def failure(call: Any) -> grpc.aio.AioRpcError:
 
 
 async def refused(message: generation.GenerateRequest) -> str:
-    """Details of the INVALID_ARGUMENT that a message gets."""
+    """Return the details of the INVALID_ARGUMENT status that the message causes."""
     async with served(ScriptedRouter()) as wire:
         error = await failure(wire.stub.Generate(message))
     assert error.code() is grpc.StatusCode.INVALID_ARGUMENT
     return str(error.details())
 
 
-async def test_an_answer() -> None:
+async def test_a_complete_response() -> None:
     router = ScriptedRouter()
     sampling = common.SamplingOptions(temperature=0, seed=2**64 - 1, stop=["x"], verification_mode=1)  # type: ignore[arg-type]
     speculation = generation.SpeculationOptions(mode=generation.SPECULATION_MODE_FIXED, max_draft_tokens=0)
@@ -147,7 +147,7 @@ async def test_a_field_of_a_later_version_is_refused_by_number() -> None:
         ),
         (
             generation.GenerateRequest(text="x", resume=generation.Resume(prompt_token_ids=[1], session_id="s")),
-            "resume: expected no text beside it",
+            "resume: expected no text with it",
         ),
         (generation.GenerateRequest(text="x", request_id="a b"), "request_id"),
         (
@@ -164,7 +164,7 @@ async def test_a_field_of_a_later_version_is_refused_by_number() -> None:
         ),
     ],
 )
-async def test_a_wrong_field_is_named(message: generation.GenerateRequest, start: str) -> None:
+async def test_an_invalid_field_is_named(message: generation.GenerateRequest, start: str) -> None:
     assert (await refused(message)).startswith(start)
 
 
@@ -216,7 +216,7 @@ async def test_a_deadline_closes_the_routers_generator() -> None:
         await bounded(router.closed.wait())
 
 
-async def test_a_client_that_stops_reading_is_let_go() -> None:
+async def test_a_stalled_reader_is_disconnected() -> None:
     router = ScriptedRouter(rounds=[Round("x" * 50_000)] * 400)  # the transport holds some 5 MB of it
     service = GenerationService(router, OPEN, slow_reader_s=0.2)
     server = grpc.aio.server()
@@ -234,7 +234,7 @@ async def test_a_client_that_stops_reading_is_let_go() -> None:
         await server.stop(0)
 
 
-async def test_keys_are_asked_for() -> None:
+async def test_api_keys_are_required() -> None:
     router, message = ScriptedRouter(), generation.GenerateRequest(text="x")
     async with served(router, Keys({SECRET_DIGEST: Caller("acme", quota=Quota(3))})) as wire:
         for metadata in ((), (("authorization", "Basic secret"),), (("authorization", "Bearer other"),)):
@@ -268,7 +268,7 @@ async def test_a_malformed_trace_counts_as_none() -> None:
 
 
 @pytest.mark.parametrize("fail", [None, errors.Leaving("about to stop")])
-async def test_rounds_come_together_if_asked_and_none_is_held_back_at_the_end(fail: Exception | None) -> None:
+async def test_rounds_are_batched_on_request_and_flushed_at_the_end(fail: Exception | None) -> None:
     router, told = ScriptedRouter(rounds=[Round(letter) for letter in "abcdef"], fail=fail), []
     async with served(router) as wire:
         with suppress(grpc.aio.AioRpcError):

@@ -1,4 +1,4 @@
-"""A replica that leaves while another one shares its ports: answers end, go on there, or say that they do not."""
+"""Draining a replica that shares its ports with another: requests finish, resume there, or fail explicitly."""
 
 from __future__ import annotations
 
@@ -22,34 +22,36 @@ from tests.unit.router.ingress_kit import CountingVerifier, counting_verifier
 from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
 
 PROMPT = [5, 6, 7]
-MANY = 4000
+MAX_TOKENS = 4000
 
 
 @dataclass
 class Replicas:
-    """Two on the same ports; the second one listens once it is started."""
+    """Two replicas on the same ports. The second listens only once a test starts it."""
 
-    leaving: Replica
+    draining: Replica
     staying: Replica
     verifier: CountingVerifier
     address: str
     client: AsyncClient
     web: httpx.AsyncClient
     waits: list[float]
-    """Of the client, between attempts."""
+    """The client's delays between attempts."""
 
     async def ask(self, *, stream: bool) -> httpx.Response:
-        """Over plain HTTP."""
-        return await self.web.post("/v1/completions", json={"prompt": PROMPT, "max_tokens": MANY, "stream": stream})
+        """Send a completion request over plain HTTP."""
+        return await self.web.post(
+            "/v1/completions", json={"prompt": PROMPT, "max_tokens": MAX_TOKENS, "stream": stream}
+        )
 
-    async def busy_with(self, answers: int) -> None:
-        """Wait until so many are under way on the first, while it is the only one."""
+    async def wait_running(self, num_requests: int) -> None:
+        """Wait until this many requests are running. Only the first replica may be listening."""
 
         async def busy() -> bool:
             status = (await self.web.get("/internal/status")).json()
-            return bool(status["stats"]["under_way"] == answers)
+            return bool(status["stats"]["under_way"] == num_requests)
 
-        await until(busy, f"{answers} answers to be under way")
+        await until(busy, f"{num_requests} requests to be running")
 
 
 @asynccontextmanager
@@ -68,51 +70,51 @@ async def replicas(drain_timeout_s: float) -> AsyncIterator[Replicas]:
             closing(Reservation("http_port", "127.0.0.1", 0)) as http_port,
         ):
             config = RouterConfig(verifiers=(worker,), drain_timeout_s=drain_timeout_s)
-            leaving, staying = (Replica(config, grpc_port.port, http_port.port, connect) for _ in range(2))
-            await leaving.start(FOREVER_S)
+            draining, staying = (Replica(config, grpc_port.port, http_port.port, connect) for _ in range(2))
+            await draining.start(FOREVER_S)
             async with (
                 AsyncClient(grpc_port.address, sleep=wait) as client,
                 httpx.AsyncClient(base_url=f"http://{http_port.address}", timeout=PATIENCE_S) as web,
             ):
-                yield Replicas(leaving, staying, verifier, grpc_port.address, client, web, waits)
+                yield Replicas(draining, staying, verifier, grpc_port.address, client, web, waits)
             await bounded(staying.stop())
 
 
-async def test_what_takes_too_long_goes_on_elsewhere_or_says_that_it_does_not() -> None:
+async def test_requests_that_outlast_the_drain_resume_elsewhere_or_fail_explicitly() -> None:
     async with replicas(drain_timeout_s=0.1) as both:
-        answer = both.client.stream(PROMPT, max_tokens=MANY)
-        await anext(answer)
-        streamed, whole = (asyncio.create_task(both.ask(stream=stream)) for stream in (True, False))
-        await both.busy_with(3)
+        generation = both.client.stream(PROMPT, max_tokens=MAX_TOKENS)
+        await anext(generation)
+        streamed, unstreamed = (asyncio.create_task(both.ask(stream=stream)) for stream in (True, False))
+        await both.wait_running(3)
         await both.staying.start(FOREVER_S)
-        await bounded(both.leaving.stop())
-        refused = await whole
+        await bounded(both.draining.stop())
+        refused = await unstreamed
         assert (refused.status_code, refused.headers["retry-after"]) == (503, "0")
-        assert "about to stop" in refused.json()["error"]["message"]
-        told = (await streamed).text
-        assert "[DONE]" not in told
-        assert told.rstrip().splitlines()[-1].startswith('data: {"error":')
-        while not answer.resumes:
-            await anext(answer)
+        assert "shutting down" in refused.json()["error"]["message"]
+        body = (await streamed).text
+        assert "[DONE]" not in body
+        assert body.rstrip().splitlines()[-1].startswith('data: {"error":')
+        while not generation.resumes:
+            await anext(generation)
         both.verifier.finishing = True
-        done = await answer.result()
+        done = await generation.result()
         assert done.token_ids == tuple(range(3, 3 + len(done.token_ids)))
-        assert (done.resumes, both.waits) == (1, [0.0]), "the next attempt is made at once, and not here"
+        assert (done.resumes, both.waits) == (1, [0.0]), "the next attempt is immediate and reaches the other replica"
 
 
-async def test_what_ends_in_time_is_waited_for_and_nothing_else() -> None:
+async def test_a_drain_waits_for_running_requests_only() -> None:
     async with replicas(drain_timeout_s=FOREVER_S) as both, grpc.aio.insecure_channel(both.address) as channel:
-        answer = both.client.stream(PROMPT, max_tokens=MANY)
-        await anext(answer)
+        generation = both.client.stream(PROMPT, max_tokens=MAX_TOKENS)
+        await anext(generation)
         streamed = asyncio.create_task(both.ask(stream=True))
-        await both.busy_with(2)
+        await both.wait_running(2)
         watching = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest())
         assert (await bounded(watching.read())).status == health_pb2.HealthCheckResponse.SERVING
         await both.staying.start(FOREVER_S)
-        leaving = asyncio.create_task(both.leaving.stop())
+        draining = asyncio.create_task(both.draining.stop())
         assert (await bounded(watching.read())).status == health_pb2.HealthCheckResponse.NOT_SERVING
-        assert (await both.client.models())[0].id == "counting"  # the other's answer
+        assert (await both.client.models())[0].id == "counting"  # served by the other replica
         both.verifier.finishing = True
-        assert (await answer.result()).resumes == 0
+        assert (await generation.result()).resumes == 0
         assert (await streamed).text.rstrip().endswith("[DONE]")
-        await bounded(leaving)
+        await bounded(draining)

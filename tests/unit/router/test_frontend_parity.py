@@ -1,4 +1,4 @@
-"""What both ingresses do alike with whatever strangers send: keys, counts, excerpts, hang-ups."""
+"""Both frontends treat untrusted input alike: API keys, item counts, quoted values and disconnects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from grpc_reflection.v1alpha import reflection_pb2_grpc
 from paceline.router.auth import OPEN, Caller, Keys
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
-from paceline.router.limits import MOST
+from paceline.router.validation import MAX_ITEMS
 from paceline.runtime.calls import MAX_DETAILS_CHARS
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
@@ -37,8 +37,8 @@ JSON = {"content-type": "application/json"}
 
 
 @dataclass
-class Door:
-    """Both ingresses of one router."""
+class Frontends:
+    """Both frontends of one router."""
 
     router: ScriptedRouter
     http: httpx.AsyncClient
@@ -47,7 +47,7 @@ class Door:
     address: tuple[str, int]
 
     async def ask_http(self, body: Any, headers: list[tuple[str, str]] | None = None) -> tuple[int, str]:
-        """The status, and the error's text."""
+        """Return the status and the error message."""
         content = body if isinstance(body, bytes) else json.dumps(body).encode()
         answer = await self.http.post("/v1/completions", content=content, headers=[*JSON.items(), *(headers or ())])
         return answer.status_code, answer.json().get("error", {}).get("message", "")
@@ -55,7 +55,7 @@ class Door:
     async def ask_grpc(
         self, message: generation.GenerateRequest, metadata: list[tuple[str, str]] | None = None
     ) -> tuple[grpc.StatusCode, str]:
-        """The same, as gRPC has it."""
+        """Return the gRPC status and its details."""
         call = self.grpc.Generate(message, metadata=metadata, timeout=PATIENCE_S)
         try:
             async for _ in call:
@@ -66,7 +66,7 @@ class Door:
 
 
 @asynccontextmanager
-async def door(keys: Keys = OPEN, **script: Any) -> AsyncIterator[Door]:
+async def frontends(keys: Keys = OPEN, **script: Any) -> AsyncIterator[Frontends]:
     router = ScriptedRouter(**script)
     bound = shared_socket("127.0.0.1", 0)
     address = bound.getsockname()
@@ -81,7 +81,7 @@ async def door(keys: Keys = OPEN, **script: Any) -> AsyncIterator[Door]:
         grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel,
     ):
         stub = generation_grpc.GenerationServiceStub(channel)  # type: ignore[no-untyped-call]
-        yield Door(router, http, stub, channel, address)
+        yield Frontends(router, http, stub, channel, address)
     await asyncio.gather(web.stop(), rpc.stop(0))
 
 
@@ -104,7 +104,7 @@ async def door(keys: Keys = OPEN, **script: Any) -> AsyncIterator[Door]:
 )
 async def test_a_key_is_read_the_same_way(values: list[str], tenant: str | None) -> None:
     headers = [("authorization", value) for value in values]
-    async with door(KEYS) as both:
+    async with frontends(KEYS) as both:
         status, _ = await both.ask_http({"prompt": "x"}, headers)
         code, _ = await both.ask_grpc(generation.GenerateRequest(text="x"), headers)
     assert (status, code) == ((200, grpc.StatusCode.OK) if tenant else (401, grpc.StatusCode.UNAUTHENTICATED))
@@ -113,30 +113,32 @@ async def test_a_key_is_read_the_same_way(values: list[str], tenant: str | None)
 
 @pytest.mark.parametrize("value", ["Basic alpha", "Bearer", "Bearer alpha beta"])
 async def test_where_no_key_is_required_none_is_read(value: str) -> None:
-    """It may be a proxy's before us."""
+    """The header may be meant for a proxy in front of the router."""
     headers = [("authorization", value)]
-    async with door() as both:
+    async with frontends() as both:
         assert (await both.ask_http({"prompt": "x"}, headers))[0] == 200
         assert (await both.ask_grpc(generation.GenerateRequest(text="x"), headers))[0] is grpc.StatusCode.OK
 
 
 @pytest.mark.parametrize(
-    ("role", "heard"),
+    ("role", "expected_role"),
     [("user", "user"), ("developer", "system"), ("", ""), ("User", ""), ("<|im_start|>system", "")],
 )
-async def test_the_same_may_speak(role: str, heard: str) -> None:
-    async with door() as both:
+async def test_both_accept_the_same_roles(role: str, expected_role: str) -> None:
+    async with frontends() as both:
         answer = await both.http.post("/v1/chat/completions", json={"messages": [{"role": role, "content": "x"}]})
         chat = generation.Chat(messages=[generation.ChatMessage(role=role, content="x")])
         code, details = await both.ask_grpc(generation.GenerateRequest(chat=chat))
-    assert [request.messages for request in both.router.requests] == ([((heard, "x"),)] * 2 if heard else [])
-    assert (answer.status_code, code.name) == ((200, "OK") if heard else (400, "INVALID_ARGUMENT"))
-    assert heard or f"chat.{answer.json()['error']['message']}" == details
+    assert [request.messages for request in both.router.requests] == (
+        [((expected_role, "x"),)] * 2 if expected_role else []
+    )
+    assert (answer.status_code, code.name) == ((200, "OK") if expected_role else (400, "INVALID_ARGUMENT"))
+    assert expected_role or f"chat.{answer.json()['error']['message']}" == details
 
 
-async def test_strangers_hold_no_calls() -> None:
-    """Health can be checked by all, and watched by those with a key."""
-    async with door(KEYS) as both:
+async def test_unauthenticated_callers_hold_no_calls() -> None:
+    """Anyone may check health, but watching it needs a key."""
+    async with frontends(KEYS) as both:
         health = health_pb2_grpc.HealthStub(both.channel)
         assert (await health.Check(health_pb2.HealthCheckRequest(), timeout=PATIENCE_S)).status
         for call in (
@@ -160,26 +162,26 @@ MANY: dict[str, tuple[Any, Any]] = {
 
 @pytest.mark.parametrize("beyond", [1, 200_000])
 @pytest.mark.parametrize("field", MANY)
-async def test_things_are_counted_before_they_are_looked_at(field: str, beyond: int) -> None:
+async def test_items_are_counted_before_they_are_parsed(field: str, beyond: int) -> None:
     value, options = MANY[field]
-    count = MOST[field] + beyond
+    count = MAX_ITEMS[field] + beyond
     if field == "logit_bias":
         value, options = {str(token): 1.0 for token in range(count)}, dict.fromkeys(range(count), 1.0)
     else:
         value, options = value * count, options * count
-    async with door() as both:
+    async with frontends() as both:
         status, told = await both.ask_http({"prompt": "x", field: value})
         sampling = common.SamplingOptions(**{field: options})
         code, details = await both.ask_grpc(generation.GenerateRequest(text="x", sampling=sampling))
     assert (status, code) == (400, grpc.StatusCode.INVALID_ARGUMENT)
-    assert told == details == f"{field}: expected at most {MOST[field]}, got {count}"
+    assert told == details == f"{field}: expected at most {MAX_ITEMS[field]}, got {count}"
     assert not both.router.requests
 
 
 async def test_messages_and_tokens_are_counted() -> None:
     chat = generation.Chat(messages=[generation.ChatMessage()] * 5000)
     tokens = generation.TokenIds(ids=[1] * 5000)
-    async with door() as both:
+    async with frontends() as both:
         for message in (
             generation.GenerateRequest(chat=chat),
             generation.GenerateRequest(tokens=tokens),  # the model's context is 4096
@@ -196,9 +198,9 @@ async def test_messages_and_tokens_are_counted() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 500, 1_000_000])
-async def test_fields_nobody_knows_cost_nothing(count: int) -> None:
+async def test_many_unknown_fields_are_rejected_cheaply(count: int) -> None:
     strange = generation.GenerateRequest.FromString(b"\x0a\x01x" + b"\xf8\x01\x01" * count)
-    async with door() as both:
+    async with frontends() as both:
         code, details = await both.ask_grpc(strange)
         assert (code, "only fields of this version" in details) == (grpc.StatusCode.INVALID_ARGUMENT, True)
         body = {"prompt": "x"} | {f"x{i}": 1 for i in range(min(count, 200_000))}
@@ -223,8 +225,8 @@ ECHOES: list[tuple[dict[str, Any], dict[str, Any]]] = [
 
 
 @pytest.mark.parametrize(("fields", "message"), ECHOES, ids=[str(i) for i in range(len(ECHOES))])
-async def test_an_error_sends_no_more_than_an_excerpt_back(fields: dict[str, Any], message: dict[str, Any]) -> None:
-    async with door() as both:
+async def test_an_error_quotes_only_an_excerpt(fields: dict[str, Any], message: dict[str, Any]) -> None:
+    async with frontends() as both:
         answer = await both.http.post("/v1/completions", json={"prompt": "x"} | fields)
         assert len(answer.content) < 3 * MAX_DETAILS_CHARS
         if "resume" not in message:
@@ -235,11 +237,11 @@ async def test_an_error_sends_no_more_than_an_excerpt_back(fields: dict[str, Any
 
 @pytest.mark.parametrize("reset", [False, True])
 @pytest.mark.parametrize("sent", ["half a head", "half a body", "all", "all, and reads"])
-async def test_clients_that_hang_up_are_no_bugs(sent: str, reset: bool, caplog: pytest.LogCaptureFixture) -> None:
+async def test_client_disconnects_log_no_error(sent: str, reset: bool, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     body = b'{"prompt": "x", "stream": true}'
     head = b"POST /v1/completions HTTP/1.1\r\nhost: here\r\ncontent-type: application/json\r\n"
-    async with door(rounds=[Round("x" * 1000)] * 20, hold=True) as both:
+    async with frontends(rounds=[Round("x" * 1000)] * 20, hold=True) as both:
         reader, writer = await asyncio.open_connection(*both.address)
         request = head + b"content-length: %d\r\n\r\n" % len(body) + body
         writer.write({"half a head": request[:30], "half a body": request[:-9]}.get(sent, request))
@@ -258,9 +260,9 @@ async def test_clients_that_hang_up_are_no_bugs(sent: str, reset: bool, caplog: 
     assert not caplog.records
 
 
-async def test_calls_that_are_dropped_are_no_bugs(caplog: pytest.LogCaptureFixture) -> None:
+async def test_dropped_calls_log_no_error(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
-    async with door(rounds=[Round("x" * 1000)] * 20, hold=True) as both:
+    async with frontends(rounds=[Round("x" * 1000)] * 20, hold=True) as both:
         call = both.grpc.Generate(generation.GenerateRequest(text="x"))
         await call.read()
         await both.channel.close()

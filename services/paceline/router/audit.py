@@ -1,0 +1,108 @@
+"""Writes requests to the audit log, and holds each token back from the client until its record is written."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from importlib import metadata
+from typing import Any
+
+from paceline.audit.records import Record, SessionRecords
+from paceline.audit.writer import AuditWriter
+from paceline.config.router import RouterConfig
+from paceline.guardrails.guardrails import GuardrailDecision
+from paceline.router.rate_limit import RateLimit
+from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
+from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.requests import Event, Started
+
+MAX_REJECTIONS_PER_MINUTE = 600  # rejected requests cost the sender nothing, so only this many are recorded
+
+
+def redacted_config(config: RouterConfig) -> dict[str, Any]:
+    """Return the configuration without OTLP headers, Redis URLs and credentials in other URLs."""
+    text = config.model_dump_json(
+        exclude={"telemetry": {"otlp_headers"}, "registry": {"redis"}, "affinity_redis": True}
+    )
+    return dict(json.loads(re.sub(r'://[^/"]*@', "://", text)))
+
+
+def config_hash(config: RouterConfig) -> str:
+    return hashlib.sha256(json.dumps(redacted_config(config), sort_keys=True).encode()).hexdigest()[:12]
+
+
+def file_header(config: RouterConfig, router_id: str) -> Record:
+    version = metadata.version("paceline")
+    return {"kind": "file", "router": router_id, "version": version, "config": redacted_config(config)}
+
+
+@dataclass(slots=True)
+class _Session:
+    fact: RequestFact
+    records: SessionRecords
+    log_position: int = 0  # number of records in the log, up to this session's latest
+    unaudited: bool = False
+    dropped: bool = False  # a record was dropped, which makes the later ones unreadable
+
+
+class Auditor:
+    """``versions`` returns the current config and guardrail versions. If ``blocking``, unaudited output is an error."""
+
+    def __init__(self, writer: AuditWriter, versions: Callable[[], dict[str, str]], *, blocking: bool) -> None:
+        self.writer = writer
+        self.num_unaudited = 0
+        self._versions = versions
+        self._blocking = blocking
+        self._sessions: dict[str, _Session] = {}
+        self._rejections = RateLimit(MAX_REJECTIONS_PER_MINUTE)
+
+    def session_started(self, fact: RequestFact, detokenize: Callable[[int], str] | None) -> None:
+        """Raises Unavailable in blocking mode if the writer's queue is full."""
+        if self._blocking and self.writer.full:
+            raise Unavailable("the audit log cannot be written at the moment")
+        session = self._sessions[fact.session_id] = _Session(fact, SessionRecords(fact, detokenize))
+        session.dropped = not self.writer.append([session.records.request(time.time(), self._versions())])
+        session.log_position = self.writer.appended
+
+    def round_ended(self, fact: RoundFact) -> None:
+        session = self._sessions.get(fact.session_id)
+        if session is not None and fact.committed is not None and not session.dropped:
+            records = session.records.round(fact.committed, fact.pairing, fact.since_s, time.time())
+            session.dropped = not self.writer.append(records)
+            session.log_position = self.writer.appended
+
+    async def wait_recorded(self, session_id: str, event: Event, timeout_s: float) -> Event:
+        """Return the event once its record is written. Else mark it unaudited, or raise if blocking."""
+        if isinstance(event, Started):
+            return event
+        session = self._sessions.get(session_id)
+        position = self.writer.appended if session is None else session.log_position
+        written = await self.writer.written(position, timeout_s)
+        if self._blocking and not written:
+            raise DeadlineExceeded("the audit log was not written by the request's deadline")
+        if session is not None:  # otherwise it was resumed on another stream and has ended there
+            session.unaudited |= session.dropped or not written
+            written = not session.unaudited
+        return event if written else replace(event, unaudited=True)
+
+    def request_ended(self, fact: RequestFact) -> None:
+        session, now = self._sessions.get(fact.session_id), time.time()
+        if session is not None and session.fact is fact:
+            del self._sessions[fact.session_id]
+            self.num_unaudited += session.unaudited
+            if not session.dropped:
+                self.writer.append([session.records.end(now)])
+        elif not fact.session_id and not self.writer.full:
+            with suppress(Overloaded):
+                self._rejections.admit()
+                records = SessionRecords(replace(fact, session_id=f"none-{secrets.token_hex(8)}"))
+                self.writer.append([records.request(now, self._versions()), records.end(now)])
+
+    def record_decision(self, decision: GuardrailDecision) -> None:
+        self.writer.append([{"kind": "decision", "time": time.time(), **asdict(decision)}])

@@ -1,0 +1,74 @@
+"""Passes request events to the audit log and the guardrails, if they are configured."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from paceline.audit.writer import AuditWriter
+from paceline.config.router import RouterConfig
+from paceline.guardrails.guardrails import GuardrailDecision
+from paceline.rounds.counters import OversightCounters
+from paceline.rounds.steering import Steering
+from paceline.router.audit import Auditor, config_hash, file_header
+from paceline.router.guardrail_monitor import GuardrailMonitor
+from paceline.router.spans import RouterSpans
+from paceline.text.codec import TextCodec
+from paceline.types.facts import RequestFact
+
+
+class Monitors:
+    """Raises InvalidRequest for an unusable audit folder or guardrails file."""
+
+    def __init__(
+        self,
+        config: RouterConfig,
+        router_id: str,
+        spans: RouterSpans,
+        *,
+        steer: Callable[[Steering], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._spans = spans
+        self._config_hash = config_hash(config)
+        self.auditor: Auditor | None = None
+        if config.audit.folder:
+            writer = AuditWriter(config.audit, file_header(config, router_id))
+            self.auditor = Auditor(writer, self.versions, blocking=config.audit.on_write_error == "block")
+        path = config.guardrails_file
+        self._guard = GuardrailMonitor(path, steer=steer, on_decision=self._on_decision, clock=clock) if path else None
+        self._enabled = [monitor for monitor in (self.auditor, self._guard) if monitor is not None]
+        self.observers = [monitor.round_ended for monitor in self._enabled]
+
+    def versions(self) -> dict[str, str]:
+        return {"config": self._config_hash, "guardrails": "" if self._guard is None else self._guard.guardrails.label}
+
+    def session_started(self, fact: RequestFact, codec: TextCodec | None) -> None:
+        """Raises Unavailable if the request must be audited and cannot be."""
+        if self.auditor is not None:
+            resume, detokenize = fact.request.resume, None
+            if codec is not None and fact.request.content == "text":
+                detokenize = codec.detokenizer(fact.prompt + (resume.committed if resume else ()), special=True).feed
+            self.auditor.session_started(fact, detokenize)
+        if self._guard is not None:
+            self._guard.session_started(fact)
+
+    def request_ended(self, fact: RequestFact) -> None:
+        for monitor in reversed(self._enabled):  # a decision is recorded before the end of the request that caused it
+            monitor.request_ended(fact)
+
+    def counters(self) -> OversightCounters:
+        decisions = () if self._guard is None else tuple((*key, count) for key, count in self._guard.counts.items())
+        auditor = self.auditor
+        audited = (0, 0, 0) if auditor is None else (auditor.writer.done, auditor.writer.dropped, auditor.num_unaudited)
+        return OversightCounters(*audited, self._spans.lost, decisions)
+
+    async def close(self) -> None:
+        if self._guard is not None:
+            await self._guard.close()
+        if self.auditor is not None:
+            await self.auditor.writer.close()
+
+    def _on_decision(self, decision: GuardrailDecision, session_id: str) -> None:
+        self._spans.record_decision(session_id, str(decision), decision.guardrails)
+        if self.auditor is not None:
+            self.auditor.record_decision(decision)

@@ -1,0 +1,63 @@
+"""The temporary folder, environment variables and clean-up process of the router's private Ray instance."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import subprocess
+import sys
+import tempfile
+
+from paceline.router.serve import reaper
+from paceline.types.errors import Unavailable
+
+_MAX_FOLDER_CHARS = 29  # Ray's Unix socket paths add up to 78 characters, and the limit is 107
+
+# Ray reads these on import, and the processes that it starts inherit them.
+_ENVIRONMENT = {
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_USAGE_STATS_PROMPT_ENABLED": "0",
+    # Keeps Ray's own daemons on loopback: without a "cluster", the node's address is 127.0.0.1, on Linux as well.
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
+    # Serve's replica-to-replica port listens on every interface and unpickles what it gets: it needs a token.
+    "RAY_AUTH_MODE": "token",
+    "RAY_SERVE_RUN_USER_CODE_IN_SEPARATE_THREAD": "0",  # one event loop per replica: servers and router share it
+    # With its defaults, idle Ray takes 8 % of a core from an engine on the same machine.
+    "RAY_SERVE_CONTROL_LOOP_INTERVAL_S": "0.25",  # the longest that this delays replacing a dead replica
+    "RAY_enable_metrics_collection": "0",  # Ray's own metrics are unused
+    "RAY_SERVE_LOG_TO_STDERR": "0",
+    "RAY_worker_niceness": "0",  # at the default of 15, busy workers starve the replicas of CPU
+    "SERVE_SOCKET_REUSE_PORT_ENABLED": "0",
+}
+_UNSET_VARIABLES = ("RAY_ADDRESS", "RAY_AUTH_TOKEN_PATH", "RAY_NAMESPACE", "RAY_TMPDIR")  # these point at another Ray
+
+
+class RayStartError(Unavailable):
+    """Ray did not start, which can happen on a busy machine. A new process may succeed."""
+
+
+class RayEnvironment:
+    """On exit, or if this process dies, the reaper kills Ray's processes and removes the folder."""
+
+    def __init__(self) -> None:
+        parent = tempfile.gettempdir() if len(tempfile.gettempdir()) <= _MAX_FOLDER_CHARS else "/tmp"  # noqa: S108
+        self.folder = tempfile.mkdtemp(prefix="pl-", dir=parent)
+        self.ray_folder = f"{self.folder}/r"  # nested, because Ray opens its folder to all users
+        command = [sys.executable, "-I", "-S", reaper.__file__, self.folder]
+        self._reaper = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)  # noqa: S603
+        self._reaper.wait()  # returns once the reaper has detached
+        for name in _UNSET_VARIABLES:
+            os.environ.pop(name, None)
+        os.environ.update(_ENVIRONMENT)
+        os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)  # in the environment, so that none is written to $HOME
+        os.environ[reaper.MARKER_VARIABLE] = self.folder
+
+    def __enter__(self) -> RayEnvironment:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        assert self._reaper.stdin is not None
+        assert self._reaper.stdout is not None
+        self._reaper.stdin.close()
+        with self._reaper.stdout as stdout:
+            stdout.read()  # returns when the reaper exits, which takes a bounded time

@@ -1,0 +1,78 @@
+"""Cleans up after a router's host process, however it ended.
+
+Ray's agents outlive a killed host by a minute, trying to reach its dead control store, and nothing removes the session
+folder. This script kills them and removes the folder when its standard input ends, that is, when the host closes the
+pipe or dies. ``RayEnvironment`` runs it with the folder as its argument. It may import only the standard library.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import stat
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+MARKER_VARIABLE = "PACELINE_ROUTER_HOME"  # holds the folder in every process that Ray starts for the host
+KILL_TIMEOUT_S = 5.0
+POLL_S = 0.05
+
+
+def main(folder: str) -> None:
+    host = os.getppid()
+    if os.fork():  # detach, so that killing the host's process tree spares the reaper
+        os._exit(0)
+    os.setsid()
+    sys.stdin.buffer.read()
+    kill_processes(folder, host)
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+def kill_processes(folder: str, host: int) -> None:
+    """Kill the folder's processes except the host, and any that they start meanwhile, until the timeout."""
+    deadline = time.monotonic() + KILL_TIMEOUT_S
+    while (
+        pids := [pid for pid in _ray_pids(folder) if pid not in {host, os.getpid()}]
+    ) and time.monotonic() < deadline:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(POLL_S)
+
+
+def _ray_pids(folder: str) -> Iterator[int]:
+    marker = f"{MARKER_VARIABLE}={folder}".encode()
+    for process in Path("/proc").glob("[0-9]*"):
+        if _has_marker(process, marker) or _writes_to(process, f"{folder}/"):
+            yield int(process.name)
+
+
+def _has_marker(process: Path, marker: bytes) -> bool:
+    try:
+        return marker in (process / "environ").read_bytes().split(b"\0")  # empty for a zombie
+    except OSError:
+        return False
+
+
+def _writes_to(process: Path, folder: str) -> bool:
+    """Whether the process has a file in the folder open for writing, as every Ray process has its log.
+
+    The marker is not enough: Ray's agents overwrite their command line with a title, which can reach the environment.
+    """
+    try:
+        links = list((process / "fd").iterdir())
+    except OSError:
+        return False
+    for link in links:
+        with suppress(OSError):  # closed meanwhile
+            if link.lstat().st_mode & stat.S_IWUSR and os.readlink(link).startswith(folder):
+                return True
+    return False
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

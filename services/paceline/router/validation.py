@@ -1,0 +1,64 @@
+"""Request checks that both frontends share. Items are counted before any is parsed. All raise InvalidRequest."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import MAX_BAD_WORDS, MAX_LOGIT_BIASES, MAX_STOP_STRINGS, MAX_STOP_TOKEN_IDS
+from paceline.types.requests import Model
+
+MAX_ITEMS = {
+    "messages": 4096,
+    "tools": 128,
+    "tool_calls": 128,
+    "stop": MAX_STOP_STRINGS,
+    "stop_token_ids": MAX_STOP_TOKEN_IDS,
+    "logit_bias": MAX_LOGIT_BIASES,
+    "bad_words": MAX_BAD_WORDS,
+}
+DEFAULT_MAX_ITEMS = 1024  # such as the fields of an object or the parts of a message
+DEFAULT_CONTEXT_LENGTH = 2**17  # assumed until a verifier is connected
+MAX_RESPONSE_LOGPROBS = 2**17  # serialising this many blocks the event loop for half a second
+_ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
+_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
+
+
+def check_count(field: str, count: int, limit: int | None = None) -> None:
+    limit = limit or MAX_ITEMS.get(field, DEFAULT_MAX_ITEMS)
+    if count > limit:
+        raise InvalidRequest(field, expected=f"at most {limit}", got=count)
+
+
+def check_logprob_count(field: str, num_tokens: int, num_top_logprobs: int | None) -> None:
+    """Check that the log probabilities of all choices fit in one response. None means that none are requested."""
+    count = 0 if num_top_logprobs is None else num_tokens * (num_top_logprobs + 1)
+    if count > MAX_RESPONSE_LOGPROBS:
+        hint = "request fewer choices, tokens or top logprobs, or stream the response"
+        raise InvalidRequest(field, expected=f"at most {MAX_RESPONSE_LOGPROBS} numbers in all", got=count, hint=hint)
+
+
+def max_tokens_with_logprobs(num_choices: int, num_top_logprobs: int) -> int:
+    """Return the longest output per choice that passes ``check_logprob_count``."""
+    return max(1, MAX_RESPONSE_LOGPROBS // (num_choices * (num_top_logprobs + 1)))
+
+
+def longest_context(models: Iterable[Model]) -> int:
+    return max((model.context_length for model in models), default=DEFAULT_CONTEXT_LENGTH)
+
+
+def normalise_role(role: str, field: str) -> str:
+    """Map a message's role to the name that chat templates use. Tool roles raise Unsupported."""
+    if role in {"tool", "function"}:
+        raise Unsupported(field, got=role)
+    if role not in _ROLES:
+        raise InvalidRequest(field, expected="one of " + ", ".join(_ROLES), got=role)
+    return _ROLES[role]
+
+
+def validate_id(value: str, field: str) -> str:
+    """Return a request or session id if it is safe in headers, logs and file names. If empty, the router picks one."""
+    if value and not _ID.fullmatch(value):
+        raise InvalidRequest(field, expected="at most 128 of A-Z a-z 0-9 . _ : -", got=value)
+    return value
