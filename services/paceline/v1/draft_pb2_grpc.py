@@ -27,7 +27,8 @@ if _version_not_supported:
 
 
 class DraftServiceStub:
-    """Missing associated documentation comment in .proto file."""
+    """Proposes draft tokens for sessions. Routers call every method except `Features`, which verifiers call.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -68,44 +69,49 @@ class DraftServiceStub:
 
 
 class DraftServiceServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Proposes draft tokens for sessions. Routers call every method except `Features`, which verifiers call.
+    """
 
     def Describe(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the worker's versions, limits and drafters.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Open(self, request, context):
-        """Opens or re-opens a session; a larger lease epoch replaces a smaller one.
+        """Opens or reopens a session. A higher lease epoch replaces a lower one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Ends a session and frees its resources.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Has the worker leave: it takes no more sessions, and routers open those it has elsewhere. There is no way back.
+        """Starts draining: the worker refuses new sessions, and routers move its sessions to other workers. This cannot be
+        undone.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Rounds(self, request_iterator, context):
-        """Rounds, over one long-lived stream per pair of processes. Answers may come in any order and batching.
+        """Carries draft requests over one long-lived stream per router process. Results may arrive in any order and be
+        batched in any way.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Features(self, request_iterator, context):
-        """Context features from a verifier, for drafters that need them: chunked, as far as there are credits. The worker says
-        where to go on with a session; a verifier that doesn't know offers it first.
+        """Receives context features from a verifier, for drafters that need them, with credit-based flow control. The worker
+        specifies the position from which to send each session; a verifier that does not know it sends an offer first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -153,7 +159,8 @@ def add_DraftServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class DraftService:
-    """Missing associated documentation comment in .proto file."""
+    """Proposes draft tokens for sessions. Routers call every method except `Features`, which verifiers call.
+    """
 
     @staticmethod
     def Describe(request,

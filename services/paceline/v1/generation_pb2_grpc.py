@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class GenerationServiceStub:
-    """Missing associated documentation comment in .proto file."""
+    """Generates text. Routers serve it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -47,21 +48,25 @@ class GenerationServiceStub:
 
 
 class GenerationServiceServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Generates text. Routers serve it.
+    """
 
     def Generate(self, request, context):
-        """Generates one answer: Started, then Tokens as rounds commit them, then Completed.
-        One that is lost before that goes on with a resume: at once if the status is UNAVAILABLE and the trailing metadata
-        say paceline-retry-after-ms: 0, for then this router is about to stop.
-        A caller who has no use for single rounds says so by metadata, paceline-rounds-per-message: 1 to 64. Rounds after
-        the first then come as Rounds, which spares both sides most of what an answer costs them.
+        """Generates one completion. The stream carries `Started`, then `Tokens` for each round, then `Completed`.
+
+        If the stream breaks before `Completed`, call again with `resume`. Status UNAVAILABLE with the trailing metadata
+        `paceline-retry-after-ms: 0` means that this router is shutting down, and the client should resume immediately.
+
+        To reduce per-message overhead on both sides, set the metadata `paceline-rounds-per-message` (1 to 64). Rounds
+        after the first are then grouped into `Rounds` messages.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListModels(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists the served models.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -88,7 +93,8 @@ def add_GenerationServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class GenerationService:
-    """Missing associated documentation comment in .proto file."""
+    """Generates text. Routers serve it.
+    """
 
     @staticmethod
     def Generate(request,

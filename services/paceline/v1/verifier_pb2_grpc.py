@@ -27,7 +27,8 @@ if _version_not_supported:
 
 
 class VerifierServiceStub:
-    """Missing associated documentation comment in .proto file."""
+    """Runs the target model: verifies draft tokens and commits output tokens. Routers call it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -73,50 +74,55 @@ class VerifierServiceStub:
 
 
 class VerifierServiceServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Runs the target model: verifies draft tokens and commits output tokens. Routers call it.
+    """
 
     def Describe(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the worker's versions, limits and model.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Open(self, request, context):
-        """Opens or re-opens a session; a larger lease epoch replaces a smaller one.
+        """Opens or reopens a session. A higher lease epoch replaces a lower one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Ends a session and frees its resources.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Has the worker leave: it takes no more sessions, and routers open those it has elsewhere. There is no way back.
+        """Starts draining: the worker refuses new sessions, and routers move its sessions to other workers. This cannot be
+        undone.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Rounds(self, request_iterator, context):
-        """Rounds, over one long-lived stream per pair of processes. Answers may come in any order and batching.
+        """Carries rounds over one long-lived stream per router process. Results may arrive in any order and be batched in any
+        way.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchTokenizer(self, request, context):
-        """The tokenizer and chat template of the target, so that routers need no model folder.
+        """Streams the target's tokenizer files and chat template, so that routers need no copy of the model.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeCache(self, request, context):
-        """How computed prefixes fare that are kept beyond the engine, for people.
+        """Returns prefix cache statistics.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -169,7 +175,8 @@ def add_VerifierServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class VerifierService:
-    """Missing associated documentation comment in .proto file."""
+    """Runs the target model: verifies draft tokens and commits output tokens. Routers call it.
+    """
 
     @staticmethod
     def Describe(request,
