@@ -1,12 +1,12 @@
-// The router that served this page, asked as any client asks it.
+// A client for the HTTP API of the router that served this page.
 
-const KEY = "paceline-api-key"; // kept until the tab is closed
+const STORAGE_KEY = "paceline-api-key"; // in sessionStorage, so it is kept until the tab is closed
 
-/** What the router said instead of an answer. */
-export class Refused extends Error {
+/** A failed API request. */
+export class ApiError extends Error {
   /**
    * @param {string} message
-   * @param {number} status 0 if there was none
+   * @param {number} status the HTTP status; 0 if there is none
    */
   constructor(message, status = 0) {
     super(message);
@@ -15,10 +15,10 @@ export class Refused extends Error {
 }
 
 /** The API key in use; empty for none. */
-export const key = {
-  get: () => sessionStorage.getItem(KEY) ?? "",
+export const apiKey = {
+  get: () => sessionStorage.getItem(STORAGE_KEY) ?? "",
   /** @param {string} value */
-  set: (value) => sessionStorage.setItem(KEY, value),
+  set: (value) => sessionStorage.setItem(STORAGE_KEY, value),
 };
 
 /**
@@ -35,7 +35,7 @@ export const key = {
  *   under_way: number, waiting: number, workers: Worker[], leases: Lease[], rounds: {committed_tokens: number},
  *   uptime_s: number,
  * }} Stats
- * @typedef {{models: Model[], pid?: number, stats?: Partial<Stats>}} Status stats are for keys of admins
+ * @typedef {{models: Model[], pid?: number, stats?: Partial<Stats>}} Status only admin keys get pid and stats
  *
  * @typedef {{
  *   index: number, token_ids: number[], texts: string[] | null, sources: Source[], proposer_model_id: string,
@@ -43,50 +43,50 @@ export const key = {
  *   confidence: number[],
  * }} Round
  * @typedef {"accepted" | "corrected" | "bonus" | "target_only"} Source
- * @typedef {{text: string, round: Round | null}} Part of an answer
+ * @typedef {{text: string, round: Round | null}} Chunk
  */
 
 /**
  * @param {AbortSignal} [signal]
  * @returns {Promise<Status>}
  */
-export async function status(signal) {
-  return (await ask("internal/status", { signal })).json();
+export async function fetchStatus(signal) {
+  return (await fetchApi("internal/status", { signal })).json();
 }
 
 /**
- * An answer to a conversation, round by round. Throws Refused if it doesn't come to its end.
+ * Streams a chat completion round by round. Throws ApiError if it does not complete.
  * @param {object} request
  * @param {AbortSignal} signal
- * @returns {AsyncGenerator<Part, void>}
+ * @returns {AsyncGenerator<Chunk, void>}
  */
-export async function* answer(request, signal) {
+export async function* streamChat(request, signal) {
   const body = JSON.stringify({ ...request, stream: true, stream_options: { include_provenance: true } });
   const headers = { "content-type": "application/json" };
-  const response = await ask("v1/chat/completions", { method: "POST", body, headers, signal });
-  for await (const data of events(response)) {
+  const response = await fetchApi("v1/chat/completions", { method: "POST", body, headers, signal });
+  for await (const data of readEvents(response)) {
     if (data === "[DONE]") return;
     const { error, choices = [] } = JSON.parse(data);
-    if (error) throw new Refused(error.message);
+    if (error) throw new ApiError(error.message);
     for (const { delta, provenance } of choices) yield { text: delta.content ?? "", round: provenance ?? null };
   }
-  throw new Refused("The router went away before the answer was complete.");
+  throw new ApiError("The connection closed before the response was complete.");
 }
 
 /**
- * The data of server-sent events.
+ * Yields the data of each server-sent event.
  * @param {Response} response
  */
-async function* events(response) {
+async function* readEvents(response) {
   if (!response.body) return;
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
+  let buffer = "";
   for (;;) {
     const { done, value } = await reader.read();
     if (done) return;
-    const whole = (rest + value).split("\n\n");
-    rest = whole.pop() ?? "";
-    for (const event of whole) yield event.replace(/^data: /, "");
+    const events = (buffer + value).split("\n\n");
+    buffer = events.pop() ?? "";
+    for (const event of events) yield event.replace(/^data: /, "");
   }
 }
 
@@ -94,17 +94,17 @@ async function* events(response) {
  * @param {string} path
  * @param {RequestInit} options
  */
-async function ask(path, options) {
+async function fetchApi(path, options) {
   const headers = new Headers(options.headers);
-  if (key.get()) headers.set("authorization", `Bearer ${key.get()}`);
+  if (apiKey.get()) headers.set("authorization", `Bearer ${apiKey.get()}`);
   let response;
   try {
     response = await fetch(path, { ...options, headers, cache: "no-store", credentials: "omit" });
   } catch (error) {
     if (options.signal?.aborted) throw error;
-    throw new Refused("The router doesn't answer.");
+    throw new ApiError("Cannot reach the router.");
   }
   if (response.ok) return response;
-  const told = await response.json().catch(() => null);
-  throw new Refused(told?.error?.message ?? `The router answered with status ${response.status}.`, response.status);
+  const body = await response.json().catch(() => null);
+  throw new ApiError(body?.error?.message ?? `The router returned HTTP status ${response.status}.`, response.status);
 }

@@ -1,11 +1,11 @@
-// The cluster as its router sees it: who is up, and who works with whom.
+// The cluster map: each worker's state, and which draft workers and verifiers share sessions.
 
-import { counted, find, make, say } from "./dom.js";
+import { byId, el, pluralise, setText } from "./dom.js";
 
 const SVG = "http://www.w3.org/2000/svg";
-const ROW = 100; // a worker's height in the drawing's own units
-const THICKEST = 8; // leases that are drawn as thick as any more
-const LATELY_MS = 10_000;
+const ROW_HEIGHT = 100; // height of a worker's row in SVG units
+const MAX_LINE_SESSIONS = 8; // lines stop getting thicker at this many sessions
+const REPLICA_EXPIRY_MS = 10_000;
 
 /**
  * @typedef {import("./api.js").Worker} Worker
@@ -14,72 +14,73 @@ const LATELY_MS = 10_000;
  */
 
 /**
- * What replicas told lately, by process: they share a port, and each tells of its own answers.
- * @type {Map<number, {stats: Stats, at: number, speed: number}>}
+ * The latest status of each router replica, by process id.
+ * Replicas share a port, and each reports only its own requests.
+ * @type {Map<number, {stats: Stats, timeMs: number, tokensPerSecond: number}>}
  */
 const replicas = new Map();
 
 /** @param {import("./api.js").Status} status */
 export function showCluster({ models, pid = 0, stats }) {
   if (!stats?.workers) {
-    showNothing(stats ? "The router has reached no worker yet." : pools(models));
+    showClusterMessage(stats ? "The router has not connected to any worker yet." : describePools(models));
     return;
   }
-  const all = together(pid, /** @type {Stats} */ (stats));
-  const drafts = all.workers.filter(({ side }) => side === "draft");
-  const verifiers = all.workers.filter(({ side }) => side === "verifier");
-  const parts = [`${counted(all.underWay, "answer")} under way`, `${all.speed.toFixed(0)} tokens/s`];
-  if (all.waiting) parts.splice(1, 0, `${all.waiting.toLocaleString("en")} waiting`);
-  say(find("cluster-line", HTMLElement), parts.join(" · "));
-  find("map", HTMLElement).replaceChildren(
-    pool("Draft workers", drafts, all.leases),
-    lines(drafts, verifiers, all.leases),
-    pool("Verifiers", verifiers, all.leases),
+  const cluster = aggregate(pid, /** @type {Stats} */ (stats));
+  const drafts = cluster.workers.filter(({ side }) => side === "draft");
+  const verifiers = cluster.workers.filter(({ side }) => side === "verifier");
+  const parts = [pluralise(cluster.running, "running request"), `${cluster.tokensPerSecond.toFixed(0)} tokens/s`];
+  if (cluster.waiting) parts.splice(1, 0, `${cluster.waiting.toLocaleString("en")} waiting`);
+  setText(byId("cluster-line", HTMLElement), parts.join(" · "));
+  byId("map", HTMLElement).replaceChildren(
+    renderPool("Draft workers", drafts, cluster.leases),
+    renderLinks(drafts, verifiers, cluster.leases),
+    renderPool("Verifiers", verifiers, cluster.leases),
   );
-  showTroubles(all.workers.filter(({ up }) => !up));
+  showWorkerErrors(cluster.workers.filter(({ up }) => !up));
 }
 
 /**
- * There is no map to show.
- * @param {string} why
+ * Replaces the map with a message.
+ * @param {string} message
  */
-export function showNothing(why) {
-  say(find("cluster-line", HTMLElement), why);
-  find("map", HTMLElement).replaceChildren();
-  showTroubles([]);
+export function showClusterMessage(message) {
+  setText(byId("cluster-line", HTMLElement), message);
+  byId("map", HTMLElement).replaceChildren();
+  showWorkerErrors([]);
 }
 
 /** @param {Worker[]} down */
-function showTroubles(down) {
-  const told = down.map(({ address, side, error }) => {
-    const why = error.split(": ").at(-1); // what is before it says how gRPC got there
-    return `${side === "draft" ? "Draft worker" : "Verifier"} ${address} is down${why ? `: ${why}` : "."}`;
+function showWorkerErrors(down) {
+  const messages = down.map(({ address, side, error }) => {
+    const cause = error.split(": ").at(-1); // drop gRPC's chain of prefixes
+    return `${side === "draft" ? "Draft worker" : "Verifier"} ${address} is down${cause ? `: ${cause}` : "."}`;
   });
-  const list = find("troubles", HTMLElement);
-  const before = [...list.children].map(({ textContent }) => textContent);
-  if (told.join("\n") !== before.join("\n")) list.replaceChildren(...told.map((text) => make("p", {}, text)));
+  const list = byId("worker-errors", HTMLElement);
+  const previous = [...list.children].map(({ textContent }) => textContent);
+  if (messages.join("\n") !== previous.join("\n")) list.replaceChildren(...messages.map((text) => el("p", {}, text)));
 }
 
 /**
- * What all replicas that were heard of lately do.
- * @param {number} pid of the one that has just told
+ * Records one replica's status, and sums over all replicas that reported recently.
+ * @param {number} pid the replica that reported these stats
  * @param {Stats} stats
  */
-function together(pid, stats) {
-  const at = performance.now();
-  const before = replicas.get(pid);
-  const seconds = stats.uptime_s - (before?.stats.uptime_s ?? 0);
-  const tokens = stats.rounds.committed_tokens - (before?.stats.rounds.committed_tokens ?? 0);
-  replicas.set(pid, { stats, at, speed: before && seconds > 0 ? tokens / seconds : 0 });
-  for (const [other, { at: then }] of replicas) if (at - then > LATELY_MS) replicas.delete(other);
-  const told = [...replicas.values()];
+function aggregate(pid, stats) {
+  const timeMs = performance.now();
+  const previous = replicas.get(pid);
+  const seconds = stats.uptime_s - (previous?.stats.uptime_s ?? 0);
+  const tokens = stats.rounds.committed_tokens - (previous?.stats.rounds.committed_tokens ?? 0);
+  replicas.set(pid, { stats, timeMs, tokensPerSecond: previous && seconds > 0 ? tokens / seconds : 0 });
+  for (const [other, replica] of replicas) if (timeMs - replica.timeMs > REPLICA_EXPIRY_MS) replicas.delete(other);
+  const reports = [...replicas.values()];
   /** @param {(stats: Stats) => number} count */
-  const sum = (count) => told.reduce((total, each) => total + count(each.stats), 0);
+  const sum = (count) => reports.reduce((total, report) => total + count(report.stats), 0);
   return {
-    underWay: sum(({ under_way }) => under_way),
+    running: sum(({ under_way }) => under_way),
     waiting: sum(({ waiting }) => waiting),
-    speed: told.reduce((total, { speed }) => total + speed, 0),
-    leases: told.flatMap((each) => each.stats.leases),
+    tokensPerSecond: reports.reduce((total, { tokensPerSecond }) => total + tokensPerSecond, 0),
+    leases: reports.flatMap((report) => report.stats.leases),
     workers: stats.workers.map((worker) => ({
       ...worker,
       sessions: sum(({ workers }) => workers.find(({ address }) => address === worker.address)?.sessions ?? 0),
@@ -88,14 +89,14 @@ function together(pid, stats) {
 }
 
 /**
- * What every key may know.
+ * Summarises the worker counts, which are visible without an admin key.
  * @param {import("./api.js").Model[]} models
  */
-function pools(models) {
-  const told = models.map(({ id, paceline: { verifiers, drafts } }) => {
-    return `${id}: ${counted(verifiers, "verifier")} and ${counted(drafts, "draft worker")} up.`;
+function describePools(models) {
+  const messages = models.map(({ id, paceline: { verifiers, drafts } }) => {
+    return `${id}: ${pluralise(verifiers, "verifier")} and ${pluralise(drafts, "draft worker")} up.`;
   });
-  return [...told, "The map is for keys of admins."].join(" ");
+  return [...messages, "The cluster map requires an admin key."].join(" ");
 }
 
 /**
@@ -103,58 +104,60 @@ function pools(models) {
  * @param {Worker[]} workers
  * @param {Lease[]} leases
  */
-function pool(title, workers, leases) {
+function renderPool(title, workers, leases) {
   const items = workers.map((worker) => {
-    const [state, told] = stateOf(worker);
+    const [state, label] = workerState(worker);
     const partners = leases.filter(({ draft, verifier }) => draft && [draft, verifier].includes(worker.address));
     const others = [...new Set(partners.map(({ draft, verifier }) => (draft === worker.address ? verifier : draft)))];
-    const beside = others.length ? [make("span", { class: "unseen" }, `, with ${others.join(" and ")}`)] : [];
-    const name = make("span", { class: "address", title: worker.address }, worker.address);
-    return make("li", { "data-state": state }, name, make("span", { class: "state" }, told, ...beside));
+    const partnerNote = others.length
+      ? [el("span", { class: "visually-hidden" }, `, with ${others.join(" and ")}`)]
+      : [];
+    const name = el("span", { class: "address", title: worker.address }, worker.address);
+    return el("li", { "data-state": state }, name, el("span", { class: "state" }, label, ...partnerNote));
   });
-  return make("div", { class: "pool" }, make("h3", {}, title), make("ul", {}, ...items));
+  return el("div", { class: "pool" }, el("h3", {}, title), el("ul", {}, ...items));
 }
 
 /**
  * @param {Worker} worker
- * @returns {[string, string]} its state, and what is said of it
+ * @returns {[string, string]} the worker's state and its label
  */
-function stateOf({ up, leaving, breaker, sessions }) {
+function workerState({ up, leaving, breaker, sessions }) {
   if (!up) return ["down", "down"];
-  if (leaving) return ["leaving", `leaving, ${counted(sessions, "lease")}`];
-  if (breaker && breaker !== "closed") return ["reserve", "in reserve"]; // it failed, so others are asked first
-  return ["up", sessions ? counted(sessions, "lease") : "idle"];
+  if (leaving) return ["draining", `draining, ${pluralise(sessions, "lease")}`];
+  if (breaker && breaker !== "closed") return ["standby", "standby"]; // it failed, so others are preferred
+  return ["up", sessions ? pluralise(sessions, "lease") : "idle"];
 }
 
 /**
- * Lines between workers that share leases. Lists say the same to who can't see them.
+ * Draws lines between workers that share sessions. The lists give screen readers the same information.
  * @param {Worker[]} drafts
  * @param {Worker[]} verifiers
  * @param {Lease[]} leases
  */
-function lines(drafts, verifiers, leases) {
-  const drawing = document.createElementNS(SVG, "svg");
+function renderLinks(drafts, verifiers, leases) {
+  const svg = document.createElementNS(SVG, "svg");
   const rows = Math.max(drafts.length, verifiers.length);
-  drawing.setAttribute("viewBox", `0 0 100 ${ROW * rows}`);
-  drawing.setAttribute("preserveAspectRatio", "none");
-  drawing.setAttribute("aria-hidden", "true");
-  drawing.style.setProperty("--rows", `${rows}`);
+  svg.setAttribute("viewBox", `0 0 100 ${ROW_HEIGHT * rows}`);
+  svg.setAttribute("preserveAspectRatio", "none");
+  svg.setAttribute("aria-hidden", "true");
+  svg.style.setProperty("--rows", `${rows}`);
   for (const { draft, verifier, sessions } of leases) {
-    const [left, right] = [rowOf(drafts, draft), rowOf(verifiers, verifier)];
+    const [left, right] = [rowCentre(drafts, draft), rowCentre(verifiers, verifier)];
     if (left === null || right === null) continue;
     const line = document.createElementNS(SVG, "path");
     line.setAttribute("d", `M0 ${left} C50 ${left} 50 ${right} 100 ${right}`);
-    line.setAttribute("stroke-width", `${1 + Math.min(sessions, THICKEST) / 2}`);
-    drawing.append(line);
+    line.setAttribute("stroke-width", `${1 + Math.min(sessions, MAX_LINE_SESSIONS) / 2}`);
+    svg.append(line);
   }
-  return drawing;
+  return svg;
 }
 
 /**
  * @param {Worker[]} workers
  * @param {string} address
  */
-function rowOf(workers, address) {
+function rowCentre(workers, address) {
   const row = workers.findIndex((worker) => worker.address === address);
-  return row < 0 ? null : ROW * (row + 0.5);
+  return row < 0 ? null : ROW_HEIGHT * (row + 0.5);
 }

@@ -1,48 +1,47 @@
-// Making and finding elements. Text only ever becomes text: nothing here takes markup.
+// DOM helpers. They insert strings only as text, never as markup.
 
 /**
- * The element with an id.
+ * Returns the element with this id, and throws unless it has the expected type.
  * @template {HTMLElement} T
  * @param {string} id
- * @param {new () => T} kind
+ * @param {new () => T} type
  * @returns {T}
  */
-export function find(id, kind) {
-  const found = document.getElementById(id);
-  if (!(found instanceof kind)) throw new Error(`#${id}: expected ${kind.name}, got ${found}`);
-  return found;
+export function byId(id, type) {
+  const element = document.getElementById(id);
+  if (!(element instanceof type)) throw new Error(`#${id}: expected ${type.name}, got ${element}`);
+  return element;
 }
 
 /**
- * A new element.
+ * Creates an element.
  * @template {keyof HTMLElementTagNameMap} K
  * @param {K} tag
  * @param {Record<string, string>} attributes
  * @param {...(Node | string)} children
  * @returns {HTMLElementTagNameMap[K]}
  */
-export function make(tag, attributes = {}, ...children) {
-  const made = document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
-  made.append(...children);
-  return made;
+export function el(tag, attributes = {}, ...children) {
+  const element = document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
 }
 
 /**
- * Change an element's text only if it is another one: what is announced is announced once.
+ * Sets an element's text only if it differs, so that screen readers do not announce it again.
  * @param {Element} element
  * @param {string} text
  */
-export function say(element, text) {
+export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
 /**
- * "1 lease", "2 leases".
+ * Formats a count, such as "1 lease" or "2 leases".
  * @param {number} count
- * @param {string} one
- * @param {string} many
+ * @param {string} noun
  */
-export function counted(count, one, many = `${one}s`) {
-  return `${count.toLocaleString("en")} ${count === 1 ? one : many}`;
+export function pluralise(count, noun) {
+  return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 }

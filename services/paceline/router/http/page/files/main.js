@@ -1,88 +1,88 @@
-// The page: asks what is typed, and keeps the figures up to date.
+// Entry point: handles the chat form and the API key, and polls the cluster status.
 
-import { turn } from "./answers.js";
-import { key, Refused, status } from "./api.js";
-import { showCluster, showNothing } from "./cluster.js";
-import { find, make, say } from "./dom.js";
-import { explainTokens } from "./text.js";
+import { ApiError, apiKey, fetchStatus } from "./api.js";
+import { showCluster, showClusterMessage } from "./cluster.js";
+import { byId, el, setText } from "./dom.js";
+import { enableTokenCard } from "./text.js";
+import { runTurn } from "./turn.js";
 
-const LOOK_MS = 2000; // between two looks at the cluster
-const LOOK_BUSY_MS = 500; // while an answer is written
-const LOOK_TIMEOUT_MS = 10_000;
+const POLL_INTERVAL_MS = 2000;
+const BUSY_POLL_INTERVAL_MS = 500; // while a response is streaming
+const POLL_TIMEOUT_MS = 10_000;
 
-const conversation = find("conversation", HTMLElement);
-const composer = find("composer", HTMLFormElement);
-const prompt = find("prompt", HTMLTextAreaElement);
-const send = find("send", HTMLButtonElement);
-const compare = find("compare", HTMLInputElement);
-const restart = find("restart", HTMLButtonElement);
-const keyForm = find("key-form", HTMLFormElement);
-const keyField = find("key", HTMLInputElement);
-const keyTold = find("key-told", HTMLElement);
-const changeKey = find("change-key", HTMLButtonElement);
-const modelField = find("model", HTMLSelectElement);
-const drafterField = find("drafter", HTMLSelectElement);
-const options = find("options", HTMLDetailsElement);
-const figures = find("figures", HTMLElement);
-const showFigures = find("show-figures", HTMLButtonElement);
-const welcome = find("welcome", HTMLElement);
+const conversation = byId("conversation", HTMLElement);
+const composer = byId("composer", HTMLFormElement);
+const prompt = byId("prompt", HTMLTextAreaElement);
+const send = byId("send", HTMLButtonElement);
+const compare = byId("compare", HTMLInputElement);
+const restart = byId("restart", HTMLButtonElement);
+const keyForm = byId("key-form", HTMLFormElement);
+const keyField = byId("key", HTMLInputElement);
+const keyError = byId("key-error", HTMLElement);
+const changeKey = byId("change-key", HTMLButtonElement);
+const modelField = byId("model", HTMLSelectElement);
+const drafterField = byId("drafter", HTMLSelectElement);
+const options = byId("options", HTMLDetailsElement);
+const statsPanel = byId("stats", HTMLElement);
+const toggleStats = byId("toggle-stats", HTMLButtonElement);
+const welcome = byId("welcome", HTMLElement);
 
 /** @type {{role: string, content: string}[]} */
 let messages = [];
-/** @type {AbortController | null} of the answer under way */
-let writing = null;
+/** @type {AbortController | null} aborts the running request */
+let activeRequest = null;
 /** @type {import("./api.js").Model[]} */
 let models = [];
 
-// Asking --------------------------------------------------------------------------------------------------------------
+// Chat ----------------------------------------------------------------------------------------------------------------
 
 /** @param {string} text */
-async function ask(text) {
+async function sendPrompt(text) {
   const controller = new AbortController();
-  writing = controller;
+  activeRequest = controller;
   const turns = [...messages, { role: "user", content: text }];
   welcome.hidden = true;
   prompt.value = "";
-  say(send, "Stop");
-  say(find("said", HTMLElement), "The answer is being written.");
-  look();
-  const toEnd = () => conversation.scrollTo({ top: conversation.scrollHeight });
-  const how = {
+  setText(send, "Stop");
+  setText(byId("announcement", HTMLElement), "Generating a response.");
+  pollStatus();
+  const scrollToEnd = () => conversation.scrollTo({ top: conversation.scrollHeight });
+  const turnOptions = {
     compare: compare.checked,
     signal: controller.signal,
-    /** @param {import("./rounds.js").Figures} told */
-    changed: (told) => {
+    /** @param {import("./rounds.js").SpeculationStats} stats */
+    onUpdate: (stats) => {
       const { scrollHeight, scrollTop, clientHeight } = conversation;
-      if (scrollHeight - scrollTop - clientHeight < clientHeight / 4) toEnd(); // who reads further up stays there
-      showSpeculation(told);
+      if (scrollHeight - scrollTop - clientHeight < clientHeight / 4) scrollToEnd(); // unless the user has scrolled up
+      showSpeculation(stats);
     },
   };
   try {
-    const answering = turn(conversation, text, { ...chosen(), messages: turns }, how);
-    toEnd();
-    const content = await answering;
-    if (writing === controller) messages = [...turns, { role: "assistant", content }];
-    say(find("said", HTMLElement), content);
+    const response = runTurn(conversation, text, { ...requestOptions(), messages: turns }, turnOptions);
+    scrollToEnd();
+    const content = await response;
+    if (activeRequest === controller) messages = [...turns, { role: "assistant", content }];
+    setText(byId("announcement", HTMLElement), content);
   } catch (error) {
-    say(find("said", HTMLElement), error instanceof Refused ? error.message : "The answer failed.");
+    setText(byId("announcement", HTMLElement), error instanceof ApiError ? error.message : "The request failed.");
     prompt.value ||= text;
-    if (error instanceof Refused && error.status === 401) askForKey(error.message);
+    if (error instanceof ApiError && error.status === 401) askForKey(error.message);
   } finally {
-    if (writing === controller) {
-      writing = null;
-      say(send, "Send");
+    if (activeRequest === controller) {
+      activeRequest = null;
+      setText(send, "Send");
     }
     restart.hidden = false;
-    toEnd();
+    scrollToEnd();
   }
 }
 
-/** What the options say. */
-function chosen() {
-  const temperature = find("temperature", HTMLInputElement).valueAsNumber;
+/** Reads the request options from the form. */
+function requestOptions() {
+  const temperature = byId("temperature", HTMLInputElement).valueAsNumber;
   return {
     model: modelField.value,
-    max_tokens: find("max-tokens", HTMLInputElement).valueAsNumber,
+    max_tokens: byId("max-tokens", HTMLInputElement).valueAsNumber,
     ...(Number.isNaN(temperature) ? {} : { temperature }),
     speculation: drafterField.value ? { drafter: drafterField.value } : {},
   };
@@ -90,134 +90,134 @@ function chosen() {
 
 composer.addEventListener("submit", (event) => {
   event.preventDefault();
-  if (!writing && prompt.value.trim()) ask(prompt.value.trim());
+  if (!activeRequest && prompt.value.trim()) sendPrompt(prompt.value.trim());
 });
 
 send.addEventListener("click", (event) => {
-  if (!writing) return;
+  if (!activeRequest) return;
   event.preventDefault();
-  writing.abort();
+  activeRequest.abort();
 });
 
 prompt.addEventListener("keydown", (event) => {
-  const typing = event.shiftKey || event.isComposing || matchMedia("(pointer: coarse)").matches;
-  if (event.key !== "Enter" || typing) return;
+  const wantsNewline = event.shiftKey || event.isComposing || matchMedia("(pointer: coarse)").matches;
+  if (event.key !== "Enter" || wantsNewline) return;
   event.preventDefault();
-  composer.requestSubmit(writing ? null : send);
+  composer.requestSubmit(activeRequest ? null : send);
 });
 
-find("examples", HTMLElement).addEventListener("click", (event) => {
-  if (event.target instanceof HTMLButtonElement && !writing) ask(event.target.textContent ?? "");
+byId("examples", HTMLElement).addEventListener("click", (event) => {
+  if (event.target instanceof HTMLButtonElement && !activeRequest) sendPrompt(event.target.textContent ?? "");
 });
 
 document.addEventListener("pointerdown", ({ target }) => {
   if (target instanceof Node && !options.contains(target)) options.open = false;
 });
 
-options.addEventListener("keydown", ({ key: pressed }) => {
-  if (pressed === "Escape") options.open = false;
+options.addEventListener("keydown", ({ key }) => {
+  if (key === "Escape") options.open = false;
 });
 
 restart.addEventListener("click", () => {
-  writing?.abort();
-  writing = null;
+  activeRequest?.abort();
+  activeRequest = null;
   messages = [];
-  say(send, "Send");
+  setText(send, "Send");
   conversation.replaceChildren(welcome);
   welcome.hidden = false;
   restart.hidden = true;
   prompt.focus();
 });
 
-// Figures -------------------------------------------------------------------------------------------------------------
+// Statistics ----------------------------------------------------------------------------------------------------------
 
-/** @param {import("./rounds.js").Figures} told */
-function showSpeculation({ tau, speed, sources, positions }) {
-  say(find("tau", HTMLElement), tau === null ? "–" : tau.toFixed(2));
-  say(find("speed", HTMLElement), speed === null ? "–" : speed.toFixed(0));
-  say(find("count-accepted", HTMLElement), `${sources.accepted}`);
-  say(find("count-corrected", HTMLElement), `${sources.corrected}`);
-  say(find("count-own", HTMLElement), `${sources.bonus + sources.target_only}`);
-  const bars = positions.map(({ atStake, accepted }) => {
-    const bar = make("span", { class: "bar" });
-    bar.style.setProperty("--share", `${accepted / atStake}`);
-    return make("li", {}, `${Math.round((100 * accepted) / atStake)}`, bar);
+/** @param {import("./rounds.js").SpeculationStats} stats */
+function showSpeculation({ tau, tokensPerSecond, sources, positions }) {
+  setText(byId("tau", HTMLElement), tau === null ? "–" : tau.toFixed(2));
+  setText(byId("speed", HTMLElement), tokensPerSecond === null ? "–" : tokensPerSecond.toFixed(0));
+  setText(byId("count-accepted", HTMLElement), `${sources.accepted}`);
+  setText(byId("count-corrected", HTMLElement), `${sources.corrected}`);
+  setText(byId("count-target", HTMLElement), `${sources.bonus + sources.target_only}`);
+  const bars = positions.map(({ evaluated, accepted }) => {
+    const bar = el("span", { class: "bar" });
+    bar.style.setProperty("--fraction", `${accepted / evaluated}`);
+    return el("li", {}, `${Math.round((100 * accepted) / evaluated)}`, bar);
   });
-  find("positions", HTMLElement).replaceChildren(...bars);
+  byId("positions", HTMLElement).replaceChildren(...bars);
 }
 
-showFigures.addEventListener("click", () => {
-  const shown = figures.classList.toggle("shown");
-  showFigures.setAttribute("aria-expanded", `${shown}`);
+toggleStats.addEventListener("click", () => {
+  const shown = statsPanel.classList.toggle("shown");
+  toggleStats.setAttribute("aria-expanded", `${shown}`);
 });
 
-// The cluster ---------------------------------------------------------------------------------------------------------
+// Cluster -------------------------------------------------------------------------------------------------------------
 
 /** @type {number | undefined} */
 let timer;
 
-/** Look at the cluster now, and then time and again while somebody sees the page. */
-async function look() {
+/** Fetches the cluster status now, and then periodically while the page is visible. */
+async function pollStatus() {
   clearTimeout(timer);
   try {
-    const told = await status(AbortSignal.timeout(LOOK_TIMEOUT_MS));
-    showCluster(told);
-    offer(told.models);
+    const status = await fetchStatus(AbortSignal.timeout(POLL_TIMEOUT_MS));
+    showCluster(status);
+    updateModels(status.models);
     if (!keyForm.hidden) acceptKey();
   } catch (error) {
-    if (error instanceof Refused && error.status === 401) {
-      askForKey(key.get() ? error.message : "");
-      return; // until there is another one
+    if (error instanceof ApiError && error.status === 401) {
+      askForKey(apiKey.get() ? error.message : "");
+      return; // polling resumes when a key is submitted
     }
-    showNothing(error instanceof Refused ? error.message : "The router doesn't answer.");
-    if (!(error instanceof Refused || error instanceof DOMException)) reportError(error); // a bug
+    showClusterMessage(error instanceof ApiError ? error.message : "Cannot reach the router.");
+    if (!(error instanceof ApiError || error instanceof DOMException)) reportError(error); // a bug
   }
   clearTimeout(timer);
-  if (!document.hidden) timer = setTimeout(look, writing ? LOOK_BUSY_MS : LOOK_MS);
+  if (!document.hidden) timer = setTimeout(pollStatus, activeRequest ? BUSY_POLL_INTERVAL_MS : POLL_INTERVAL_MS);
 }
 
 document.addEventListener("visibilitychange", () => {
-  if (!document.hidden && keyForm.hidden) look();
+  if (!document.hidden && keyForm.hidden) pollStatus();
 });
 
 /** @param {import("./api.js").Model[]} served */
-function offer(served) {
+function updateModels(served) {
   if (JSON.stringify(served) === JSON.stringify(models)) return;
   models = served;
-  choices(
+  setOptions(
     modelField,
     served.map(({ id }) => [id, id]),
   );
-  offerDrafters();
+  updateDrafters();
 }
 
-function offerDrafters() {
+function updateDrafters() {
   const model = models.find(({ id }) => id === modelField.value);
-  say(find("model-name", HTMLElement), model?.id ?? "no model is served yet");
-  choices(drafterField, [["", "automatic"], ...(model?.paceline.drafters ?? []).map((name) => [name, name])]);
+  setText(byId("model-name", HTMLElement), model?.id ?? "no model is served yet");
+  setOptions(drafterField, [["", "automatic"], ...(model?.paceline.drafters ?? []).map((name) => [name, name])]);
 }
 
-modelField.addEventListener("change", offerDrafters);
+modelField.addEventListener("change", updateDrafters);
 
 /**
- * Offer values and keep the choice, if it is still there.
+ * Replaces a select's options, and keeps the selection if it still exists.
  * @param {HTMLSelectElement} field
  * @param {string[][]} pairs value and text
  */
-function choices(field, pairs) {
-  const before = field.value;
-  field.replaceChildren(...pairs.map(([value, text]) => make("option", { value }, text)));
-  if (pairs.some(([value]) => value === before)) field.value = before;
+function setOptions(field, pairs) {
+  const selected = field.value;
+  field.replaceChildren(...pairs.map(([value, text]) => el("option", { value }, text)));
+  if (pairs.some(([value]) => value === selected)) field.value = selected;
 }
 
-// The key -------------------------------------------------------------------------------------------------------------
+// API key -------------------------------------------------------------------------------------------------------------
 
-/** @param {string} why the one there is doesn't do; empty if there is none */
-function askForKey(why) {
+/** @param {string} reason the error for the current key; empty if there is none */
+function askForKey(reason) {
   keyForm.hidden = false;
   changeKey.hidden = true;
-  say(keyTold, why ? `${why}. Try another one.` : "");
-  keyField.setAttribute("aria-invalid", `${Boolean(why)}`);
+  setText(keyError, reason ? `${reason}. Try another key.` : "");
+  keyField.setAttribute("aria-invalid", `${Boolean(reason)}`);
   keyField.focus();
 }
 
@@ -230,13 +230,13 @@ function acceptKey() {
 
 keyForm.addEventListener("submit", (event) => {
   event.preventDefault();
-  key.set(keyField.value.trim());
-  say(keyTold, "");
-  look();
+  apiKey.set(keyField.value.trim());
+  setText(keyError, "");
+  pollStatus();
 });
 
 changeKey.addEventListener("click", () => askForKey(""));
 
-explainTokens(conversation);
-changeKey.hidden = !key.get();
-look();
+enableTokenCard(conversation);
+changeKey.hidden = !apiKey.get();
+pollStatus();

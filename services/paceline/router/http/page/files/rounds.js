@@ -1,122 +1,127 @@
-// What rounds tell: whose token each piece of text is, and what speculation came to. Nothing here knows the page.
+// Maps output text to tokens and computes speculation statistics. This module does not use the DOM.
 
 /**
  * @typedef {import("./api.js").Round} Round
- * @typedef {{round: Round, place: number}} Token the place is that in the round
+ * @typedef {{round: Round, offset: number}} Token offset is the token's index within the round
  * @typedef {{text: string, token: Token}} Piece
  */
 
-/** Shares the text of an answer out to its tokens. */
-export class Pieces {
+/** Splits streamed text into one piece per token. */
+export class TextSplitter {
   /** @type {Token[]} */
-  #waiting = [];
+  #pending = [];
   #text = "";
 
   /**
-   * The pieces that are settled with a round.
+   * Adds a round, and returns the pieces whose text is now complete.
    * @param {string} text
    * @param {Round} round
    * @returns {Piece[]}
    */
-  take(text, round) {
+  add(text, round) {
     this.#text += text;
-    this.#waiting.push(...round.token_ids.map((_, place) => ({ round, place })));
+    this.#pending.push(...round.token_ids.map((_, offset) => ({ round, offset })));
     /** @type {Piece[]} */
     const pieces = [];
-    while (this.#waiting.length > 0) {
-      const token = this.#waiting[0];
-      const wanted = round.texts ? (token.round.texts?.[token.place] ?? "") : this.#text;
-      if (this.#text.startsWith(wanted)) {
-        if (wanted) pieces.push({ text: wanted, token });
-        this.#text = this.#text.slice(wanted.length);
-      } else if (wanted.startsWith(this.#text)) {
-        break; // the router keeps back what may become a stop string
-      } // else it is a special token, which no text has
-      this.#waiting.shift();
+    while (this.#pending.length > 0) {
+      const token = this.#pending[0];
+      const tokenText = round.texts ? (token.round.texts?.[token.offset] ?? "") : this.#text;
+      if (this.#text.startsWith(tokenText)) {
+        if (tokenText) pieces.push({ text: tokenText, token });
+        this.#text = this.#text.slice(tokenText.length);
+      } else if (tokenText.startsWith(this.#text)) {
+        break; // the server holds back text that may be the start of a stop string
+      } // otherwise it is a special token, which the output text omits
+      this.#pending.shift();
     }
     return pieces;
   }
 
   /**
-   * What is left when the answer is over: a token that a stop string cut.
+   * Returns what remains at the end of the stream: a token that a stop string cut short.
    * @returns {Piece[]}
    */
   end() {
-    const [token] = this.#waiting;
+    const [token] = this.#pending;
     return token && this.#text ? [{ text: this.#text, token }] : [];
   }
 }
 
 /** Totals over rounds, as in docs/design/architecture.md. Ratios without a denominator are null. */
-export class Figures {
+export class SpeculationStats {
   rounds = 0;
   tokens = 0;
   /** @type {Record<import("./api.js").Source, number>} */
   sources = { accepted: 0, corrected: 0, bonus: 0, target_only: 0 };
-  /** @type {{atStake: number, accepted: number}[]} drafts by their place in the round */
+  /** @type {{evaluated: number, accepted: number}[]} draft token counts by position in the round */
   positions = [];
   #verifyRounds = 0;
-  #speculated = 0;
-  #first = { at: 0, tokens: 0 };
-  #lastAt = 0;
+  #verifyRoundTokens = 0;
+  #first = { timeMs: 0, tokens: 0 };
+  #lastTimeMs = 0;
 
   /**
    * @param {Round} round
-   * @param {number} now milliseconds
+   * @param {number} nowMs the arrival time in milliseconds
    */
-  add(round, now) {
+  add(round, nowMs) {
     this.rounds += 1;
     this.tokens += round.token_ids.length;
-    if (this.rounds === 1) this.#first = { at: now, tokens: this.tokens };
-    this.#lastAt = now;
+    if (this.rounds === 1) this.#first = { timeMs: nowMs, tokens: this.tokens };
+    this.#lastTimeMs = nowMs;
     for (const source of round.sources) this.sources[source] += 1;
     if (!round.verified) return;
     this.#verifyRounds += 1;
-    this.#speculated += round.token_ids.length;
-    for (let place = 0; place < Math.min(round.accepted + 1, round.verified); place++) {
-      const position = (this.positions[place] ??= { atStake: 0, accepted: 0 });
-      position.atStake += 1;
-      position.accepted += Number(place < round.accepted);
+    this.#verifyRoundTokens += round.token_ids.length;
+    for (let offset = 0; offset < Math.min(round.accepted + 1, round.verified); offset++) {
+      const position = (this.positions[offset] ??= { evaluated: 0, accepted: 0 });
+      position.evaluated += 1;
+      position.accepted += Number(offset < round.accepted);
     }
   }
 
   /** Accepted length τ: committed tokens per round in which drafts were verified. */
   get tau() {
-    return this.#verifyRounds ? this.#speculated / this.#verifyRounds : null;
+    return this.#verifyRounds ? this.#verifyRoundTokens / this.#verifyRounds : null;
   }
 
-  /** Tokens a second, from the first ones on: how long a prompt takes says nothing about speculation. */
-  get speed() {
-    const milliseconds = this.#lastAt - this.#first.at;
+  /** Output tokens per second after the first round. Prefill is excluded because speculation does not affect it. */
+  get tokensPerSecond() {
+    const milliseconds = this.#lastTimeMs - this.#first.timeMs;
     return milliseconds > 0 ? (1000 * (this.tokens - this.#first.tokens)) / milliseconds : null;
   }
 }
 
 /**
- * What there is to say about a token, as pairs of a name and a value.
+ * Describes a token's origin as label and value pairs.
  * @param {Token} token
  * @returns {[string, string][]}
  */
-export function facts({ round, place }) {
-  const source = round.sources[place];
-  const sure = round.confidence[place];
+export function describeToken({ round, offset }) {
+  const source = round.sources[offset];
+  const confidence = round.confidence[offset];
   /** @type {[string, string][]} */
-  const told = [];
+  const rows = [];
   if (source === "accepted") {
-    const by = round.drafter === round.proposer_model_id ? "" : ` (${round.drafter})`;
-    told.push(["Guessed by", round.proposer_model_id + by], ["Accepted by", round.verifier_model_id]);
-    if (sure !== undefined) told.push(["Confidence", percent(sure)]);
+    const drafter = round.drafter === round.proposer_model_id ? "" : ` (${round.drafter})`;
+    rows.push(["Drafted by", round.proposer_model_id + drafter], ["Accepted by", round.verifier_model_id]);
+    if (confidence !== undefined) rows.push(["Confidence", percent(confidence)]);
   } else {
-    told.push(["Written by", round.verifier_model_id]);
+    rows.push(["Generated by", round.verifier_model_id]);
     if (source === "corrected") {
-      told.push(["Instead of", `a guess of ${round.drafter}${sure === undefined ? "" : `, ${percent(sure)} sure`}`]);
+      rows.push([
+        "Replaces",
+        `a draft token from ${round.drafter}${confidence === undefined ? "" : ` (confidence ${percent(confidence)})`}`,
+      ]);
     }
   }
-  const result = round.verified ? `, ${round.accepted} of ${round.verified} guesses accepted` : ", without guesses";
-  return [...told, ["Token", `${round.index + place + 1}`], ["Round", `${round.round_id}${result}`]];
+  const result = round.verified
+    ? `, ${round.accepted} of ${round.verified} draft tokens accepted`
+    : ", no draft tokens";
+  return [...rows, ["Token", `${round.index + offset + 1}`], ["Round", `${round.round_id}${result}`]];
 }
 
-/** @param {number} share */
-export function percent(share) {
-  return `${Math.round(100 * share)} %`;
+/** @param {number} fraction */
+function percent(fraction) {
+  return `${Math.round(100 * fraction)} %`;
 }

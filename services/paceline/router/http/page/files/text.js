@@ -1,38 +1,38 @@
-// The text of an answer, each token in the manner of who wrote it, and the card that tells more about one.
+// Renders output text with each token styled by its source, and the card that shows a token's details.
 
-import { find, make } from "./dom.js";
-import { facts, Pieces } from "./rounds.js";
+import { byId, el } from "./dom.js";
+import { describeToken, TextSplitter } from "./rounds.js";
 
-const MARGIN = 8; // pixels between the card and the edge of the window
+const MARGIN_PX = 8; // between the card and the edge of the window
 
 /** @type {WeakMap<Element, import("./rounds.js").Token>} */
 const tokens = new WeakMap();
 
-/** An answer's text as it comes. */
-export class AnswerText {
-  #pieces = new Pieces();
-  /** @type {{of: import("./api.js").Round | null, element: HTMLElement}} the round that is written to */
-  #round = { of: null, element: make("span") };
+/** The text of a response, rendered as it streams in. */
+export class ResponseText {
+  #splitter = new TextSplitter();
+  /** @type {{data: import("./api.js").Round | null, element: HTMLElement}} the round being rendered */
+  #round = { data: null, element: el("span") };
 
   constructor() {
-    this.element = make("div", {
+    this.element = el("div", {
       class: "text",
       tabindex: "0",
       role: "group",
-      "aria-label": "Answer",
+      "aria-label": "Response",
       "aria-describedby": "token-keys",
     });
   }
 
-  /** @param {import("./api.js").Part} part */
+  /** @param {import("./api.js").Chunk} chunk */
   add({ text, round }) {
-    if (round) this.#show(this.#pieces.take(text, round));
+    if (round) this.#show(this.#splitter.add(text, round));
     else this.element.append(text);
   }
 
-  /** The answer is over. */
+  /** Renders the text that remains at the end of the stream. */
   end() {
-    this.#show(this.#pieces.end());
+    this.#show(this.#splitter.end());
   }
 
   get text() {
@@ -42,14 +42,14 @@ export class AnswerText {
   /** @param {import("./rounds.js").Piece[]} pieces */
   #show(pieces) {
     for (const { text, token } of pieces) {
-      const word = text.trimStart() || text; // the space before it needs no mark
+      const word = text.trimStart() || text; // leading whitespace is not underlined
       const space = text.slice(0, text.length - word.length);
-      const element = make("span", { class: `token ${token.round.sources[token.place]}` }, word);
+      const element = el("span", { class: `token ${token.round.sources[token.offset]}` }, word);
       tokens.set(element, token);
-      if (this.#round.of === token.round) {
+      if (this.#round.data === token.round) {
         this.#round.element.append(space, element);
       } else {
-        this.#round = { of: token.round, element: make("span", { class: "round" }, element) };
+        this.#round = { data: token.round, element: el("span", { class: "round" }, element) };
         this.element.append(space, this.#round.element);
       }
     }
@@ -57,11 +57,11 @@ export class AnswerText {
 }
 
 /**
- * Tell about the token that is pointed at, touched, or gone to by arrow keys.
+ * Shows the card for the token that is hovered, tapped or selected with the arrow keys.
  * @param {HTMLElement} conversation
  */
-export function explainTokens(conversation) {
-  const card = find("card", HTMLElement);
+export function enableTokenCard(conversation) {
+  const card = byId("card", HTMLElement);
   /** @type {Element | null} */
   let current = null;
 
@@ -74,9 +74,9 @@ export function explainTokens(conversation) {
     card.hidden = !current;
     if (!token || !current) return;
     current.classList.add("current");
-    const rows = facts(token).map(([name, value]) => make("div", {}, make("dt", {}, name), make("dd", {}, value)));
-    card.replaceChildren(make("p", {}, (current.textContent ?? "").trim() || "white space"), make("dl", {}, ...rows));
-    place(card, current);
+    const rows = describeToken(token).map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value)));
+    card.replaceChildren(el("p", {}, (current.textContent ?? "").trim() || "whitespace"), el("dl", {}, ...rows));
+    positionCard(card, current);
   };
 
   conversation.addEventListener("pointerover", (event) => show(event.target));
@@ -87,8 +87,9 @@ export function explainTokens(conversation) {
     "scroll",
     () => {
       if (!current) return;
-      const [token, seen] = [current.getBoundingClientRect(), conversation.getBoundingClientRect()];
-      if (token.bottom > seen.top && token.top < seen.bottom) place(card, current);
+      const token = current.getBoundingClientRect();
+      const viewport = conversation.getBoundingClientRect();
+      if (token.bottom > viewport.top && token.top < viewport.bottom) positionCard(card, current);
       else show(null);
     },
     { passive: true },
@@ -98,32 +99,32 @@ export function explainTokens(conversation) {
     if (event.key === "Escape") show(null);
     if (!(text instanceof HTMLElement) || !text.matches(".text") || event.ctrlKey || event.altKey || event.metaKey)
       return;
-    const all = [...text.querySelectorAll(".token")];
-    const here = current ? all.indexOf(current) : -1;
+    const elements = [...text.querySelectorAll(".token")];
+    const index = current ? elements.indexOf(current) : -1;
     const next = {
-      ArrowRight: here + 1,
-      ArrowLeft: here < 0 ? all.length - 1 : here - 1,
+      ArrowRight: index + 1,
+      ArrowLeft: index < 0 ? elements.length - 1 : index - 1,
       Home: 0,
-      End: all.length - 1,
+      End: elements.length - 1,
     }[event.key];
     if (next === undefined) return;
     event.preventDefault();
-    if (!all[next]) return; // there is none further on
-    all[next].scrollIntoView({ block: "nearest" });
-    show(all[next]);
+    if (!elements[next]) return; // already at the first or last token
+    elements[next].scrollIntoView({ block: "nearest" });
+    show(elements[next]);
   });
 }
 
 /**
- * Put the card below an element, or above it where there is no room.
+ * Positions the card below an element, or above it if it does not fit.
  * @param {HTMLElement} card
  * @param {Element} element
  */
-function place(card, element) {
-  const at = element.getClientRects()[0] ?? element.getBoundingClientRect();
-  const left = Math.min(at.left, innerWidth - card.offsetWidth - MARGIN);
-  const below = at.bottom + MARGIN;
-  const top = below + card.offsetHeight < innerHeight ? below : at.top - card.offsetHeight - MARGIN;
-  card.style.left = `${Math.max(left, MARGIN)}px`;
-  card.style.top = `${Math.max(top, MARGIN)}px`;
+function positionCard(card, element) {
+  const rect = element.getClientRects()[0] ?? element.getBoundingClientRect();
+  const left = Math.min(rect.left, innerWidth - card.offsetWidth - MARGIN_PX);
+  const below = rect.bottom + MARGIN_PX;
+  const top = below + card.offsetHeight < innerHeight ? below : rect.top - card.offsetHeight - MARGIN_PX;
+  card.style.left = `${Math.max(left, MARGIN_PX)}px`;
+  card.style.top = `${Math.max(top, MARGIN_PX)}px`;
 }

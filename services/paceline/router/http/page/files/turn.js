@@ -1,0 +1,99 @@
+// One turn of the conversation: the prompt, and one response (two in comparison mode).
+
+import { ApiError, streamChat } from "./api.js";
+import { el, setText } from "./dom.js";
+import { SpeculationStats } from "./rounds.js";
+import { ResponseText } from "./text.js";
+
+/** One streamed response and its statistics. */
+class Run {
+  stats = new SpeculationStats();
+  #text = new ResponseText();
+  #summary = el("p", { class: "run-summary" });
+
+  /** @param {string} title empty if the turn has only one response */
+  constructor(title) {
+    this.element = el(
+      "section",
+      { "aria-busy": "true" },
+      ...(title ? [el("h3", {}, title)] : []),
+      this.#text.element,
+      this.#summary,
+    );
+  }
+
+  /**
+   * Streams the response into the page. Throws if it fails or is aborted.
+   * @param {object} request
+   * @param {AbortSignal} signal
+   * @param {(stats: SpeculationStats) => void} onUpdate
+   */
+  async stream(request, signal, onUpdate) {
+    try {
+      for await (const chunk of streamChat(request, signal)) {
+        this.#text.add(chunk);
+        if (chunk.round) this.stats.add(chunk.round, performance.now());
+        onUpdate(this.stats);
+      }
+    } finally {
+      this.#text.end();
+      this.element.setAttribute("aria-busy", "false");
+      setText(this.#summary, summarise(this.stats));
+      onUpdate(this.stats);
+    }
+  }
+
+  get text() {
+    return this.#text.text;
+  }
+}
+
+/**
+ * Sends a prompt and displays the response.
+ *
+ * Comparison mode runs with speculation and then without, because concurrent runs would slow each other down. Both use
+ * the same seed, so that they produce the same text.
+ *
+ * @param {HTMLElement} conversation
+ * @param {string} prompt
+ * @param {{messages: object[], speculation: object}} request
+ * @param {{compare: boolean, signal: AbortSignal, onUpdate: (stats: SpeculationStats) => void}} options
+ * @returns {Promise<string>} the response text, which is partial if the user stopped it
+ */
+export async function runTurn(conversation, prompt, request, { compare, signal, onUpdate }) {
+  const [seed] = crypto.getRandomValues(new Uint32Array(1));
+  const runs = compare ? [new Run("With speculation"), new Run("Without speculation")] : [new Run("")];
+  const [first, second] = runs;
+  const outcome = el("p", { class: "outcome" });
+  const responses = el("div", { class: "responses" }, ...runs.map((run) => run.element));
+  conversation.append(el("article", {}, el("p", { class: "prompt" }, prompt), responses, outcome));
+  try {
+    await first.stream({ ...request, seed }, signal, onUpdate);
+    if (second) {
+      await second.stream({ ...request, seed, speculation: { mode: "off" } }, signal, () => onUpdate(first.stats));
+      setText(outcome, describeComparison(first, second));
+    }
+  } catch (error) {
+    outcome.classList.toggle("failed", !signal.aborted);
+    setText(outcome, signal.aborted ? "Stopped." : error instanceof ApiError ? error.message : `${error}`);
+    if (!signal.aborted) throw error;
+  }
+  return first.text;
+}
+
+/** @param {SpeculationStats} stats */
+function summarise({ tokens, rounds, tokensPerSecond }) {
+  const parts = [`${tokens} tokens in ${rounds} rounds`];
+  if (tokensPerSecond !== null) parts.push(`${tokensPerSecond.toFixed(0)} tokens/s`);
+  return tokens ? parts.join(" · ") : "";
+}
+
+/**
+ * @param {Run} speculative
+ * @param {Run} baseline
+ */
+function describeComparison(speculative, baseline) {
+  const text = speculative.text === baseline.text ? "Identical output" : "Different output";
+  if (!speculative.stats.tokensPerSecond || !baseline.stats.tokensPerSecond) return `${text}.`;
+  return `${text}, ${(speculative.stats.tokensPerSecond / baseline.stats.tokensPerSecond).toFixed(2)} times as fast.`;
+}
