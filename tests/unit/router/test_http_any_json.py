@@ -1,4 +1,4 @@
-"""Every part of a sound body, at any depth, replaced by every kind of value that JSON has: taken or refused."""
+"""Replacing any part of a valid body with any kind of JSON value never causes an internal error."""
 
 from __future__ import annotations
 
@@ -11,38 +11,38 @@ import pytest
 from paceline.types.errors import InvalidRequest
 
 from tests.acceptance.hostile.bodies import SOUND
-from tests.unit.router.test_http_api_table import BOTH, ENDPOINTS, rows
-from tests.unit.router.test_http_around import client_of
+from tests.unit.router.test_http_api_table import COMMON, ENDPOINTS, rows
+from tests.unit.router.test_http_endpoints import client_of
 
 KINDS: tuple[object, ...] = (None, True, -1, 10**400, 0.5, "", "\ud800", [], [[]], [None], {}, {"type": {}})
 
 
 def variants(value: object) -> Iterator[Any]:
-    """Copies, each with one of its parts replaced."""
+    """Yield copies of ``value``, each with one part replaced."""
     if isinstance(value, dict):
         for key, part in value.items():
             yield from (value | {key: other} for other in (*KINDS, *variants(part)))
     elif isinstance(value, list):
-        for at, part in enumerate(value):
-            yield from ([*value[:at], other, *value[at + 1 :]] for other in (*KINDS, *variants(part)))
+        for index, part in enumerate(value):
+            yield from ([*value[:index], other, *value[index + 1 :]] for other in (*KINDS, *variants(part)))
 
 
-@pytest.mark.parametrize(("path", "sound"), SOUND)
-async def test_no_value_anywhere_is_an_internal_error(path: str, sound: dict[str, Any]) -> None:
+@pytest.mark.parametrize(("path", "valid_body"), SOUND)
+async def test_no_json_value_causes_an_internal_error(path: str, valid_body: dict[str, Any]) -> None:
     async with client_of() as client:
 
         async def status(body: object) -> int:
-            answer = await client.post(path, content=json.dumps(body), headers={"content-type": "application/json"})
-            return 500 if "internal_error" in answer.text else answer.status_code
+            response = await client.post(path, content=json.dumps(body), headers={"content-type": "application/json"})
+            return 500 if "internal_error" in response.text else response.status_code
 
-        assert await status(sound) == 200
-        assert [body for body in variants(sound) if await status(body) not in {200, 400}] == []
+        assert await status(valid_body) == 200
+        assert [body for body in variants(valid_body) if await status(body) not in {200, 400}] == []
 
 
 @pytest.mark.parametrize("heading", ENDPOINTS)
-def test_no_value_in_a_documented_field_raises_anything_but_a_refusal(heading: str) -> None:
+def test_documented_fields_raise_only_invalid_request(heading: str) -> None:
     endpoint = ENDPOINTS[heading]
-    examples = [json.loads("{" + example + "}") for table, _, example, _ in rows() if table in {heading, BOTH}]
+    examples = [json.loads("{" + example + "}") for table, _, example, _ in rows() if table in {heading, COMMON}]
     assert examples
     for example in examples:
         for given in variants(example):

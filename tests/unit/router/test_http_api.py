@@ -1,4 +1,4 @@
-"""The HTTP ingress as OpenAI's own client sees it, over a real socket."""
+"""The HTTP frontend, tested with the OpenAI client over a real socket."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TEXT = "Once upon a time."
 
 @asynccontextmanager
 async def served(router: ScriptedRouter, keys: Keys = OPEN) -> AsyncIterator[str]:
-    """The base URL of a server over the router."""
+    """Serve the router over HTTP and yield the base URL."""
     bound: socket.socket = shared_socket("127.0.0.1", 0)
     port = bound.getsockname()[1]
     app = http_app(router, keys, pages={"/metrics": lambda: "some 1\n"})
@@ -126,7 +126,7 @@ async def test_chat_stream_with_usage() -> None:
     assert not router.closed.is_set()
 
 
-async def test_options_beyond_openai() -> None:
+async def test_extension_fields() -> None:
     router = ScriptedRouter()
     extra = {
         "top_k": 5,
@@ -147,7 +147,7 @@ async def test_options_beyond_openai() -> None:
     assert answer.id == "cmpl-mine-1"
 
 
-async def test_a_cancelled_stream_closes_the_routers_generator() -> None:
+async def test_disconnect_cancels_a_streaming_request() -> None:
     router = ScriptedRouter(hold=True)
     async with client_of(router) as client:
         stream = await client.completions.create(model="fake", prompt="x", stream=True)
@@ -158,7 +158,7 @@ async def test_a_cancelled_stream_closes_the_routers_generator() -> None:
         await bounded(router.closed.wait())
 
 
-async def test_a_client_that_leaves_a_whole_answer_closes_the_routers_generator() -> None:
+async def test_disconnect_cancels_a_non_streaming_request() -> None:
     router = ScriptedRouter(hold=True)
     async with served(router) as url, httpx.AsyncClient(timeout=PATIENCE_S) as client:
         call = asyncio.create_task(client.post(f"{url}/v1/completions", json={"prompt": "x"}))
@@ -200,10 +200,10 @@ async def test_each_error_has_its_status_before_anything_is_sent(
 
 async def read_into(texts: list[str], stream: Any) -> None:
     async for chunk in stream:
-        texts.append(chunk.choices[0].text)  # noqa: PERF401 - what came before an error counts
+        texts.append(chunk.choices[0].text)  # noqa: PERF401 - keeps the chunks received before an error
 
 
-async def test_an_error_in_the_middle_ends_the_stream_without_done() -> None:
+async def test_mid_stream_error_omits_done() -> None:
     router = ScriptedRouter(fail=errors.Unavailable("the target is gone"))
     async with client_of(router) as client:
         stream = await client.completions.create(model="fake", prompt="x", stream=True)
@@ -239,7 +239,7 @@ async def test_models_health_and_status() -> None:
         assert (await http.get("/metrics")).text == "some 1\n"
 
 
-async def test_keys_guard_everything_but_health() -> None:
+async def test_all_routes_except_health_require_a_key() -> None:
     acme = Caller("acme", quota=Quota(3))
     keys = Keys({"2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b": acme})  # "secret"
     router = ScriptedRouter()
@@ -260,7 +260,7 @@ async def test_keys_guard_everything_but_health() -> None:
     assert (router.requests[-1].tenant, router.requests[-1].quota) == ("acme", Quota(3))
 
 
-async def test_unknown_paths_and_methods_get_openais_body() -> None:
+async def test_unknown_paths_and_methods_return_openai_errors() -> None:
     async with served(ScriptedRouter()) as url, httpx.AsyncClient(base_url=url, timeout=PATIENCE_S) as http:
         missing, wrong = await http.get("/v2/nothing"), await http.get("/v1/completions")
     assert (missing.status_code, missing.json()["error"]["code"]) == (404, "unknown_url")
@@ -268,8 +268,8 @@ async def test_unknown_paths_and_methods_get_openais_body() -> None:
     assert wrong.json()["error"]["code"] == "method_not_supported"
 
 
-async def test_nobody_is_sent_elsewhere() -> None:
-    """A redirect would go to whatever host the request names, with the key."""
+async def test_no_redirects() -> None:
+    """A redirect would send the API key to whichever host the request names."""
     async with served(ScriptedRouter()) as url, httpx.AsyncClient(base_url=url, timeout=PATIENCE_S) as http:
         answer = await http.post("/v1/completions/", json={"prompt": "x"}, headers={"host": "elsewhere"})
     assert (answer.status_code, "location" in answer.headers) == (404, False)

@@ -1,4 +1,4 @@
-"""docs/api.md is true: each row of its tables is sent, and no field is missing from them."""
+"""Checks docs/api.md against the parsers: every row's example behaves as stated, and every field has a row."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, parse_
 from paceline.types.errors import InvalidRequest
 
 TABLES = Path(__file__).parents[3] / "docs" / "api.md"
-_ROW = re.compile(r"\| `(\w+)` \| `(.+?)` \| (same|refused) \| .*\|")
+_ROW = re.compile(r"\| `(\w+)` \| `(.+?)` \| (accepted|rejected) \| .*\|")
 
 
 class Endpoint(NamedTuple):
-    """How a table's rows are tried."""
+    """The parser, minimal body and known fields of an endpoint."""
 
     parse: Callable[[Mapping[str, Any]], object]
     body: dict[str, Any]
@@ -31,30 +31,30 @@ ENDPOINTS = {
         parse_chat, {"messages": [{"role": "user", "content": "x"}]}, frozenset(CHAT_FIELDS)
     ),
     "`POST /v1/responses`": Endpoint(
-        responses.parse_response, {"input": "x"}, frozenset(responses.FIELDS - set(responses.AS_CHATS))
+        responses.parse_response, {"input": "x"}, frozenset(responses.FIELDS - set(responses.CHAT_PASSTHROUGH))
     ),
 }
-BOTH = "All generation endpoints"
+COMMON = "All generation endpoints"
 
 
 def rows() -> Iterator[tuple[str, str, str, str]]:
-    """Heading, field, example, and what becomes of it."""
+    """Yield the section heading, field, example and status of each row."""
     for section in TABLES.read_text(encoding="utf-8").split("\n## ")[1:]:
         heading = section.partition("\n")[0]
         for line in section.splitlines():
-            if heading in {BOTH, *ENDPOINTS} and line.startswith("| `"):
+            if heading in {COMMON, *ENDPOINTS} and line.startswith("| `"):
                 row = _ROW.fullmatch(line)
-                assert row, f"no row as the others are: {line}"
+                assert row, f"malformed row: {line}"
                 yield heading, row[1], row[2], row[3]
 
 
-@pytest.mark.parametrize(("heading", "field", "example", "here"), list(rows()))
-def test_a_row_is_true(heading: str, field: str, example: str, here: str) -> None:
+@pytest.mark.parametrize(("heading", "field", "example", "status"), list(rows()))
+def test_row_matches_the_parser(heading: str, field: str, example: str, status: str) -> None:
     given = json.loads("{" + example + "}")
     assert field in given
     first, second, _ = ENDPOINTS.values()
-    for endpoint in (first, second) if heading == BOTH else (ENDPOINTS[heading],):
-        if here == "same":
+    for endpoint in (first, second) if heading == COMMON else (ENDPOINTS[heading],):
+        if status == "accepted":
             endpoint.parse(endpoint.body | given)
             continue
         with pytest.raises(InvalidRequest) as caught:
@@ -63,9 +63,9 @@ def test_a_row_is_true(heading: str, field: str, example: str, here: str) -> Non
 
 
 def test_every_field_is_in_its_table() -> None:
-    told: dict[str, set[str]] = {}
+    documented: dict[str, set[str]] = {}
     for heading, field, _, _ in rows():
-        told.setdefault(heading, set()).add(field)
+        documented.setdefault(heading, set()).add(field)
     for heading, endpoint in ENDPOINTS.items():
-        known = told[heading] if heading == "`POST /v1/responses`" else told[heading] | told[BOTH]
+        known = documented[heading] if heading == "`POST /v1/responses`" else documented[heading] | documented[COMMON]
         assert known == endpoint.fields, heading

@@ -1,4 +1,4 @@
-"""Bodies of OpenAI's endpoints that are no requests, or more than there is room for: refused with a status."""
+"""Malformed and oversized request bodies are rejected with the right status."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import httpx
 import pytest
 from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
-from paceline.router.http.body import MAX_BODY_BYTES, SMALL_BYTES, Bodies
+from paceline.router.http.body import MAX_BODY_BYTES, SMALL_BODY_BYTES, BodyReader
 from paceline.text.pool import TextPool
 from paceline.types.errors import Overloaded
 from starlette.requests import Request
@@ -43,25 +43,27 @@ def app_client() -> httpx.AsyncClient:
         b'{"prompt": "x", "temperature": NaN}',
     ],
 )
-async def test_a_body_that_is_no_json_object(path: str, content: bytes) -> None:
+async def test_body_must_be_a_json_object(path: str, content: bytes) -> None:
     async with app_client() as client:
-        answer = await client.post(path, content=content, headers={"content-type": "application/json"})
-    assert answer.status_code == 400
-    error = answer.json()["error"]
+        response = await client.post(path, content=content, headers={"content-type": "application/json"})
+    assert response.status_code == 400
+    error = response.json()["error"]
     assert (error["type"], error["param"], error["code"]) == ("invalid_request_error", "body", "invalid_value")
 
 
-async def test_a_schema_may_have_any_depth() -> None:
-    """Or is refused: what can just be read can be too deep to be written."""
+async def test_deep_schemas_cause_no_internal_error() -> None:
+    """A schema that is just shallow enough to parse can still be too deep to serialise."""
     async with app_client() as client:
         for depth in range(800, 1000, 2):
             content = b'{"prompt": "x", "guided_json": ' + b'{"a": ' * depth + b"1" + b"}" * (depth + 1)
-            answer = await client.post("/v1/completions", content=content, headers={"content-type": "application/json"})
-            assert answer.status_code in (200, 400), depth
+            response = await client.post(
+                "/v1/completions", content=content, headers={"content-type": "application/json"}
+            )
+            assert response.status_code in (200, 400), depth
 
 
 @pytest.mark.parametrize("declared", [True, False])
-async def test_a_body_too_large(declared: bool) -> None:
+async def test_oversized_body_is_rejected(declared: bool) -> None:
     content = json.dumps(COMPLETION | {"prompt": "x" * MAX_BODY_BYTES}).encode()
 
     async def pieces() -> Any:
@@ -69,54 +71,54 @@ async def test_a_body_too_large(declared: bool) -> None:
 
     async with app_client() as client:
         headers = {"content-type": "application/json"}
-        answer = await client.post("/v1/completions", content=content if declared else pieces(), headers=headers)
-    assert (answer.status_code, answer.json()["error"]["param"]) == (413, "body")
+        response = await client.post("/v1/completions", content=content if declared else pieces(), headers=headers)
+    assert (response.status_code, response.json()["error"]["param"]) == (413, "body")
 
 
 @pytest.mark.parametrize("content_type", ["", "text/plain", "application/x-www-form-urlencoded"])
-async def test_only_json_is_read(content_type: str) -> None:
+async def test_content_type_must_be_json(content_type: str) -> None:
     async with app_client() as client:
-        answer = await client.post("/v1/completions", content=b"{}", headers={"content-type": content_type})
-    assert (answer.status_code, answer.json()["error"]["param"]) == (400, "content-type")
+        response = await client.post("/v1/completions", content=b"{}", headers={"content-type": content_type})
+    assert (response.status_code, response.json()["error"]["param"]) == (400, "content-type")
 
 
 @pytest.mark.parametrize(
     "body", [COMPLETION | {"\ud800": 1}, COMPLETION | {"n": "\ud800"}, COMPLETION | {"a" * 9999: 1}]
 )
-async def test_an_error_that_echoes_is_json_and_short(body: dict[str, Any]) -> None:
+async def test_errors_that_quote_input_are_short_valid_json(body: dict[str, Any]) -> None:
     async with app_client() as client:
         headers = {"content-type": "application/json", "x-request-id": "mine"}
-        answer = await client.post("/v1/completions", content=json.dumps(body), headers=headers)
-    assert answer.status_code == 400
-    assert answer.json()["error"]["message"]
-    assert len(answer.json()["error"]["message"]) < 500
-    assert answer.headers["x-request-id"] == "mine"
+        response = await client.post("/v1/completions", content=json.dumps(body), headers=headers)
+    assert response.status_code == 400
+    assert response.json()["error"]["message"]
+    assert len(response.json()["error"]["message"]) < 500
+    assert response.headers["x-request-id"] == "mine"
 
 
-async def test_a_request_id_unfit_for_a_log_is_refused() -> None:
+async def test_request_id_that_is_unsafe_to_log_is_rejected() -> None:
     async with app_client() as client:
-        answer = await client.post("/v1/completions", json=COMPLETION, headers={"x-request-id": "a b"})
-    assert (answer.status_code, answer.json()["error"]["param"]) == (400, "x-request-id")
+        response = await client.post("/v1/completions", json=COMPLETION, headers={"x-request-id": "a b"})
+    assert (response.status_code, response.json()["error"]["param"]) == (400, "x-request-id")
 
 
 @pytest.mark.parametrize(
     ("prompt", "status"),
     [("1,2," * 500_000, 200), ([1] * 60_000, 200), ([1] * 400_000, 413), ([[]] * 400_000, 413), ([{}] * 20_000, 413)],
 )
-async def test_json_of_a_million_values_is_not_read_here(prompt: Any, status: int) -> None:
+async def test_body_with_too_many_values_is_rejected_before_parsing(prompt: Any, status: int) -> None:
     texts = TextPool()
-    transport = httpx.ASGITransport(app=http_app(ScriptedRouter(), OPEN, texts=texts))
+    transport = httpx.ASGITransport(app=http_app(ScriptedRouter(), OPEN, text_pool=texts))
     async with httpx.AsyncClient(transport=transport, base_url="http://test", timeout=PATIENCE_S) as client:
-        answer = await client.post("/v1/completions", json={"prompt": prompt})
+        response = await client.post("/v1/completions", json={"prompt": prompt})
     texts.close()
-    assert answer.status_code == status
+    assert response.status_code == status
 
 
-async def test_bodies_on_their_way_fill_no_memory() -> None:
-    bodies, on = Bodies(None, most=3 * SMALL_BYTES), asyncio.Event()
+async def test_incomplete_bodies_share_a_memory_budget() -> None:
+    bodies, on = BodyReader(None, max_buffered_bytes=3 * SMALL_BODY_BYTES), asyncio.Event()
 
     def reading(size: int) -> asyncio.Future[Any]:
-        """A body that has come but for its end."""
+        """Read a body whose last part has not arrived yet."""
         pieces = [b'{"a": "' + b"a" * size, b'"}']
 
         async def receive() -> Any:
@@ -127,13 +129,13 @@ async def test_bodies_on_their_way_fill_no_memory() -> None:
         headers = [(b"content-type", b"application/json")]
         return asyncio.ensure_future(bodies.read_json(Request({"type": "http", "headers": headers}, receive), 0))
 
-    first = [reading(SMALL_BYTES + 1) for _ in range(2)]
+    first = [reading(SMALL_BODY_BYTES + 1) for _ in range(2)]
     await asyncio.sleep(0)
-    refused, small = reading(SMALL_BYTES + 1), reading(9)
+    refused, small = reading(SMALL_BODY_BYTES + 1), reading(9)
     with pytest.raises(Overloaded):
         await bounded(refused)
     on.set()
-    for body in (*first, small, reading(2 * SMALL_BYTES)):
+    for body in (*first, small, reading(2 * SMALL_BODY_BYTES)):
         assert "a" in await bounded(body)
 
 
@@ -149,9 +151,9 @@ async def test_bodies_on_their_way_fill_no_memory() -> None:
         ({"n": 128}, 200),
     ],
 )
-async def test_an_answer_in_one_piece_is_bounded_before_it_begins(asked: dict[str, Any], status: int) -> None:
+async def test_non_streaming_response_size_is_checked_up_front(asked: dict[str, Any], status: int) -> None:
     async with app_client() as client:
         body = {"messages": [{"role": "user", "content": "x"}]} | asked
-        answer = await client.post("/v1/chat/completions", json=body)
-    assert answer.status_code == status
-    assert status == 200 or answer.json()["error"]["param"] == "logprobs"
+        response = await client.post("/v1/chat/completions", json=body)
+    assert response.status_code == status
+    assert status == 200 or response.json()["error"]["param"] == "logprobs"

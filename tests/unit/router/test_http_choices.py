@@ -1,4 +1,4 @@
-"""Several choices of one answer, and log probabilities, as OpenAI's client sees them."""
+"""Multiple choices and log probabilities, tested with the OpenAI client."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ CHAT: list[Any] = [{"role": "user", "content": "hi"}]
 
 
 @dataclass(slots=True)
-class Diverse(ScriptedRouter):
-    """Choice c writes c + 1 tokens, each its number; the one that fails does so after its first."""
+class PerChoiceRouter(ScriptedRouter):
+    """Choice c generates c + 1 tokens with id c. The failing choice fails after its first token."""
 
     fails: int = -1
 
@@ -45,17 +45,17 @@ class Diverse(ScriptedRouter):
 
 
 async def test_choices_are_in_order_and_their_usage_is_summed() -> None:
-    router = Diverse()
+    router = PerChoiceRouter()
     async with client_of(router) as client:
-        answer = await client.completions.create(model="", prompt="x", n=3)
-    assert [(each.index, each.text, each.finish_reason) for each in answer.choices] == [
+        response = await client.completions.create(model="", prompt="x", n=3)
+    assert [(each.index, each.text, each.finish_reason) for each in response.choices] == [
         (0, "0 ", "stop"),
         (1, "1 1 ", "stop"),
         (2, "2 2 2 ", "stop"),
     ]
-    assert answer.usage is not None
-    assert (answer.usage.prompt_tokens, answer.usage.completion_tokens, answer.usage.total_tokens) == (3, 6, 9)
-    records = answer.model_dump()["paceline"]["choices"]
+    assert response.usage is not None
+    assert (response.usage.prompt_tokens, response.usage.completion_tokens, response.usage.total_tokens) == (3, 6, 9)
+    records = response.model_dump()["paceline"]["choices"]
     assert [each["tokens"]["target_only"] for each in records] == [1, 2, 3]
     assert sorted(request.choice for request in router.requests) == [0, 1, 2]
     (seed,) = {request.sampling.seed for request in router.requests}
@@ -63,15 +63,15 @@ async def test_choices_are_in_order_and_their_usage_is_summed() -> None:
     assert [each["seed"] for each in records] == [seed] * 3
 
 
-async def test_a_seed_of_the_callers_is_every_choices() -> None:
-    router = Diverse()
+async def test_client_seed_applies_to_every_choice() -> None:
+    router = PerChoiceRouter()
     async with client_of(router) as client:
         await client.chat.completions.create(model="", messages=CHAT, n=2, seed=5)
     assert [request.sampling.seed for request in router.requests] == [5, 5]
 
 
-async def test_chunks_name_their_choice() -> None:
-    async with client_of(Diverse()) as client:
+async def test_chunks_carry_their_choice_index() -> None:
+    async with client_of(PerChoiceRouter()) as client:
         stream = await client.chat.completions.create(
             model="", messages=CHAT, n=3, stream=True, stream_options={"include_usage": True}
         )
@@ -86,7 +86,7 @@ async def test_chunks_name_their_choice() -> None:
 
 
 async def test_an_error_in_one_choice_ends_all_of_them() -> None:
-    router = Diverse(fails=1)
+    router = PerChoiceRouter(fails=1)
     async with client_of(router) as client:
         with pytest.raises(openai.RateLimitError, match="no room for this one"):
             await client.completions.create(model="", prompt="x", n=3)
@@ -99,7 +99,7 @@ async def test_an_error_in_one_choice_ends_all_of_them() -> None:
         assert router.closed.is_set()
 
 
-async def test_leaving_ends_every_choice() -> None:
+async def test_disconnect_cancels_every_choice() -> None:
     router = ScriptedRouter(hold=True)
     async with client_of(router) as client:
         stream = await client.completions.create(model="", prompt="x", n=2, stream=True)
@@ -109,14 +109,14 @@ async def test_leaving_ends_every_choice() -> None:
     assert len(router.requests) == 2
 
 
-# Tokens of the script's four rounds; of token t the log probability is -t, the likeliest are 50 and 51.
+# The tokens of the four scripted rounds. Token t has log probability -t, and the top tokens are 50 and 51.
 TOKENS = [0, 0, 1, 2, 0, 1, 2, 3, 0]
 
 
 async def test_completion_logprobs() -> None:
     async with client_of(ScriptedRouter()) as client:
-        answer = await client.completions.create(model="", prompt="x", logprobs=2)
-    logprobs = answer.choices[0].logprobs
+        response = await client.completions.create(model="", prompt="x", logprobs=2)
+    logprobs = response.choices[0].logprobs
     assert logprobs is not None
     assert logprobs.tokens == [f"t{token}" for token in TOKENS]
     assert logprobs.token_logprobs == [-token for token in TOKENS]
@@ -126,8 +126,8 @@ async def test_completion_logprobs() -> None:
 
 async def test_chat_logprobs() -> None:
     async with client_of(ScriptedRouter()) as client:
-        answer = await client.chat.completions.create(model="", messages=CHAT, logprobs=True, top_logprobs=1)
-    logprobs = answer.choices[0].logprobs
+        response = await client.chat.completions.create(model="", messages=CHAT, logprobs=True, top_logprobs=1)
+    logprobs = response.choices[0].logprobs
     assert logprobs is not None
     assert logprobs.content is not None
     assert [(each.token, each.logprob) for each in logprobs.content] == [(f"t{token}", -token) for token in TOKENS]
@@ -135,27 +135,27 @@ async def test_chat_logprobs() -> None:
     assert [(top.token, top.logprob, top.bytes) for top in logprobs.content[3].top_logprobs] == [("t50", 0, [*b"t50"])]
 
 
-async def test_streamed_logprobs_are_those_of_the_whole() -> None:
+async def test_streamed_logprobs_match_non_streamed() -> None:
     async with client_of(ScriptedRouter()) as client:
         stream = await client.completions.create(model="", prompt="x", logprobs=0, stream=True)
         parts = [chunk.choices[0] async for chunk in stream]
-        whole = (await client.completions.create(model="", prompt="x", logprobs=0)).choices[0].logprobs
-    assert whole is not None
-    told = [part.logprobs for part in parts if part.logprobs is not None]
+        unstreamed = (await client.completions.create(model="", prompt="x", logprobs=0)).choices[0].logprobs
+    assert unstreamed is not None
+    result = [part.logprobs for part in parts if part.logprobs is not None]
     assert "".join(part.text for part in parts) == TEXT
-    assert len(told) == 4
-    assert [token for part in told for token in part.tokens or []] == whole.tokens
-    assert [offset for part in told for offset in part.text_offset or []] == whole.text_offset
+    assert len(result) == 4
+    assert [token for part in result for token in part.tokens or []] == unstreamed.tokens
+    assert [offset for part in result for offset in part.text_offset or []] == unstreamed.text_offset
 
 
-async def test_without_being_asked_for_there_are_none() -> None:
+async def test_logprobs_are_null_by_default() -> None:
     async with client_of(ScriptedRouter()) as client:
-        answer = await client.chat.completions.create(model="", messages=CHAT)
-    assert answer.choices[0].logprobs is None
-    assert "prompt_logprobs" not in answer.model_dump()
+        response = await client.chat.completions.create(model="", messages=CHAT)
+    assert response.choices[0].logprobs is None
+    assert "prompt_logprobs" not in response.model_dump()
 
 
-async def test_prompt_logprobs_in_vllms_form() -> None:
+async def test_prompt_logprobs_use_vllm_format() -> None:
     expected = [
         None,
         {
@@ -165,20 +165,20 @@ async def test_prompt_logprobs_in_vllms_form() -> None:
     ]
     async with client_of(ScriptedRouter()) as client:
         extra = {"prompt_logprobs": 1}
-        answer = await client.completions.create(model="", prompt=[5, 6], extra_body=extra, n=2)
-        assert [each.model_dump()["prompt_logprobs"] for each in answer.choices] == [expected, expected]
+        response = await client.completions.create(model="", prompt=[5, 6], extra_body=extra, n=2)
+        assert [each.model_dump()["prompt_logprobs"] for each in response.choices] == [expected, expected]
         with pytest.raises(openai.BadRequestError, match="prompt_logprobs: expected at most"):
             await client.completions.create(model="", prompt=[5] * 4000, extra_body={"prompt_logprobs": 15}, n=3)
         chat = await client.chat.completions.create(model="", messages=CHAT, extra_body={"prompt_logprobs": 0})
         assert [each and next(iter(each)) for each in chat.model_dump()["prompt_logprobs"]] == [None, "2", "3"]
 
 
-async def test_token_ids_in_vllms_form() -> None:
-    """The prompt's once, the answer's with whatever tells of them."""
+async def test_token_ids_use_vllm_format() -> None:
+    """Prompt token ids are sent once, and output token ids with each choice or chunk."""
     extra = {"return_token_ids": True}
-    async with client_of(Diverse()) as client:
-        whole = (await client.completions.create(model="", prompt=[7, 8], n=2, extra_body=extra)).model_dump()
-        assert [(each["prompt_token_ids"], each["token_ids"]) for each in whole["choices"]] == [
+    async with client_of(PerChoiceRouter()) as client:
+        unstreamed = (await client.completions.create(model="", prompt=[7, 8], n=2, extra_body=extra)).model_dump()
+        assert [(each["prompt_token_ids"], each["token_ids"]) for each in unstreamed["choices"]] == [
             ([7, 8], [0]),
             ([7, 8], [1, 1]),
         ]
@@ -186,9 +186,9 @@ async def test_token_ids_in_vllms_form() -> None:
         assert (chat["prompt_token_ids"], chat["choices"][0]["token_ids"]) == ([1, 2, 3], [0])
 
         chunks = await client.completions.create(model="", prompt=[7, 8], n=2, extra_body=extra, stream=True)
-        told = [chunk.model_dump()["choices"][0] async for chunk in chunks]
-        assert [each["prompt_token_ids"] for each in told if "prompt_token_ids" in each] == [[7, 8], [7, 8]]
-        assert [[id_ for each in told if each["index"] == n for id_ in each["token_ids"]] for n in (0, 1)] == [
+        result = [chunk.model_dump()["choices"][0] async for chunk in chunks]
+        assert [each["prompt_token_ids"] for each in result if "prompt_token_ids" in each] == [[7, 8], [7, 8]]
+        assert [[id_ for each in result if each["index"] == n for id_ in each["token_ids"]] for n in (0, 1)] == [
             [0],
             [1, 1],
         ]

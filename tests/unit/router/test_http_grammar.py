@@ -1,4 +1,4 @@
-"""Structured output as HTTP bodies ask for it: OpenAI's field and vLLM's, and what is refused by name."""
+"""Parsing of OpenAI's and vLLM's structured output fields."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SCHEMA = {"type": "object", "properties": {"z": {"type": "integer"}, "é": {"typ
 OBJECT = Grammar(GrammarKind.JSON_SCHEMA, '{"type": "object"}')
 WRITTEN = Grammar(GrammarKind.JSON_SCHEMA, json.dumps(SCHEMA, ensure_ascii=False))
 
-ASKED: list[tuple[dict[str, Any], Grammar | None]] = [
+MESSAGES: list[tuple[dict[str, Any], Grammar | None]] = [
     ({}, None),
     ({"response_format": None, "structured_outputs": None, "guided_json": None}, None),
     ({"response_format": {"type": "text"}}, None),
@@ -40,8 +40,8 @@ ASKED: list[tuple[dict[str, Any], Grammar | None]] = [
 ]
 
 
-@pytest.mark.parametrize(("fields", "expected"), ASKED)
-def test_every_way_of_asking(fields: dict[str, Any], expected: Grammar | None) -> None:
+@pytest.mark.parametrize(("fields", "expected"), MESSAGES)
+def test_every_structured_output_option(fields: dict[str, Any], expected: Grammar | None) -> None:
     assert parse_chat(CHAT | fields).sampling.grammar == expected
     assert parse_completion(COMPLETION | fields).sampling.grammar == expected
 
@@ -79,9 +79,7 @@ REFUSED: list[tuple[dict[str, Any], type[InvalidRequest], str]] = [
 
 
 @pytest.mark.parametrize(("fields", "error", "field"), REFUSED)
-def test_what_cannot_be_meant_is_refused_by_name(
-    fields: dict[str, Any], error: type[InvalidRequest], field: str
-) -> None:
+def test_invalid_options_are_rejected_by_name(fields: dict[str, Any], error: type[InvalidRequest], field: str) -> None:
     for parse, body in ((parse_chat, CHAT), (parse_completion, COMPLETION)):
         with pytest.raises(error) as caught:
             parse(body | fields)
@@ -90,7 +88,7 @@ def test_what_cannot_be_meant_is_refused_by_name(
         assert len(str(caught.value)) < 400
 
 
-def test_choices_are_exactly_their_texts_whatever_is_in_them() -> None:
+def test_choice_grammar_matches_exactly_its_strings() -> None:
     texts = ['a"b', "x\\y", "new\nline", "\t\x01\x7f\x85", "é😀", "{}[]|/", "a", "ab"]
     grammar = parse_chat(CHAT | {"structured_outputs": {"choice": texts}}).sampling.grammar
     assert grammar is not None

@@ -1,4 +1,4 @@
-"""Several prompts in a body, and prompts told back: what evaluations send."""
+"""Batched prompts and ``echo``, which evaluation harnesses use."""
 
 from __future__ import annotations
 
@@ -15,73 +15,73 @@ from tests.unit.router.test_http_choices import TOKENS
 async def test_each_prompt_has_its_choices() -> None:
     router = ScriptedRouter()
     async with client_of(router) as client:
-        answer = await client.completions.create(model="", prompt=["a", "b"], n=2)
-    assert [choice.index for choice in answer.choices] == [0, 1, 2, 3]
+        response = await client.completions.create(model="", prompt=["a", "b"], n=2)
+    assert [choice.index for choice in response.choices] == [0, 1, 2, 3]
     assert [(request.text, request.choice) for request in router.requests] == [("a", 0), ("a", 1), ("b", 0), ("b", 1)]
     seeds = [request.sampling.seed for request in router.requests]
     assert None not in seeds
     assert (seeds[0], seeds[2]) == (seeds[1], seeds[3])
-    assert seeds[0] != seeds[2], "equal prompts would get equal answers"
-    assert answer.usage is not None
-    assert (answer.usage.prompt_tokens, answer.usage.completion_tokens) == (6, 4 * len(TOKENS))
+    assert seeds[0] != seeds[2], "identical prompts would get identical completions"
+    assert response.usage is not None
+    assert (response.usage.prompt_tokens, response.usage.completion_tokens) == (6, 4 * len(TOKENS))
 
 
-async def test_a_seed_is_every_prompts() -> None:
+async def test_client_seed_applies_to_every_prompt() -> None:
     router = ScriptedRouter()
     async with client_of(router) as client:
         await client.completions.create(model="", prompt=[[5], [6, 7]], seed=3)
     assert [(request.tokens, request.sampling.seed) for request in router.requests] == [((5,), 3), ((6, 7), 3)]
 
 
-async def test_more_prompts_than_places_take_turns() -> None:
+async def test_prompts_beyond_the_concurrency_limit_wait() -> None:
     router = ScriptedRouter()
     async with client_of(router) as client:
-        answer = await client.completions.create(model="", prompt=["a"] * 200)
-    assert [choice.text for choice in answer.choices] == [TEXT] * 200
+        response = await client.completions.create(model="", prompt=["a"] * 200)
+    assert [choice.text for choice in response.choices] == [TEXT] * 200
 
 
-@pytest.mark.parametrize(("prompt", "told"), [("Tell: ", "Tell: "), ([5, 6], "t5t6")])
-async def test_an_echo_comes_before_the_answer(prompt: str | list[int], told: str) -> None:
+@pytest.mark.parametrize(("prompt", "result"), [("Tell: ", "Tell: "), ([5, 6], "t5t6")])
+async def test_echo_prepends_the_prompt(prompt: str | list[int], result: str) -> None:
     async with client_of(ScriptedRouter()) as client:
-        whole = await client.completions.create(model="", prompt=prompt, echo=True)
+        unstreamed = await client.completions.create(model="", prompt=prompt, echo=True)
         stream = await client.completions.create(model="", prompt=prompt, echo=True, stream=True)
         chunks = [chunk.choices[0].text async for chunk in stream]
-    assert whole.choices[0].text == "".join(chunks) == told + TEXT
+    assert unstreamed.choices[0].text == "".join(chunks) == result + TEXT
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_an_echo_has_the_log_probabilities_of_both(stream: bool) -> None:
-    """The prompt's first token has none, for nothing comes before it."""
+async def test_echo_includes_prompt_and_output_logprobs(stream: bool) -> None:
+    """The first prompt token has no log probability, because it has no context."""
     async with client_of(ScriptedRouter()) as client:
         asked: dict[str, Any] = {"model": "", "prompt": [5, 6], "echo": True, "logprobs": 1}
         if stream:
             parts = [chunk.choices[0].logprobs async for chunk in await client.completions.create(**asked, stream=True)]
         else:
             parts = [(await client.completions.create(**asked)).choices[0].logprobs]
-    told = [part for part in parts if part is not None]
+    result = [part for part in parts if part is not None]
     tokens = [5, 6, *TOKENS]
-    assert [token for part in told for token in part.tokens or []] == [f"t{token}" for token in tokens]
-    logprobs = [logprob for part in told for logprob in part.token_logprobs or []]
+    assert [token for part in result for token in part.tokens or []] == [f"t{token}" for token in tokens]
+    logprobs = [logprob for part in result for logprob in part.token_logprobs or []]
     assert logprobs == [None, *(-token for token in tokens[1:])]
-    top = [each for part in told for each in part.top_logprobs or []]
+    top = [each for part in result for each in part.top_logprobs or []]
     assert top == [None, *({"t50": 0, f"t{token}": -token} for token in tokens[1:])]
-    assert [offset for part in told for offset in part.text_offset or []] == [2 * at for at in range(len(tokens))]
+    assert [offset for part in result for offset in part.text_offset or []] == [2 * at for at in range(len(tokens))]
 
 
-async def test_a_prompt_alone() -> None:
+async def test_echo_without_output() -> None:
     async with client_of(ScriptedRouter(rounds=ScriptedRouter().rounds[:1])) as client:
-        answer = await client.completions.create(model="", prompt=[5, 6], echo=True, logprobs=0, max_tokens=0)
+        response = await client.completions.create(model="", prompt=[5, 6], echo=True, logprobs=0, max_tokens=0)
         with pytest.raises(openai.BadRequestError, match="prompt_logprobs: expected at most"):
             await client.completions.create(model="", prompt=[[5] * 4000] * 17, echo=True, logprobs=1, max_tokens=0)
-    [choice] = answer.choices
+    [choice] = response.choices
     assert (choice.text, choice.finish_reason) == ("t5t6", "length")
     assert choice.logprobs is not None
     assert choice.logprobs.token_logprobs == [None, -6]
-    assert answer.usage is not None
-    assert (answer.usage.prompt_tokens, answer.usage.completion_tokens) == (2, 0)
+    assert response.usage is not None
+    assert (response.usage.prompt_tokens, response.usage.completion_tokens) == (2, 0)
 
 
-async def test_usage_so_far_in_every_chunk() -> None:
+async def test_continuous_usage_stats() -> None:
     options = {"include_usage": True, "continuous_usage_stats": True}
     async with client_of(ScriptedRouter()) as client:
         stream = await client.completions.create(

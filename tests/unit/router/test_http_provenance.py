@@ -1,4 +1,4 @@
-"""Who wrote each token, told in streams that ask for it."""
+"""Per-token provenance in streams that request it."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from tests.waiting import until
 
 
 async def chunks(path: str, **body: Any) -> list[dict[str, Any]]:
-    """The choices of a stream."""
+    """Return the choices of all chunks of a stream."""
     transport = httpx.ASGITransport(app=http_app(ScriptedRouter(), OPEN))
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as http:
-        answer = await http.post(path, json={"stream": True, **body})
-    events = [event.removeprefix("data: ") for event in answer.text.split("\n\n")]
-    assert events[-2:] == ["[DONE]", ""], answer.text
+        response = await http.post(path, json={"stream": True, **body})
+    events = [event.removeprefix("data: ") for event in response.text.split("\n\n")]
+    assert events[-2:] == ["[DONE]", ""], response.text
     return [json.loads(event)["choices"][0] for event in events[:-2]]
 
 
 CHAT = {"messages": [{"role": "user", "content": "Tell"}]}
 
 
-async def test_every_round_is_told_whole() -> None:
+async def test_every_round_has_full_provenance() -> None:
     for path, prompt in (("/v1/chat/completions", CHAT), ("/v1/completions", {"prompt": "Tell"})):
-        told = [
+        result = [
             choice["provenance"]
             for choice in await chunks(path, **prompt, stream_options={"include_provenance": True})
             if "provenance" in choice
         ]
-        assert [each["round_id"] for each in told] == [1, 2, 3, 4]
-        assert [each["index"] for each in told] == [0, 1, 4, 8]
-        assert [(each["drafted"], each["verified"], each["accepted"]) for each in told] == [
+        assert [each["round_id"] for each in result] == [1, 2, 3, 4]
+        assert [each["index"] for each in result] == [0, 1, 4, 8]
+        assert [(each["drafted"], each["verified"], each["accepted"]) for each in result] == [
             (each.drafted, each.verified, each.accepted) for each in ROUNDS
         ]
-        second = told[1]
+        second = result[1]
         assert second["sources"] == ["accepted", "accepted", "corrected"]
         assert (second["token_ids"], second["texts"]) == ([0, 1, 2], ["t0", "t1", "t2"])
         assert (second["drafter"], second["proposer_model_id"], second["verifier_model_id"]) == (
@@ -50,20 +50,20 @@ async def test_every_round_is_told_whole() -> None:
         )
 
 
-async def test_nobody_else_is_bothered_with_it() -> None:
+async def test_provenance_is_omitted_by_default() -> None:
     for options in ({}, {"stream_options": {"include_provenance": False}}):
         assert not any("provenance" in choice for choice in await chunks("/v1/chat/completions", **CHAT, **options))
 
 
-async def test_status_tells_who_works_with_whom() -> None:
+async def test_status_reports_leases() -> None:
     target, draft = ScriptedVerifier(), ScriptedDraft()
     target.script.pause = True
     async with cluster([target], [draft]) as router:
         assert router.stats()["leases"] == ()
-        answer = router.generate(ask(4))
-        await anext(answer)  # it has begun
+        response = router.generate(ask(4))
+        await anext(response)  # wait for Started
         lease = {"verifier": target.address, "draft": draft.address, "sessions": 1}
-        await until(lambda: list(router.stats()["leases"]) == [lease], "the lease to be told")
+        await until(lambda: list(router.stats()["leases"]) == [lease], "the lease to be reported")
         target.script.pause = False
-        await answer.aclose()
+        await response.aclose()
         assert router.stats()["leases"] == ()

@@ -1,4 +1,4 @@
-"""Fields of OpenAI's endpoints: what is taken, and what is refused by name."""
+"""Parsing of request fields. Every error must name the offending field."""
 
 from __future__ import annotations
 
@@ -37,20 +37,20 @@ CHAT_UNSUPPORTED: list[tuple[str, Any]] = [
 
 
 @pytest.mark.parametrize(("name", "value"), COMPLETION_UNSUPPORTED)
-def test_a_completion_field_not_offered_is_refused_by_name(name: str, value: Any) -> None:
+def test_unsupported_completion_field_is_rejected_by_name(name: str, value: Any) -> None:
     with pytest.raises(Unsupported) as caught:
         parse_completion(COMPLETION | {name: value})
     assert caught.value.field == name
 
 
 @pytest.mark.parametrize(("name", "value"), CHAT_UNSUPPORTED)
-def test_a_chat_field_not_offered_is_refused_by_name(name: str, value: Any) -> None:
+def test_unsupported_chat_field_is_rejected_by_name(name: str, value: Any) -> None:
     with pytest.raises(Unsupported) as caught:
         parse_chat(CHAT | {name: value})
     assert caught.value.field == name
 
 
-def test_values_that_ask_for_nothing_are_taken() -> None:
+def test_neutral_values_are_accepted() -> None:
     nothing = {"n": 1, "presence_penalty": 0.0, "frequency_penalty": 0, "logit_bias": {}, "store": False, "user": "u"}
     parse_completion(COMPLETION | nothing | {"best_of": 1, "echo": False, "logprobs": None, "suffix": None})
     more = {"logprobs": False, "tools": [], "tool_choice": "auto", "response_format": {"type": "text"}}
@@ -59,7 +59,7 @@ def test_values_that_ask_for_nothing_are_taken() -> None:
 
 
 def test_every_field_of_openais_client_is_known() -> None:
-    """Taken, refused by name or without effect; none is merely unheard of."""
+    """Each field is implemented, ignored or explicitly unsupported; none is reported as unknown."""
     from openai.types import chat, completion_create_params
 
     known_chat: Any = chat.completion_create_params.CompletionCreateParamsStreaming.__annotations__
@@ -121,7 +121,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("wrong", "field"), WRONG)
-def test_a_wrong_field_is_named(wrong: dict[str, Any], field: str) -> None:
+def test_error_names_the_invalid_field(wrong: dict[str, Any], field: str) -> None:
     for body, parse in ((COMPLETION, parse_completion), (CHAT, parse_chat)):
         with pytest.raises(InvalidRequest) as caught:
             parse(body | wrong)
@@ -129,20 +129,20 @@ def test_a_wrong_field_is_named(wrong: dict[str, Any], field: str) -> None:
         assert len(str(caught.value)) < 400
 
 
-def test_options_that_shape_logits() -> None:
+def test_logit_processor_options() -> None:
     body = {
         "presence_penalty": 0.5, "frequency_penalty": -1, "repetition_penalty": 1.25, "min_tokens": 3, "n": 128,
         "logit_bias": {"7": -100, "3": 0.5}, "bad_words": ["foul", " word"], "prompt_logprobs": 2,
     }  # fmt: skip
-    for wanted in (parse_completion(COMPLETION | body), parse_chat(CHAT | body)):
-        sampling = wanted.sampling
+    for parsed in (parse_completion(COMPLETION | body), parse_chat(CHAT | body)):
+        sampling = parsed.sampling
         assert (sampling.presence_penalty, sampling.frequency_penalty, sampling.repetition_penalty) == (0.5, -1, 1.25)
-        assert (sampling.min_tokens, sampling.prompt_logprobs, wanted.n) == (3, 2, 128)
+        assert (sampling.min_tokens, sampling.prompt_logprobs, parsed.n) == (3, 2, 128)
         assert sampling.logit_bias == ((3, 0.5), (7, -100.0))
         assert sampling.bad_texts == ("foul", " word")
 
 
-def test_logprobs_are_a_number_in_completions_and_a_switch_in_chats() -> None:
+def test_logprobs_is_an_integer_for_completions_and_a_boolean_for_chat() -> None:
     assert parse_completion(COMPLETION).sampling.logprobs is None
     assert parse_completion(COMPLETION | {"logprobs": 0}).sampling.logprobs == 0
     assert parse_chat(CHAT | {"logprobs": False, "top_logprobs": 0}).sampling.logprobs is None
@@ -158,10 +158,10 @@ def test_logprobs_are_a_number_in_completions_and_a_switch_in_chats() -> None:
         assert caught.value.field == field
 
 
-def test_best_of_throws_nothing_away() -> None:
+def test_best_of_must_equal_n() -> None:
     assert parse_completion(COMPLETION | {"n": 2, "best_of": 2}).n == 2
     for body in ({"best_of": 2}, {"n": 3, "best_of": 1}):
-        with pytest.raises(InvalidRequest, match="best_of: expected n"):
+        with pytest.raises(InvalidRequest, match="best_of: expected the value of n"):
             parse_completion(COMPLETION | body)
 
 
@@ -177,13 +177,13 @@ def test_best_of_throws_nothing_away() -> None:
         (["a"] * 1025, "prompt"),
     ],
 )
-def test_a_wrong_prompt_is_named(prompt: Any, field: str) -> None:
+def test_error_names_an_invalid_prompt(prompt: Any, field: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse_completion({"prompt": prompt})
     assert caught.value.field == field
 
 
-def test_a_missing_prompt_is_named() -> None:
+def test_error_names_a_missing_prompt() -> None:
     with pytest.raises(InvalidRequest, match="prompt: expected a value, got 'nothing'"):
         parse_completion({})
 
@@ -205,7 +205,7 @@ def test_a_missing_prompt_is_named() -> None:
         ({"role": "user", "content": "x", "tool_calls": [{}]}, "messages.0.tool_calls"),
     ],
 )
-def test_a_wrong_message_is_named(message: dict[str, Any], field: str) -> None:
+def test_error_names_an_invalid_message(message: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse_chat({"messages": [message]})
     assert caught.value.field == field
@@ -216,26 +216,26 @@ def test_prompts_are_texts_or_token_ids() -> None:
     assert parse_completion({"prompt": [1, 2]}).prompts == ((1, 2),)
     assert parse_completion({"prompt": ["x", "y"]}).prompts == ("x", "y")
     assert parse_completion({"prompt": [[1, 2], "x"]}).prompts == ((1, 2), "x")
-    with pytest.raises(InvalidRequest, match="at most 1024 answers in all, got 1040"):
+    with pytest.raises(InvalidRequest, match=r"at most 1024 choices in total \(prompts times n\), got 1040"):
         parse_completion({"prompt": ["x"] * 13, "n": 80})
 
 
-def test_numbers_that_stand_for_none() -> None:
+def test_minus_one_means_unset() -> None:
     sampling = parse_completion(COMPLETION | {"top_k": -1, "seed": -1}).sampling
     assert (sampling.top_k, sampling.seed) == (0, None)
 
 
-def test_a_prompt_alone_costs_one_token_and_no_drafts() -> None:
-    wanted = parse_completion(COMPLETION | {"echo": True, "max_tokens": 0, "logprobs": 1})
-    assert (wanted.sampling.max_tokens, wanted.sampling.prompt_logprobs, wanted.only_echo) == (1, 1, True)
-    assert wanted.speculation.mode is SpeculationMode.OFF
+def test_echo_only_samples_one_token_without_speculation() -> None:
+    parsed = parse_completion(COMPLETION | {"echo": True, "max_tokens": 0, "logprobs": 1})
+    assert (parsed.sampling.max_tokens, parsed.sampling.prompt_logprobs, parsed.echo_only) == (1, 1, True)
+    assert parsed.speculation.mode is SpeculationMode.OFF
 
 
 def test_max_tokens_by_either_name() -> None:
     assert parse_completion(COMPLETION).sampling.max_tokens == COMPLETION_MAX_TOKENS
     assert parse_chat(CHAT).sampling.max_tokens is None
     assert parse_chat(CHAT | {"max_tokens": 4, "max_completion_tokens": 4}).sampling.max_tokens == 4
-    with pytest.raises(InvalidRequest, match="max_completion_tokens alone"):
+    with pytest.raises(InvalidRequest, match="the same value as max_completion_tokens"):
         parse_chat(CHAT | {"max_tokens": 4, "max_completion_tokens": 5})
 
 
@@ -246,7 +246,7 @@ def test_verification_mode() -> None:
     assert parse_chat(CHAT | {"relaxed_acceptance": 0.3}).sampling.relaxed_acceptance == 0.3
 
 
-def test_kwargs_of_a_template_are_handed_on_as_they_are_and_bounded() -> None:
+def test_template_kwargs_are_bounded_and_passed_unchanged() -> None:
     assert (
         parse_chat(CHAT | {"chat_template_kwargs": {"enable_thinking": False}}).template_kwargs
         == '{"enable_thinking": false}'

@@ -1,4 +1,4 @@
-"""The responses API as OpenAI's own client reads it: every event by its type."""
+"""The Responses API, validated against the OpenAI client's types."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Any
 import openai
 import pytest
 from openai.types.responses import ResponseStreamEvent
-from paceline.router.http.answers import CHAT, CompletionReply
+from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.requests import parse_chat
-from paceline.router.http.responses import Response, parse_response
+from paceline.router.http.responses import ResponseBuilder, parse_response
 from paceline.types import errors
 from paceline.types.messages import Finish, FinishReason
 from paceline.types.params import Grammar, GrammarKind
@@ -22,7 +22,7 @@ from tests.unit.router.test_http_api import TEXT, client_of
 EVENTS: TypeAdapter[Any] = TypeAdapter(ResponseStreamEvent)
 
 
-async def test_a_response() -> None:
+async def test_non_streaming_response() -> None:
     router = ScriptedRouter()
     schema: Any = {"type": "json_schema", "name": "a", "schema": {"type": "object"}, "strict": True}
     turns: Any = [
@@ -48,7 +48,7 @@ async def test_a_response() -> None:
     assert request.sampling.grammar == Grammar(GrammarKind.JSON_SCHEMA, '{"type": "object"}')
 
 
-async def test_a_streams_events_are_the_clients_own_types() -> None:
+async def test_stream_events_match_the_openai_types() -> None:
     async with client_of(ScriptedRouter(finish=Finish(FinishReason.LENGTH))) as client:
         asked: dict[str, Any] = {"include": ["message.output_text.logprobs"], "top_logprobs": 1}
         stream = await client.responses.create(model="fake", input="Hi", stream=True, **asked)
@@ -67,7 +67,7 @@ async def test_a_streams_events_are_the_clients_own_types() -> None:
     assert len(last.response.output[0].content[0].logprobs) == 9
 
 
-async def test_an_error_under_way_is_an_event() -> None:
+async def test_mid_stream_error_is_an_event() -> None:
     async with client_of(ScriptedRouter(fail=errors.Unavailable("the target is gone"))) as client:
         stream = await client.responses.create(model="fake", input="Hi", stream=True)
         events = [event async for event in stream]
@@ -78,21 +78,21 @@ async def test_an_error_under_way_is_an_event() -> None:
     assert (last.type, last.code, last.message) == ("error", "service_unavailable", "the target is gone")
 
 
-class Calling(CompletionReply):
-    """A chat that calls functions: its chunks are OpenAI's."""
+class ReplayedChat(CompletionBuilder):
+    """A chat builder that replays fixed chunks."""
 
     def __init__(self, chunks: list[dict[str, Any]]) -> None:
-        super().__init__(CHAT, parse_chat({"messages": [{"role": "user", "content": "x"}]}), lambda *_: None)
+        super().__init__(parse_chat({"messages": [{"role": "user", "content": "x"}]}), lambda *_: None)
         self._script = chunks
 
-    def take(self, index: int, event: Event) -> None:
-        """The chunks are there."""
+    def add_event(self, index: int, event: Event) -> None:
+        """Ignore the event, because the chunks are fixed."""
 
     def chunks(self, index: int, event: Event) -> list[dict[str, Any]]:
         return self._script
 
 
-def test_a_chats_calls_become_items() -> None:
+def test_chat_tool_calls_become_output_items() -> None:
     def chunk(finish: str | None = None, **delta: Any) -> dict[str, Any]:
         choices = [{"index": 0, "delta": delta, "finish_reason": finish}]
         return {"id": "chatcmpl-1", "created": 1, "model": "m", "choices": choices}
@@ -108,17 +108,17 @@ def test_a_chats_calls_become_items() -> None:
         "prompt_tokens_details": {"cached_tokens": 0},
     }
     last = chunk() | {"choices": [], "usage": usage, "metrics": {}, "paceline": {}}
-    told = [
+    chunks = [
         chunk(role="assistant", content=""), chunk(content="So:"), call(0, name="f", arguments=""),
         call(0, arguments='{"a"'), call(0, arguments=": 1}"), call(1, name="g", arguments="{}"), chunk("tool_calls"),
         last,
     ]  # fmt: skip
-    response = Response(Calling(told), {"input": "x"})
+    response = ResponseBuilder(ReplayedChat(chunks), {"input": "x"})
     event: Any = None
-    response.take(0, event)
+    response.add_event(0, event)
     for each in response.chunks(0, event):
         EVENTS.validate_python(dict(each))
-    output = response.whole()["output"]
+    output = response.body()["output"]
     assert [item["type"] for item in output] == ["message", "function_call", "function_call"]
     assert [(item["call_id"], item["name"], item["arguments"]) for item in output[1:]] == [
         ("call_0", "f", '{"a": 1}'),
@@ -143,7 +143,7 @@ def test_a_chats_calls_become_items() -> None:
         ({"input": "x", "text": {"format": {"type": "grammar"}}}, "text.format.type"),
     ],
 )
-def test_a_wrong_field_is_named_as_it_was_written(body: dict[str, Any], field: str) -> None:
+def test_errors_use_responses_api_field_names(body: dict[str, Any], field: str) -> None:
     with pytest.raises(errors.InvalidRequest) as caught:
         parse_response(body)
     assert caught.value.field == field

@@ -1,4 +1,4 @@
-"""Tools as OpenAI's own client has them, against a router that answers from a script."""
+"""Tool calling, tested with the OpenAI client against a scripted router."""
 
 from __future__ import annotations
 
@@ -31,28 +31,28 @@ from paceline.types.requests import (
 from tests.unit.router.scripted_router import MODEL, ScriptedRouter
 from tests.unit.router.test_http_api import client_of
 
-ASKED: list[Any] = [{"role": "user", "content": "How is it in Oslo?"}]
+MESSAGES: list[Any] = [{"role": "user", "content": "How is it in Oslo?"}]
 SCHEMA = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}
 TOOLS: list[Any] = [
     {"type": "function", "function": {"name": "get_weather", "description": "Now.", "parameters": SCHEMA}},
     {"type": "function", "function": {"name": "stop", "strict": True}},
 ]
 OSLO = '{"city": "Oslo"}'
-MARKERS = re.compile(r"<\|python_tag\|>|\[TOOL_CALLS\]|.", re.DOTALL)  # special tokens; others are a character each
+MARKERS = re.compile(r"<\|python_tag\|>|\[TOOL_CALLS\]|.", re.DOTALL)  # special tokens, or one character per token
 SPECIAL = {"<|python_tag|>": 0x110000, "[TOOL_CALLS]": 0x110001}
 
 
 @dataclass(slots=True)
-class Speaking(ScriptedRouter):
-    """Says a text, so many tokens a round. An answer's text lacks special tokens, as from a target."""
+class FixedTextRouter(ScriptedRouter):
+    """Generates a fixed text, ``per_round`` tokens at a time. Like a verifier, it omits special tokens from text."""
 
-    says: str = ""
+    output: str = ""
     per_round: int = 3
 
     async def _events(self, request: Request) -> AsyncGenerator[Event, None]:
         ids = (request.request_id, "s-1", "fake", MODEL.fingerprint, MODEL.numerics_class)
         yield Started(*ids, (1, 2, 3), 7, 1)
-        tokens = MARKERS.findall(self.says)
+        tokens = MARKERS.findall(self.output)
         for index in range(0, len(tokens), self.per_round):
             chunk = tokens[index : index + self.per_round]
             spelled = "".join(token for token in chunk if token not in SPECIAL)
@@ -72,20 +72,20 @@ class _Characters:
     feed = read
 
 
-async def told(router: ScriptedRouter, **options: Any) -> tuple[ChatCompletion, list[ChatCompletionChunk]]:
-    """The same answer whole and streamed."""
-    asked: dict[str, Any] = {"model": "fake", "messages": ASKED, "tools": TOOLS, **options}
+async def run_both_ways(router: ScriptedRouter, **options: Any) -> tuple[ChatCompletion, list[ChatCompletionChunk]]:
+    """Run the same request without and with streaming."""
+    asked: dict[str, Any] = {"model": "fake", "messages": MESSAGES, "tools": TOOLS, **options}
     async with client_of(router) as client:
-        whole = await client.chat.completions.create(**asked)
+        unstreamed = await client.chat.completions.create(**asked)
         stream = await client.chat.completions.create(**asked, stream=True, stream_options={"include_usage": True})
         chunks = [chunk async for chunk in stream]
-    for answer in (whole, *chunks):
-        type(answer).model_validate(answer.model_dump(), strict=True)
-    return whole, chunks
+    for response in (unstreamed, *chunks):
+        type(response).model_validate(response.model_dump(), strict=True)
+    return unstreamed, chunks
 
 
-def put_together(chunks: Sequence[ChatCompletionChunk]) -> tuple[str, list[tuple[str, str, str]], str | None]:
-    """Text, calls and end of a stream, as OpenAI says to put them together."""
+def assemble_stream(chunks: Sequence[ChatCompletionChunk]) -> tuple[str, list[tuple[str, str, str]], str | None]:
+    """Assemble a stream's text, tool calls and finish reason as OpenAI documents."""
     text, calls, finish = "", list[tuple[str, str, str]](), None
     for chunk in chunks:
         for choice in chunk.choices:
@@ -106,7 +106,7 @@ HERMES = f'Let me see.\n<tool_call>\n{{"name": "get_weather", "arguments": {OSLO
 
 
 @pytest.mark.parametrize(
-    ("family", "says", "text"),
+    ("family", "output", "text"),
     [
         ("hermes", HERMES, "Let me see."),
         ("llama", f'<|python_tag|>{{"name": "get_weather", "parameters": {OSLO}}}', ""),
@@ -120,90 +120,90 @@ HERMES = f'Let me see.\n<tool_call>\n{{"name": "get_weather", "arguments": {OSLO
     ],
 )
 @pytest.mark.parametrize("per_round", [1, 4, 1000])
-async def test_a_call_is_told_whole_and_in_a_stream(family: str, says: str, text: str, per_round: int) -> None:
-    router = Speaking(says=says, per_round=per_round, tools_as=family)
-    whole, chunks = await told(router)
-    message = whole.choices[0].message
+async def test_tool_call_with_and_without_streaming(family: str, output: str, text: str, per_round: int) -> None:
+    router = FixedTextRouter(output=output, per_round=per_round, tools_as=family)
+    unstreamed, chunks = await run_both_ways(router)
+    message = unstreamed.choices[0].message
     assert (message.content or "", message.content is None) == (text, not text)
     assert message.tool_calls is not None
     (call,) = message.tool_calls
     assert call.type == "function"
     assert (call.function.name, call.function.arguments) == ("get_weather", OSLO)
-    streamed, calls, finish = put_together(chunks)
+    streamed, calls, finish = assemble_stream(chunks)
     assert (streamed, [each[1:] for each in calls]) == (text, [("get_weather", OSLO)])
-    assert finish == whole.choices[0].finish_reason == "tool_calls"
-    assert chunks[-1].usage == whole.usage
-    assert whole.usage is not None
-    assert whole.usage.completion_tokens == len(MARKERS.findall(says))
+    assert finish == unstreamed.choices[0].finish_reason == "tool_calls"
+    assert chunks[-1].usage == unstreamed.usage
+    assert unstreamed.usage is not None
+    assert unstreamed.usage.completion_tokens == len(MARKERS.findall(output))
     ((session, noted), (_, again)) = router.noted
     assert (session, noted[0].name, noted[0].arguments) == ("s-1", "get_weather", OSLO)
     assert (noted[0].call_id, again[0].call_id) == (call.id, calls[0][0])
 
 
-async def test_openais_own_reader_of_streams_takes_it() -> None:
+async def test_openai_stream_helper_assembles_the_calls() -> None:
     async with (
-        client_of(Speaking(says=HERMES)) as client,
-        client.chat.completions.stream(model="fake", messages=ASKED, tools=TOOLS) as stream,
+        client_of(FixedTextRouter(output=HERMES)) as client,
+        client.chat.completions.stream(model="fake", messages=MESSAGES, tools=TOOLS) as stream,
     ):
         kinds = [event.type async for event in stream]
-        answer = await stream.get_final_completion()
+        response = await stream.get_final_completion()
     assert "tool_calls.function.arguments.done" in kinds
-    assert answer.choices[0].message.tool_calls is not None
-    (call,) = answer.choices[0].message.tool_calls
+    assert response.choices[0].message.tool_calls is not None
+    (call,) = response.choices[0].message.tool_calls
     assert call.function.arguments == OSLO
 
 
-async def test_an_answer_without_calls_is_text() -> None:
-    for says in ("Cold.\n", "<tool_call>nonsense</tool_call>", " "):
-        whole, chunks = await told(Speaking(says=says))
-        assert whole.choices[0].message.content == put_together(chunks)[0] == says
-        assert whole.choices[0].message.tool_calls is None
-        assert whole.choices[0].finish_reason == "stop"
+async def test_output_without_calls_is_text() -> None:
+    for output in ("Cold.\n", "<tool_call>nonsense</tool_call>", " "):
+        unstreamed, chunks = await run_both_ways(FixedTextRouter(output=output))
+        assert unstreamed.choices[0].message.content == assemble_stream(chunks)[0] == output
+        assert unstreamed.choices[0].message.tool_calls is None
+        assert unstreamed.choices[0].finish_reason == "stop"
 
 
-async def test_an_answer_that_was_cut_says_so() -> None:
-    router = Speaking(says=HERMES[:-20], finish=Finish(FinishReason.LENGTH))
-    whole, chunks = await told(router)
-    assert whole.choices[0].finish_reason == put_together(chunks)[2] == "length"
+async def test_truncated_output_finishes_with_length() -> None:
+    router = FixedTextRouter(output=HERMES[:-20], finish=Finish(FinishReason.LENGTH))
+    unstreamed, chunks = await run_both_ways(router)
+    assert unstreamed.choices[0].finish_reason == assemble_stream(chunks)[2] == "length"
 
 
-async def test_one_call_at_most_if_they_may_not_be_parallel() -> None:
-    whole, chunks = await told(Speaking(says=HERMES + HERMES), parallel_tool_calls=False)
-    assert len(whole.choices[0].message.tool_calls or ()) == len(put_together(chunks)[1]) == 1
+async def test_at_most_one_call_without_parallel_tool_calls() -> None:
+    unstreamed, chunks = await run_both_ways(FixedTextRouter(output=HERMES + HERMES), parallel_tool_calls=False)
+    assert len(unstreamed.choices[0].message.tool_calls or ()) == len(assemble_stream(chunks)[1]) == 1
 
 
-async def test_a_stop_string_ends_a_text_that_is_read_token_by_token() -> None:
-    whole, _ = await told(Speaking(says="One, two", per_round=1000), stop=[", two"])
-    assert whole.choices[0].message.content == "One"
+async def test_stop_strings_apply_to_text_decoded_from_tokens() -> None:
+    unstreamed, _ = await run_both_ways(FixedTextRouter(output="One, two", per_round=1000), stop=[", two"])
+    assert unstreamed.choices[0].message.content == "One"
 
 
-async def test_log_probabilities_are_told_though_text_is_held_back() -> None:
-    whole, chunks = await told(ScriptedRouter(), logprobs=True)
+async def test_logprobs_are_sent_while_text_is_held_back() -> None:
+    unstreamed, chunks = await run_both_ways(ScriptedRouter(), logprobs=True)
     streamed = [
         each
         for chunk in chunks
         for choice in chunk.choices
         for each in (choice.logprobs and choice.logprobs.content) or ()
     ]
-    assert whole.choices[0].logprobs is not None
-    assert streamed == whole.choices[0].logprobs.content != []
+    assert unstreamed.choices[0].logprobs is not None
+    assert streamed == unstreamed.choices[0].logprobs.content != []
 
 
-async def test_what_the_router_is_asked() -> None:
-    router = Speaking(says="ok")
+async def test_tools_and_grammar_passed_to_the_router() -> None:
+    router = FixedTextRouter(output="ok")
     history = [
-        *ASKED,
+        *MESSAGES,
         {"role": "assistant", "content": None, "tool_calls": [
             {"id": "call_1", "type": "function", "function": {"name": "get_weather", "arguments": OSLO}}
         ]},
         {"role": "tool", "tool_call_id": "call_1", "content": "5 °C"},
     ]  # fmt: skip
     for choice in ("auto", "required", {"type": "function", "function": {"name": "stop"}}, "none"):
-        await told(router, messages=history, tool_choice=choice)
+        await run_both_ways(router, messages=history, tool_choice=choice)
     auto, required, named, none = router.requests[::2]
     calls = ToolCalls("", (ToolCall("call_1", "get_weather", OSLO),))
     assert auto.messages == (
-        ("user", ASKED[0]["content"]),
+        ("user", MESSAGES[0]["content"]),
         ("assistant", calls),
         ("tool", ToolResult("5 °C", "call_1")),
     )
@@ -220,25 +220,25 @@ async def test_what_the_router_is_asked() -> None:
         assert request.sampling.grammar.kind is GrammarKind.LARK
 
 
-async def test_where_a_model_has_no_way_of_its_own_text_and_calls_share_a_grammar() -> None:
-    router = Speaking(says="ok", tools_as="json")
-    await told(router)
+async def test_generic_format_uses_one_grammar_for_text_and_calls() -> None:
+    router = FixedTextRouter(output="ok", tools_as="json")
+    await run_both_ways(router)
     as_schema = {"type": "json_schema", "json_schema": {"name": "n", "schema": SCHEMA}}
-    native = Speaking(says=OSLO)
-    whole, _ = await told(native, response_format=as_schema)
-    assert whole.choices[0].message.content == OSLO
+    native = FixedTextRouter(output=OSLO)
+    unstreamed, _ = await run_both_ways(native, response_format=as_schema)
+    assert unstreamed.choices[0].message.content == OSLO
     for request in (router.requests[0], native.requests[0]):
         assert request.tools is not None
         assert request.tools.form == "json"
         assert request.sampling.grammar is not None
 
 
-def test_without_tools_nothing_is_said_of_them() -> None:
+def test_request_without_tools_has_no_toolbox() -> None:
     unused: list[dict[str, Any]] = [
         {}, {"tools": []}, {"tools": None, "tool_choice": "auto"}, {"tools": TOOLS, "tool_choice": "none"}
     ]  # fmt: skip
     for nothing in unused:
-        assert parse_chat({"messages": ASKED, "parallel_tool_calls": True} | nothing).tools is None
+        assert parse_chat({"messages": MESSAGES, "parallel_tool_calls": True} | nothing).tools is None
 
 
 def _tool(**fields: Any) -> dict[str, Any]:
@@ -253,7 +253,7 @@ def _deep(levels: int) -> dict[str, Any]:
 
 
 def _message(**fields: Any) -> dict[str, Any]:
-    return {"messages": [*ASKED, {"role": "assistant", **fields}]}
+    return {"messages": [*MESSAGES, {"role": "assistant", **fields}]}
 
 
 def _call(**fields: Any) -> dict[str, Any]:
@@ -294,22 +294,20 @@ REFUSED: list[tuple[dict[str, Any], type[InvalidRequest], str]] = [
 
 
 @pytest.mark.parametrize(("fields", "error", "field"), REFUSED)
-def test_what_cannot_be_meant_is_refused_by_name(
-    fields: dict[str, Any], error: type[InvalidRequest], field: str
-) -> None:
+def test_invalid_options_are_rejected_by_name(fields: dict[str, Any], error: type[InvalidRequest], field: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        parse_chat({"messages": ASKED, **fields})
+        parse_chat({"messages": MESSAGES, **fields})
     assert type(caught.value) is error
     assert caught.value.field == field
     assert len(str(caught.value)) < 500
 
 
-async def test_what_a_grammar_cannot_hold_is_refused_by_name() -> None:
+async def test_tools_that_no_grammar_can_express_are_rejected() -> None:
     long = _tool(parameters={"type": "object", "description": "x" * MAX_GRAMMAR_CHARS})
-    async with client_of(Speaking(says="ok")) as client:
+    async with client_of(FixedTextRouter(output="ok")) as client:
         ask: Any = client.chat.completions.create
-        assert (await ask(model="fake", messages=ASKED, **long)).choices
-        with pytest.raises(openai.BadRequestError, match="tools: expected schemas of at most"):
-            await ask(model="fake", messages=ASKED, tool_choice="required", **long)
-        with pytest.raises(openai.BadRequestError, match="tools beside a grammar of kind regex"):
-            await ask(model="fake", messages=ASKED, tools=TOOLS, extra_body={"guided_regex": "a"})
+        assert (await ask(model="fake", messages=MESSAGES, **long)).choices
+        with pytest.raises(openai.BadRequestError, match="tools: expected schemas that fit in a grammar"):
+            await ask(model="fake", messages=MESSAGES, tool_choice="required", **long)
+        with pytest.raises(openai.BadRequestError, match="tools combined with a regex grammar"):
+            await ask(model="fake", messages=MESSAGES, tools=TOOLS, extra_body={"guided_regex": "a"})

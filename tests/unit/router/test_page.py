@@ -1,4 +1,4 @@
-"""The page at ``/`` as HTTP sees it: what may be loaded, from where, by whom."""
+"""How the web page is served: content security policy, caching and access."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from paceline.router.http.page.serving import Page
 
 from tests.unit.router.scripted_router import ScriptedRouter
 
-SCRIPT_BYTES = 20_000
-"""Of all scripts together, compressed."""
+MAX_SCRIPT_BYTES = 20_000
+"""The limit on the gzip-compressed size of all scripts."""
 IMPORT = re.compile(r'^import .* from "\./([^"]+)";$', re.MULTILINE)
-ELSEWHERE = re.compile(r"(?:https?:)?//[a-z]|@import|url\(")
-NAMESPACE = "http://www.w3.org/2000/svg"  # a name, which nobody asks
+EXTERNAL_URL = re.compile(r"(?:https?:)?//[a-z]|@import|url\(")
+NAMESPACE = "http://www.w3.org/2000/svg"  # an XML namespace, which is never fetched
 
 
 @pytest.fixture
 async def http() -> AsyncIterator[httpx.AsyncClient]:
-    """A router on loopback that wants keys."""
+    """A client of a loopback router that requires API keys."""
     app = http_app(ScriptedRouter(), Keys({}), Names(RouterConfig()))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=app), base_url="http://localhost") as client:
         yield client
 
 
 class Markup(HTMLParser):
-    """What a document loads, and whatever in it a strict policy would block."""
+    """Collects a document's URLs, and the inline code that a strict content security policy would block."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -51,7 +51,7 @@ class Markup(HTMLParser):
             self.blocked.append(f"text in {self._inside}")
 
 
-async def test_it_needs_no_key_and_may_load_nothing_but_itself(http: httpx.AsyncClient) -> None:
+async def test_page_needs_no_key_and_loads_only_its_own_files(http: httpx.AsyncClient) -> None:
     page = await http.get("/")
     assert (page.status_code, page.headers["content-type"]) == (200, "text/html; charset=utf-8")
     policy = dict(part.split(" ", 1) for part in page.headers["content-security-policy"].split("; "))
@@ -69,20 +69,20 @@ async def test_every_file_has_its_type_and_names_no_other_host(http: httpx.Async
     types = {"/": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
     paths = Page().paths
     for path in paths:
-        answer = await http.get(path)
-        assert answer.headers["content-type"].split(";")[0] == types[path.rpartition(".")[2]], path
-        assert answer.headers["x-content-type-options"] == "nosniff"
-        assert not ELSEWHERE.findall(answer.text.replace(NAMESPACE, "")), path
-        for name in IMPORT.findall(answer.text):
+        response = await http.get(path)
+        assert response.headers["content-type"].split(";")[0] == types[path.rpartition(".")[2]], path
+        assert response.headers["x-content-type-options"] == "nosniff"
+        assert not EXTERNAL_URL.findall(response.text.replace(NAMESPACE, "")), path
+        for name in IMPORT.findall(response.text):
             assert f"/page/{name}" in paths, f"{path} imports {name}"
 
 
 async def test_scripts_are_small(http: httpx.AsyncClient) -> None:
     scripts = [(await http.get(path)).content for path in Page().paths if path.endswith(".js")]
-    assert 0 < len(gzip.compress(b"".join(scripts))) < SCRIPT_BYTES
+    assert 0 < len(gzip.compress(b"".join(scripts))) < MAX_SCRIPT_BYTES
 
 
-async def test_a_browser_keeps_what_has_not_changed(http: httpx.AsyncClient) -> None:
+async def test_etag_revalidation(http: httpx.AsyncClient) -> None:
     first = await http.get("/page/main.js")
     assert first.headers["cache-control"] == "no-cache"
     known = {"if-none-match": f'"another", W/{first.headers["etag"]}'}
@@ -91,11 +91,11 @@ async def test_a_browser_keeps_what_has_not_changed(http: httpx.AsyncClient) -> 
     assert (await http.get("/page/main.js", headers={"if-none-match": '"another"'})).status_code == 200
 
 
-async def test_it_is_there_under_its_own_name_only(http: httpx.AsyncClient) -> None:
-    """Else a page of that other name could read what this one says."""
+async def test_unknown_host_header_is_rejected(http: httpx.AsyncClient) -> None:
+    """Otherwise another site could read the responses through DNS rebinding."""
     for path in ("/", "/page/main.js"):
-        answer = await http.get(path, headers={"host": "rebound.example"})
-        assert (answer.status_code, answer.json()["error"]["param"]) == (400, "host")
+        response = await http.get(path, headers={"host": "rebound.example"})
+        assert (response.status_code, response.json()["error"]["param"]) == (400, "host")
 
 
 async def test_other_files_are_not_served(http: httpx.AsyncClient) -> None:

@@ -1,4 +1,4 @@
-"""The OpenAI-compatible HTTP ingress: routes over a router."""
+"""The routes of the OpenAI-compatible HTTP frontend."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import time
 import uuid
 from collections.abc import Callable, Mapping, Set
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from importlib import metadata
 from typing import Any
@@ -19,21 +19,21 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
-from paceline.router import rates
 from paceline.router.auth import Caller, Keys, Names
 from paceline.router.backend import Backend
 from paceline.router.context import REQUEST_ID_HEADER, baggage_of, checked_id, headers_of, trace_of
 from paceline.router.http import responses
-from paceline.router.http.answers import CHAT, COMPLETION, CompletionReply, Readers
-from paceline.router.http.body import Bodies
-from paceline.router.http.choices import requests_of
-from paceline.router.http.description import PAGE_POLICY, described, page
-from paceline.router.http.fields import without_unknown
+from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
+from paceline.router.http.body import BodyReader
+from paceline.router.http.choices import expand_choices
+from paceline.router.http.completions import CompletionBuilder
+from paceline.router.http.openapi import DOCS_CSP, docs_html, openapi_document
 from paceline.router.http.page.serving import Page
-from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, Wanted
-from paceline.router.http.stream import Answering, Reply
-from paceline.router.http.tokens import Tokenizers
-from paceline.router.limits import longest_context, most_tellable, require_tellable
+from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, ParsedRequest, parse_chat, parse_completion
+from paceline.router.http.stream import GenerationResponse, OutputBuilder
+from paceline.router.http.tokenizer import TokenizerEndpoints
+from paceline.router.limits import longest_context, most_tellable, require_few, require_tellable
+from paceline.router.rates import HEADERS as RATE_LIMIT_HEADERS
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import Json, error_response
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -49,31 +49,31 @@ def http_app(
     backend: Backend,
     keys: Keys,
     names: Names | None = None,
-    texts: TextPool | None = None,
+    text_pool: TextPool | None = None,
     *,
     max_tokens: int | None = None,
-    warn_of_unknown: bool = False,
+    ignore_unknown_fields: bool = False,
     origins: tuple[str, ...] = (),
     pages: Pages = NO_PAGES,
-    scraper: str = "",
+    metrics_token: str = "",
 ) -> Starlette:
-    """A router's application.
+    """Build the ASGI application of a router.
 
     Args:
-        names: None answers to any.
-        texts: weighs large bodies; None reads them all as they are.
-        max_tokens: the router's limit for an answer, if it has one beside the context.
-        warn_of_unknown: of a field that nobody knows, rather than refuse it.
-        origins: whose pages may call from a browser.
-        pages: of metrics, for admins.
-        scraper: a token that opens these too.
+        names: checks the ``Host`` header. None accepts any host.
+        text_pool: checks large bodies and tokenizes long texts off the event loop. None does all work inline.
+        max_tokens: the router's limit on output tokens, if it has one in addition to the context length.
+        ignore_unknown_fields: log unknown request fields instead of rejecting the request.
+        origins: the origins that CORS allows.
+        pages: the metrics endpoints, which need an admin key.
+        metrics_token: a bearer token that also grants access to ``pages``.
     """
-    api = _Api(backend, keys, names, texts, max_tokens, warn_of_unknown=warn_of_unknown, pages=pages)
-    front = Page(names)
+    api = _Api(backend, keys, names, text_pool, max_tokens, ignore_unknown_fields=ignore_unknown_fields)
+    page = Page(names)
     app = application(
-        ("POST", "/v1/completions", partial(api.generate, _COMPLETIONS)),
-        ("POST", "/v1/chat/completions", partial(api.generate, _CHATS)),
-        ("POST", "/v1/responses", partial(api.generate, _RESPONSES)),
+        ("POST", "/v1/completions", partial(api.generate, parse_completion, COMPLETION_FIELDS)),
+        ("POST", "/v1/chat/completions", partial(api.generate, parse_chat, CHAT_FIELDS)),
+        ("POST", "/v1/responses", partial(api.generate, responses.parse_response, responses.FIELDS)),
         ("POST", "/v1/embeddings", api.embeddings),
         ("GET", "/v1/models", api.models),
         ("GET", "/v1/models/{model:path}", api.model),
@@ -90,36 +90,20 @@ def http_app(
         ("GET", "/openapi.json", api.openapi),
         ("GET", "/docs", api.docs),
         ("GET", "/internal/status", api.status),
-        *(("GET", path, front.answer) for path in front.paths),
-        *(("GET", path, partial(api.metrics, scraper)) for path in pages),
+        *(("GET", path, page.serve) for path in page.paths),
+        *(("GET", path, partial(api.metrics, pages, metrics_token)) for path in pages),
     )
     if origins:
-        # A key comes in a header that a page has to know, never in a cookie that a browser would add for any page.
+        # Allowing any header is safe: the API key travels in a header that the calling page must set itself, never in
+        # a cookie that the browser would attach.
         app.add_middleware(
-            CORSMiddleware, allow_origins=origins, allow_methods=("GET", "POST"), allow_headers=("*",),
-            expose_headers=(REQUEST_ID_HEADER, "retry-after", "retry-after-ms", *rates.HEADERS),
-        )  # fmt: skip
+            CORSMiddleware,
+            allow_origins=origins,
+            allow_methods=("GET", "POST"),
+            allow_headers=("*",),
+            expose_headers=(REQUEST_ID_HEADER, "retry-after", "retry-after-ms", *RATE_LIMIT_HEADERS),
+        )
     return app
-
-
-@dataclass(frozen=True, slots=True)
-class _Endpoint:
-    """One that has a model write."""
-
-    parse: Callable[[Mapping[str, Any]], Wanted]
-    fields: Set[str]
-    reply: Callable[[Mapping[str, Any], Wanted, Readers], Reply]
-
-
-_COMPLETIONS = _Endpoint(
-    COMPLETION.parse, COMPLETION_FIELDS, lambda _, wanted, readers: CompletionReply(COMPLETION, wanted, readers)
-)
-_CHATS = _Endpoint(CHAT.parse, CHAT_FIELDS, lambda _, wanted, readers: CompletionReply(CHAT, wanted, readers))
-_RESPONSES = _Endpoint(
-    responses.parse_response,
-    responses.FIELDS,
-    lambda body, wanted, readers: responses.Response(CompletionReply(CHAT, wanted, readers), body),
-)
 
 
 class _Api:
@@ -128,155 +112,167 @@ class _Api:
         backend: Backend,
         keys: Keys,
         names: Names | None,
-        texts: TextPool | None,
+        text_pool: TextPool | None,
         max_tokens: int | None,
         *,
-        warn_of_unknown: bool,
-        pages: Pages,
+        ignore_unknown_fields: bool,
     ) -> None:
-        self._backend, self._keys, self._names = backend, keys, names
-        self._bodies, self._max_tokens, self._pages = Bodies(texts), max_tokens, pages
-        self._tokenizers = Tokenizers(backend, texts)
-        self._complain = RateLimitedLogger(log) if warn_of_unknown else None
+        self._backend = backend
+        self._keys = keys
+        self._names = names
+        self._max_tokens = max_tokens
+        self._body_reader = BodyReader(text_pool)
+        self._tokenizer = TokenizerEndpoints(backend, text_pool)
+        self._warn_unknown = RateLimitedLogger(log) if ignore_unknown_fields else None
         self._created = int(time.time())
 
-    async def generate(self, endpoint: _Endpoint, request: HttpRequest) -> ASGIApp:
-        caller = self._caller(request)  # first: strangers don't get their bodies read
+    async def generate(
+        self, parse: Callable[[Mapping[str, Any]], ParsedRequest], known_fields: Set[str], request: HttpRequest
+    ) -> ASGIApp:
+        caller = self._authenticate(request)  # first, so that unauthenticated bodies are never read
         headers = headers_of(request.headers.items())
-        request_id = checked_id(headers.get(REQUEST_ID_HEADER, ""), REQUEST_ID_HEADER)
-        named, request_id = bool(request_id), request_id or uuid.uuid4().hex  # made here: refusals carry one, too
+        header_id = checked_id(headers.get(REQUEST_ID_HEADER, ""), REQUEST_ID_HEADER)
+        request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         try:
             caller.rate.admit()
-            body = self._known(await self._body(request), endpoint.fields)
-            wanted, toolbox = self._with_tools(self._tellable(endpoint.parse(body)))
+            body = self._drop_unknown_fields(await self._read_body(request), known_fields)
+            parsed, toolbox = self._resolve_tools(self._limit_logprobs(parse(body)))
         except ClientDisconnect:
             raise
-        except Exception as error:  # noqa: BLE001 - as in the application
+        except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
             return error_response(error, {REQUEST_ID_HEADER: request_id, **caller.rate.headers()})
-        asked = Request(
-            request_id=request_id if named else wanted.request_id or request_id,
-            model=wanted.model,
-            messages=wanted.messages,
+        base = Request(
+            request_id=header_id or parsed.request_id or request_id,
+            model=parsed.model,
+            messages=parsed.messages,
             tools=toolbox,
-            template_kwargs=wanted.template_kwargs,
-            speculation=wanted.speculation,
+            template_kwargs=parsed.template_kwargs,
+            speculation=parsed.speculation,
             tenant=caller.tenant,
             quota=caller.quota,
             charge=caller.rate.charge,
             trace=trace_of(headers),
             baggage=baggage_of(headers),
         )
-        reply = endpoint.reply(body, wanted, self._backend.token_reader)
-        return Answering(self._backend, requests_of(asked, wanted), reply, stream=wanted.stream, rate=caller.rate)
+        completion = CompletionBuilder(parsed, self._backend.token_reader)
+        builder: OutputBuilder = completion
+        if parse is responses.parse_response:
+            builder = responses.ResponseBuilder(completion, body)
+        return GenerationResponse(self._backend, expand_choices(base, parsed), builder, parsed.stream, caller.rate)
 
-    async def _body(self, request: HttpRequest) -> dict[str, Any]:
-        return await self._bodies.read_json(request, longest_context(self._backend.models()))
+    async def _read_body(self, request: HttpRequest) -> dict[str, Any]:
+        return await self._body_reader.read_json(request, longest_context(self._backend.models()))
 
-    def _known(self, body: dict[str, Any], fields: Set[str]) -> dict[str, Any]:
-        """The body without fields that nobody knows, if a warning is enough."""
-        if self._complain is None:
+    def _drop_unknown_fields(self, body: dict[str, Any], known_fields: Set[str]) -> dict[str, Any]:
+        """Remove and log unknown fields if the router is configured to. Otherwise the parser rejects them."""
+        if self._warn_unknown is None:
             return body
-        known, others = without_unknown(body, fields)
-        if others:
-            self._complain("left out of a request, for no API here has them: %s", quoted(others))
-        return known
+        require_few("body", len(body))
+        if unknown := [name for name in body if name not in known_fields]:
+            self._warn_unknown("ignoring unknown request fields: %s", quoted(unknown))
+        return {name: value for name, value in body.items() if name in known_fields}
 
-    def _tellable(self, wanted: Wanted) -> Wanted:
-        """Log probabilities of an answer that isn't streamed are told in one piece. An answer that may have any length
-        ends where that is full. Raises InvalidRequest if it was to be longer."""
-        sampling = wanted.sampling
-        if wanted.stream or sampling.logprobs is None:
-            return wanted
-        longest = self._max_tokens or longest_context(self._backend.models())
+    def _limit_logprobs(self, parsed: ParsedRequest) -> ParsedRequest:
+        """Bound the log probabilities of a non-streaming response, which are serialised in one piece.
+
+        An unset ``max_tokens`` is lowered to fit the bound. An explicit one that exceeds it raises InvalidRequest.
+        """
+        sampling = parsed.sampling
+        if parsed.stream or sampling.logprobs is None:
+            return parsed
+        max_tokens = self._max_tokens or longest_context(self._backend.models())
         if sampling.max_tokens is None:
-            most = min(longest, most_tellable(wanted.answers, sampling.logprobs))
-            return replace(wanted, sampling=replace(sampling, max_tokens=most))
-        require_tellable("logprobs", wanted.answers * min(sampling.max_tokens, longest), sampling.logprobs)
-        return wanted
+            max_tokens = min(max_tokens, most_tellable(parsed.num_choices, sampling.logprobs))
+            return replace(parsed, sampling=replace(sampling, max_tokens=max_tokens))
+        require_tellable("logprobs", parsed.num_choices * min(sampling.max_tokens, max_tokens), sampling.logprobs)
+        return parsed
 
-    def _with_tools(self, wanted: Wanted) -> tuple[Wanted, Toolbox | None]:
-        """Tools are told, and called, in the way of the model. Raises NotFound if there is none by that name."""
-        if wanted.tools is None:
-            return wanted, None
-        native = self._backend.tool_format(wanted.model)
-        tools, toolbox, grammar = wanted.tools.settled(native, wanted.sampling.grammar)
-        return replace(wanted, tools=tools, sampling=replace(wanted.sampling, grammar=grammar)), toolbox
+    def _resolve_tools(self, parsed: ParsedRequest) -> tuple[ParsedRequest, Toolbox | None]:
+        """Adapt the request to the model's tool call format. Raises NotFound for an unknown model."""
+        if parsed.tools is None:
+            return parsed, None
+        native_format = self._backend.tool_format(parsed.model)
+        tools, toolbox, grammar = parsed.tools.resolve(native_format, parsed.sampling.grammar)
+        return replace(parsed, tools=tools, sampling=replace(parsed.sampling, grammar=grammar)), toolbox
 
     async def embeddings(self, request: HttpRequest) -> ASGIApp:
-        self._caller(request)
-        hint = "no embedding model is served here, and what a target knows of a text is made to find its next token"
-        raise InvalidRequest("path", expected="an endpoint that has models write", got="/v1/embeddings", hint=hint)
+        self._authenticate(request)
+        hint = "no embedding model is served; Paceline only generates text"
+        raise InvalidRequest("path", expected="a generation endpoint", got="/v1/embeddings", hint=hint)
 
     async def tokenize(self, request: HttpRequest) -> ASGIApp:
-        self._caller(request)
-        return Json(await self._tokenizers.tokenize(await self._body(request)))
+        self._authenticate(request)
+        return Json(await self._tokenizer.tokenize(await self._read_body(request)))
 
     async def detokenize(self, request: HttpRequest) -> ASGIApp:
-        self._caller(request)
-        return Json(await self._tokenizers.detokenize(await self._body(request)))
+        self._authenticate(request)
+        return Json(await self._tokenizer.detokenize(await self._read_body(request)))
 
     async def tokenizer_info(self, request: HttpRequest) -> ASGIApp:
-        self._caller(request)
-        return Json(self._tokenizers.info(request.query_params.get("model", "")))
+        self._authenticate(request)
+        return Json(self._tokenizer.info(request.query_params.get("model", "")))
 
     async def version(self, request: HttpRequest) -> ASGIApp:
         return Json({"version": metadata.version("paceline")})
 
     async def load(self, request: HttpRequest) -> ASGIApp:
-        """Answers under way or waiting, of this replica."""
-        self._caller(request)
+        """Report the number of running and waiting requests on this replica."""
+        self._authenticate(request)
         stats = self._backend.stats()
         return Json({"server_load": stats.get("under_way", 0) + stats.get("waiting", 0)})
 
     async def openapi(self, request: HttpRequest) -> ASGIApp:
-        return Json(described())
+        return Json(openapi_document())
 
     async def docs(self, request: HttpRequest) -> ASGIApp:
-        return HTMLResponse(page(), headers={"content-security-policy": PAGE_POLICY})
+        return HTMLResponse(docs_html(), headers={"content-security-policy": DOCS_CSP})
 
     async def models(self, request: HttpRequest) -> ASGIApp:
-        self._caller(request)
-        return Json({"object": "list", "data": [self._model(model) for model in self._backend.models()]})
+        self._authenticate(request)
+        return Json({"object": "list", "data": [self._model_card(model) for model in self._backend.models()]})
 
     async def model(self, request: HttpRequest) -> ASGIApp:
-        self._caller(request)
-        wanted = request.path_params["model"]
+        self._authenticate(request)
+        model_id = request.path_params["model"]
         for model in self._backend.models():
-            if model.model_id == wanted:
-                return Json(self._model(model))
-        raise NotFound(f"model {quoted(wanted)} is not served here")
+            if model.model_id == model_id:
+                return Json(self._model_card(model))
+        raise NotFound(f"model {quoted(model_id)} is not served here")
 
     async def healthz(self, request: HttpRequest) -> ASGIApp:
-        """This process serves: whoever restarts it for its own good asks here."""
+        """Liveness probe: succeeds as long as the process serves HTTP."""
         return Json({"status": "ok"})
 
     async def readyz(self, request: HttpRequest) -> ASGIApp:
-        """It has a target to serve with: whoever routes clients to it asks here."""
+        """Readiness probe: succeeds while at least one verifier is up."""
         if any(model.verifiers for model in self._backend.models()):
             return Json({"status": "ok"})
         return Json({"status": "waiting for a target"}, status_code=503)
 
     async def status(self, request: HttpRequest) -> ASGIApp:
-        """For the command line and for people; every replica on the port tells its own."""
-        caller = self._caller(request)
-        status: dict[str, object] = {"models": [self._model(model) for model in self._backend.models()]}
-        if caller.admin:  # counters are of all tenants together, and name the workers
-            status |= {"pid": os.getpid(), "stats": dict(self._backend.stats())}
+        """Report status for the CLI and the web page. Replicas share the port, and each reports only its own."""
+        caller = self._authenticate(request)
+        status: dict[str, object] = {"models": [self._model_card(model) for model in self._backend.models()]}
+        if caller.admin:  # the counters cover all tenants and reveal worker addresses
+            stats = dict(self._backend.stats())
+            if "rounds" in stats:
+                stats["rounds"] = with_aliases(stats["rounds"], ROUND_COUNTER_KEYS)
+            status |= {"pid": os.getpid(), "stats": stats}
         return Json(status)
 
-    async def metrics(self, scraper: str, request: HttpRequest) -> ASGIApp:
-        """For Prometheus, of all replicas together."""
-        if not is_token(bearer(request), scraper) and not self._caller(request).admin:  # as for counters in ``status``
-            raise Unauthenticated("metrics are told to admins: expected a key with `admin: true`")
-        return Metrics(self._pages[request.url.path]())
+    async def metrics(self, pages: Pages, metrics_token: str, request: HttpRequest) -> ASGIApp:
+        """Serve the Prometheus metrics of all replicas. They are restricted like the counters in ``status``."""
+        if not is_token(bearer(request), metrics_token) and not self._authenticate(request).admin:
+            raise Unauthenticated("metrics require an API key with `admin: true`")
+        return Metrics(pages[request.url.path]())
 
-    def _caller(self, request: HttpRequest) -> Caller:
+    def _authenticate(self, request: HttpRequest) -> Caller:
         if self._names is not None:
             self._names.check(request.headers.get("host", ""))
         return self._keys.caller_of(headers_of(request.headers.items()))
 
-    def _model(self, model: Model) -> dict[str, object]:
-        more = {
+    def _model_card(self, model: Model) -> dict[str, object]:
+        details = {
             "fingerprint": model.fingerprint,
             "numerics_class": model.numerics_class,
             "context_length": model.context_length,
@@ -289,5 +285,5 @@ class _Api:
             "object": "model",
             "created": self._created,
             "owned_by": "paceline",
-            "paceline": more,
+            "paceline": with_aliases(details, MODEL_KEYS),
         }

@@ -1,4 +1,4 @@
-"""One body asks for several answers: the requests they are to the router, and their events as they come."""
+"""Fans an HTTP request out into one router request per choice, and merges their events."""
 
 from __future__ import annotations
 
@@ -9,72 +9,62 @@ from contextlib import aclosing
 from dataclasses import replace
 
 from paceline.router.backend import Backend
-from paceline.router.http.requests import Wanted
+from paceline.router.http.requests import ParsedRequest
 from paceline.types.requests import MAX_CHOICES, SEED_BITS, Event, Request
 
-ChoiceEvent = tuple[int, Event]
-_UNREAD = 4  # events a choice may be ahead of the reader
-_AT_ONCE = MAX_CHOICES  # answers of one body under way; the others wait for them, not for places
+ChoiceEvent = tuple[int, Event]  # the index of a choice, and one of its events
+_BUFFERED_EVENTS_PER_CHOICE = 4
+_MAX_RUNNING_CHOICES = MAX_CHOICES  # per HTTP request; further choices wait here instead of in the admission queue
 
 
-def requests_of(asked: Request, wanted: Wanted) -> list[Request]:
-    """One for each choice of each prompt, in the order in which they are told.
+def expand_choices(base: Request, parsed: ParsedRequest) -> list[Request]:
+    """Return one request per choice of each prompt, in response order.
 
-    A seed of the caller's is every prompt's. Else each prompt gets one, which its choices share, so that equal prompts
-    get answers of their own.
+    A client's seed applies to every prompt. Otherwise each prompt gets a seed that its choices share, so that identical
+    prompts get different completions.
     """
     requests = []
-    for prompt in wanted.prompts or (None,):
+    for prompt in parsed.prompts or (None,):
         text, tokens = (prompt, None) if isinstance(prompt, str) else (None, prompt)
-        sampling = wanted.sampling
-        if wanted.n > 1 and sampling.seed is None:
+        sampling = parsed.sampling
+        if parsed.n > 1 and sampling.seed is None:
             sampling = replace(sampling, seed=secrets.randbits(SEED_BITS))
-        each = replace(asked, text=text, tokens=tokens, sampling=sampling)
-        requests += [replace(each, choice=choice) for choice in range(wanted.n)]
+        requests += [replace(base, text=text, tokens=tokens, sampling=sampling, choice=i) for i in range(parsed.n)]
     return requests
 
 
-async def events_of(backend: Backend, requests: Sequence[Request]) -> AsyncGenerator[ChoiceEvent, None]:
-    """Each event with the number of its choice. An error in one ends all; closing the generator does, too.
+async def generate_choices(backend: Backend, requests: Sequence[Request]) -> AsyncGenerator[ChoiceEvent, None]:
+    """Yield the events of all choices as they arrive. An error in one, or closing this generator, cancels them all.
 
-    One task runs a choice's generator from its first event to its closing, so that deadlines and trace contexts inside
-    it stay where they were set. For a single choice that is the caller's own task.
+    Each choice's generator runs in a single task from start to close, because the deadlines and trace contexts inside
+    it are bound to a task. A lone choice runs in the caller's task.
     """
     if len(requests) == 1:
         async with aclosing(backend.generate(requests[0])) as events:
             async for event in events:
                 yield 0, event
         return
-    ready: asyncio.Queue[ChoiceEvent | Exception | None] = asyncio.Queue(_UNREAD * min(len(requests), _AT_ONCE))
-    turns = asyncio.Semaphore(_AT_ONCE)
-    tasks = [asyncio.ensure_future(_run(backend, request, i, ready, turns)) for i, request in enumerate(requests)]
+    queue_size = _BUFFERED_EVENTS_PER_CHOICE * min(len(requests), _MAX_RUNNING_CHOICES)
+    queue: asyncio.Queue[ChoiceEvent | Exception | None] = asyncio.Queue(queue_size)  # None marks a finished choice
+    slots = asyncio.Semaphore(_MAX_RUNNING_CHOICES)
+
+    async def run_choice(index: int) -> None:
+        try:
+            async with slots, aclosing(backend.generate(requests[index])) as events:
+                async for event in events:
+                    await queue.put((index, event))
+            await queue.put(None)
+        except Exception as error:  # noqa: BLE001 - the consumer raises it
+            await queue.put(error)
+
+    tasks = [asyncio.ensure_future(run_choice(index)) for index in range(len(requests))]
     try:
-        running = len(tasks)
-        while running:
-            item = await ready.get()
-            if item is None:
-                running -= 1
-            elif isinstance(item, Exception):
-                raise item
-            else:
+        for _ in tasks:
+            while (item := await queue.get()) is not None:
+                if isinstance(item, Exception):
+                    raise item
                 yield item
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-async def _run(
-    backend: Backend,
-    request: Request,
-    index: int,
-    ready: asyncio.Queue[ChoiceEvent | Exception | None],
-    turns: asyncio.Semaphore,
-) -> None:
-    try:
-        async with turns, aclosing(backend.generate(request)) as events:
-            async for event in events:
-                await ready.put((index, event))
-        await ready.put(None)
-    except Exception as error:  # noqa: BLE001 - raised where the events are read
-        await ready.put(error)

@@ -1,114 +1,99 @@
-"""Log probabilities in OpenAI's two formats, and the prompt's in vLLM's. Where OpenAI leaves a choice, it is vLLM's."""
+"""Formats log probabilities: OpenAI's two output formats and vLLM's prompt format. Unspecified details follow vLLM."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from paceline.router.backend import TokenReader
 from paceline.types.messages import TokenLogprobs
 
-LEAST = -9999.0  # stands for minus infinity, which JSON does not have; OpenAI's number
-FIRST = TokenLogprobs(0.0, 0, (), ())  # of a text's first token, which nothing comes before: told as null
+MIN_LOGPROB = -9999.0  # OpenAI's substitute for minus infinity, which JSON cannot represent
+NO_LOGPROBS = TokenLogprobs(0.0, 0, (), ())  # marks the first prompt token, which has no context; reported as null
 
 
-def token_id(token: int) -> str:
-    """A token told by its id, where its text isn't wanted, known or unique."""
+def _id_label(token: int) -> str:
     return f"token_id:{token}"
 
 
 @dataclass(slots=True)
-class Transcript:
-    """The tokens told so far, in whose place the next one is read."""
+class TokenCursor:
+    """A position in a token sequence. A token's text depends on the tokens before it, so it is decoded in context."""
 
-    reader: TokenReader | None  # None: they have no text here
-    ids: bool = False  # tell tokens by their ids
-    length: int = 0  # characters told of them
+    reader: TokenReader | None  # None if the model has no tokenizer
+    as_ids: bool = False  # show ids instead of text
+    text_offset: int = 0  # total length of the tokens before the cursor, in characters
 
-    def read(self, token: int) -> str:
-        """The next token, or one that might have been it."""
-        return token_id(token) if self.ids or self.reader is None else self.reader.read(token)
+    def decode(self, token: int) -> str:
+        """Return the text that ``token`` would have at this position, without advancing."""
+        return _id_label(token) if self.as_ids or self.reader is None else self.reader.read(token)
 
-    def follow(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> Iterator[tuple[int, TokenLogprobs]]:
-        """The tokens that come next, each read in its place, with its log probabilities."""
-        for token, each in zip(tokens, logprobs, strict=True):
-            yield token, each
-            self.skip(token)
-
-    def skip(self, token: int) -> None:
-        """Go on after a token."""
-        self.length += len(self.read(token))
+    def advance(self, token: int) -> None:
+        self.text_offset += len(self.decode(token))
         if self.reader is not None:
             self.reader.feed(token)
 
-
-Logprobs = Callable[[Sequence[int], Sequence[TokenLogprobs], Transcript], dict[str, Any]]
+    def walk(self, tokens: Sequence[int], logprobs: Sequence[TokenLogprobs]) -> Iterator[tuple[int, TokenLogprobs]]:
+        """Yield each token with its log probabilities while the cursor is at that token."""
+        for token, scores in zip(tokens, logprobs, strict=True):
+            yield token, scores
+            self.advance(token)
 
 
 def completion_logprobs(
-    tokens: Sequence[int], logprobs: Sequence[TokenLogprobs], transcript: Transcript
+    tokens: Sequence[int], logprobs: Sequence[TokenLogprobs], cursor: TokenCursor
 ) -> dict[str, Any]:
-    """Parallel lists; the likeliest tokens are told with the token itself, as OpenAI does.
+    """Return parallel lists. As in OpenAI's API, ``top_logprobs`` includes the sampled token.
 
-    A token's offset is the length of those told before it: its place in the text, but for special tokens and for bytes
-    that are no text.
+    ``text_offset`` sums the lengths of the preceding tokens. It equals the offset in the output text, unless there are
+    special tokens or bytes that are not valid UTF-8.
     """
-    told: dict[str, Any] = {"tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": []}
-    for token, each in transcript.follow(tokens, logprobs):
+    result: dict[str, Any] = {"tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": []}
+    for token, scores in cursor.walk(tokens, logprobs):
         top: dict[str, float] = {}
-        for other, value in [(token, each.logprob), *_top(each)]:
-            text = transcript.read(other)
-            # A text names the first token that reads so, the token itself before others.
-            top.setdefault(text if text not in top or other == token else token_id(other), _finite(value))
-        told["tokens"].append(transcript.read(token))
-        told["token_logprobs"].append(None if each is FIRST else _finite(each.logprob))
-        told["top_logprobs"].append(None if each is FIRST else top)
-        told["text_offset"].append(transcript.length)
-    return told
+        for candidate, logprob in [(token, scores.logprob), *_top(scores)]:
+            text = cursor.decode(candidate)
+            # If several tokens have the same text, the first keeps it and the others are listed by id.
+            key = text if text not in top or candidate == token else _id_label(candidate)
+            top.setdefault(key, max(logprob, MIN_LOGPROB))
+        result["tokens"].append(cursor.decode(token))
+        result["token_logprobs"].append(None if scores is NO_LOGPROBS else max(scores.logprob, MIN_LOGPROB))
+        result["top_logprobs"].append(None if scores is NO_LOGPROBS else top)
+        result["text_offset"].append(cursor.text_offset)
+    return result
 
 
-def chat_logprobs(tokens: Sequence[int], logprobs: Sequence[TokenLogprobs], transcript: Transcript) -> dict[str, Any]:
-    """One object per token."""
-
+def chat_logprobs(tokens: Sequence[int], logprobs: Sequence[TokenLogprobs], cursor: TokenCursor) -> dict[str, Any]:
     def entry(token: int, logprob: float) -> dict[str, Any]:
-        text = transcript.read(token)
-        return {"token": text, "logprob": _finite(logprob), "bytes": list(text.encode())}
+        text = cursor.decode(token)
+        return {"token": text, "logprob": max(logprob, MIN_LOGPROB), "bytes": list(text.encode())}
 
     content = [
-        entry(token, each.logprob) | {"top_logprobs": [entry(other, value) for other, value in _top(each)]}
-        for token, each in transcript.follow(tokens, logprobs)
+        entry(token, scores.logprob) | {"top_logprobs": [entry(*candidate) for candidate in _top(scores)]}
+        for token, scores in cursor.walk(tokens, logprobs)
     ]
     return {"content": content, "refusal": None}
 
 
 def prompt_logprobs(
-    prompt: Sequence[int], logprobs: Sequence[TokenLogprobs], transcript: Transcript
+    prompt: Sequence[int], logprobs: Sequence[TokenLogprobs], cursor: TokenCursor
 ) -> list[dict[str, Any] | None]:
-    """vLLM's: null for the first token, then by token id.
+    """Return null for the first token, then one object per position, keyed by token id with the prompt's token first.
 
-    Args:
-        logprobs: of the second token and those after it.
-        transcript: a new one.
+    ``logprobs`` starts at the second token, and ``cursor`` must be at the start of the prompt.
     """
-    transcript.skip(prompt[0])
+
+    def entry(token: int, logprob: float, rank: int) -> dict[str, Any]:
+        return {"logprob": max(logprob, MIN_LOGPROB), "rank": rank, "decoded_token": cursor.decode(token)}
+
+    cursor.advance(prompt[0])
     return [None] + [
-        {
-            str(other): {"logprob": _finite(value), "rank": rank, "decoded_token": transcript.read(other)}
-            for rank, other, value in _ranked(token, each)
-        }
-        for token, each in transcript.follow(prompt[1:], logprobs)
+        {str(token): entry(token, scores.logprob, scores.rank)}
+        | {str(other): entry(other, logprob, rank) for rank, (other, logprob) in enumerate(_top(scores), start=1)}
+        for token, scores in cursor.walk(prompt[1:], logprobs)
     ]
 
 
-def _top(each: TokenLogprobs) -> list[tuple[int, float]]:
-    return list(zip(each.top_ids, each.top_logprobs, strict=True))
-
-
-def _ranked(token: int, each: TokenLogprobs) -> list[tuple[int, int, float]]:
-    """The token itself first; as one of the likeliest it comes again."""
-    return [(each.rank, token, each.logprob), *((rank, *top) for rank, top in enumerate(_top(each), start=1))]
-
-
-def _finite(value: float) -> float:
-    return max(value, LEAST)
+def _top(scores: TokenLogprobs) -> Iterator[tuple[int, float]]:
+    return zip(scores.top_ids, scores.top_logprobs, strict=True)

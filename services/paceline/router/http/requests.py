@@ -1,14 +1,13 @@
-"""Bodies of OpenAI's endpoints -> requests. ClosedBody: a field nobody knows is refused by name, as is a wrong type.
+"""Parses the request bodies of ``/v1/completions`` and ``/v1/chat/completions``.
 
-Beyond OpenAI's fields: ``top_k``, ``min_p``, ``stop_token_ids``, ``ignore_eos``, ``verification_mode``,
-``relaxed_acceptance``, vLLM's ``repetition_penalty``, ``min_tokens``, ``bad_words``, ``prompt_logprobs``,
-``return_token_ids``, ``return_tokens_as_token_ids``, ``chat_template_kwargs`` and structured output (``http_grammar``),
-``speculation: {mode, max_draft_tokens, drafter}`` and ``stream_options.include_provenance``; ``seed`` is unsigned, 64
-bit. Ranges are checked where the request is resolved (``SamplingParams``), once for both ingresses.
+``docs/api.md`` lists the fields, including vLLM's and Paceline's extensions. Value ranges are checked later by
+``SamplingParams``, so that the HTTP and gRPC frontends share those checks.
 """
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, Literal
@@ -17,33 +16,33 @@ from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
 from paceline.router.context import checked_id, role_of
-from paceline.router.http.closed import ClosedBody, validate
-from paceline.router.http.fields import (
-    CHAT_NEUTRAL,
-    COMPLETION_NEUTRAL,
-    MESSAGE_NEUTRAL,
-    biases,
-    template_kwargs,
-    text_of,
-    token_ids,
-    without_neutral,
-    words,
-)
-from paceline.router.http.grammar import grammar_of
-from paceline.router.http.tools import ToolUse, calls_of, result_of, tool_use
+from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, MESSAGE_NEUTRAL, drop_neutral_fields
+from paceline.router.http.grammar import parse_grammar
+from paceline.router.http.tools import ToolUse, parse_tool_calls, parse_tool_result, parse_tool_use
+from paceline.router.http.validation import StrictBody, parse_text, parse_token_ids, require_shallow, validate
+from paceline.text.chat import RESERVED_TEMPLATE_KWARGS
 from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.params import SpeculationMode, SpeculationParams, VerificationMode
-from paceline.types.requests import MAX_CHOICES, Content, SamplingRequest, Text, ToolCalls, ToolResult
+from paceline.types.params import (
+    MAX_BAD_WORDS,
+    MAX_STOP_STRING_CHARS,
+    SpeculationMode,
+    SpeculationParams,
+    VerificationMode,
+)
+from paceline.types.requests import BAD_WORD_FORMS, MAX_CHOICES, Content, SamplingRequest, Text, ToolCalls, ToolResult
 
-COMPLETION_MAX_TOKENS = 16  # OpenAI's default for completions; chats run to the server's limit
-MAX_ANSWERS = 1024  # to one request, of all its prompts
+COMPLETION_MAX_TOKENS = 16  # OpenAI's default for text completions; chat completions default to the server's limit
+MAX_TOTAL_CHOICES = 1024  # per request, over all its prompts
+MAX_TEMPLATE_KWARGS_CHARS = 2**14
+_TOKEN_ID = re.compile("0|[1-9][0-9]{0,9}", re.ASCII)
+_GUIDED_FIELDS = ("guided_json", "guided_regex", "guided_choice", "guided_grammar")
 
 Prompt = str | tuple[int, ...]  # text or token ids
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """What a body asks for."""
+class ParsedRequest:
+    """A validated request body of any generation endpoint."""
 
     model: str
     sampling: SamplingRequest
@@ -51,13 +50,13 @@ class Wanted:
     stream: bool
     include_usage: bool
     include_provenance: bool = False
-    usage_so_far: bool = False  # in every chunk
-    n: int = 1  # choices, for each prompt
-    token_ids: bool = False  # log probabilities tell tokens by their ids
-    return_token_ids: bool = False  # of prompt and answer, beside the text
-    prompt_logprobs: bool = False  # are told beside the answer
-    echo: bool = False  # the prompt is told before the answer, with its log probabilities if the answer has them
-    only_echo: bool = False  # and nothing else; the one token that is sampled all the same is not told
+    continuous_usage: bool = False  # report usage in every chunk
+    n: int = 1  # choices per prompt
+    tokens_as_ids: bool = False  # show tokens as "token_id:N" in log probabilities
+    return_token_ids: bool = False
+    return_prompt_logprobs: bool = False
+    echo: bool = False  # prepend the prompt to the output, with its log probabilities if the output has them
+    echo_only: bool = False  # return only the prompt; one token is still sampled, and discarded
     prompts: tuple[Prompt, ...] = ()
     messages: tuple[tuple[str, Content], ...] | None = None
     tools: ToolUse | None = None
@@ -65,8 +64,8 @@ class Wanted:
     request_id: str = ""
 
     @property
-    def answers(self) -> int:
-        """To all prompts."""
+    def num_choices(self) -> int:
+        """The number of choices over all prompts."""
         return self.n * max(1, len(self.prompts))
 
 
@@ -74,29 +73,29 @@ def _check_text(value: str) -> str:
     try:
         value.encode("utf-8")
     except UnicodeEncodeError:
-        raise PydanticCustomError("text", "text, without lone surrogates") from None
+        raise PydanticCustomError("text", "valid Unicode text without lone surrogates") from None
     return value
 
 
 _Text = Annotated[str, AfterValidator(_check_text)]
 
 
-class _StreamOptions(ClosedBody):
+class _StreamOptions(StrictBody):
     include_usage: bool | None = None
-    include_provenance: bool | None = None  # ours: who wrote each token
+    include_provenance: bool | None = None  # Paceline's extension: report the source of each token
     continuous_usage_stats: bool | None = None
-    include_obfuscation: Literal[False] | None = None  # padding against traffic analysis, which we do not do
+    include_obfuscation: Literal[False] | None = None  # padding against traffic analysis is not implemented
 
 
-class _Speculation(ClosedBody):
+class _Speculation(StrictBody):
     mode: Literal["auto", "off", "fixed"] | None = None
     max_draft_tokens: int | None = None
     drafter: _Text | None = None
     continuations: bool | None = None
 
 
-class _Body(ClosedBody):
-    """What both endpoints take."""
+class _Body(StrictBody):
+    """The fields common to text and chat completions."""
 
     model: _Text = ""
     max_tokens: int | None = None
@@ -130,19 +129,20 @@ class _Body(ClosedBody):
     stream: bool | None = None
     stream_options: _StreamOptions | None = None
     request_id: str | None = None
-    # Without effect on the answer:
+    # The remaining fields cannot change the output, and are ignored.
     user: str | None = None
     metadata: dict[str, Any] | None = None
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
     session_id: str | None = None
-    length_penalty: FiniteFloat | None = None  # of beam search, which is refused
-    spaces_between_special_tokens: bool | None = None  # there are none in a text
-    truncation_side: Literal["left", "right"] | None = None  # of a prompt that is truncated, which is refused
-    return_token_offsets: bool | None = None  # where prompts are rendered and not answered
-    return_mm_kwargs: bool | None = None  # there, too
-    mm_payload: Literal["tensors", "none"] | None = None  # there, too
-    stream_interval: int | None = Field(default=None, ge=1)  # chunks are rounds
+    length_penalty: FiniteFloat | None = None  # applies to beam search, which is rejected
+    spaces_between_special_tokens: bool | None = None  # the output text has no special tokens
+    truncation_side: Literal["left", "right"] | None = None  # applies to prompt truncation, which is rejected
+    # vLLM uses the next three only when it renders a prompt without generating.
+    return_token_offsets: bool | None = None
+    return_mm_kwargs: bool | None = None
+    mm_payload: Literal["tensors", "none"] | None = None
+    stream_interval: int | None = Field(default=None, ge=1)  # each round is one chunk
 
 
 class CompletionBody(_Body):
@@ -152,7 +152,7 @@ class CompletionBody(_Body):
     logprobs: int | None = None
 
 
-class _Message(ClosedBody):
+class _Message(StrictBody):
     role: str
     content: Any
 
@@ -172,64 +172,58 @@ COMPLETION_FIELDS = CompletionBody.model_fields.keys() | COMPLETION_NEUTRAL
 CHAT_FIELDS = ChatBody.model_fields.keys() | CHAT_NEUTRAL
 
 
-def parse_completion(body: Mapping[str, Any]) -> Wanted:
-    """The body of ``/v1/completions``. Raises InvalidRequest naming the field."""
-    parsed = validate(CompletionBody, without_neutral(body, COMPLETION_NEUTRAL))
-    prompts = _prompts(parsed.prompt)
-    max_tokens = COMPLETION_MAX_TOKENS if parsed.max_tokens is None else parsed.max_tokens
-    if parsed.best_of is not None and parsed.best_of != (parsed.n or 1):
-        hint = "every choice is drawn by itself, and none is thrown away"
-        raise InvalidRequest("best_of", expected=f"n, {parsed.n or 1}", got=parsed.best_of, hint=hint)
-    wanted = _wanted(parsed, max_tokens, parsed.logprobs, prompts=prompts)
-    if wanted.answers > MAX_ANSWERS:
-        raise InvalidRequest("prompt", expected=f"at most {MAX_ANSWERS} answers in all", got=wanted.answers)
-    return _echoing(wanted) if parsed.echo else wanted
+def parse_completion(body: Mapping[str, Any]) -> ParsedRequest:
+    fields = validate(CompletionBody, drop_neutral_fields(body, COMPLETION_NEUTRAL))
+    prompts = _parse_prompts(fields.prompt)
+    max_tokens = COMPLETION_MAX_TOKENS if fields.max_tokens is None else fields.max_tokens
+    if fields.best_of is not None and fields.best_of != (fields.n or 1):
+        hint = "choices are sampled independently, and all of them are returned"
+        raise InvalidRequest("best_of", expected=f"the value of n ({fields.n or 1})", got=fields.best_of, hint=hint)
+    parsed = replace(_parse_common(fields, max_tokens, fields.logprobs), prompts=prompts)
+    if parsed.num_choices > MAX_TOTAL_CHOICES:
+        expected = f"at most {MAX_TOTAL_CHOICES} choices in total (prompts times n)"
+        raise InvalidRequest("prompt", expected=expected, got=parsed.num_choices)
+    return _with_echo(parsed) if fields.echo else parsed
 
 
-def parse_chat(body: Mapping[str, Any]) -> Wanted:
-    """The body of ``/v1/chat/completions``. Raises InvalidRequest naming the field."""
-    parsed = validate(ChatBody, without_neutral(body, CHAT_NEUTRAL))
-    messages = tuple(_message(message, f"messages.{index}") for index, message in enumerate(parsed.messages))
-    old, new = parsed.max_tokens, parsed.max_completion_tokens
-    if old is not None and new is not None and old != new:
-        raise InvalidRequest("max_tokens", expected="max_completion_tokens alone, or the same value", got=old)
-    if parsed.top_logprobs and not parsed.logprobs:
-        raise InvalidRequest("top_logprobs", expected="logprobs true beside it", got=parsed.top_logprobs)
-    logprobs = (parsed.top_logprobs or 0) if parsed.logprobs else None
-    called = any(isinstance(content, ToolCalls | ToolResult) for _, content in messages)
-    tools = tool_use(parsed.tools, parsed.tool_choice, parsed.parallel_tool_calls, called=called)
-    wanted = _wanted(parsed, old if new is None else new, logprobs, messages=messages)
-    return replace(wanted, tools=tools, template_kwargs=template_kwargs(parsed.chat_template_kwargs))
+def parse_chat(body: Mapping[str, Any]) -> ParsedRequest:
+    fields = validate(ChatBody, drop_neutral_fields(body, CHAT_NEUTRAL))
+    messages = tuple(_parse_message(message, f"messages.{index}") for index, message in enumerate(fields.messages))
+    max_tokens = fields.max_tokens if fields.max_completion_tokens is None else fields.max_completion_tokens
+    if fields.max_tokens not in (None, max_tokens):
+        raise InvalidRequest("max_tokens", expected="the same value as max_completion_tokens", got=fields.max_tokens)
+    if fields.top_logprobs and not fields.logprobs:
+        raise InvalidRequest("top_logprobs", expected="it only with logprobs=true", got=fields.top_logprobs)
+    logprobs = (fields.top_logprobs or 0) if fields.logprobs else None
+    has_history = any(isinstance(content, ToolCalls | ToolResult) for _, content in messages)
+    tools = parse_tool_use(fields.tools, fields.tool_choice, fields.parallel_tool_calls, has_history=has_history)
+    parsed = _parse_common(fields, max_tokens, logprobs)
+    template_kwargs = _dump_template_kwargs(fields.chat_template_kwargs)
+    return replace(parsed, messages=messages, tools=tools, template_kwargs=template_kwargs)
 
 
-def _echoing(wanted: Wanted) -> Wanted:
-    """With the prompt before the answer. A prompt alone costs the one step that reads it."""
-    sampling = wanted.sampling
+def _with_echo(parsed: ParsedRequest) -> ParsedRequest:
+    """Apply ``echo``. With ``max_tokens=0`` the request only scores its prompt, which costs one prefill."""
+    sampling = parsed.sampling
     if sampling.prompt_logprobs is None:
         sampling = replace(sampling, prompt_logprobs=sampling.logprobs)
     if sampling.max_tokens != 0:
-        return replace(wanted, echo=True, sampling=sampling)
-    alone = replace(sampling, max_tokens=1, min_tokens=None)
-    return replace(
-        wanted, echo=True, only_echo=True, sampling=alone, speculation=SpeculationParams(SpeculationMode.OFF)
-    )
+        return replace(parsed, echo=True, sampling=sampling)
+    sampling = replace(sampling, max_tokens=1, min_tokens=None)
+    speculation = SpeculationParams(SpeculationMode.OFF)
+    return replace(parsed, echo=True, echo_only=True, sampling=sampling, speculation=speculation)
 
 
-def _wanted(
-    body: _Body,
-    max_tokens: int | None,
-    logprobs: int | None,
-    *,
-    prompts: tuple[Prompt, ...] = (),
-    messages: tuple[tuple[str, Content], ...] | None = None,
-) -> Wanted:
-    options = body.stream_options
-    if options is not None and not body.stream:
-        raise InvalidRequest("stream_options", expected="stream true beside it", got=f"stream {body.stream}")
+def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> ParsedRequest:
+    if body.stream_options is not None and not body.stream:
+        raise InvalidRequest("stream_options", expected="it only with stream=true", got=f"stream={body.stream}")
     if body.stream and body.prompt_logprobs is not None:
-        raise InvalidRequest("prompt_logprobs", expected="stream false beside it", got=body.prompt_logprobs)
-    mode = body.verification_mode
-    return Wanted(
+        raise InvalidRequest("prompt_logprobs", expected="it only with stream=false", got=body.prompt_logprobs)
+    options = body.stream_options
+    speculation = body.speculation or _Speculation()
+    stop_token_ids = [] if body.stop_token_ids is None else body.stop_token_ids
+    guided = {name: getattr(body, name) for name in _GUIDED_FIELDS}
+    return ParsedRequest(
         model=body.model,
         sampling=SamplingRequest(
             temperature=body.temperature,
@@ -239,107 +233,133 @@ def _wanted(
             presence_penalty=body.presence_penalty,
             frequency_penalty=body.frequency_penalty,
             repetition_penalty=body.repetition_penalty,
-            logit_bias=biases(body.logit_bias),
+            logit_bias=_parse_logit_bias(body.logit_bias),
             min_tokens=body.min_tokens,
-            bad_texts=words(body.bad_words),
+            bad_texts=_parse_bad_words(body.bad_words),
             logprobs=logprobs,
             prompt_logprobs=body.prompt_logprobs,
             seed=None if body.seed == -1 else body.seed,
             max_tokens=max_tokens,
-            stop=_stop(body.stop),
-            stop_token_ids=() if body.stop_token_ids is None else token_ids(body.stop_token_ids, "stop_token_ids"),
+            stop=_parse_stop(body.stop),
+            stop_token_ids=parse_token_ids(stop_token_ids, "stop_token_ids"),
             ignore_eos=body.ignore_eos,
-            verification_mode=VerificationMode[mode.upper()] if mode else None,
+            verification_mode=VerificationMode[body.verification_mode.upper()] if body.verification_mode else None,
             relaxed_acceptance=body.relaxed_acceptance,
-            grammar=grammar_of(body.response_format, body.structured_outputs, _guided(body)),
+            grammar=parse_grammar(body.response_format, body.structured_outputs, guided),
         ),
-        speculation=_speculation(body.speculation or _Speculation()),
+        speculation=SpeculationParams(
+            mode=SpeculationMode(speculation.mode or "auto"),
+            max_draft_tokens=speculation.max_draft_tokens,
+            drafter=speculation.drafter or "",
+            continuations=speculation.continuations is not False,
+        ),
         stream=bool(body.stream),
         include_usage=bool(options and options.include_usage),
         include_provenance=bool(options and options.include_provenance),
-        usage_so_far=bool(options and options.include_usage and options.continuous_usage_stats),
+        continuous_usage=bool(options and options.include_usage and options.continuous_usage_stats),
         n=body.n or 1,
-        token_ids=bool(body.return_tokens_as_token_ids),
+        tokens_as_ids=bool(body.return_tokens_as_token_ids),
         return_token_ids=bool(body.return_token_ids),
-        prompt_logprobs=body.prompt_logprobs is not None,
-        prompts=prompts,
-        messages=messages,
+        return_prompt_logprobs=body.prompt_logprobs is not None,
         request_id=checked_id(body.request_id or "", "request_id"),
     )
 
 
-def _guided(body: _Body) -> dict[str, Any]:
-    names = ("guided_json", "guided_regex", "guided_choice", "guided_grammar")
-    return {name: getattr(body, name) for name in names}
+def _parse_prompts(value: object) -> tuple[Prompt, ...]:
+    """Accept a string, a list of token ids, or a list of such prompts."""
+    prompts = value if isinstance(value, list) and value and not isinstance(value[0], int) else [value]
+    if len(prompts) > MAX_TOTAL_CHOICES:
+        raise InvalidRequest("prompt", expected=f"at most {MAX_TOTAL_CHOICES} prompts", got=len(prompts))
+    return tuple(map(_parse_prompt, prompts))
 
 
-def _prompts(value: object) -> tuple[Prompt, ...]:
-    """Text or token ids, or a list of either."""
-    several = isinstance(value, list) and value and not isinstance(value[0], int)
-    prompts = value if several else [value]
-    assert isinstance(prompts, list), prompts
-    if len(prompts) > MAX_ANSWERS:
-        raise InvalidRequest("prompt", expected=f"at most {MAX_ANSWERS} prompts", got=len(prompts))
-    return tuple(map(_prompt, prompts))
-
-
-def _prompt(value: object) -> Prompt:
+def _parse_prompt(value: object) -> Prompt:
     if isinstance(value, str):
-        return text_of(value, "prompt")
+        return parse_text(value, "prompt")
     if not isinstance(value, list) or not value:
         raise InvalidRequest("prompt", expected="a string or a list of token ids", got=value)
-    return token_ids(value, "prompt")
+    return parse_token_ids(value, "prompt")
 
 
-def _stop(value: object) -> tuple[str, ...]:
+def _parse_stop(value: object) -> tuple[str, ...]:
     if value is None:
         return ()
-    texts = value if isinstance(value, list) else [value]
-    return tuple(text_of(text, "stop") for text in texts)
+    return tuple(parse_text(text, "stop") for text in (value if isinstance(value, list) else [value]))
 
 
-def _speculation(body: _Speculation) -> SpeculationParams:
-    return SpeculationParams(
-        mode=SpeculationMode(body.mode or "auto"),
-        max_draft_tokens=body.max_draft_tokens,
-        drafter=body.drafter or "",
-        continuations=body.continuations is not False,
-    )
+def _parse_logit_bias(value: object) -> tuple[tuple[int, float], ...]:
+    """Return (token id, bias) pairs sorted by token id. The keys must be decimal token ids."""
+    if value is None:
+        return ()
+    if not isinstance(value, dict):
+        raise InvalidRequest("logit_bias", expected="an object that maps token ids to numbers", got=value)
+    for key, bias in value.items():
+        if not _TOKEN_ID.fullmatch(key) or int(key) >= 2**32:
+            raise InvalidRequest("logit_bias", expected="token ids as keys", got=key)
+        if isinstance(bias, bool) or not isinstance(bias, int | float) or not -100 <= bias <= 100:
+            raise InvalidRequest("logit_bias", expected="numbers from -100 to 100", got=bias)
+    return tuple(sorted((int(key), float(bias)) for key, bias in value.items()))
 
 
-def _message(message: Mapping[str, Any], path: str) -> tuple[str, Content]:
-    role, calls = message.get("role"), message.get("tool_calls")
+def _parse_bad_words(value: object) -> tuple[str, ...]:
+    if value is None:
+        return ()
+    max_words = MAX_BAD_WORDS // BAD_WORD_FORMS
+    if not isinstance(value, list) or len(value) > max_words:
+        raise InvalidRequest("bad_words", expected=f"a list of at most {max_words} strings", got=value)
+    for word in value:
+        if not parse_text(word, "bad_words").strip() or len(word) > MAX_STOP_STRING_CHARS:
+            raise InvalidRequest("bad_words", expected=f"words of 1 to {MAX_STOP_STRING_CHARS} characters", got=word)
+    return tuple(value)
+
+
+def _dump_template_kwargs(value: Mapping[str, Any] | None) -> str:
+    """Serialise ``chat_template_kwargs`` as JSON. Only the chat template interprets the names."""
+    field = "chat_template_kwargs"
+    if not value:
+        return ""
+    if reserved := sorted(value.keys() & RESERVED_TEMPLATE_KWARGS):
+        raise InvalidRequest(field, expected="no names that the server sets itself", got=reserved)
+    require_shallow(value, field)
+    text = parse_text(json.dumps(value, ensure_ascii=False), field)
+    if len(text) > MAX_TEMPLATE_KWARGS_CHARS:
+        expected = f"at most {MAX_TEMPLATE_KWARGS_CHARS} characters of JSON"
+        raise InvalidRequest(field, expected=expected, got=f"{len(text)} characters")
+    return text
+
+
+def _parse_message(message: Mapping[str, Any], path: str) -> tuple[str, Content]:
+    role = message.get("role")
     if role == "tool":
-        said = _said(message, path, "tool_call_id", "name")
-        return role, result_of(
-            _content(said.content, f"{path}.content"), message.get("tool_call_id"), message.get("name"), path
-        )
-    if role == "assistant" and calls:
-        said = _said({"content": None, **message}, path, "tool_calls")
-        text = "" if said.content is None else _content(said.content, f"{path}.content")
-        return role, calls_of(text, calls, f"{path}.tool_calls")
-    said = _said(message, path)
-    return role_of(said.role, f"{path}.role"), _content(said.content, f"{path}.content")
+        fields = _validate_message(message, path, "tool_call_id", "name")
+        text = _parse_content(fields.content, f"{path}.content")
+        return role, parse_tool_result(text, message.get("tool_call_id"), message.get("name"), path)
+    if role == "assistant" and message.get("tool_calls"):
+        fields = _validate_message({"content": None, **message}, path, "tool_calls")
+        text = "" if fields.content is None else _parse_content(fields.content, f"{path}.content")
+        return role, parse_tool_calls(text, message["tool_calls"], f"{path}.tool_calls")
+    fields = _validate_message(message, path)
+    return role_of(fields.role, f"{path}.role"), _parse_content(fields.content, f"{path}.content")
 
 
-def _said(message: Mapping[str, Any], path: str, *of_tools: str) -> _Message:
-    """What any message has, without the fields that one about tools has beside it."""
-    rest = {name: value for name, value in message.items() if name not in of_tools}
-    return validate(_Message, without_neutral(rest, MESSAGE_NEUTRAL, f"{path}."), f"{path}.")
+def _validate_message(message: Mapping[str, Any], path: str, *tool_fields: str) -> _Message:
+    """Validate everything except ``tool_fields``, which the caller parses."""
+    common = {name: value for name, value in message.items() if name not in tool_fields}
+    return validate(_Message, drop_neutral_fields(common, MESSAGE_NEUTRAL, f"{path}."), f"{path}.")
 
 
-def _content(value: object, field: str) -> Text:
+def _parse_content(value: object, field: str) -> Text:
     if not isinstance(value, list):
-        return text_of(value, field)
-    return tuple(_part(part, f"{field}.{index}") for index, part in enumerate(value))
+        return parse_text(value, field)
+    return tuple(_parse_content_part(part, f"{field}.{index}") for index, part in enumerate(value))
 
 
-def _part(part: object, field: str) -> str:
+def _parse_content_part(part: object, field: str) -> str:
     if not isinstance(part, dict):
         raise InvalidRequest(field, expected="a content part", got=part)
     kind = part.get("type")
-    if isinstance(kind, str) and kind in {"image_url", "input_audio", "file", "refusal"}:
+    if kind in ("image_url", "input_audio", "file", "refusal"):
         raise Unsupported(f"{field}.type", got=kind)
     if kind != "text" or set(part) != {"type", "text"}:
         raise InvalidRequest(field, expected='{"type": "text", "text": …}', got=list(part))
-    return text_of(part["text"], f"{field}.text")
+    return parse_text(part["text"], f"{field}.text")

@@ -1,6 +1,6 @@
-"""OpenAI's responses API, told as chats: a body becomes that of a chat, and a chat's chunks become events.
+"""OpenAI's Responses API, implemented by translating requests to chat completions and chat chunks to events.
 
-Nothing is stored: every answer says so, and what would need it is refused by name. Function tools are those of chats.
+The endpoint is stateless: every response has ``"store": false``, and fields that need stored state are rejected.
 """
 
 from __future__ import annotations
@@ -9,19 +9,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
-from pydantic import Field
-
-from paceline.router.http.answers import CompletionReply
-from paceline.router.http.closed import ClosedBody, validate
-from paceline.router.http.fields import without_neutral
-from paceline.router.http.requests import Wanted, parse_chat
+from paceline.router.http.completions import CompletionBuilder
+from paceline.router.http.fields import NeutralValues, drop_neutral_fields
+from paceline.router.http.requests import ParsedRequest, parse_chat
+from paceline.router.http.validation import StrictBody, validate
 from paceline.router.limits import require_few
 from paceline.runtime.http.errors import error_body
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.requests import Event, ToolCall
 
-# Field -> the values that ask for nothing.
-NEUTRAL: dict[str, Sequence[object]] = {
+NEUTRAL: NeutralValues = {
     "access_programs": (None,),
     "background": (None, False),
     "background_options": (None,),
@@ -29,7 +26,7 @@ NEUTRAL: dict[str, Sequence[object]] = {
     "conversation": (None,),
     "enable_response_messages": (None, False),
     "image": (None,),
-    "max_tool_calls": (None,),  # of tools that the server calls
+    "max_tool_calls": (None,),  # applies to built-in tools, which the server would run
     "moderation": (None,),
     "previous_input_messages": (None, []),
     "previous_response": (None,),
@@ -39,36 +36,36 @@ NEUTRAL: dict[str, Sequence[object]] = {
     "prompt_cache_retention": (None, "in_memory"),
     "truncation": (None, "disabled"),
 }
-AS_CHATS = (
+# Fields that have the same name and meaning as in chat completions.
+CHAT_PASSTHROUGH = (
     "model", "temperature", "top_p", "top_k", "min_p", "presence_penalty", "frequency_penalty", "repetition_penalty",
     "logit_bias", "seed", "stop", "stop_token_ids", "ignore_eos", "parallel_tool_calls", "structured_outputs",
     "verification_mode", "relaxed_acceptance", "speculation", "service_tier", "skip_special_tokens",
     "include_stop_str_in_output", "mm_processor_kwargs", "priority", "cache_salt", "vllm_xargs", "request_id", "stream",
     "user", "safety_identifier", "prompt_cache_key",
 )  # fmt: skip
-"""Fields that mean what they mean in a chat."""
-_LOGPROBS = "message.output_text.logprobs"
-_INCLUDABLE = {_LOGPROBS, "reasoning.encrypted_content"}  # the latter of reasoning that is kept apart: there is none
-_TEXT_PARTS = ("input_text", "output_text", "text")  # no set: what is looked for may be a list
+_INCLUDE_LOGPROBS = "message.output_text.logprobs"
+_INCLUDABLE = {_INCLUDE_LOGPROBS, "reasoning.encrypted_content"}  # the latter is a no-op: there are no reasoning items
+_TEXT_PARTS = ("input_text", "output_text", "text")  # not a set, because the value looked up may be unhashable
 
 
-class _StreamOptions(ClosedBody):
+class _StreamOptions(StrictBody):
     include_obfuscation: Literal[False] | None = None
 
 
-class _Text(ClosedBody):
+class _Text(StrictBody):
     format: dict[str, Any] | None = None
     verbosity: Literal["medium"] | None = None
 
 
-class _Reasoning(ClosedBody):
+class _Reasoning(StrictBody):
     effort: Literal["none"] | None = None
-    summary: str | None = None  # of none
+    summary: str | None = None  # ignored: there is no reasoning to summarise
     generate_summary: str | None = None
 
 
-class ResponseBody(ClosedBody):
-    """What is not a chat's field by the same name."""
+class ResponseBody(StrictBody):
+    """A stateless Responses API request."""
 
     input: Any
     instructions: str | None = None
@@ -80,65 +77,61 @@ class ResponseBody(ClosedBody):
     top_logprobs: int | None = None
     reasoning: _Reasoning | None = None
     stream_options: _StreamOptions | None = None
-    store: bool | None = None  # nothing is, whatever it says: the answer tells
-    metadata: dict[str, Any] | None = Field(default=None)
+    store: bool | None = None  # ignored; the response always reports false
+    metadata: dict[str, Any] | None = None
 
 
-FIELDS = ResponseBody.model_fields.keys() | NEUTRAL.keys() | set(AS_CHATS)
+FIELDS = ResponseBody.model_fields.keys() | NEUTRAL.keys() | set(CHAT_PASSTHROUGH)
 
 
-# Bodies ---------------------------------------------------------------------------------------------------------------
-
-
-def parse_response(body: Mapping[str, Any]) -> Wanted:
-    """The body of ``/v1/responses``. Raises InvalidRequest naming the field."""
-    rest = without_neutral(body, NEUTRAL)
-    parsed = validate(ResponseBody, {name: value for name, value in rest.items() if name not in AS_CHATS})
-    chat = {name: rest[name] for name in AS_CHATS if name in rest}
+def parse_response(body: Mapping[str, Any]) -> ParsedRequest:
+    """Parse the body as a chat completion request. Errors name the fields that the client sent."""
+    rest = drop_neutral_fields(body, NEUTRAL)
+    parsed = validate(ResponseBody, {name: value for name, value in rest.items() if name not in CHAT_PASSTHROUGH})
+    chat = {name: rest[name] for name in CHAT_PASSTHROUGH if name in rest}
     conversation = _Conversation(parsed.instructions)
-    conversation.read(parsed.input)
+    conversation.add_input(parsed.input)
     chat["messages"] = conversation.messages
     chat["max_completion_tokens"] = parsed.max_output_tokens
-    chat["response_format"] = _format(parsed.text.format if parsed.text else None)
+    chat["response_format"] = _to_response_format(parsed.text.format if parsed.text else None)
     if set(parsed.include or ()) - _INCLUDABLE:
         raise Unsupported("include", got=parsed.include)
-    if _LOGPROBS in (parsed.include or ()):
+    if _INCLUDE_LOGPROBS in (parsed.include or ()):
         chat |= {"logprobs": True, "top_logprobs": parsed.top_logprobs}
     if parsed.tools:
-        chat["tools"] = [_tool(tool, f"tools.{index}") for index, tool in enumerate(parsed.tools)]
+        chat["tools"] = [_to_chat_tool(tool, f"tools.{index}") for index, tool in enumerate(parsed.tools)]
     if parsed.tool_choice is not None:
-        chat["tool_choice"] = _tool_choice(parsed.tool_choice)
+        chat["tool_choice"] = _to_chat_tool_choice(parsed.tool_choice)
     try:
         return replace(parse_chat(chat), include_usage=True)
     except InvalidRequest as error:
-        field = conversation.origin(error.field)
+        field = conversation.source_field(error.field)
         if isinstance(error, Unsupported):
             raise Unsupported(field, got=error.got, hint=error.hint) from None
         raise InvalidRequest(field, expected=error.expected, got=error.got, hint=error.hint) from None
 
 
 class _Conversation:
-    """Items of input as a chat's messages, and where each came from."""
+    """Converts input items to chat messages, and remembers the field from which each message came."""
 
     def __init__(self, instructions: str | None) -> None:
         self.messages: list[dict[str, Any]] = []
         self._origins: list[str] = []
         if instructions is not None:
-            self._say("instructions", role="system", content=instructions)
+            self._add_message("instructions", role="system", content=instructions)
 
-    def read(self, value: object) -> None:
-        """Take the input. Raises InvalidRequest naming the item."""
+    def add_input(self, value: object) -> None:
         if isinstance(value, str):
-            self._say("input", role="user", content=value)
+            self._add_message("input", role="user", content=value)
             return
         if not isinstance(value, list) or not value:
             raise InvalidRequest("input", expected="a string or a list of items", got=value)
         require_few("messages", len(value))
         for index, item in enumerate(value):
-            self._item(item, f"input.{index}")
+            self._add_item(item, f"input.{index}")
 
-    def origin(self, field: str) -> str:
-        """A chat's field as this API calls it."""
+    def source_field(self, field: str) -> str:
+        """Translate the path of a chat completion field to the path in the Responses API request."""
         head, _, rest = field.partition(".")
         if head == "messages" and rest:
             number, _, rest = rest.partition(".")
@@ -147,136 +140,123 @@ class _Conversation:
         name = {"max_completion_tokens": "max_output_tokens", "response_format": "text.format"}.get(head, head)
         return f"{name}.{rest}" if rest else name
 
-    def _say(self, origin: str, **message: Any) -> None:
+    def _add_message(self, origin: str, **message: Any) -> None:
         self.messages.append(message)
         self._origins.append(origin)
 
-    def _item(self, item: object, field: str) -> None:
-        """An item as an answer told it, or as a client wrote it."""
+    def _add_item(self, item: object, field: str) -> None:
+        """Add an input item, which may be an output item of an earlier response."""
         if not isinstance(item, dict):
-            raise InvalidRequest(field, expected="an item", got=item)
+            raise InvalidRequest(field, expected="an input item", got=item)
         kind = item.get("type") or "message"
         if kind == "message":
-            self._say(field, role=item.get("role"), content=_content(item.get("content"), f"{field}.content"))
+            self._add_message(
+                field, role=item.get("role"), content=_to_chat_content(item.get("content"), f"{field}.content")
+            )
         elif kind == "function_call":
             function = {"name": item.get("name"), "arguments": item.get("arguments")}
             call = {"id": item.get("call_id"), "type": "function", "function": function}
             if not self.messages or self.messages[-1]["role"] != "assistant":
-                self._say(field, role="assistant", content=None)
+                self._add_message(field, role="assistant", content=None)
             self.messages[-1].setdefault("tool_calls", []).append(call)
         elif kind == "function_call_output":
-            output = _content(item.get("output"), f"{field}.output")
-            self._say(field, role="tool", tool_call_id=item.get("call_id"), content=output)
+            output = _to_chat_content(item.get("output"), f"{field}.output")
+            self._add_message(field, role="tool", tool_call_id=item.get("call_id"), content=output)
         else:
-            raise Unsupported(f"{field}.type", got=kind, hint="use messages, function calls and their outputs")
+            raise Unsupported(f"{field}.type", got=kind, hint="use message, function_call or function_call_output")
 
 
-def _content(value: object, field: str) -> object:
+def _to_chat_content(value: object, field: str) -> object:
     if not isinstance(value, list):
         return value
-    return [_part(part, f"{field}.{index}") for index, part in enumerate(value)]
+    return [_to_chat_part(part, f"{field}.{index}") for index, part in enumerate(value)]
 
 
-def _part(part: object, field: str) -> dict[str, Any]:
+def _to_chat_part(part: object, field: str) -> dict[str, Any]:
     if not isinstance(part, dict):
         raise InvalidRequest(field, expected="a content part", got=part)
     if part.get("type") not in _TEXT_PARTS:
-        raise Unsupported(f"{field}.type", got=part.get("type"), hint="use text")
+        raise Unsupported(f"{field}.type", got=part.get("type"), hint="only text content is supported")
     return {"type": "text", "text": part.get("text")}
 
 
-def _format(value: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """A schema's description lies beside its type here, and one level below it in chats."""
+def _to_response_format(value: Mapping[str, Any] | None) -> dict[str, Any] | None:
+    """Convert ``text.format`` to ``response_format``, which nests the schema's fields one level deeper."""
     if value is None or value.get("type") != "json_schema":
         return None if value is None else dict(value)
-    described = {name: each for name, each in value.items() if name != "type" and each is not None}
-    return {"type": "json_schema", "json_schema": described}
+    spec = {name: item for name, item in value.items() if name != "type" and item is not None}
+    return {"type": "json_schema", "json_schema": spec}
 
 
-def _tool(tool: Mapping[str, Any], field: str) -> dict[str, Any]:
+def _to_chat_tool(tool: Mapping[str, Any], field: str) -> dict[str, Any]:
     if tool.get("type") != "function":
-        raise Unsupported(
-            f"{field}.type", got=tool.get("type"), hint="no tool runs here; declare functions of your own"
-        )
+        raise Unsupported(f"{field}.type", got=tool.get("type"), hint="only function tools are supported")
     return {"type": "function", "function": {name: value for name, value in tool.items() if name != "type"}}
 
 
-def _tool_choice(choice: object) -> object:
+def _to_chat_tool_choice(choice: object) -> object:
     if isinstance(choice, dict) and choice.get("type") == "function":
         return {"type": "function", "function": {"name": choice.get("name")}}
     return choice
 
 
-# Answers --------------------------------------------------------------------------------------------------------------
+class ResponseBuilder:
+    """The ``OutputBuilder`` for ``/v1/responses``. It converts the chunks of ``chat`` to output items and events."""
 
+    named_events = True
 
-class Response:
-    """A chat's answer as a response: items of output, and an event for each thing that becomes of them.
-
-    Args:
-        answer: the chat's.
-        body: the request's, parts of which are repeated in the answer.
-    """
-
-    names_events = True
-
-    def __init__(self, answer: CompletionReply, body: Mapping[str, Any]) -> None:
-        self._answer, self._asked = answer, _repeated(body)
-        self._events: list[dict[str, Any]] = []
-        self._count = 0  # of events
+    def __init__(self, chat: CompletionBuilder, request_body: Mapping[str, Any]) -> None:
+        self._chat = chat
+        self._echoed_fields = _echoed_fields(request_body)
+        self._events: list[dict[str, Any]] = []  # produced by the latest router event
+        self._sequence_number = 0
         self._output: list[dict[str, Any]] = []
-        self._calls: dict[int, dict[str, Any]] = {}  # by the chat's index
+        self._calls: dict[int, dict[str, Any]] = {}  # function call items, by the chat's tool call index
         self._text: list[str] = []
         self._logprobs: list[Mapping[str, Any]] = []
         self._response: dict[str, Any] = {}
 
     @property
-    def complete(self) -> bool:
-        """Whether the answer is."""
-        return self._answer.complete
+    def finished(self) -> bool:
+        return self._chat.finished
 
-    def take(self, index: int, event: Event) -> None:
-        """Take an event of the answer."""
-        self._answer.take(index, event)
+    def add_event(self, index: int, event: Event) -> None:
+        self._chat.add_event(index, event)
         self._events = []
-        for chunk in self._answer.chunks(index, event):
-            self._follow(chunk)
+        for chunk in self._chat.chunks(index, event):
+            self._handle_chunk(chunk)
 
-    def calls(self, index: int) -> tuple[str, Sequence[ToolCall]]:
-        """A choice's session, and the calls of tools in it."""
-        return self._answer.calls(index)
+    def tool_calls(self, index: int) -> tuple[str, Sequence[ToolCall]]:
+        return self._chat.tool_calls(index)
 
-    def whole(self) -> dict[str, Any]:
-        """The response."""
+    def body(self) -> dict[str, Any]:
         return self._response
 
     def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
-        """The events that came of the one taken last."""
         return self._events
 
-    def failure(self, error: Exception) -> dict[str, Any]:
-        """The event of an error."""
-        told = error_body(error)["error"]
-        numbered = {"type": "error", "sequence_number": self._count}
-        return numbered | {name: told[name] for name in ("code", "message", "param")}
+    def error_chunk(self, error: Exception) -> dict[str, Any]:
+        details = error_body(error)["error"]
+        event = {"type": "error", "sequence_number": self._sequence_number}
+        return event | {name: details[name] for name in ("code", "message", "param")}
 
-    def _follow(self, chunk: Mapping[str, Any]) -> None:
+    def _handle_chunk(self, chunk: Mapping[str, Any]) -> None:
         if not self._response:
-            self._begin(chunk)
+            self._start_response(chunk)
         for choice in chunk["choices"]:
             delta = choice["delta"]
-            scored = (choice.get("logprobs") or {}).get("content") or ()
-            if delta.get("content") or scored:  # a token that ends within a character has no text yet
-                self._write(delta.get("content") or "", scored)
+            logprobs = (choice.get("logprobs") or {}).get("content") or ()
+            if delta.get("content") or logprobs:  # a token that ends mid-character has no text yet
+                self._add_text(delta.get("content") or "", logprobs)
             for call in delta.get("tool_calls") or ():
-                self._call(call)
+                self._add_call_delta(call)
             if choice["finish_reason"] is not None:
-                self._close(choice["finish_reason"])
+                self._finish_items(choice["finish_reason"])
         if chunk.get("usage") is not None:
-            self._end(chunk)
+            self._finish_response(chunk)
 
-    def _begin(self, chunk: Mapping[str, Any]) -> None:
-        self._response = self._asked | {
+    def _start_response(self, chunk: Mapping[str, Any]) -> None:
+        self._response = self._echoed_fields | {
             "id": chunk["id"].replace("chatcmpl-", "resp_", 1),
             "object": "response",
             "created_at": chunk["created"],
@@ -288,28 +268,28 @@ class Response:
             "incomplete_details": None,
         }
         for kind in ("created", "in_progress"):
-            self._tell(f"response.{kind}", response=dict(self._response))
+            self._emit(f"response.{kind}", response=dict(self._response))
 
-    def _write(self, text: str, logprobs: Iterable[Mapping[str, Any]]) -> None:
+    def _add_text(self, text: str, logprobs: Iterable[Mapping[str, Any]]) -> None:
         if not self._text:
             self._open_message()
         self._text.append(text)
         self._logprobs += logprobs
-        self._tell("response.output_text.delta", **self._place, delta=text, logprobs=list(logprobs))
+        self._emit("response.output_text.delta", **self._text_location, delta=text, logprobs=list(logprobs))
 
     @property
-    def _place(self) -> dict[str, Any]:
-        """Of the text that is being written; messages have one part."""
-        place = next(index for index, item in enumerate(self._output) if item["type"] == "message")
-        return {"item_id": self._output[place]["id"], "output_index": place, "content_index": 0}
+    def _text_location(self) -> dict[str, Any]:
+        """The fields that locate the output text in an event. There is one message, with one content part."""
+        output_index = next(index for index, item in enumerate(self._output) if item["type"] == "message")
+        return {"item_id": self._output[output_index]["id"], "output_index": output_index, "content_index": 0}
 
     def _open_message(self) -> None:
         item = {"type": "message", "role": "assistant", "status": "in_progress", "content": []}
         self._add_item("msg", item)
-        self._tell("response.content_part.added", **self._place, part=_text_part("", ()))
+        self._emit("response.content_part.added", **self._text_location, part=_text_part("", ()))
 
-    def _call(self, delta: Mapping[str, Any]) -> None:
-        """A chat tells a call's id and name first, and then its arguments piece by piece."""
+    def _add_call_delta(self, delta: Mapping[str, Any]) -> None:
+        """A chat stream sends a call's id and name first, then its arguments in fragments."""
         function = delta.get("function") or {}
         item = self._calls.get(delta["index"])
         if item is None:
@@ -317,37 +297,36 @@ class Response:
             item = self._calls[delta["index"]] = self._add_item("fc", item | {"name": function.get("name")})
         if function.get("arguments"):
             item["arguments"] += function["arguments"]
-            place = {"item_id": item["id"], "output_index": self._output.index(item)}
-            self._tell("response.function_call_arguments.delta", **place, delta=function["arguments"])
+            location = {"item_id": item["id"], "output_index": self._output.index(item)}
+            self._emit("response.function_call_arguments.delta", **location, delta=function["arguments"])
 
     def _add_item(self, prefix: str, item: dict[str, Any]) -> dict[str, Any]:
         item["id"] = f"{prefix}_{self._response['id'].removeprefix('resp_')}_{len(self._output)}"
         self._output.append(item)
-        self._tell("response.output_item.added", output_index=len(self._output) - 1, item=dict(item))
+        self._emit("response.output_item.added", output_index=len(self._output) - 1, item=dict(item))
         return item
 
-    def _close(self, reason: str) -> None:
-        """End all items."""
+    def _finish_items(self, finish_reason: str) -> None:
         if not self._output:
             self._open_message()
-        cut = reason == "length"
+        status = "incomplete" if finish_reason == "length" else "completed"
         for index, item in enumerate(self._output):
             if item["type"] == "message":
-                place, text = self._place, "".join(self._text)
+                location = self._text_location
+                text = "".join(self._text)
                 part = _text_part(text, self._logprobs)
-                self._tell("response.output_text.done", **place, text=text, logprobs=self._logprobs)
-                self._tell("response.content_part.done", **place, part=part)
+                self._emit("response.output_text.done", **location, text=text, logprobs=self._logprobs)
+                self._emit("response.content_part.done", **location, part=part)
                 item["content"] = [part]
             else:
-                place = {"item_id": item["id"], "output_index": index, "name": item["name"]}
-                self._tell("response.function_call_arguments.done", **place, arguments=item["arguments"])
-            item["status"] = "incomplete" if cut else "completed"
-            self._tell("response.output_item.done", output_index=index, item=item)
-        status = "incomplete" if cut else "completed"
-        details = {"reason": "max_output_tokens"} if cut else None
+                location = {"item_id": item["id"], "output_index": index, "name": item["name"]}
+                self._emit("response.function_call_arguments.done", **location, arguments=item["arguments"])
+            item["status"] = status
+            self._emit("response.output_item.done", output_index=index, item=item)
+        details = {"reason": "max_output_tokens"} if finish_reason == "length" else None
         self._response |= {"status": status, "incomplete_details": details, "output": self._output}
 
-    def _end(self, chunk: Mapping[str, Any]) -> None:
+    def _finish_response(self, chunk: Mapping[str, Any]) -> None:
         usage = chunk["usage"]
         self._response["usage"] = {
             "input_tokens": usage["prompt_tokens"],
@@ -357,15 +336,15 @@ class Response:
             "total_tokens": usage["total_tokens"],
         }
         self._response |= {name: chunk[name] for name in ("metrics", "paceline")}
-        self._tell(f"response.{self._response['status']}", response=self._response)
+        self._emit(f"response.{self._response['status']}", response=self._response)
 
-    def _tell(self, kind: str, **data: Any) -> None:
-        self._events.append({"type": kind, "sequence_number": self._count, **data})
-        self._count += 1
+    def _emit(self, kind: str, **data: Any) -> None:
+        self._events.append({"type": kind, "sequence_number": self._sequence_number, **data})
+        self._sequence_number += 1
 
 
-def _repeated(body: Mapping[str, Any]) -> dict[str, Any]:
-    """What an answer says of its request."""
+def _echoed_fields(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the request fields that a response repeats."""
     names = ("instructions", "max_output_tokens", "temperature", "top_p", "top_logprobs", "reasoning", "user")
     return {name: body.get(name) for name in names} | {
         "background": False,

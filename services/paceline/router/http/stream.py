@@ -1,162 +1,144 @@
-"""Running an answer for an HTTP client, which may leave at any moment; one that stops reading is made to."""
+"""Runs a generation request and sends its response, as one JSON body or as server-sent events."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from starlette.types import Receive, Scope, Send
 
 from paceline.router.backend import Backend
 from paceline.router.context import REQUEST_ID_HEADER
-from paceline.router.http.choices import ChoiceEvent, events_of
+from paceline.router.http.choices import ChoiceEvent, generate_choices
 from paceline.router.rates import RateLimit
 from paceline.runtime.http.errors import Json, dump, error_response
-from paceline.types.errors import PacelineError
 from paceline.types.requests import Completed, Event, Request, ToolCall
 
 log = logging.getLogger(__name__)
 
-_EVENT_STREAM = {
+_SSE_HEADERS = {
     "content-type": "text/event-stream; charset=utf-8",
     "cache-control": "no-cache",
-    "x-accel-buffering": "no",  # nginx would collect the stream
+    "x-accel-buffering": "no",  # nginx would otherwise buffer the stream
 }
 
 
-class Reply(Protocol):
-    """What a client is told of the router's events."""
+class OutputBuilder(Protocol):
+    """Converts the router's events into the response format of one endpoint."""
+
+    named_events: bool
+    """If true, each server-sent event is named after its ``type``. Otherwise the stream ends with ``[DONE]``."""
 
     @property
-    def complete(self) -> bool:
-        """Whether nothing more will come."""
-        ...
+    def finished(self) -> bool:
+        """Whether every choice has completed."""
 
-    @property
-    def names_events(self) -> bool:
-        """Whether a stream's events go by the ``type`` of their data. Else a last one, [DONE], tells that all came."""
-        ...
+    def add_event(self, index: int, event: Event) -> None:
+        """Record an event of choice ``index``."""
 
-    def take(self, index: int, event: Event) -> None:
-        """Take an event of a choice."""
-        ...
+    def tool_calls(self, index: int) -> tuple[str, Sequence[ToolCall]]:
+        """Return the session id and the tool calls of choice ``index``."""
 
-    def calls(self, index: int) -> tuple[str, Sequence[ToolCall]]:
-        """A choice's session, and the calls of tools in it."""
-        ...
-
-    def whole(self) -> dict[str, Any]:
-        """The body of an answer that is not streamed."""
-        ...
+    def body(self) -> dict[str, Any]:
+        """Return the body of a non-streaming response."""
 
     def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
-        """What a stream tells of an event that was taken."""
-        ...
+        """Return the stream chunks for the event that was just added."""
 
-    def failure(self, error: Exception) -> Mapping[str, Any]:
-        """What a stream ends with that cannot go on."""
-        ...
+    def error_chunk(self, error: Exception) -> Mapping[str, Any]:
+        """Return the last chunk of a failed stream."""
 
 
-class ClientGone(PacelineError):
-    """The client left."""
+@dataclass(slots=True)
+class GenerationResponse:
+    """An ASGI response that runs one router request per choice, and cancels them when the client disconnects.
 
-
-async def unless_gone(receive: Receive, work: Coroutine[Any, Any, None]) -> None:
-    """Run ``work`` until it ends or the client leaves; then it is cancelled, at once. Raises what it raised."""
-    working = asyncio.ensure_future(work)
-    leaving = asyncio.ensure_future(_gone(receive))
-    try:
-        await asyncio.wait((working, leaving), return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            raise ClientGone("the client left")
-        working.result()
-    finally:
-        working.cancel()
-        leaving.cancel()
-        await asyncio.gather(working, leaving, return_exceptions=True)
-
-
-async def _gone(receive: Receive) -> None:
-    while (await receive())["type"] != "http.disconnect":
-        pass
-
-
-class Answering:
-    """An ASGI response: one request to the router for each choice, answered whole or as server-sent events.
-
-    Nothing is sent before the first event: a refusal has its own HTTP status.
+    Nothing is sent before the first event, so that a rejected request gets its own HTTP status.
     """
 
-    def __init__(
-        self, backend: Backend, requests: Sequence[Request], answer: Reply, *, stream: bool, rate: RateLimit
-    ) -> None:
-        self._backend, self._choices, self._answer, self._stream = backend, requests, answer, stream
-        self._request_id, self._rate = requests[0].request_id, rate
+    backend: Backend
+    requests: Sequence[Request]
+    builder: OutputBuilder
+    stream: bool
+    rate_limit: RateLimit
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        responding = asyncio.ensure_future(self._respond(scope, receive, send))
+        disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
         try:
-            await unless_gone(receive, self._run(scope, receive, send))
-        except ClientGone as error:
-            log.debug("request %s: %s", self._request_id, error)
+            await asyncio.wait((responding, disconnected), return_when=asyncio.FIRST_COMPLETED)
+            if responding.done():
+                responding.result()
+            else:
+                log.debug("request %s: the client disconnected", self.requests[0].request_id)
+        finally:
+            responding.cancel()
+            disconnected.cancel()
+            await asyncio.gather(responding, disconnected, return_exceptions=True)
 
-    @property
     def _headers(self) -> dict[str, str]:
-        return {REQUEST_ID_HEADER: self._request_id, **self._rate.headers()}
+        return {REQUEST_ID_HEADER: self.requests[0].request_id, **self.rate_limit.headers()}
 
-    async def _run(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async with aclosing(events_of(self._backend, self._choices)) as events:
+    async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async with aclosing(generate_choices(self.backend, self.requests)) as events:
             try:
-                self._take(*(first := await anext(events)))
-                content = None if self._stream else await self._collect(events)
-            except Exception as error:  # noqa: BLE001 - told to the caller; a bug is logged
-                await error_response(error, self._headers)(scope, receive, send)
+                first = await anext(events)
+                self._add_event(*first)
+                body = None if self.stream else await self._collect(events)
+            except Exception as error:  # noqa: BLE001 - error_response reports it, and logs unexpected ones
+                await error_response(error, self._headers())(scope, receive, send)
                 return
-            if content is None:
-                await self._send_events(first, events, send)
+            if body is None:
+                await self._send_stream(first, events, send)
                 return
-        await Json(content, headers=self._headers)(scope, receive, send)
+        await Json(body, headers=self._headers())(scope, receive, send)
 
-    def _take(self, index: int, event: Event) -> None:
-        self._answer.take(index, event)
+    def _add_event(self, index: int, event: Event) -> None:
+        self.builder.add_event(index, event)
         if isinstance(event, Completed):
-            session_id, calls = self._answer.calls(index)
+            session_id, calls = self.builder.tool_calls(index)
             if calls:
-                self._backend.note_calls(session_id, calls)
+                self.backend.note_calls(session_id, calls)
 
     async def _collect(self, events: AsyncIterator[ChoiceEvent]) -> dict[str, Any]:
-        async for index, event in events:  # to its end: one closed early would be an answer nobody wanted any more
-            self._take(index, event)
-        assert self._answer.complete, "the router's events ended without Completed"
-        return self._answer.whole()
+        async for index, event in events:  # exhaust it: closing it early would count as a cancellation
+            self._add_event(index, event)
+        assert self.builder.finished, "the router's events ended without Completed"
+        return self.builder.body()
 
-    async def _send_events(self, first: ChoiceEvent, events: AsyncIterator[ChoiceEvent], send: Send) -> None:
-        headers = (_EVENT_STREAM | self._headers).items()
-        raw = [(key.encode("latin-1"), value.encode("latin-1")) for key, value in headers]
-        await send({"type": "http.response.start", "status": 200, "headers": raw})
-        async with aclosing(self._chunks(first, events)) as chunks:
-            async for chunk in chunks:
-                await send({"type": "http.response.body", "body": chunk + b"\n\n", "more_body": True})
+    async def _send_stream(self, first: ChoiceEvent, events: AsyncIterator[ChoiceEvent], send: Send) -> None:
+        headers = _SSE_HEADERS | self._headers()
+        raw_headers = [(key.encode("latin-1"), value.encode("latin-1")) for key, value in headers.items()]
+        await send({"type": "http.response.start", "status": 200, "headers": raw_headers})
+        async with aclosing(self._frames(first, events)) as frames:
+            async for frame in frames:
+                await send({"type": "http.response.body", "body": frame + b"\n\n", "more_body": True})
         await send({"type": "http.response.body", "body": b""})
 
-    async def _chunks(self, first: ChoiceEvent, events: AsyncIterator[ChoiceEvent]) -> AsyncGenerator[bytes, None]:
-        """A stream's events; after an error there is no [DONE], so that no reader takes a part for the whole."""
+    async def _frames(self, first: ChoiceEvent, events: AsyncIterator[ChoiceEvent]) -> AsyncGenerator[bytes, None]:
+        """Yield server-sent events. A failed stream has no ``[DONE]``, so clients cannot mistake it for complete."""
         try:
-            for chunk in self._answer.chunks(*first):
-                yield self._framed(chunk)
+            for chunk in self.builder.chunks(*first):
+                yield self._frame(chunk)
             async for index, event in events:
-                self._take(index, event)
-                for chunk in self._answer.chunks(index, event):
-                    yield self._framed(chunk)
-            assert self._answer.complete, "the router's events ended without Completed"
-            if not self._answer.names_events:
+                self._add_event(index, event)
+                for chunk in self.builder.chunks(index, event):
+                    yield self._frame(chunk)
+            assert self.builder.finished, "the router's events ended without Completed"
+            if not self.builder.named_events:
                 yield b"data: [DONE]"
-        except Exception as error:  # noqa: BLE001 - told to the caller; a bug is logged
-            yield self._framed(self._answer.failure(error))
+        except Exception as error:  # noqa: BLE001 - error_chunk reports it, and logs unexpected ones
+            yield self._frame(self.builder.error_chunk(error))
 
-    def _framed(self, chunk: Mapping[str, Any]) -> bytes:
-        name = f"event: {chunk['type']}\n".encode() if self._answer.names_events else b""
+    def _frame(self, chunk: Mapping[str, Any]) -> bytes:
+        name = f"event: {chunk['type']}\n".encode() if self.builder.named_events else b""
         return name + b"data: " + dump(chunk)
+
+
+async def _wait_for_disconnect(receive: Receive) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass

@@ -1,1 +1,1 @@
-"""The page at ``/``: plain files for a browser, and who serves them."""
+"""The web page at ``/``: its static files and their handler."""

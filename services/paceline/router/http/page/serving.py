@@ -1,13 +1,12 @@
-"""Serves the page. Its files are read once; a browser keeps them and asks whether they are still the same.
+"""Serves the web page from memory. Browsers cache its files and revalidate them by ETag.
 
-The page shows what models wrote, so nothing but its own scripts may run in it, and it may speak to nobody but the
-router it came from. It holds no secrets: who has no key gets the page, and learns there that one is needed.
+The page displays model output, so its content security policy allows only its own scripts, and connections only to the
+router that served it. The files hold no secrets and need no API key; the page prompts for one if the API requires it.
 """
 
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import PurePath
 
@@ -16,14 +15,13 @@ from starlette.responses import Response
 
 from paceline.router.auth import Names
 
-_START, _FOLDER = "index.html", "/page/"
-_TYPES = {
+_CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
 }
-_POLICY = {
+_CSP = {
     "default-src": "'none'",
     "script-src": "'self'",
     "style-src": "'self'",
@@ -32,11 +30,11 @@ _POLICY = {
     "base-uri": "'none'",
     "form-action": "'none'",
     "frame-ancestors": "'none'",
-    "require-trusted-types-for": "'script'",  # no text ever becomes markup
+    "require-trusted-types-for": "'script'",  # forbids assigning strings to innerHTML and similar sinks
 }
 _HEADERS = {
-    "cache-control": "no-cache",  # kept, and asked about: a router that was updated has another page
-    "content-security-policy": "; ".join(f"{name} {value}" for name, value in _POLICY.items()),
+    "cache-control": "no-cache",  # always revalidate, because an upgrade changes the files
+    "content-security-policy": "; ".join(f"{name} {value}" for name, value in _CSP.items()),
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
     "referrer-policy": "no-referrer",
@@ -44,46 +42,24 @@ _HEADERS = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class _File:
-    content: bytes
-    headers: dict[str, str]
-
-
 class Page:
-    """The page's files, by the path they are served at.
-
-    Args:
-        names: None answers to any.
-    """
+    """The page's files, by URL path. ``names`` checks the ``Host`` header; None accepts any host."""
 
     def __init__(self, names: Names | None = None) -> None:
         self._names = names
-        self._files: dict[str, _File] = {}
-        for each in (files(__package__) / "files").iterdir():
-            path = "/" if each.name == _START else _FOLDER + each.name
-            self._files[path] = _file(each.read_bytes(), _TYPES[PurePath(each.name).suffix])
+        self._files: dict[str, tuple[bytes, dict[str, str]]] = {}  # content and response headers
+        for file in (files(__package__) / "files").iterdir():
+            content = file.read_bytes()
+            etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
+            headers = {**_HEADERS, "content-type": _CONTENT_TYPES[PurePath(file.name).suffix], "etag": etag}
+            self._files["/" if file.name == "index.html" else f"/page/{file.name}"] = (content, headers)
+        self.paths = tuple(self._files)
 
-    @property
-    def paths(self) -> tuple[str, ...]:
-        """All there are."""
-        return tuple(self._files)
-
-    async def answer(self, request: Request) -> Response:
-        """The file at the request's path, or that it is still the one the browser has.
-
-        Raises:
-            InvalidRequest: the request is for another name.
-        """
+    async def serve(self, request: Request) -> Response:
         if self._names is not None:
             self._names.check(request.headers.get("host", ""))
-        found = self._files[request.scope["path"]]
-        known = request.headers.get("if-none-match", "")
-        if found.headers["etag"] in (each.strip().removeprefix("W/") for each in known.split(",")):
-            return Response(status_code=304, headers=found.headers)
-        return Response(found.content, headers=found.headers)
-
-
-def _file(content: bytes, kind: str) -> _File:
-    etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
-    return _File(content, {**_HEADERS, "content-type": kind, "etag": etag})
+        content, headers = self._files[request.scope["path"]]
+        cached_etags = request.headers.get("if-none-match", "").split(",")
+        if headers["etag"] in (etag.strip().removeprefix("W/") for etag in cached_etags):
+            return Response(status_code=304, headers=headers)
+        return Response(content, headers=headers)

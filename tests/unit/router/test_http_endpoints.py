@@ -1,4 +1,4 @@
-"""What clients ask beside answers: tokens, health, descriptions; and how their bodies and pages may come."""
+"""The tokenizer, health and OpenAPI endpoints, and gzip, CORS and unknown-field handling."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def client_of(router: ScriptedRouter | None = None, **options: Any) -> httpx.Asy
     return httpx.AsyncClient(transport=transport, base_url="http://test", timeout=PATIENCE_S)
 
 
-async def test_tokens_of_a_text_and_back() -> None:
+async def test_tokenize_and_detokenize() -> None:
     async with client_of() as client:
-        told = (await client.post("/tokenize", json={"prompt": "<|im_start|>hé", "add_special_tokens": False})).json()
-        assert told == {
+        result = (await client.post("/tokenize", json={"prompt": "<|im_start|>hé", "add_special_tokens": False})).json()
+        assert result == {
             "count": 4, "max_model_len": 4096, "tokens": [IM_START, *"hé".encode()], "token_strs": None
         }  # fmt: skip
         assert (await client.post("/tokenize", json={"prompt": ""})).json()["tokens"] == []
-        back = await client.post("/detokenize", json={"tokens": told["tokens"]})
+        back = await client.post("/detokenize", json={"tokens": result["tokens"]})
         assert back.json() == {"prompt": "<|im_start|>hé"}
         chat = await client.post("/tokenize", json={"messages": [{"role": "user", "content": "x"}]})
         assert bytes(token for token in chat.json()["tokens"] if token < 256) == b"user\nx\nassistant\n"
@@ -50,10 +50,10 @@ async def test_tokens_of_a_text_and_back() -> None:
         ("/detokenize", {"tokens": ["x"]}, "tokens"),
     ],
 )
-async def test_wrong_texts_and_tokens_are_named(path: str, body: dict[str, Any], param: str) -> None:
+async def test_tokenizer_errors_name_the_field(path: str, body: dict[str, Any], param: str) -> None:
     async with client_of() as client:
-        answer = await client.post(path, json=body)
-    assert (answer.status_code, answer.json()["error"]["param"]) == (400, param)
+        response = await client.post(path, json=body)
+    assert (response.status_code, response.json()["error"]["param"]) == (400, param)
 
 
 async def test_health_version_and_load() -> None:
@@ -69,7 +69,7 @@ async def test_health_version_and_load() -> None:
     assert "no embedding model" in refused.json()["error"]["message"]
 
 
-async def test_an_answer_of_any_length_ends_where_its_log_probabilities_are_too_many() -> None:
+async def test_default_max_tokens_respects_the_logprobs_limit() -> None:
     router = ScriptedRouter()
     async with client_of(router) as client:
         await client.post("/v1/completions", json={"prompt": "x", "max_tokens": 5, "logprobs": 20})
@@ -79,7 +79,7 @@ async def test_an_answer_of_any_length_ends_where_its_log_probabilities_are_too_
     assert [request.sampling.max_tokens for request in router.requests[::2]] == [5, 3120, None]
 
 
-async def test_a_description_for_programs_and_people() -> None:
+async def test_openapi_document_and_docs_page() -> None:
     async with client_of() as client:
         document = (await client.get("/openapi.json")).json()
         page = await client.get("/docs")
@@ -97,25 +97,25 @@ async def test_a_description_for_programs_and_people() -> None:
     assert page.headers["content-security-policy"].startswith("default-src 'none'")
 
 
-async def test_a_compressed_body() -> None:
+async def test_gzip_body() -> None:
     router, body = ScriptedRouter(), json.dumps({"prompt": "x" * 100_000}).encode()
     async with client_of(router) as client:
         headers = JSON | {"content-encoding": "gzip"}
-        answer = await client.post("/v1/completions", content=gzip.compress(body), headers=headers)
-        assert answer.status_code == 200
+        response = await client.post("/v1/completions", content=gzip.compress(body), headers=headers)
+        assert response.status_code == 200
         assert router.requests[0].text == "x" * 100_000
         bomb = gzip.compress(b" " * (MAX_BODY_BYTES + 1))
         broken = gzip.compress(body)
         for content, status, param in (
             (bomb, 413, "body"), (body, 400, "body"), (broken[:-9], 400, "body"), (broken + b"x", 400, "body")
         ):  # fmt: skip
-            answer = await client.post("/v1/completions", content=content, headers=headers)
-            assert (answer.status_code, answer.json()["error"]["param"]) == (status, param)
-        answer = await client.post("/v1/completions", content=body, headers=JSON | {"content-encoding": "br"})
-        assert (answer.status_code, answer.json()["error"]["param"]) == (400, "content-encoding")
+            response = await client.post("/v1/completions", content=content, headers=headers)
+            assert (response.status_code, response.json()["error"]["param"]) == (status, param)
+        response = await client.post("/v1/completions", content=body, headers=JSON | {"content-encoding": "br"})
+        assert (response.status_code, response.json()["error"]["param"]) == (400, "content-encoding")
 
 
-async def test_pages_call_only_from_configured_origins() -> None:
+async def test_cors_allows_only_configured_origins() -> None:
     asking = {"origin": "https://chat.example", "access-control-request-method": "POST"}
     asking |= {"access-control-request-headers": "authorization,content-type"}
     async with client_of() as client:
@@ -126,16 +126,18 @@ async def test_pages_call_only_from_configured_origins() -> None:
         assert "authorization" in allowed.headers["access-control-allow-headers"]
         other = await client.options("/v1/completions", headers=asking | {"origin": "https://other.example"})
         assert "access-control-allow-origin" not in other.headers
-        answer = await client.post("/v1/completions", json={"prompt": "x"}, headers={"origin": "https://chat.example"})
-        assert answer.headers["access-control-allow-origin"] == "https://chat.example"
+        response = await client.post(
+            "/v1/completions", json={"prompt": "x"}, headers={"origin": "https://chat.example"}
+        )
+        assert response.headers["access-control-allow-origin"] == "https://chat.example"
 
 
-async def test_unknown_fields_can_be_left_out(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unknown_fields_can_be_ignored(caplog: pytest.LogCaptureFixture) -> None:
     body = {"prompt": "x", "bogus": 1, "suffix": ""}
     async with client_of() as client:
         assert (await client.post("/v1/completions", json=body)).json()["error"]["param"] == "bogus"
-    async with client_of(warn_of_unknown=True) as client:
+    async with client_of(ignore_unknown_fields=True) as client:
         assert (await client.post("/v1/completions", json=body)).status_code == 200
         refused = await client.post("/v1/completions", json=body | {"suffix": "end"})
-        assert refused.json()["error"]["param"] == "suffix", "known, and it would change the answer"
+        assert refused.json()["error"]["param"] == "suffix", "a known field that would change the output"
     assert "'bogus'" in caplog.text

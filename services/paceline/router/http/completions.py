@@ -1,0 +1,282 @@
+"""Builds the responses of ``/v1/completions`` and ``/v1/chat/completions``, streamed or not."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from paceline.router.backend import TokenReader
+from paceline.router.http.logprobs import NO_LOGPROBS, TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
+from paceline.router.http.metrics import Models, record, speculative_decoding, total
+from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.tools import ToolOutput
+from paceline.router.limits import require_tellable
+from paceline.runtime.http.errors import error_body
+from paceline.text.tools.formats import JSON
+from paceline.types.messages import FinishReason, TokenLogprobs
+from paceline.types.requests import Committed, Completed, Event, Started, ToolCall
+
+_FINISH_REASONS = {FinishReason.STOP: "stop", FinishReason.LENGTH: "length"}
+_FINGERPRINT_CHARS = 16
+_CONFIDENCE_DIGITS = 4  # confidences are only estimates
+
+ReaderFactory = Callable[[str, Sequence[int]], TokenReader | None]  # takes a model and the preceding tokens
+
+
+@dataclass(slots=True)
+class _Choice:
+    """The state of one choice, from which both its chunks and its non-streaming form are built."""
+
+    index: int
+    started: Started
+    tools: ToolOutput | None = None  # replaces ``text`` if the request offers tools
+    models: Models = field(default_factory=Models)
+    text: list[str] = field(default_factory=list)  # one entry per round
+    num_output_tokens: int = 0
+    pending_token_ids: list[int] = field(default_factory=list)  # not sent yet
+    pending_logprobs: list[TokenLogprobs] = field(default_factory=list)  # not sent yet
+    pending_logprob_tokens: list[int] = field(default_factory=list)  # parallel to ``pending_logprobs``
+    prompt_logprobs: tuple[TokenLogprobs, ...] = ()
+    logprob_cursor: TokenCursor | None = None  # at the first pending token
+    provenance_reader: TokenReader | None = None
+    opened: bool = False  # whether its first chunk was sent
+    completed: Completed | None = None
+
+    def add_round(self, event: Committed) -> None:
+        self.models.add(event)
+        verdict = event.verdict
+        if self.tools is not None:
+            self.tools.add_verdict(verdict)
+        else:
+            self.text.append(verdict.text)
+        self.num_output_tokens += len(verdict.tokens)
+        self.pending_token_ids += verdict.tokens
+        if verdict.logprobs:
+            self.pending_logprob_tokens += verdict.tokens
+            self.pending_logprobs += verdict.logprobs
+        self.prompt_logprobs = self.prompt_logprobs or verdict.prompt_logprobs
+
+    def echo(self, prompt: str, *, discard_output: bool) -> None:
+        """Prepend the prompt and its log probabilities to the first round's output."""
+        self.text = [prompt if discard_output else prompt + self.text[0]]
+        if self.pending_logprobs:
+            num_kept = 0 if discard_output else len(self.pending_logprobs)
+            self.pending_logprob_tokens = [*self.started.prompt_tokens, *self.pending_logprob_tokens[:num_kept]]
+            self.pending_logprobs = [NO_LOGPROBS, *self.prompt_logprobs, *self.pending_logprobs[:num_kept]]
+
+    @property
+    def tool_calls(self) -> Sequence[ToolCall]:
+        return self.tools.calls if self.tools is not None else ()
+
+
+class CompletionBuilder:
+    """The ``OutputBuilder`` for text completions and, if the request has messages, chat completions.
+
+    A text completion has a prompt for each choice, so it reports the prompt's token ids and log probabilities in the
+    choice. A chat completion reports them once, at the top level.
+    """
+
+    named_events = False
+
+    def __init__(self, request: ParsedRequest, make_reader: ReaderFactory) -> None:
+        self._request = request
+        self._make_reader = make_reader
+        self._is_chat = request.messages is not None
+        self._created = int(time.time())
+        self._choices: dict[int, _Choice] = {}
+        self._num_prompt_tokens = 0  # counts a prompt as often as the response reports it
+
+    @property
+    def finished(self) -> bool:
+        return sum(choice.completed is not None for choice in self._choices.values()) == self._request.num_choices
+
+    def add_event(self, index: int, event: Event) -> None:
+        """Raises InvalidRequest if the prompts' log probabilities or token ids are too many for one response."""
+        if isinstance(event, Started):
+            self._start_choice(index, event)
+            return
+        choice = self._choices[index]
+        if isinstance(event, Committed):
+            choice.add_round(event)
+            if self._request.echo and len(choice.text) == 1:
+                choice.echo(self._prompt_text(choice), discard_output=self._request.echo_only)
+        else:
+            choice.completed = event
+            if choice.tools is not None:
+                choice.tools.finish()
+
+    def tool_calls(self, index: int) -> tuple[str, Sequence[ToolCall]]:
+        return self._choices[index].started.session_id, self._choices[index].tool_calls
+
+    def body(self) -> dict[str, Any]:
+        choices = self._sorted_choices()
+        entries = [self._entry(choice, self._full_content(choice), self._finish_reason(choice)) for choice in choices]
+        body = self._envelope(choices[0].started, entries, streaming=False) | self._totals(choices)
+        for choice, parent in zip(choices, [body] if self._is_chat else entries, strict=False):
+            prompt = choice.started.prompt_tokens
+            if self._request.return_prompt_logprobs:
+                parent["prompt_logprobs"] = prompt_logprobs(prompt, choice.prompt_logprobs, self._cursor(choice, ()))
+            if self._request.return_token_ids:
+                parent["prompt_token_ids"] = prompt
+        return body
+
+    def chunks(self, index: int, event: Event) -> list[dict[str, Any]]:
+        choice = self._choices[index]
+        if isinstance(event, Started):
+            if choice.opened or not self._is_chat:
+                return []
+            choice.opened = True
+            prompt = {"prompt_token_ids": event.prompt_tokens} if self._request.return_token_ids else {}
+            return [self._chunk(choice, {"delta": {"role": "assistant", "content": ""}}) | prompt]
+        if isinstance(event, Committed):
+            return [self._chunk(choice, content) for content in self._round_contents(choice, event)]
+        deltas = choice.tools.pop_deltas() if choice.tools is not None else []
+        chunks = [self._chunk(choice, {"delta": delta}) for delta in deltas]
+        empty: dict[str, Any] = {"delta": {}} if self._is_chat else {"text": ""}
+        chunks.append(self._chunk(choice, empty, self._finish_reason(choice)))
+        if self.finished and self._request.include_usage:
+            choices = self._sorted_choices()
+            chunks.append(self._envelope(choices[0].started, [], streaming=True) | self._totals(choices))
+        return chunks
+
+    def error_chunk(self, error: Exception) -> dict[str, Any]:
+        return error_body(error)
+
+    def _start_choice(self, index: int, started: Started) -> None:
+        if index in self._choices:  # it moved to another numerics class, whose fingerprint later chunks carry
+            self._choices[index].started = started
+            return
+        request = self._request
+        if not self._is_chat or not self._choices:
+            self._num_prompt_tokens += len(started.prompt_tokens)
+        require_tellable("prompt_logprobs", self._num_prompt_tokens, request.sampling.prompt_logprobs)
+        require_tellable("return_token_ids", self._num_prompt_tokens, 0 if request.return_token_ids else None)
+        choice = self._choices[index] = _Choice(index, started)
+        if request.tools is not None and request.tools.functions:
+            # The generic JSON format has no special tokens, and a grammar cannot produce any, so its text suffices.
+            uses_text = request.tools.call_format == JSON
+            reader = None if uses_text else self._make_reader(started.model, started.prompt_tokens)
+            choice.tools = ToolOutput(request.tools, reader, request.sampling.stop)
+        if request.include_provenance:
+            choice.provenance_reader = self._make_reader(started.model, started.prompt_tokens)
+
+    def _full_content(self, choice: _Choice) -> dict[str, Any]:
+        if choice.tools is not None:
+            return {"message": choice.tools.message()}
+        text = "".join(choice.text)
+        return {"message": {"role": "assistant", "content": text, "refusal": None}} if self._is_chat else {"text": text}
+
+    def _text_delta(self, text: str) -> dict[str, Any]:
+        return {"delta": {"content": text}} if self._is_chat else {"text": text}
+
+    def _round_contents(self, choice: _Choice, event: Committed) -> list[dict[str, Any]]:
+        """Return the content of each chunk of a round. Per-token data is sent even if the text is being held back."""
+        request = self._request
+        if choice.tools is None:
+            contents = [self._text_delta(choice.text[-1])] if choice.text[-1] else []
+        else:
+            contents = [{"delta": delta} for delta in choice.tools.pop_deltas()]
+        if not contents and (choice.pending_logprobs or request.include_provenance or request.return_token_ids):
+            contents = [self._text_delta("")]
+        if request.return_token_ids and not self._is_chat and event.index == 0:
+            contents[0]["prompt_token_ids"] = choice.started.prompt_tokens
+        if request.include_provenance:
+            contents[0]["provenance"] = _provenance(event, choice.provenance_reader)
+        return contents
+
+    def _sorted_choices(self) -> list[_Choice]:
+        return [self._choices[index] for index in sorted(self._choices)]
+
+    def _chunk(self, choice: _Choice, content: dict[str, Any], finish_reason: str | None = None) -> dict[str, Any]:
+        chunk = self._envelope(choice.started, [self._entry(choice, content, finish_reason)], streaming=True)
+        if self._request.continuous_usage:
+            chunk["usage"] = self._usage(len(choice.started.prompt_tokens), choice.num_output_tokens)
+        elif self._request.include_usage:
+            chunk["usage"] = None
+        return chunk
+
+    def _finish_reason(self, choice: _Choice) -> str:
+        assert choice.completed is not None, f"choice {choice.index} is not complete"
+        reason = FinishReason.LENGTH if self._request.echo_only else choice.completed.finish.reason
+        return "tool_calls" if choice.tool_calls and reason is FinishReason.STOP else _FINISH_REASONS[reason]
+
+    def _prompt_text(self, choice: _Choice) -> str:
+        """Return the prompt as the client sent it. Token ids are decoded, including special tokens."""
+        prompt = self._request.prompts[choice.index // self._request.n]
+        if isinstance(prompt, str):
+            return prompt
+        reader = self._make_reader(choice.started.model, ())
+        return "" if reader is None else "".join(map(reader.feed, prompt))
+
+    def _entry(self, choice: _Choice, content: dict[str, Any], finish_reason: str | None) -> dict[str, Any]:
+        """Build an element of ``choices``, consuming the pending log probabilities and token ids."""
+        logprobs = None
+        if choice.pending_logprobs:
+            context = () if self._request.echo else choice.started.prompt_tokens
+            choice.logprob_cursor = choice.logprob_cursor or self._cursor(choice, context)
+            format_logprobs = chat_logprobs if self._is_chat else completion_logprobs
+            logprobs = format_logprobs(choice.pending_logprob_tokens, choice.pending_logprobs, choice.logprob_cursor)
+            choice.pending_logprob_tokens = []
+            choice.pending_logprobs = []
+        entry = {"index": choice.index, **content, "logprobs": logprobs, "finish_reason": finish_reason}
+        if self._request.return_token_ids:
+            entry["token_ids"] = [] if self._request.echo_only else choice.pending_token_ids
+            choice.pending_token_ids = []
+        return entry
+
+    def _cursor(self, choice: _Choice, context: Sequence[int]) -> TokenCursor:
+        return TokenCursor(self._make_reader(choice.started.model, context), as_ids=self._request.tokens_as_ids)
+
+    def _envelope(self, started: Started, entries: list[dict[str, Any]], *, streaming: bool) -> dict[str, Any]:
+        chat_object = "chat.completion.chunk" if streaming else "chat.completion"
+        return {
+            "id": ("chatcmpl-" if self._is_chat else "cmpl-") + started.request_id,
+            "object": chat_object if self._is_chat else "text_completion",
+            "created": self._created,
+            "model": started.model,
+            # The numerics class serves the purpose of OpenAI's fingerprint: the same class and seed give the same text.
+            "system_fingerprint": f"fp_{started.numerics_class[:_FINGERPRINT_CHARS]}",
+            "choices": entries,
+        }
+
+    def _totals(self, choices: Sequence[_Choice]) -> dict[str, Any]:
+        results = [choice.completed for choice in choices if choice.completed is not None]
+        per_prompt = results[:: self._request.n]
+        usage = self._usage(sum(r.prompt_tokens for r in per_prompt), sum(r.completion_tokens for r in results))
+        records = [record(c.started, result, c.models) for c, result in zip(choices, results, strict=True)]
+        return {
+            "usage": usage | {"prompt_tokens_details": {"cached_tokens": sum(r.stats.cached for r in per_prompt)}},
+            "metrics": {"speculative_decoding": speculative_decoding(total([result.stats for result in results]))},
+            "paceline": records[0] if len(records) == 1 else {"choices": records},
+        }
+
+    def _usage(self, num_prompt: int, num_generated: int) -> dict[str, Any]:
+        num_output = 0 if self._request.echo_only else num_generated
+        return {"prompt_tokens": num_prompt, "completion_tokens": num_output, "total_tokens": num_prompt + num_output}
+
+
+def _provenance(event: Committed, reader: TokenReader | None) -> dict[str, Any]:
+    """Describe a round with the fields of gRPC's ``Tokens``, plus each token's text if there is a ``reader``.
+
+    The reader must have been fed all earlier tokens.
+    """
+    verdict = event.verdict
+    return {
+        "index": event.index,
+        "token_ids": list(verdict.tokens),
+        "texts": None if reader is None else [reader.feed(token) for token in verdict.tokens],
+        "sources": [source.name.lower() for source in verdict.sources],
+        "proposer_model_id": event.proposer_model_id,
+        "verifier_model_id": verdict.verifier_model_id,
+        "drafter": event.drafter,
+        "round_id": event.round_id,
+        "lease_epoch": event.lease_epoch,
+        "drafted": event.drafted,
+        "verified": verdict.verify_len,
+        "accepted": verdict.accepted,
+        "lossy": verdict.lossy,
+        "unaudited": event.unaudited,
+        "confidence": [round(confidence, _CONFIDENCE_DIGITS) for confidence in event.confidence],
+    }

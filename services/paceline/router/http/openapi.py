@@ -1,0 +1,109 @@
+"""Generates ``/openapi.json`` from the request models, and ``/docs`` from that document."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from html import escape
+from importlib import metadata
+from typing import Any
+
+from pydantic import BaseModel
+from pydantic.json_schema import models_json_schema
+
+from paceline.router.http import responses
+from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, NeutralValues
+from paceline.router.http.requests import ChatBody, CompletionBody
+from paceline.router.http.responses import ResponseBody
+from paceline.router.http.tokenizer import DetokenizeBody, TokenizeBody
+
+DOCS_CSP = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+_SCHEMA_REF = "#/components/schemas/"
+_STYLE = """
+:root{color-scheme:light dark;font:16px/1.5 system-ui,sans-serif}
+body{max-width:60rem;margin:2rem auto;padding:0 1rem}
+code{font-family:ui-monospace,monospace}
+td,th{text-align:left;vertical-align:top;padding:.15rem 1rem .15rem 0}
+"""
+
+_POST_ROUTES: tuple[tuple[str, str, type[BaseModel], NeutralValues], ...] = (
+    ("/v1/completions", "Create a text completion (OpenAI-compatible)", CompletionBody, COMPLETION_NEUTRAL),
+    ("/v1/chat/completions", "Create a chat completion (OpenAI-compatible)", ChatBody, CHAT_NEUTRAL),
+    ("/v1/responses", "Create a response (OpenAI-compatible, stateless)", ResponseBody, responses.NEUTRAL),
+    ("/tokenize", "Convert a prompt or chat messages to token ids", TokenizeBody, {}),
+    ("/detokenize", "Convert token ids to text", DetokenizeBody, {}),
+)
+_GET_ROUTES = (
+    ("/v1/models", "List the served models"),
+    ("/v1/models/{model}", "Get one model"),
+    ("/tokenizer_info", "Get the special tokens and the chat template"),
+    ("/health", "Check readiness: 200 if a verifier is up, otherwise 503"),
+    ("/load", "Get the number of running and waiting requests"),
+    ("/version", "Get the Paceline version"),
+)
+_RESPONSES = {
+    "200": {"description": "Success"},
+    "default": {"description": "An error in OpenAI's format. error.message explains the cause."},
+}
+
+
+@cache
+def openapi_document() -> dict[str, Any]:
+    models: list[Any] = [(body_model, "validation") for _, _, body_model, _ in _POST_ROUTES]
+    schemas = models_json_schema(models, ref_template=_SCHEMA_REF + "{model}")[1]["$defs"]
+    passthrough = {name: schemas["ChatBody"]["properties"].get(name) for name in responses.CHAT_PASSTHROUGH}
+    schemas["ResponseBody"]["properties"] |= {name: field for name, field in passthrough.items() if field}
+    paths: dict[str, Any] = {}
+    for path, summary, body_model, neutral in _POST_ROUTES:
+        fields = schemas[body_model.__name__]["properties"]
+        for name, values in neutral.items():
+            fields[name] = {"enum": list(values), "description": "Not implemented. Other values are rejected."}
+        content = {"application/json": {"schema": {"$ref": _SCHEMA_REF + body_model.__name__}}}
+        body = {"required": True, "content": content}
+        paths[path] = {"post": {"summary": summary, "requestBody": body, "responses": _RESPONSES}}
+    for path, summary in _GET_ROUTES:
+        parameter = {"name": "model", "in": "path", "required": True, "schema": {"type": "string"}}
+        parameters = {"parameters": [parameter]} if "{model}" in path else {}
+        paths[path] = {"get": {"summary": summary, "responses": _RESPONSES} | parameters}
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "Paceline", "version": metadata.version("paceline")},
+        "paths": paths,
+        "components": {"schemas": schemas, "securitySchemes": {"key": {"type": "http", "scheme": "bearer"}}},
+        "security": [{}, {"key": []}],
+    }
+
+
+@cache
+def docs_html() -> str:
+    """Render the OpenAPI document as a self-contained HTML page."""
+    document = openapi_document()
+    parts = [f"<h1>Paceline {escape(document['info']['version'])}</h1>"]
+    parts.append('<p>Machine-readable specification: <a href="openapi.json">openapi.json</a></p>')
+    for path, methods in document["paths"].items():
+        for method, operation in methods.items():
+            parts.append(f"<h2><code>{method.upper()} {escape(path)}</code></h2><p>{escape(operation['summary'])}</p>")
+            if "requestBody" in operation:
+                schema = operation["requestBody"]["content"]["application/json"]["schema"]
+                parts.append(_field_table(document["components"]["schemas"][schema["$ref"].removeprefix(_SCHEMA_REF)]))
+    style = f"<style>{_STYLE}</style>"
+    head = f'<!doctype html><html lang="en"><meta charset="utf-8"><title>Paceline: HTTP API</title>{style}'
+    return head + "<body>" + "".join(parts)
+
+
+def _field_table(schema: Mapping[str, Any]) -> str:
+    rows = (
+        f"<tr><td><code>{escape(name)}</code><td>{escape(_describe_type(field))}"
+        for name, field in schema["properties"].items()
+    )
+    return "<table><tr><th>Field<th>Value" + "".join(rows) + "</table>"
+
+
+def _describe_type(field: Mapping[str, Any]) -> str:
+    if "enum" in field:
+        return " or ".join("null" if value is None else str(value) for value in field["enum"])
+    if "anyOf" in field:
+        return " or ".join(_describe_type(option) for option in field["anyOf"])
+    if "$ref" in field:
+        return "object"
+    return str(field.get("const", field.get("type", "any")))

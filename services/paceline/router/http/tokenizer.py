@@ -1,0 +1,90 @@
+"""vLLM's ``/tokenize``, ``/detokenize`` and ``/tokenizer_info`` endpoints, which clients such as ``lm-eval`` use."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from paceline.router.backend import Backend
+from paceline.router.http.requests import parse_chat
+from paceline.router.http.validation import StrictBody, parse_text, parse_token_ids, validate
+from paceline.text.codec import TextCodec
+from paceline.text.encoding import RequestTexts, encode, require_text_fits
+from paceline.text.pool import TextPool
+from paceline.types.errors import InvalidRequest, Unsupported
+
+_DETOKENIZE_BATCH_SIZE = 4096  # tokens decoded before yielding to the event loop
+_NO_TOKEN_LIMIT = 2**31  # clients may count more tokens than the context holds
+
+
+class TokenizeBody(StrictBody):
+    """The text to tokenize. Set either `prompt` or `messages`."""
+
+    model: str = ""
+    prompt: str | None = None
+    messages: list[dict[str, Any]] | None = None
+    chat_template_kwargs: dict[str, Any] | None = None
+    add_special_tokens: bool | None = None
+    return_token_strs: Literal[False] | None = None
+    add_generation_prompt: Literal[True] | None = None
+
+
+class DetokenizeBody(StrictBody):
+    """The token ids to decode."""
+
+    model: str = ""
+    tokens: Any
+
+
+class TokenizerEndpoints:
+    """Serves the tokenizer routes. Long texts are encoded in ``text_pool``, or inline if it is None."""
+
+    def __init__(self, backend: Backend, text_pool: TextPool | None) -> None:
+        self._backend = backend
+        self._text_pool = text_pool
+
+    async def tokenize(self, body: Mapping[str, Any]) -> dict[str, Any]:
+        request = validate(TokenizeBody, body)
+        codec, context_length = self._codec(request.model)
+        if (request.prompt is None) == (request.messages is None):
+            raise InvalidRequest("prompt", expected="either a prompt or messages", got=sorted(body))
+        if request.messages is not None:
+            if request.add_special_tokens:
+                raise Unsupported("add_special_tokens", got=True, hint="the chat template adds the special tokens")
+            chat = parse_chat({"messages": request.messages, "chat_template_kwargs": request.chat_template_kwargs})
+            texts = RequestTexts(messages=chat.messages, template_kwargs=chat.template_kwargs)
+        else:
+            text = parse_text(request.prompt, "prompt")
+            require_text_fits(codec, text, context_length)
+            add_special = request.add_special_tokens is not False
+            texts = RequestTexts(text) if add_special and text else RequestTexts(words=(text,))
+        if self._text_pool is None:
+            encoded = encode(codec, texts, _NO_TOKEN_LIMIT)
+        else:
+            encoded = await self._text_pool.encode(codec, texts, _NO_TOKEN_LIMIT)
+        tokens = [*encoded.prompt, *(token for word in encoded.words for token in word)]
+        return {"count": len(tokens), "max_model_len": context_length, "tokens": tokens, "token_strs": None}
+
+    async def detokenize(self, body: Mapping[str, Any]) -> dict[str, str]:
+        """Decode token ids, including special tokens."""
+        request = validate(DetokenizeBody, body)
+        codec, _ = self._codec(request.model)
+        tokens = parse_token_ids(request.tokens, "tokens")
+        reader = codec.detokenizer((), special=True)
+        parts: list[str] = []
+        for start in range(0, len(tokens), _DETOKENIZE_BATCH_SIZE):
+            parts += map(reader.feed, tokens[start : start + _DETOKENIZE_BATCH_SIZE])
+            await asyncio.sleep(0)
+        return {"prompt": "".join(parts) + reader.flush()}
+
+    def info(self, model: str) -> dict[str, Any]:
+        codec, context_length = self._codec(model)
+        names = {name: codec.special_tokens.get(name) for name in ("bos_token", "eos_token", "pad_token", "unk_token")}
+        return names | {"model_max_length": context_length, "chat_template": codec.chat_template}
+
+    def _codec(self, model: str) -> tuple[TextCodec, int]:
+        codec, context_length = self._backend.codec(model)
+        if codec is None:
+            raise Unsupported("model", got=model, hint="the model's verifier provides no tokenizer")
+        return codec, context_length
