@@ -1,5 +1,1 @@
-"""Spans: which request a token belongs to, which round committed it, which models proposed and verified it.
-
-Services describe their work through seams of their own; what is here turns the descriptions into OpenTelemetry's spans
-and figures.
-"""
+"""Prometheus metrics and OpenTelemetry traces, derived from the events in ``types/facts.py``."""

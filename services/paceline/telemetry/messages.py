@@ -1,4 +1,4 @@
-"""Messages in the form of the GenAI conventions, which Jaeger's GenAI tab reads: a role, and parts."""
+"""Chat messages in the JSON form of the GenAI conventions, which Jaeger's GenAI tab displays."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from itertools import groupby
 from paceline.types.requests import Content, Text, ToolCalls, ToolResult
 
 MAX_PARTS = 16
-MAX_MESSAGE_CHARS = 2048  # of all parts, six bytes each at worst: a store may refuse a span for a value's length
+MAX_MESSAGE_CHARS = 2048  # over all parts, at up to six bytes each: a trace store may reject a span with a long value
 
 
-def messages(chat: Sequence[tuple[str, Content]], cut: Counter[str], **more: str) -> str:
-    """The last parts of a chat as JSON, each with its share of the characters. What is left out is added to ``cut``."""
-    last = chat[-MAX_PARTS:]
-    parts = [(number, *part) for number, (_, said) in enumerate(last) for part in _parts(said)]
-    cut["parts"] += len(chat) - len(last) + max(0, len(parts) - MAX_PARTS)
+def encode_messages(chat: Sequence[tuple[str, Content]], truncated: Counter[str], **extra_fields: str) -> str:
+    """Encode the last parts of a chat, which share the size limit equally. Omissions are counted in ``truncated``."""
+    recent = chat[-MAX_PARTS:]
+    parts = [(index, *part) for index, (_, content) in enumerate(recent) for part in _parts(content)]
+    truncated["parts"] += len(chat) - len(recent) + max(0, len(parts) - MAX_PARTS)
     parts = parts[-MAX_PARTS:]
-    room = MAX_MESSAGE_CHARS // max(1, len(parts))
-    cut["characters"] += sum(max(0, len(text) - room) for *_, text in parts)
-    told = [
-        {"role": last[number][0], "parts": [{**part, key: text[:room]} for _, part, key, text in its], **more}
-        for number, its in groupby(parts, key=lambda part: part[0])
-    ]
-    return json.dumps(told, ensure_ascii=False).encode(errors="replace").decode()
+    max_chars = MAX_MESSAGE_CHARS // max(1, len(parts))
+    truncated["characters"] += sum(max(0, len(text) - max_chars) for *_, text in parts)
+    messages = []
+    for index, group in groupby(parts, key=lambda part: part[0]):
+        encoded = [{**fields, key: text[:max_chars]} for _, fields, key, text in group]
+        messages.append({"role": recent[index][0], "parts": encoded, **extra_fields})
+    return json.dumps(messages, ensure_ascii=False).encode(errors="replace").decode()
 
 
-def _parts(said: Content) -> Iterator[tuple[dict[str, str], str, str]]:
-    """Each without its text; then the key of that, and the text."""
-    if isinstance(said, ToolResult):
-        yield {"type": "tool_call_response", "id": said.call_id[:64]}, "response", _joined(said.text)
+def _parts(content: Content) -> Iterator[tuple[dict[str, str], str, str]]:
+    """Yield each part as its fixed fields, the key of its text, and the text."""
+    if isinstance(content, ToolResult):
+        yield {"type": "tool_call_response", "id": content.call_id[:64]}, "response", _join(content.text)
         return
-    if text := _joined(said.text if isinstance(said, ToolCalls) else said):
+    if text := _join(content.text if isinstance(content, ToolCalls) else content):
         yield {"type": "text"}, "content", text
-    for call in said.calls if isinstance(said, ToolCalls) else ():
+    for call in content.calls if isinstance(content, ToolCalls) else ():
         yield {"type": "tool_call", "id": call.call_id[:64], "name": call.name[:64]}, "arguments", call.arguments
 
 
-def _joined(text: Text) -> str:
+def _join(text: Text) -> str:
     return text if isinstance(text, str) else "\n".join(text)

@@ -1,478 +1,438 @@
-"""Every metric that ``GET /metrics`` tells: its name, what it means, and a query that answers something with it.
+"""Definitions of all metrics. ``all_metrics()`` lists them without starting a service.
 
-    router                 all replicas together, at its HTTP port
-    verifier, draft        at their admin port
-    autoscaler             at its port
-
-The second exposition, in vLLM's names, is at the end. Labels take values that the configuration or the models give;
-never what a client sent.
+``GET /metrics`` is served on the router's HTTP port (totals of all replicas), on each worker's admin port, and on the
+autoscaler's port. Label values come from the configuration or the models, never from a client.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
+from functools import partial
+
+from paceline.telemetry import names
 
 
 class Kind(Enum):
-    """As Prometheus calls them."""
-
     COUNTER = "counter"
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)  # hashed by identity, which keeps cached series lookups cheap
 class Metric:
-    """One name, and all the series it has."""
-
-    name: str
     kind: Kind
-    meaning: str
-    query: str  # PromQL
+    name: str
+    help: str
+    query: str = ""  # a PromQL example
     labels: tuple[str, ...] = ()
-    bounds: tuple[float, ...] = ()  # of a histogram's buckets, upper ones, ascending; the last bucket has none
-    common: bool = False  # every process tells the same thing, so that the largest value counts and not the sum
+    buckets: tuple[float, ...] = ()  # ascending upper bounds, without +Inf
+    merge_by_max: bool = False  # all replicas observe the same quantity, so a sum would count it several times
     services: tuple[str, ...] = ("router",)
 
     @property
-    def numbers(self) -> int:
-        """How many a series has: a histogram's buckets and its sum, else one."""
-        return len(self.bounds) + 2 if self.kind is Kind.HISTOGRAM else 1
+    def num_values(self) -> int:
+        """Stored values per series. A histogram has one per bucket, including +Inf, and its sum."""
+        return len(self.buckets) + 2 if self.kind is Kind.HISTOGRAM else 1
 
 
-SHORT_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-LONG_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
-LENGTHS = (0, 1, 2, 3, 4, 6, 8, 12, 16, 32)
+_counter = partial(Metric, Kind.COUNTER)
+_gauge = partial(Metric, Kind.GAUGE)
+_histogram = partial(Metric, Kind.HISTOGRAM)
 
-BUILD_INFO = Metric(
+SHORT_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+LONG_BUCKETS_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
+LENGTH_BUCKETS = (0, 1, 2, 3, 4, 6, 8, 12, 16, 32)
+
+BUILD_INFO = _gauge(
     "paceline_build_info",
-    Kind.GAUGE,
-    "1 for the version that runs.",
+    "Always 1; the labels give the service and its version.",
     "count by (service, version) (paceline_build_info)",
     ("service", "version"),
-    common=True,
+    merge_by_max=True,
     services=("router", "verifier", "draft"),
 )
 
 # Requests -------------------------------------------------------------------------------------------------------------
 
-REQUESTS = Metric(
+REQUESTS = _counter(
     "paceline_requests_total",
-    Kind.COUNTER,
-    "Requests that are over, by how they ended: stop, length, cancelled, or the gRPC code of an error.",
+    "Finished requests by outcome: stop, length, cancelled, or the gRPC status code of an error.",
     "sum by (outcome) (rate(paceline_requests_total[5m]))",
     ("model", "outcome"),
 )
-RUNNING = Metric(
-    "paceline_requests_running",
-    Kind.GAUGE,
-    "Answers under way.",
-    "paceline_requests_running",
-)
-WAITING = Metric(
-    "paceline_requests_waiting",
-    Kind.GAUGE,
-    "Requests that wait to be admitted.",
-    "paceline_requests_waiting",
-)
-QUEUE_TIME = Metric(
+RUNNING = _gauge("paceline_requests_running", "Requests that are running.", "paceline_requests_running")
+WAITING = _gauge("paceline_requests_waiting", "Requests waiting for admission.", "paceline_requests_waiting")
+QUEUE_TIME = _histogram(
     "paceline_request_queue_seconds",
-    Kind.HISTOGRAM,
-    "From a request's arrival until it was admitted.",
+    "Time from a request's arrival to its admission.",
     "histogram_quantile(0.95, sum by (le) (rate(paceline_request_queue_seconds_bucket[5m])))",
     ("model",),
-    LONG_S,
+    LONG_BUCKETS_S,
 )
-FIRST_TOKEN = Metric(
+FIRST_TOKEN = _histogram(
     "paceline_time_to_first_token_seconds",
-    Kind.HISTOGRAM,
-    "From a request's arrival until its first token was committed.",
+    "Time from a request's arrival to its first committed token (TTFT).",
     "histogram_quantile(0.95, sum by (le) (rate(paceline_time_to_first_token_seconds_bucket[5m])))",
     ("model",),
-    LONG_S,
+    LONG_BUCKETS_S,
 )
-INTER_TOKEN = Metric(
+INTER_TOKEN = _histogram(
     "paceline_inter_token_latency_seconds",
-    Kind.HISTOGRAM,
-    "Between an answer's tokens: those of a round share the time since the round before it.",
+    "Inter-token latency (ITL). The time since the previous round is divided equally among a round's tokens.",
     "sum(rate(paceline_inter_token_latency_seconds_sum[5m]))"
     " / sum(rate(paceline_inter_token_latency_seconds_count[5m]))",
     ("model",),
-    SHORT_S,
+    SHORT_BUCKETS_S,
 )
-DURATION = Metric(
+DURATION = _histogram(
     "paceline_request_duration_seconds",
-    Kind.HISTOGRAM,
-    "From a request's arrival until its answer was whole.",
+    "End-to-end latency of requests that completed successfully.",
     "histogram_quantile(0.95, sum by (le) (rate(paceline_request_duration_seconds_bucket[5m])))",
     ("model",),
-    LONG_S,
+    LONG_BUCKETS_S,
 )
-PROMPT_TOKENS = Metric(
+PROMPT_TOKENS = _counter(
     "paceline_prompt_tokens_total",
-    Kind.COUNTER,
-    "Prompt tokens of requests that are over.",
+    "Prompt tokens of finished requests.",
     "sum(rate(paceline_prompt_tokens_total[5m]))",
     ("model",),
 )
-COMMITTED_TOKENS = Metric(
+COMMITTED_TOKENS = _counter(
     "paceline_committed_tokens_total",
-    Kind.COUNTER,
-    "Tokens of answers, by how they came to be: accepted, corrected, bonus or target_only.",
+    "Output tokens by source: accepted, corrected, bonus or target_only.",
     "sum by (source) (rate(paceline_committed_tokens_total[5m]))",
     ("model", "source"),
 )
 
 # Speculation ----------------------------------------------------------------------------------------------------------
 
-VERIFY_ROUNDS = Metric(
+VERIFY_ROUNDS = _counter(
     "paceline_verify_rounds_total",
-    Kind.COUNTER,
-    "Rounds that verified drafts, by whose they were.",
+    "Rounds that verified at least one draft token.",
     "sum by (drafter) (rate(paceline_verify_rounds_total[5m]))",
     ("model", "drafter"),
 )
-VERIFY_ROUND_TOKENS = Metric(
+VERIFY_ROUND_TOKENS = _counter(
     "paceline_verify_round_tokens_total",
-    Kind.COUNTER,
-    "Tokens these rounds committed: the accepted length, τ, when divided by their number.",
+    "Tokens committed by rounds that verified draft tokens. Per such round, this is the mean accepted length.",
     "sum by (drafter) (rate(paceline_verify_round_tokens_total[5m]))"
     " / sum by (drafter) (rate(paceline_verify_rounds_total[5m]))",
     ("model", "drafter"),
 )
-DRAFT_TOKENS = Metric(
+DRAFT_TOKENS = _counter(
     "paceline_draft_tokens_total",
-    Kind.COUNTER,
-    "Draft tokens, by what became of them: accepted, rejected, or unverified. All but the accepted were in vain.",
+    "Draft tokens by fate: accepted, rejected or unverified.",
     'sum by (drafter) (rate(paceline_draft_tokens_total{fate="accepted"}[5m]))'
     ' / sum by (drafter) (rate(paceline_draft_tokens_total{fate=~"accepted|rejected"}[5m]))',
     ("model", "drafter", "fate"),
 )
-LATE_DRAFT_TOKENS = Metric(
+LATE_DRAFT_TOKENS = _counter(
     "paceline_late_draft_tokens_total",
-    Kind.COUNTER,
-    "Draft tokens that came when no round waited for them.",
+    "Draft tokens that arrived after their round had stopped waiting for them.",
     "rate(paceline_late_draft_tokens_total[5m])",
 )
-JUDGED_POSITIONS = Metric(
+DRAFT_POSITIONS = _counter(
     "paceline_draft_position_total",
-    Kind.COUNTER,
-    "Draft tokens at a position (from 0) that the target judged, all before them having been accepted.",
+    "Verdicts on draft tokens by zero-based position, counted only if all earlier positions were accepted.",
     'sum by (drafter, position) (rate(paceline_draft_position_total{verdict="accepted"}[5m]))'
     " / sum by (drafter, position) (rate(paceline_draft_position_total[5m]))",
     ("model", "drafter", "position", "verdict"),
 )
-VERIFY_LENGTH = Metric(
+VERIFY_LENGTH = _histogram(
     "paceline_verify_length_tokens",
-    Kind.HISTOGRAM,
-    "Draft tokens that a round verified; its count is all rounds.",
+    "Draft tokens verified per round. The count includes rounds without draft tokens.",
     "sum(rate(paceline_verify_length_tokens_sum[5m])) / sum(rate(paceline_verify_length_tokens_count[5m]))",
     ("model",),
-    LENGTHS,
+    LENGTH_BUCKETS,
 )
-MISSED_DRAFTS = Metric(
+MISSED_DRAFTS = _counter(
     "paceline_missed_drafts_total",
-    Kind.COUNTER,
-    "Rounds that waited for drafts and went without.",
+    "Rounds that requested a draft and continued without one.",
     "rate(paceline_missed_drafts_total[5m])",
 )
 
-# Rounds and workers, as the router sees them --------------------------------------------------------------------------
+# Rounds and workers, measured by the router ---------------------------------------------------------------------------
 
-PHASES = Metric(
+PHASES = _histogram(
     "paceline_round_phase_seconds",
-    Kind.HISTOGRAM,
-    "What a round waited for: its drafts, its batch, and its verdict.",
+    "Time that a round spent in each phase: waiting for its draft, for its batch, and for verification.",
     "sum by (phase) (rate(paceline_round_phase_seconds_sum[5m]))"
     " / sum by (phase) (rate(paceline_round_phase_seconds_count[5m]))",
     ("phase",),
-    SHORT_S,
+    SHORT_BUCKETS_S,
 )
-LOST_ROUNDS = Metric(
+LOST_ROUNDS = _counter(
     "paceline_lost_rounds_total",
-    Kind.COUNTER,
-    "Rounds that never had a verdict: their answer was left, or their verifier lost.",
+    "Rounds that ended without a verdict because the request was abandoned or the verifier was lost.",
     "rate(paceline_lost_rounds_total[5m])",
 )
-ROUTER_TIME = Metric(
+ROUTER_TIME = _counter(
     "paceline_router_busy_seconds_total",
-    Kind.COUNTER,
-    "Time the router itself spent on rounds.",
+    "Time that the router spent processing rounds.",
     "rate(paceline_router_busy_seconds_total[5m])",
 )
-NETWORK_TIME = Metric(
+NETWORK_TIME = _counter(
     "paceline_network_seconds_total",
-    Kind.COUNTER,
-    "Time rounds spent on the way to workers and back; a part of their phases.",
+    "Time that rounds spent in transit to and from workers. It is included in the round phases.",
     "rate(paceline_network_seconds_total[5m]) / scalar(sum(rate(paceline_verify_length_tokens_count[5m])))",
 )
-REOPENED = Metric(
+REOPENED = _counter(
     "paceline_session_reopens_total",
-    Kind.COUNTER,
-    "Sessions that had to be opened again, for a worker did not hold them as it should.",
+    "Sessions reopened because a worker had lost them or was out of sync.",
     "sum by (side) (rate(paceline_session_reopens_total[5m]))",
     ("side",),
 )
-LINKS = Metric(
+LINKS = _gauge(
     "paceline_links",
-    Kind.GAUGE,
-    "1 for the state of the connection to each worker: up, leaving or down. With several replicas, any may say so.",
+    "1 for the state of each worker connection: up, leaving (draining) or down. Replicas may report different states.",
     'paceline_links{state="down"} > 0',
     ("side", "worker", "state"),
-    common=True,
+    merge_by_max=True,
 )
-LINK_LOSSES = Metric(
+LINK_LOSSES = _counter(
     "paceline_link_losses_total",
-    Kind.COUNTER,
-    "Connections to workers that were lost.",
+    "Lost worker connections.",
     "increase(paceline_link_losses_total[15m])",
     ("side", "worker"),
 )
-LINK_MESSAGES = Metric(
+LINK_MESSAGES = _counter(
     "paceline_link_messages_total",
-    Kind.COUNTER,
-    "Round messages to and from workers.",
+    "Round messages sent to and received from workers.",
     "sum(rate(paceline_link_messages_total[5m])) / sum(rate(paceline_committed_tokens_total[5m]))",
     ("side", "worker", "direction"),
 )
-LINK_BYTES = Metric(
+LINK_BYTES = _counter(
     "paceline_link_bytes_total",
-    Kind.COUNTER,
-    "Their bytes.",
+    "Bytes of round messages sent to and received from workers.",
     "sum by (side, direction) (rate(paceline_link_bytes_total[5m]))",
     ("side", "worker", "direction"),
 )
-LINK_SESSIONS = Metric(
+LINK_SESSIONS = _gauge(
     "paceline_link_sessions",
-    Kind.GAUGE,
-    "Sessions the router has on each worker.",
+    "Sessions that the router has open on each worker.",
     "sum by (side, worker) (paceline_link_sessions)",
     ("side", "worker"),
 )
-BREAKERS = Metric(
+BREAKERS = _gauge(
     "paceline_breakers",
-    Kind.GAUGE,
     "1 for the state of each draft worker's circuit breaker: closed, open or half_open.",
     'paceline_breakers{state="open"} > 0',
     ("worker", "state"),
-    common=True,
+    merge_by_max=True,
 )
-KV_USAGE = Metric(
+KV_USAGE = _gauge(
     "paceline_kv_usage_ratio",
-    Kind.GAUGE,
-    "Share of a verifier's KV positions that sessions hold.",
+    "Fraction of each verifier's KV cache that is held by sessions.",
     "max(paceline_kv_usage_ratio)",
     ("worker",),
-    common=True,
+    merge_by_max=True,
 )
 
 # Audit log, traces and guardrails -------------------------------------------------------------------------------------
 
-AUDIT_RECORDS = Metric(
+AUDIT_RECORDS = _counter(
     "paceline_audit_records_total",
-    Kind.COUNTER,
-    "Records of the audit log: written, or dropped since too many waited.",
+    "Audit log records by fate: written, or dropped because the write queue was full.",
     "sum by (fate) (rate(paceline_audit_records_total[5m]))",
     ("fate",),
 )
-UNAUDITED = Metric(
+UNAUDITED = _counter(
     "paceline_unaudited_answers_total",
-    Kind.COUNTER,
-    "Answers of which tokens left before their records were written.",
+    "Responses that sent tokens to the client before their audit records were written.",
     "sum(increase(paceline_unaudited_answers_total[5m]))",
 )
-LOST_SPANS = Metric(
+LOST_SPANS = _counter(
     "paceline_lost_spans_total",
-    Kind.COUNTER,
-    "The router's spans that no collector got.",
+    "Router spans that did not reach the collector.",
     "sum(rate(paceline_lost_spans_total[5m]))",
 )
-RULINGS = Metric(
+GUARDRAIL_DECISIONS = _counter(
     "paceline_guardrail_decisions_total",
-    Kind.COUNTER,
-    "Decisions of guardrails; also files that were refused, and alerts that were lost.",
+    "Guardrail decisions by rule and event, including refused rule files and undelivered alerts.",
     "sum by (rule, event) (paceline_guardrail_decisions_total)",
     ("rule", "event"),
 )
 
 # Workers --------------------------------------------------------------------------------------------------------------
 
-SESSIONS = Metric(
+SESSIONS = _gauge(
     "paceline_sessions",
-    Kind.GAUGE,
-    "Sessions a worker holds.",
+    "Sessions open on the worker.",
     "sum by (job) (paceline_sessions)",
     services=("verifier", "draft"),
 )
-STEPS = Metric(
+STEPS = _histogram(
     "paceline_step_seconds",
-    Kind.HISTOGRAM,
-    "What the target's steps took.",
+    "Duration of the target model's steps.",
     "histogram_quantile(0.95, sum by (le) (rate(paceline_step_seconds_bucket[5m])))",
-    bounds=SHORT_S,
+    buckets=SHORT_BUCKETS_S,
     services=("verifier",),
 )
-STEP_ROWS = Metric(
+STEP_ROWS = _counter(
     "paceline_step_rows_total",
-    Kind.COUNTER,
-    "Rows of steps that carried a token.",
+    "Tokens computed in steps, excluding padding.",
     "sum(rate(paceline_step_rows_total[5m])) / sum(rate(paceline_step_seconds_count[5m]))",
     services=("verifier",),
 )
-STEP_SESSIONS = Metric(
+STEP_SESSIONS = _counter(
     "paceline_step_sessions_total",
-    Kind.COUNTER,
-    "Sessions in steps.",
+    "Sessions per step, summed over all steps.",
     "sum(rate(paceline_step_sessions_total[5m])) / sum(rate(paceline_step_seconds_count[5m]))",
     services=("verifier",),
 )
-FAILED_STEPS = Metric(
+FAILED_STEPS = _counter(
     "paceline_failed_steps_total",
-    Kind.COUNTER,
-    "Steps that no session survived.",
+    "Steps that failed for every session in them.",
     "increase(paceline_failed_steps_total[15m])",
     services=("verifier",),
 )
-ROUNDS_WAITING = Metric(
+ROUNDS_WAITING = _gauge(
     "paceline_rounds_waiting",
-    Kind.GAUGE,
-    "Rounds that wait for a step.",
+    "Rounds waiting to be scheduled in a step.",
     "sum(paceline_rounds_waiting)",
     services=("verifier",),
 )
-KV_TOKENS = Metric(
+KV_TOKENS = _gauge(
     "paceline_kv_tokens",
-    Kind.GAUGE,
-    "KV positions: held by sessions, or free; free ones may keep what others can start on.",
+    "KV cache capacity in tokens: held by sessions, or free. Free pages may still contain cached prefixes.",
     'sum(paceline_kv_tokens{state="held"}) / sum(paceline_kv_tokens)',
     ("state",),
     services=("verifier",),
 )
-PREEMPTIONS = Metric(
+PREEMPTIONS = _counter(
     "paceline_preemptions_total",
-    Kind.COUNTER,
-    "Sessions that had to make room for others in the KV state.",
+    "Sessions preempted to free KV cache space.",
     "increase(paceline_preemptions_total[15m])",
     services=("verifier",),
 )
-RECOMPUTED_TOKENS = Metric(
+RECOMPUTED_TOKENS = _counter(
     "paceline_recomputed_tokens_total",
-    Kind.COUNTER,
-    "Tokens that had to be computed again for it.",
+    "Tokens recomputed after preemption.",
     "sum(rate(paceline_recomputed_tokens_total[5m]))",
     services=("verifier",),
 )
-CACHE_RECORDS = Metric(
+CACHE_RECORDS = _counter(
     "paceline_cache_records_total",
-    Kind.COUNTER,
-    "What became of records of computed prefixes, in each tier: hits, misses, evicted, written and so on.",
+    "Prefix cache records by cache tier and event, such as hits, misses, evicted and written.",
     "sum by (tier, event) (rate(paceline_cache_records_total[5m]))",
     ("tier", "event"),
     services=("verifier",),
 )
-CACHE_BYTES = Metric(
+CACHE_BYTES = _gauge(
     "paceline_cache_bytes",
-    Kind.GAUGE,
-    "Records in this process's memory.",
+    "Size of the prefix cache's in-memory tier.",
     "sum(paceline_cache_bytes)",
     services=("verifier",),
 )
-DRAFT_RUNS = Metric(
+DRAFT_RUNS = _histogram(
     "paceline_draft_run_seconds",
-    Kind.HISTOGRAM,
-    "What runs of a drafter took, each for all sessions that asked.",
+    "Duration of drafter runs. One run serves a batch of sessions.",
     "sum by (drafter) (rate(paceline_draft_run_seconds_sum[5m]))"
     " / sum by (drafter) (rate(paceline_draft_run_seconds_count[5m]))",
     ("drafter",),
-    SHORT_S,
+    SHORT_BUCKETS_S,
     services=("draft",),
 )
-PROPOSED_TOKENS = Metric(
+PROPOSED_TOKENS = _counter(
     "paceline_proposed_tokens_total",
-    Kind.COUNTER,
-    "Draft tokens that a drafter proposed.",
+    "Draft tokens proposed.",
     "sum by (drafter) (rate(paceline_proposed_tokens_total[5m]))",
     ("drafter",),
     services=("draft",),
 )
-FAILED_DRAFT_RUNS = Metric(
+FAILED_DRAFT_RUNS = _counter(
     "paceline_failed_draft_runs_total",
-    Kind.COUNTER,
-    "Runs of a drafter that failed as a whole.",
+    "Drafter runs that failed for every session in them.",
     "sum by (drafter) (increase(paceline_failed_draft_runs_total[15m]))",
     ("drafter",),
     services=("draft",),
 )
 
-# The autoscaler -------------------------------------------------------------------------------------------------------
+# Autoscaler -----------------------------------------------------------------------------------------------------------
 
-SCALE_LEADER = Metric(
+SCALE_LEADER = _gauge(
     "paceline_autoscaler_leader",
-    Kind.GAUGE,
-    "1 for the one that acts.",
+    "1 if this replica is the leader, otherwise 0.",
     "sum(paceline_autoscaler_leader)",
     services=("autoscaler",),
 )
-SCALE_DECISIONS = Metric(
+SCALE_DECISIONS = _counter(
     "paceline_autoscaler_decisions_total",
-    Kind.COUNTER,
-    "Decisions, by the reason for changing a pool or holding it.",
+    "Scaling decisions by the reason for resizing or holding a pool.",
     "sum by (reason) (increase(paceline_autoscaler_decisions_total[15m]))",
     ("reason",),
     services=("autoscaler",),
 )
-DESIRED_REPLICAS = Metric(
+DESIRED_REPLICAS = _gauge(
     "paceline_autoscaler_desired_replicas",
-    Kind.GAUGE,
-    "Workers that a pool should have now; the leader alone tells it.",
+    "Desired number of workers in each pool. Only the leader reports it.",
     "max by (deployment) (paceline_autoscaler_desired_replicas)",
     ("deployment",),
     services=("autoscaler",),
 )
 
-METRICS: Mapping[str, Metric] = {each.name: each for each in list(globals().values()) if isinstance(each, Metric)}
-"""All of them, by name."""
+METRICS: Mapping[str, Metric] = {item.name: item for item in list(globals().values()) if isinstance(item, Metric)}
+"""Every Prometheus metric above, by name."""
 
-
-def of(service: str) -> tuple[Metric, ...]:
-    """Those that a service tells."""
-    return tuple(metric for metric in METRICS.values() if service in metric.services)
-
-
-# vLLM's names ---------------------------------------------------------------------------------------------------------
+# Live capture reports these over OTLP, not on /metrics.
+CAPTURE_METRICS = {
+    metric.name: replace(metric, services=("verifier",))
+    for metric in (
+        _counter(names.CAPTURE_SAMPLES, "Samples written to a target cache."),
+        _counter(names.CAPTURE_TOKENS, "Tokens in the written samples, including prompts."),
+        _counter(names.CAPTURE_BYTES, "Size of the written samples."),
+        _counter(names.CAPTURE_DROPPED, "Sessions selected for capture but not stored.", labels=(names.DROP_REASON,)),
+        _gauge(names.CAPTURE_MEMORY, "Size of unwritten hidden states.", labels=(names.CAPTURE_STAGE,)),
+    )
+}
 
 
 @dataclass(frozen=True, slots=True)
-class Alias:
-    """What vLLM calls a metric of the router. Series that differ in other labels only are added up."""
+class VllmAlias:
+    """vLLM's name for a router metric. Series that differ only in labels not listed here are summed."""
 
     name: str
-    metric: Metric
-    labels: Mapping[str, str] = field(default_factory=dict)  # ours -> theirs, beside the model's name
-    only: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # our label -> the values that count
+    source: Metric
+    labels: Mapping[str, str] = field(default_factory=dict)  # source label -> vLLM's label, in addition to model_name
+    only: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # source label -> the values to include
+
+    def as_metric(self) -> Metric:
+        filters = "".join(f" Includes only {label} {' or '.join(values)}." for label, values in self.only.items())
+        labels = ("model_name", *self.labels.values())
+        text = f"vLLM-compatible view of {self.source.name}.{filters}"
+        return replace(self.source, name=self.name, help=text, query="", labels=labels)
 
 
-VLLM = (
-    Alias("vllm:num_requests_running", RUNNING),
-    Alias("vllm:num_requests_waiting", WAITING),
-    Alias("vllm:kv_cache_usage_perc", KV_USAGE, {"worker": "engine"}),
-    Alias("vllm:prompt_tokens_total", PROMPT_TOKENS),
-    Alias("vllm:generation_tokens_total", COMMITTED_TOKENS),
-    Alias("vllm:request_success_total", REQUESTS, {"outcome": "finished_reason"}, {"outcome": ("stop", "length")}),
-    Alias("vllm:time_to_first_token_seconds", FIRST_TOKEN),
-    Alias("vllm:inter_token_latency_seconds", INTER_TOKEN),
-    Alias("vllm:e2e_request_latency_seconds", DURATION),
-    Alias("vllm:request_queue_time_seconds", QUEUE_TIME),
-    Alias("vllm:spec_decode_num_drafts_total", VERIFY_ROUNDS),
-    Alias("vllm:spec_decode_num_draft_tokens_total", DRAFT_TOKENS, only={"fate": ("accepted", "rejected")}),
-    Alias("vllm:spec_decode_num_accepted_tokens_total", DRAFT_TOKENS, only={"fate": ("accepted",)}),
-    Alias(
+# Planners and dashboards built for vLLM look for these names.
+VLLM_ALIASES = (
+    VllmAlias("vllm:num_requests_running", RUNNING),
+    VllmAlias("vllm:num_requests_waiting", WAITING),
+    VllmAlias("vllm:kv_cache_usage_perc", KV_USAGE, {"worker": "engine"}),
+    VllmAlias("vllm:prompt_tokens_total", PROMPT_TOKENS),
+    VllmAlias("vllm:generation_tokens_total", COMMITTED_TOKENS),
+    VllmAlias("vllm:request_success_total", REQUESTS, {"outcome": "finished_reason"}, {"outcome": ("stop", "length")}),
+    VllmAlias("vllm:time_to_first_token_seconds", FIRST_TOKEN),
+    VllmAlias("vllm:inter_token_latency_seconds", INTER_TOKEN),
+    VllmAlias("vllm:e2e_request_latency_seconds", DURATION),
+    VllmAlias("vllm:request_queue_time_seconds", QUEUE_TIME),
+    VllmAlias("vllm:spec_decode_num_drafts_total", VERIFY_ROUNDS),
+    VllmAlias("vllm:spec_decode_num_draft_tokens_total", DRAFT_TOKENS, only={"fate": ("accepted", "rejected")}),
+    VllmAlias("vllm:spec_decode_num_accepted_tokens_total", DRAFT_TOKENS, only={"fate": ("accepted",)}),
+    VllmAlias(
         "vllm:spec_decode_num_accepted_tokens_per_pos_total",
-        JUDGED_POSITIONS,
+        DRAFT_POSITIONS,
         {"position": "position"},
         {"verdict": ("accepted",)},
     ),
 )
-"""The second exposition. Planners and dashboards made for vLLM look for these."""
+
+
+def all_metrics() -> dict[str, list[Metric]]:
+    """List every metric of every service, grouped by how it is exported."""
+    return {
+        "prometheus": list(METRICS.values()),
+        "vllm": [alias.as_metric() for alias in VLLM_ALIASES],
+        "otlp": list(CAPTURE_METRICS.values()),
+    }

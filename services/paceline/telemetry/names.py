@@ -1,188 +1,117 @@
-"""Every span, attribute and metric name, and what it means. ``gen_ai.*``, ``service.*`` and ``error.*`` are
-conventions of OpenTelemetry (GenAI: status Development); ``paceline.*`` is ours.
+"""Names of spans, span attributes and OTLP metrics.
 
-A trace of one answer::
+``gen_ai.*``, ``service.*`` and ``error.*`` follow OpenTelemetry's semantic conventions (GenAI: status Development).
+The trace of one request::
 
     paceline.generate                     router: the request
       paceline.round                      router: draft → verify → commit
         paceline.draft                    draft worker
-        paceline.verify ──link──┐         target: the round's part in one step
-    paceline.step ◀─────────────┘         target: one forward pass for all sessions; a trace of its own, linked back
+        paceline.verify ──link──┐         verifier: the round's share of one step
+    paceline.step ◀─────────────┘         verifier: one forward pass for all sessions; a separate trace, linked back
 """
 
-from __future__ import annotations
-
-SCHEMA_URL = "https://opentelemetry.io/schemas/1.38.0"
-"""The conventions that these names are of; later ones have moved some."""
+SCHEMA_URL = "https://opentelemetry.io/schemas/1.38.0"  # later versions of the conventions rename some attributes
 
 # Spans
-GENERATE = "paceline.generate"
-"""One request, from its arrival to its last token."""
-ROUND = "paceline.round"
-"""One round of one session; the per-token arrays are here."""
-DRAFT = "paceline.draft"
-"""One session's part in one run of a drafter."""
-VERIFY = "paceline.verify"
-"""One session's part in one step of a target. A session that is catching up rides in several steps per round."""
-STEP = "paceline.step"
-"""One forward pass of a target. Recorded only if a round in it is traced."""
-GUARDRAIL = "paceline.guardrail"
-"""One decision of a guardrail, below the request that led to it; its event says it in words."""
-AUTOSCALE = "paceline.autoscale"
-"""One decision of the autoscaler; its event says it in words."""
-REASON = "paceline.reason"
-"""Of such a decision."""
+GENERATE = "paceline.generate"  # one request, from its arrival to its last token
+ROUND = "paceline.round"  # one round of one session; carries the per-token arrays
+DRAFT = "paceline.draft"  # one session's share of a drafter run
+VERIFY = "paceline.verify"  # one session's share of a step; a round that needs prefill has several
+STEP = "paceline.step"  # one forward pass of the target; recorded only if it contains a traced round
+GUARDRAIL = "paceline.guardrail"  # one guardrail decision, under the request that caused it; its event has the message
+AUTOSCALE = "paceline.autoscale"  # one autoscaler decision; its event has the message
+REASON = "paceline.reason"  # attribute of paceline.autoscale
 
 # Resource
-SERVICE_NAME = "service.name"
-"""paceline-router, paceline-draft or paceline-verifier."""
-SERVICE_INSTANCE_ID = "service.instance.id"
-"""The process's incarnation."""
+SERVICE_NAME = "service.name"  # paceline-router, paceline-draft, paceline-verifier or paceline-autoscaler
+SERVICE_INSTANCE_ID = "service.instance.id"  # the process's incarnation
 SERVICE_VERSION = "service.version"
-"""Version of the paceline distribution."""
 
 # GenAI conventions, on paceline.generate
-OPERATION_NAME = "gen_ai.operation.name"
-"""`chat` if messages came, else `text_completion`."""
-PROVIDER_NAME = "gen_ai.provider.name"
-"""Always `paceline`."""
-REQUEST_MODEL = "gen_ai.request.model"
-"""The model as the caller named it."""
+OPERATION_NAME = "gen_ai.operation.name"  # `chat` if the request has messages, otherwise `text_completion`
+PROVIDER_NAME = "gen_ai.provider.name"  # always `paceline`
+REQUEST_MODEL = "gen_ai.request.model"  # as named by the client
+# Sampling options are the effective ones once a session exists, and before that only those that the client set.
 REQUEST_TEMPERATURE = "gen_ai.request.temperature"
-"""As the caller gave it, like the other request options; missing if the caller left it open."""
 REQUEST_TOP_P = "gen_ai.request.top_p"
 REQUEST_TOP_K = "gen_ai.request.top_k"
 REQUEST_MAX_TOKENS = "gen_ai.request.max_tokens"
-REQUEST_SEED = "gen_ai.request.seed"
-"""Missing also if it does not fit the convention's signed 64 bits."""
-TOOL_DEFINITIONS = "gen_ai.tool.definitions"
-"""Tools on offer, as JSON: type and name of each."""
-INPUT_MESSAGES = "gen_ai.input.messages"
-"""The last messages, as JSON in the conventions' form; only where the tenant's content policy is `text`."""
+REQUEST_SEED = "gen_ai.request.seed"  # omitted if it does not fit a signed 64-bit integer
+TOOL_DEFINITIONS = "gen_ai.tool.definitions"  # JSON with the type and name of each available tool
+INPUT_MESSAGES = "gen_ai.input.messages"  # the last messages as JSON; only under the content policy `text`
+# The response, likewise. Other content policies record only the names of called tools. With several choices, a choice
+# may lack its tool calls.
 OUTPUT_MESSAGES = "gen_ai.output.messages"
-"""The answer, likewise; under other policies, the names of the tools it calls. One in several choices may lack
-calls."""
-RESPONSE_MODEL = "gen_ai.response.model"
-"""The target model."""
-RESPONSE_FINISH_REASONS = "gen_ai.response.finish_reasons"
-"""`stop` or `length`, one per choice."""
+RESPONSE_MODEL = "gen_ai.response.model"  # the target model
+RESPONSE_FINISH_REASONS = "gen_ai.response.finish_reasons"  # `stop` or `length`, one per choice
 USAGE_INPUT_TOKENS = "gen_ai.usage.input_tokens"
-"""Prompt tokens."""
 USAGE_OUTPUT_TOKENS = "gen_ai.usage.output_tokens"
-"""Committed tokens."""
-ERROR_TYPE = "error.type"
-"""Class of the error that ended the span; the span's status has its text."""
+ERROR_TYPE = "error.type"  # class of the error that ended the span; the span's status has the message
 
-# Who and where
-REQUEST_ID = "paceline.request_id"
-"""The id the caller can ask about."""
+# Identifiers
+REQUEST_ID = "paceline.request_id"  # as returned to the client
 TENANT = "paceline.tenant"
-"""The authenticated tenant."""
 SESSION_ID = "paceline.session_id"
-"""The sequence being generated."""
 
-# Totals of an answer, on paceline.generate
-ROUNDS = "paceline.rounds"
-"""Rounds whose verdict arrived."""
-MISSED_DRAFTS = "paceline.missed_drafts"
-"""Rounds that asked for a draft and went without."""
-TAU = "paceline.tau"
-"""Accepted length τ: committed tokens per round over rounds with verify length ≥ 1; missing without any."""
-DRAFTERS = "paceline.drafters"
-"""Those whose drafts were verified, in the alphabet's order, with commas. Jaeger can search this, and no array."""
-AUTHORS = "paceline.authors"
-"""Who wrote the tokens, run by run: `small×3 big×1`. On each round too."""
+# Request totals, on paceline.generate
+ROUNDS = "paceline.rounds"  # rounds whose verdict arrived
+MISSED_DRAFTS = "paceline.missed_drafts"  # rounds that requested a draft and continued without one
+TAU = "paceline.tau"  # mean committed tokens per round that verified a draft; omitted if there was no such round
+DRAFTERS = "paceline.drafters"  # whose drafts were verified; sorted and comma-separated, as Jaeger cannot search arrays
+AUTHORS = "paceline.authors"  # run-length encoding of the model behind each token: `small×3 big×1`; also on each round
+# Any of the next four, or paceline.lossy, causes a request to be traced even if it was not sampled.
 FAILED = "paceline.failed"
-"""Whether it ended with an error. The next three, and paceline.lossy, have a request traced though it wasn't
-sampled."""
 SLOW = "paceline.slow"
-RESUMED = "paceline.resumed"
-"""By its client at this router, or by the router on another verifier."""
-DRIFT = "paceline.drift"
-"""A guardrail had fired on its drafter, or ruled over it."""
-VERSIONS = "paceline.version."
-"""Before `config`, a hash of the router's, and `guardrails`, their version and hash."""
-BAGGAGE = "paceline.baggage."
-"""Before each key of the caller's W3C baggage."""
-CUT = "paceline.cut."
-"""Before what was left out, with how many: `rounds`, `authors` (tokens), `parts` and `characters` of messages,
-`baggage`."""
+RESUMED = "paceline.resumed"  # by the client on this router, or by the router on another verifier
+DRIFT = "paceline.drift"  # a guardrail had fired on its drafter, or made a decision because of this request
 
-# Rounds; drafted, verified and accepted are also on paceline.generate, as totals
-ROUND_ID = "paceline.round.id"
-"""Grows each round within a lease."""
-LEASE_EPOCH = "paceline.lease.epoch"
-"""Grows each time the session is opened."""
-DRAFTED = "paceline.drafted"
-"""Draft tokens proposed."""
-VERIFIED = "paceline.verified"
-"""Verify length: draft tokens verified."""
-ACCEPTED = "paceline.accepted"
-"""Draft tokens the target agreed with."""
-LOSSY = "paceline.lossy"
-"""Relaxed acceptance committed a draft token that is not the target's own sample."""
+# Attribute name prefixes, on paceline.generate
+VERSIONS = "paceline.version."  # + `config` (hash of the router's configuration) or `guardrails` (version and hash)
+BAGGAGE = "paceline.baggage."  # + each key of the client's W3C baggage
+CUT = "paceline.cut."  # + what was truncated: `rounds`, `authors` (tokens), message `parts` and `characters`, `baggage`
+
+# On paceline.round. Drafted, verified and accepted are also on paceline.generate, as totals.
+ROUND_ID = "paceline.round.id"  # increases with each round of a lease
+LEASE_EPOCH = "paceline.lease.epoch"  # increases each time the session is opened
+DRAFTED = "paceline.drafted"  # draft tokens proposed
+VERIFIED = "paceline.verified"  # draft tokens verified
+ACCEPTED = "paceline.accepted"  # draft tokens accepted
+LOSSY = "paceline.lossy"  # relaxed acceptance committed a draft token that differs from the target's own sample
 DRAFTER = "paceline.drafter"
-"""What proposed the draft tokens."""
-MISSED_DRAFT = "paceline.missed_draft"
-"""A draft was asked for and did not come in time."""
-DRAFT_WAIT_US = "paceline.round.draft_us"
-"""Microseconds the router waited for the draft."""
-VERIFY_WAIT_US = "paceline.round.verify_us"
-"""Microseconds the router waited for the verdict."""
-NETWORK_US = "paceline.round.network_us"
-"""Microseconds of both round trips that the workers do not account for."""
-DRAFT_WORKER = "paceline.draft.worker"
-"""Address of the draft worker."""
-VERIFIER = "paceline.verifier"
-"""Address of the target."""
-VERIFIER_CHOSEN_FOR = "paceline.verifier.chosen_for_tokens"
-"""Tokens of the session that it had probably computed when it was chosen; 0: it was the least busy."""
+MISSED_DRAFT = "paceline.missed_draft"  # a requested draft did not arrive in time
+DRAFT_WAIT_US = "paceline.round.draft_us"  # time the router waited for the draft
+VERIFY_WAIT_US = "paceline.round.verify_us"  # time the router waited for the verdict
+NETWORK_US = "paceline.round.network_us"  # time of both round trips that the workers do not account for
+DRAFT_WORKER = "paceline.draft.worker"  # address
+VERIFIER = "paceline.verifier"  # address
+VERIFIER_CHOSEN_FOR = "paceline.verifier.chosen_for_tokens"  # expected cached tokens; 0 if chosen as least loaded
 
-# Parallel arrays over a round's committed tokens, on paceline.round (ids also on paceline.verify)
+# Parallel arrays over a round's committed tokens, on paceline.round. The ids are also on paceline.verify.
 COMMITTED_IDS = "paceline.token.ids"
-COMMITTED_POSITIONS = "paceline.token.positions"
-"""Index within the output, from 0."""
-COMMITTED_SOURCES = "paceline.token.sources"
-"""accepted, corrected, bonus or target_only."""
-COMMITTED_MODEL_IDS = "paceline.token.model_ids"
-"""The proposer of an accepted token, else the verifier."""
-COMMITTED_VERIFIER_IDS = "paceline.token.verifier_model_id"
-"""The target that committed it."""
+COMMITTED_POSITIONS = "paceline.token.positions"  # zero-based index in the output
+COMMITTED_SOURCES = "paceline.token.sources"  # accepted, corrected, bonus or target_only
+COMMITTED_MODEL_IDS = "paceline.token.model_ids"  # the proposer for an accepted token, otherwise the target
+COMMITTED_VERIFIER_IDS = "paceline.token.verifier_model_id"  # the target that committed the token
 
-# Workers
+# On worker spans
 MODEL_ID = "paceline.model_id"
-"""The model that ran."""
-DRAFT_ASKED = "paceline.draft.asked"
-"""K, as the router asked."""
-DRAFT_SESSIONS = "paceline.draft.sessions"
-"""Sessions of the run."""
-VERIFY_ROWS = "paceline.verify.rows"
-"""Rows of the step that were this round's."""
-VERIFY_REUSED = "paceline.verify.reused"
-"""Tokens of the session that were in the KV state when it was opened: nobody had to compute them again."""
+DRAFT_ASKED = "paceline.draft.asked"  # draft tokens requested by the router (K)
+DRAFT_SESSIONS = "paceline.draft.sessions"  # sessions in the drafter run
+VERIFY_ROWS = "paceline.verify.rows"  # tokens of the step that belong to this round
+VERIFY_REUSED = "paceline.verify.reused"  # tokens found in the KV cache when the session was opened
 STEP_ID = "paceline.step.id"
 STEP_SESSIONS = "paceline.step.sessions"
-"""Sessions in the step."""
-STEP_TRACED = "paceline.step.traced"
-"""Sessions in the step whose rounds are traced; links cover the first 128 of them."""
-STEP_ROWS = "paceline.step.rows"
-"""Rows of the forward pass that carried a token."""
+STEP_TRACED = "paceline.step.traced"  # sessions in the step whose rounds are traced; the first 128 are linked
+STEP_ROWS = "paceline.step.rows"  # tokens in the forward pass, excluding padding
 STEP_DURATION_US = "paceline.step.duration_us"
-"""Microseconds."""
 
-# Metrics: live capture, of a target that has one
+# OTLP metrics of live capture, described in metrics.CAPTURE_METRICS, and their attributes
 CAPTURE_SAMPLES = "paceline.capture.samples"
-"""Samples written to a target cache."""
 CAPTURE_TOKENS = "paceline.capture.tokens"
-"""Their tokens, prompts included."""
 CAPTURE_BYTES = "paceline.capture.bytes"
-"""Their bytes in shards."""
 CAPTURE_DROPPED = "paceline.capture.dropped"
-"""Sessions that were to be captured and are not, by reason."""
-CAPTURE_MEMORY = "paceline.capture.memory"
-"""Bytes of hidden states in memory, by stage; `verifier.capture.memory_bytes` bounds each."""
+CAPTURE_MEMORY = "paceline.capture.memory"  # `verifier.capture.memory_bytes` bounds each stage
+CAPTURE_STAGE = "paceline.capture.stage"  # `serving` (running sessions) or `waiting` (samples queued for writing)
+# `memory`: the memory limit was reached. `disk`: the write failed. `elsewhere`: part of the session was computed before
+# it was selected. `empty`: the session ended without any final output from the target.
 DROP_REASON = "paceline.capture.reason"
-"""`memory`: too much waited to be written, or was under way. `disk`: it could not be written. `elsewhere`: part of it
-had been computed before it was chosen. `empty`: it ended with nothing of the target's own that was final."""
-CAPTURE_STAGE = "paceline.capture.stage"
-"""`serving`: of sessions under way. `waiting`: of samples to be written."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from opentelemetry.metrics import CallbackOptions, Meter, Observation
+from opentelemetry.metrics import Meter, Observation
 
 from paceline.telemetry import names
+from paceline.telemetry.metrics import CAPTURE_METRICS, Kind
 from paceline.verifier.capture_assembly import Capture
 
 
@@ -14,12 +15,11 @@ def register_capture_metrics(capture: Capture, meter: Meter) -> None:
     """Register observable instruments, which are read on every export."""
     counts = capture.engine.counts
     written = capture.store.written
-    samples = _callbacks(lambda: [Observation(written.num_samples)])
-    tokens = _callbacks(lambda: [Observation(written.num_tokens)])
-    num_bytes = _callbacks(lambda: [Observation(written.num_bytes)])
-    meter.create_observable_counter(names.CAPTURE_SAMPLES, samples, "{sample}", "Samples written to a target cache.")
-    meter.create_observable_counter(names.CAPTURE_TOKENS, tokens, "{token}", "Tokens in the written samples.")
-    meter.create_observable_counter(names.CAPTURE_BYTES, num_bytes, "By", "Size of the written samples.")
+
+    def register(name: str, unit: str, read: Callable[[], Iterable[Observation]]) -> None:
+        metric = CAPTURE_METRICS[name]
+        create = meter.create_observable_gauge if metric.kind is Kind.GAUGE else meter.create_observable_counter
+        create(name, [lambda options: read()], unit, metric.help)
 
     def dropped() -> list[Observation]:
         by_reason = {
@@ -34,11 +34,8 @@ def register_capture_metrics(capture: Capture, meter: Meter) -> None:
         by_stage = {"serving": capture.engine.held_bytes, "waiting": capture.store.waiting_bytes}
         return [Observation(size, {names.CAPTURE_STAGE: stage}) for stage, size in by_stage.items()]
 
-    meter.create_observable_counter(
-        names.CAPTURE_DROPPED, _callbacks(dropped), "{session}", "Sessions selected for capture but not stored."
-    )
-    meter.create_observable_gauge(names.CAPTURE_MEMORY, _callbacks(memory), "By", "Size of unwritten hidden states.")
-
-
-def _callbacks(read: Callable[[], Iterable[Observation]]) -> list[Callable[[CallbackOptions], Iterable[Observation]]]:
-    return [lambda options: read()]
+    register(names.CAPTURE_SAMPLES, "{sample}", lambda: [Observation(written.num_samples)])
+    register(names.CAPTURE_TOKENS, "{token}", lambda: [Observation(written.num_tokens)])
+    register(names.CAPTURE_BYTES, "By", lambda: [Observation(written.num_bytes)])
+    register(names.CAPTURE_DROPPED, "{session}", dropped)
+    register(names.CAPTURE_MEMORY, "By", memory)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from functools import cache, partial
 from importlib import metadata
 
 from paceline.cache.tiers import TieredCache
 from paceline.telemetry import metrics
-from paceline.telemetry.exposition import exposition
-from paceline.telemetry.series import Book, Follower
+from paceline.telemetry.exposition import render
+from paceline.telemetry.registry import MetricRegistry
 from paceline.types.facts import StepRun
 from paceline.verifier.verifier import Verifier
 
@@ -16,30 +17,30 @@ class VerifierMetrics:
     def __init__(self, verifier: Verifier, tiers: TieredCache | None) -> None:
         self._verifier = verifier
         self._tiers = tiers
-        book = self._book = Book()
-        self._steps = book.histogram(metrics.STEPS)
-        self._step_tokens = book.number(metrics.STEP_ROWS)
-        self._step_sessions = book.number(metrics.STEP_SESSIONS)
-        self._failed_steps = book.number(metrics.FAILED_STEPS)
-        self._preemptions = book.follower(metrics.PREEMPTIONS)
-        self._recomputed = book.follower(metrics.RECOMPUTED_TOKENS)
-        self._sessions = book.number(metrics.SESSIONS)
-        self._waiting = book.number(metrics.ROUNDS_WAITING)
-        self._kv_held = book.number(metrics.KV_TOKENS, "held")
-        self._kv_free = book.number(metrics.KV_TOKENS, "free")
-        self._cache_bytes = book.number(metrics.CACHE_BYTES)
-        self._cache_events: dict[tuple[str, str], Follower] = {}
-        book.number(metrics.BUILD_INFO, "verifier", metadata.version("paceline")).set(1)
+        registry = self._registry = MetricRegistry()
+        self._steps = registry.histogram(metrics.STEPS)
+        self._step_tokens = registry.scalar(metrics.STEP_ROWS)
+        self._step_sessions = registry.scalar(metrics.STEP_SESSIONS)
+        self._failed_steps = registry.scalar(metrics.FAILED_STEPS)
+        self._preemptions = registry.scalar(metrics.PREEMPTIONS)
+        self._recomputed = registry.scalar(metrics.RECOMPUTED_TOKENS)
+        self._sessions = registry.scalar(metrics.SESSIONS)
+        self._waiting = registry.scalar(metrics.ROUNDS_WAITING)
+        self._kv_held = registry.scalar(metrics.KV_TOKENS, "held")
+        self._kv_free = registry.scalar(metrics.KV_TOKENS, "free")
+        self._cache_bytes = registry.scalar(metrics.CACHE_BYTES)
+        self._cache_events = cache(partial(registry.scalar, metrics.CACHE_RECORDS))
+        registry.scalar(metrics.BUILD_INFO, "verifier", metadata.version("paceline")).set(1)
 
     def record_step(self, run: StepRun) -> None:
         step = run.step
         if run.error:
-            self._failed_steps.add()
+            self._failed_steps.inc()
         self._steps.observe(step.duration_us / 1e6)
-        self._step_tokens.add(step.tokens)
-        self._step_sessions.add(step.sessions)
-        self._preemptions.follow(step.preemptions)
-        self._recomputed.follow(step.recomputed_tokens)
+        self._step_tokens.inc(step.tokens)
+        self._step_sessions.inc(step.sessions)
+        self._preemptions.advance_to(step.preemptions)
+        self._recomputed.advance_to(step.recomputed_tokens)
 
     def text(self) -> str:
         """Render the current values in the Prometheus text format."""
@@ -54,11 +55,5 @@ class VerifierMetrics:
                 if event == "bytes":
                     self._cache_bytes.set(count)
                 else:
-                    self._follower(tier, event).follow(count)
-        return exposition(metrics.of("verifier"), self._book.totals())
-
-    def _follower(self, tier: str, event: str) -> Follower:
-        follower = self._cache_events.get((tier, event))
-        if follower is None:
-            follower = self._cache_events[tier, event] = self._book.follower(metrics.CACHE_RECORDS, tier, event)
-        return follower
+                    self._cache_events(tier, event).advance_to(count)
+        return render("verifier", self._registry.totals())

@@ -1,4 +1,4 @@
-"""The metrics on an answer, by the checks of the benchmark that reads them."""
+"""Per-response speculation statistics, validated as the benchmarks that read them do."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.router.http.metrics import Models, record, speculative_decoding
+from paceline.router.http.metrics import ContributingModels, record, speculative_decoding
 from paceline.types.messages import RoundStats
 from paceline.types.requests import Committed, Completed, Request, Started
 
@@ -15,7 +15,7 @@ from tests.unit.router.scripted_router import ROUNDS, STOPPED, Round, ScriptedRo
 
 
 def check(metrics: dict[str, Any]) -> None:
-    """What aiperf checks before it believes a record."""
+    """Apply aiperf's validation of a record."""
     histogram, steps = metrics["acceptance_histogram"], metrics["num_spec_steps"]
     accepted, drafted = metrics["per_step_accepted"], metrics["per_step_drafted"]
     assert all(type(count) is int and count >= 0 for count in histogram)
@@ -36,7 +36,7 @@ def stats_of(rounds: list[tuple[int, int]]) -> RoundStats:
 
 
 @given(st.lists(st.tuples(st.integers(0, 8), st.integers(0, 8)), max_size=12))
-def test_any_answer_passes_the_readers_checks(rounds: list[tuple[int, int]]) -> None:
+def test_any_response_passes_aiperfs_validation(rounds: list[tuple[int, int]]) -> None:
     stats = stats_of(rounds)
     metrics = speculative_decoding(stats)
     check(metrics)
@@ -44,15 +44,15 @@ def test_any_answer_passes_the_readers_checks(rounds: list[tuple[int, int]]) -> 
         assert metrics["mean_acceptance_length"] == pytest.approx(stats.tau)
 
 
-def test_an_answer_without_drafts_has_zeros() -> None:
+def test_a_response_without_drafts_has_zeros() -> None:
     metrics = speculative_decoding(stats_of([(0, 0), (0, 0)]))
     check(metrics)
     assert (metrics["num_spec_steps"], metrics["acceptance_histogram"]) == (0, [0])
     assert (metrics["mean_acceptance_length"], metrics["draft_acceptance_rate"]) == (1.0, 0.0)
 
 
-async def test_our_record_tells_drafted_from_verified() -> None:
-    models = Models()
+async def test_the_paceline_record_distinguishes_drafted_from_verified() -> None:
+    models = ContributingModels()
     started: Started | None = None
     async for event in ScriptedRouter().generate(Request(request_id="r", text="x")):
         if isinstance(event, Started):
@@ -77,6 +77,6 @@ async def test_our_record_tells_drafted_from_verified() -> None:
 
 def test_ratios_without_a_denominator_are_null() -> None:
     started = Started("r", "s", "m", "f", "c", (1,), 0, 1)
-    ours = record(started, Completed(STOPPED, 1, 0), Models())
+    ours = record(started, Completed(STOPPED, 1, 0), ContributingModels())
     names = ("tau", "committed_per_round", "acceptance_over_drafted", "acceptance_over_verified")
     assert [ours[name] for name in names] == [None] * 4

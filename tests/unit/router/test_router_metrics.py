@@ -1,12 +1,12 @@
-"""What a router's metrics say after answers whose rounds are known."""
+"""The router's metrics after requests with known rounds."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from paceline.router.metrics import RouterMetrics
-from paceline.telemetry.metrics import VLLM, of
-from paceline.telemetry.series import Book
+from paceline.telemetry.metrics import METRICS, VLLM_ALIASES, all_metrics
+from paceline.telemetry.registry import MetricRegistry
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import RequestFact, RoundFact
 from paceline.types.messages import NO_TRACE, Finish, FinishReason, TokenSource, Verdict
@@ -18,7 +18,7 @@ from tests.promtool import checked
 A, C, B, T = TokenSource.ACCEPTED, TokenSource.CORRECTED, TokenSource.BONUS, TokenSource.TARGET_ONLY
 
 
-def a_round(
+def make_round(
     index: int, sources: Sequence[TokenSource], *, drafted: int = 0, verified: int = 0, since_s: float = 0.3
 ) -> RoundFact:
     accepted = min(verified, sources.count(A))
@@ -27,32 +27,35 @@ def a_round(
     return RoundFact("s", NO_TRACE, 1, committed, 0.1, False, Waits(20_000, 70_000), since_s=since_s)
 
 
-def told(text: str) -> dict[tuple[str, ...], float]:
-    """Samples by name and label values."""
+def parse(text: str) -> dict[tuple[str, ...], float]:
+    """Return sample values by name and label values, with the labels in their declared order."""
+    declared = {m.name.removesuffix("_total"): (*m.labels, "le") for group in all_metrics().values() for m in group}
     return {
-        (sample.name, *sample.labels.values()): sample.value
+        (sample.name, *(sample.labels[key] for key in sorted(sample.labels, key=declared[family.name].index))): (
+            sample.value
+        )
         for family in text_string_to_metric_families(text)
         for sample in family.samples
     }
 
 
-def counted() -> RouterMetrics:
-    """Of an answer of 8 tokens in four rounds, one that was left, and one that was refused."""
-    metrics = RouterMetrics(Book(), "beside")
-    metrics.round_ended(a_round(0, [T], since_s=2.0))
-    metrics.round_ended(a_round(1, [A, A, C], drafted=4, verified=4))
-    metrics.round_ended(a_round(4, [A, A, B], drafted=3, verified=2))
-    metrics.round_ended(a_round(7, [C], drafted=1, verified=1))
+def recorded_metrics() -> RouterMetrics:
+    """Record a completion of 8 tokens in four rounds, a cancelled request and a rejected one."""
+    metrics = RouterMetrics(MetricRegistry(), "beside")
+    metrics.round_ended(make_round(0, [T], since_s=2.0))
+    metrics.round_ended(make_round(1, [A, A, C], drafted=4, verified=4))
+    metrics.round_ended(make_round(4, [A, A, B], drafted=3, verified=2))
+    metrics.round_ended(make_round(7, [C], drafted=1, verified=1))
     metrics.round_ended(RoundFact("s", NO_TRACE, 5, None))
-    whole = Completed(Finish(FinishReason.LENGTH), prompt_tokens=5, completion_tokens=8)
-    metrics.answer_ended(RequestFact("big", 0.25, 5, 3.0, whole))
-    metrics.answer_ended(RequestFact("big", 0.5, 7, 9.0, GeneratorExit()))
-    metrics.answer_ended(RequestFact(outcome=InvalidRequest("n", expected="1", got=2)))
+    completed = Completed(Finish(FinishReason.LENGTH), prompt_tokens=5, completion_tokens=8)
+    metrics.request_ended(RequestFact("big", 0.25, 5, 3.0, completed))
+    metrics.request_ended(RequestFact("big", 0.5, 7, 9.0, GeneratorExit()))
+    metrics.request_ended(RequestFact(outcome=InvalidRequest("n", expected="1", got=2)))
     return metrics
 
 
-def test_tokens_are_counted_by_what_became_of_them() -> None:
-    found = told(counted().pages()["/metrics"]())
+def test_tokens_are_counted_by_source_and_fate() -> None:
+    found = parse(recorded_metrics().pages()["/metrics"]())
     tokens = {key[2]: value for key, value in found.items() if key[0] == "paceline_committed_tokens_total"}
     assert tokens == {"accepted": 4, "corrected": 2, "bonus": 1, "target_only": 1}
     fates = {key[3]: value for key, value in found.items() if key[0] == "paceline_draft_tokens_total"}
@@ -65,38 +68,39 @@ def test_tokens_are_counted_by_what_became_of_them() -> None:
     assert found["paceline_lost_rounds_total",] == 1
 
 
-def test_times_are_a_clients() -> None:
-    found = told(counted().pages()["/metrics"]())
-    first, between = "paceline_time_to_first_token_seconds", "paceline_inter_token_latency_seconds"
-    assert (found[f"{first}_count", "big"], found[f"{first}_sum", "big"]) == (1, 2.0)
-    assert (found[f"{between}_count", "big"], round(found[f"{between}_sum", "big"], 9)) == (7, 0.9)
-    assert found[f"{between}_bucket", "big", "0.1"] == 6, "three rounds of 0.3 s, two of them of three tokens"
-    assert found["paceline_request_duration_seconds_sum", "big"] == 3.0, "only of whole answers"
+def test_latencies_match_what_a_client_sees() -> None:
+    found = parse(recorded_metrics().pages()["/metrics"]())
+    ttft, itl = "paceline_time_to_first_token_seconds", "paceline_inter_token_latency_seconds"
+    assert (found[f"{ttft}_count", "big"], found[f"{ttft}_sum", "big"]) == (1, 2.0)
+    assert (found[f"{itl}_count", "big"], round(found[f"{itl}_sum", "big"], 9)) == (7, 0.9)
+    assert found[f"{itl}_bucket", "big", "0.1"] == 6, "three rounds of 0.3 s, two of them of three tokens"
+    assert found["paceline_request_duration_seconds_sum", "big"] == 3.0, "only completed requests count"
     assert found["paceline_request_queue_seconds_sum", "big"] == 0.75
     phases = {key[1]: round(found[key], 3) for key in found if key[0] == "paceline_round_phase_seconds_sum"}
     assert phases == {"draft": 0.06, "batch": 0.04, "verify": 0.28}
 
 
 def test_requests_are_counted_by_how_they_ended() -> None:
-    found = told(counted().pages()["/metrics"]())
+    found = parse(recorded_metrics().pages()["/metrics"]())
     ends = {key[1:]: value for key, value in found.items() if key[0] == "paceline_requests_total"}
     assert ends == {("big", "length"): 1, ("big", "cancelled"): 1, ("", "invalid_argument"): 1}
 
 
-def test_every_name_is_told_from_the_start() -> None:
-    pages = RouterMetrics(Book(), "beside").pages()
-    ours, theirs = pages["/metrics"](), pages["/metrics/vllm"]()
-    assert all(f"# TYPE {metric.name} {metric.kind.value}\n" in ours for metric in of("router"))
-    assert all(f"# TYPE {alias.name} " in theirs for alias in VLLM)
-    assert "vllm" not in ours
-    assert list(RouterMetrics(Book(), "none").pages()) == ["/metrics"]
-    within = RouterMetrics(Book(), "within").pages()
+def test_every_metric_is_exposed_from_the_start() -> None:
+    pages = RouterMetrics(MetricRegistry(), "beside").pages()
+    native, vllm = pages["/metrics"](), pages["/metrics/vllm"]()
+    expected = [metric for metric in METRICS.values() if "router" in metric.services]
+    assert all(f"# TYPE {metric.name} {metric.kind.value}\n" in native for metric in expected)
+    assert all(f"# TYPE {alias.name} " in vllm for alias in VLLM_ALIASES)
+    assert "vllm" not in native
+    assert list(RouterMetrics(MetricRegistry(), "none").pages()) == ["/metrics"]
+    within = RouterMetrics(MetricRegistry(), "within").pages()
     assert list(within) == ["/metrics"]
-    assert within["/metrics"]() == ours + theirs
+    assert within["/metrics"]() == native + vllm
 
 
-def test_vllms_names_say_the_same() -> None:
-    found = told(counted().pages()["/metrics/vllm"]())
+def test_vllm_names_report_the_same_values() -> None:
+    found = parse(recorded_metrics().pages()["/metrics/vllm"]())
     assert found["vllm:generation_tokens_total", "big"] == 8
     drafts = [
         found[f"vllm:spec_decode_num_{what}_total", "big"] for what in ("drafts", "draft_tokens", "accepted_tokens")
@@ -107,5 +111,5 @@ def test_vllms_names_say_the_same() -> None:
     assert found["vllm:time_to_first_token_seconds_count", "big"] == 1
 
 
-def test_promtool_finds_nothing_to_say() -> None:
-    checked("check", "metrics", stdin=counted().pages()["/metrics"]())
+def test_promtool_accepts_the_exposition() -> None:
+    checked("check", "metrics", stdin=recorded_metrics().pages()["/metrics"]())

@@ -1,4 +1,4 @@
-"""A real OTLP collector in the test's process: the spans and figures that arrive over gRPC, as plain values."""
+"""A real OTLP collector in the test process. It stores the spans and metrics that it receives as plain values."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Figure = tuple[str, *tuple[str, ...]]  # a metric's name, then the values of its
 
 @dataclass
 class Figures(metrics_grpc.MetricsServiceServicer):
-    """Keeps what every figure it is sent was last."""
+    """Keeps the latest value of every metric."""
 
     latest: dict[Figure, int] = field(default_factory=dict)
     resource: Mapping[str, Any] = field(default_factory=dict)

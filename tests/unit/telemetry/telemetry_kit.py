@@ -22,7 +22,7 @@ UNSAMPLED = Trace(CALLER.traceparent[:-2] + "00")
 def fact(
     request: Trace, count: int = 3, *, number: int = 9, last: TokenSource = C, model: str = "big", small: str = "small"
 ) -> RoundFact:
-    """Of a round of session ``s`` with ``count`` tokens, of which the last is the target's."""
+    """Build a round of session ``s`` that commits ``count`` tokens, all but the last of them accepted drafts."""
     committed = Committed(
         index=4,
         verdict=Verdict(
@@ -43,7 +43,7 @@ def fact(
 
 
 def lost(request: Trace, number: int) -> RoundFact:
-    """Of a round that had no verdict."""
+    """Build a round that ended without a verdict."""
     return RoundFact("s", round_trace(request, number), number, None)
 
 

@@ -1,4 +1,4 @@
-"""The names of metrics, and whatever asks for them: their own queries, the dashboard, the alerts."""
+"""Metric definitions, their text format, and the queries that use them: examples, the dashboard and the alerts."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 import yaml
-from paceline.telemetry.metrics import METRICS, VLLM, Kind
+from paceline.telemetry.exposition import parse_samples, render
+from paceline.telemetry.metrics import METRICS, PROMPT_TOKENS, VLLM_ALIASES, Kind, all_metrics
 
 from tests.promtool import checked
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DASHBOARD, ALERTS = DEPLOY / "grafana" / "paceline.json", DEPLOY / "prometheus" / "alerts.yaml"
-PARTS = {"_bucket": {"le"}, "_sum": set[str](), "_count": set[str]()}
+HISTOGRAM_SUFFIXES = {"_bucket": {"le"}, "_sum": set[str](), "_count": set[str]()}
 SCRAPED = {"job", "instance"}  # labels that Prometheus adds
 
 _QUOTED = re.compile(r'"[^"]*"')
@@ -35,17 +36,17 @@ def alerts() -> list[dict[str, Any]]:
 
 
 def labels_of(name: str) -> set[str]:
-    """Those a series of that name has. Raises KeyError if nothing is called so."""
-    for part, more in PARTS.items():
+    """Return the labels of a sample name. Raises KeyError if no metric has that name."""
+    for part, extra_labels in HISTOGRAM_SUFFIXES.items():
         metric = METRICS.get(name.removesuffix(part))
         if name.endswith(part) and metric is not None and metric.kind is Kind.HISTOGRAM:
-            return {*metric.labels, *more}
+            return {*metric.labels, *extra_labels}
     assert METRICS[name].kind is not Kind.HISTOGRAM, f"{name} has only _bucket, _sum and _count"
     return set(METRICS[name].labels)
 
 
-def mistakes(query: str) -> Iterator[str]:
-    """Names and labels in a query that nothing has."""
+def query_errors(query: str) -> Iterator[str]:
+    """Report unknown metric names and labels in a query."""
     plain, known = _QUOTED.sub('""', query), set(SCRAPED)
     for found in _NAME.finditer(plain):
         name = found[0].partition("{")[0]
@@ -60,33 +61,33 @@ def mistakes(query: str) -> Iterator[str]:
         yield from (f"nothing has a label {label}" for label in labels_text.split(", ") if label not in known)
 
 
-def test_names_are_as_prometheus_wants_them() -> None:
+def test_definitions_follow_prometheus_conventions() -> None:
     for metric in METRICS.values():
         assert (metric.kind is Kind.COUNTER) == metric.name.endswith("_total"), metric.name
-        assert (metric.kind is Kind.HISTOGRAM) == bool(metric.bounds), metric.name
-        assert metric.bounds == tuple(sorted(set(metric.bounds))), metric.name
-        assert metric.meaning.endswith("."), metric.name
+        assert (metric.kind is Kind.HISTOGRAM) == bool(metric.buckets), metric.name
+        assert metric.buckets == tuple(sorted(set(metric.buckets))), metric.name
+        assert metric.help.endswith("."), metric.name
 
 
 @pytest.mark.parametrize("name", METRICS)
-def test_a_metrics_query_asks_for_it(name: str) -> None:
+def test_each_example_query_uses_its_metric(name: str) -> None:
     assert name in METRICS[name].query
-    assert not list(mistakes(METRICS[name].query))
+    assert not list(query_errors(METRICS[name].query))
 
 
-def test_the_dashboard_and_the_alerts_ask_for_what_there_is() -> None:
+def test_the_dashboard_and_alerts_use_only_existing_metrics() -> None:
     queries = [*dashboard(), *(rule["expr"] for rule in alerts())]
     assert len(queries) > 40
-    assert not {query: wrong for query in queries if (wrong := list(mistakes(query)))}
+    assert not {query: wrong for query in queries if (wrong := list(query_errors(query)))}
 
 
 def test_a_mistake_in_a_query_is_found() -> None:
-    assert list(mistakes('sum by (side, nobody) (paceline_links{stat="up"}) / paceline_link')) == [
+    assert list(query_errors('sum by (side, nobody) (paceline_links{stat="up"}) / paceline_link')) == [
         "paceline_links has no label stat",
         "no metric paceline_link",
         "nothing has a label nobody",
     ]
-    assert list(mistakes("rate(paceline_step_seconds[5m])")) == ["no metric paceline_step_seconds"]
+    assert list(query_errors("rate(paceline_step_seconds[5m])")) == ["no metric paceline_step_seconds"]
 
 
 def test_the_dashboard_shows_every_metric_of_the_router() -> None:
@@ -101,12 +102,29 @@ def test_alerts_say_what_to_do() -> None:
         assert rule["annotations"].keys() == {"summary", "action"}, rule
 
 
-def test_aliases_use_labels_that_are_there() -> None:
-    for alias in VLLM:
-        assert {*alias.labels, *alias.only} <= set(alias.metric.labels), alias.name
+def test_vllm_aliases_use_existing_labels() -> None:
+    for alias in VLLM_ALIASES:
+        assert {*alias.labels, *alias.only} <= set(alias.source.labels), alias.name
 
 
-def test_promtool_agrees(tmp_path: Path) -> None:
+def test_the_catalogue_describes_every_metric_once() -> None:
+    listed = [metric for group in all_metrics().values() for metric in group]
+    assert len({metric.name for metric in listed}) == len(listed) > len(METRICS) + len(VLLM_ALIASES)
+    assert all(metric.help.endswith(".") and metric.services for metric in listed)
+
+
+def test_label_values_survive_rendering_and_parsing() -> None:
+    model = 'a "model",\\ {with}\nτ'
+    text = render("router", {(PROMPT_TOKENS.name, (model,)): [123456789.0]})
+    assert list(parse_samples(text)) == [(PROMPT_TOKENS.name, {"model": model}, 123456789.0)]
+
+
+@pytest.mark.parametrize("line", ["<html>", "b", "b x", 'b{c="d} 1', "b{c} 1", "{} 1", "# TYPE b", "b " + "9" * 400])
+def test_a_malformed_line_is_skipped(line: str) -> None:
+    assert list(parse_samples(f"a 1\n{line}\nc 2\n")) == [("a", {}, 1), ("c", {}, 2)]
+
+
+def test_promtool_accepts_the_rules_and_queries(tmp_path: Path) -> None:
     checked("check", "config", str(DEPLOY / "prometheus" / "prometheus.yaml"))  # the alerts, too
     queries = [*dashboard(), *(metric.query for metric in METRICS.values())]
     rules = [

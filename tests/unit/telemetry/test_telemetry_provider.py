@@ -15,7 +15,7 @@ from opentelemetry.context import Context
 from paceline.config.common import Telemetry
 from paceline.config.loading import parse
 from paceline.telemetry import provider
-from paceline.telemetry.provider import QUEUE_SPANS, Quiet, Tracing, extract, inject, sampled, setup
+from paceline.telemetry.provider import QUEUE_SPANS, SdkLogFilter, Tracing, extract, inject, is_sampled, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.telemetry.worker_spans import DraftSpans, VerifierSpans
 from paceline.types.errors import InvalidRequest
@@ -30,22 +30,22 @@ from tests.waiting import FOREVER_S, bounded
 
 @pytest.fixture
 def dead() -> str:
-    """An endpoint nobody listens at."""
+    """An endpoint with no listener."""
     return "http://127.0.0.1:1"
 
 
 @pytest.fixture
 def hung() -> Iterator[str]:
-    """A collector that takes connections and never answers a call."""
+    """A collector that accepts connections and never responds."""
     release = threading.Event()
 
-    def answer(request: bytes, context: grpc.ServicerContext) -> bytes:
+    def respond(request: bytes, context: grpc.ServicerContext) -> bytes:
         release.wait(FOREVER_S)
         return b""
 
     class Handler(grpc.GenericRpcHandler):
         def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler:  # type: ignore[type-arg]
-            return grpc.unary_unary_rpc_method_handler(answer)
+            return grpc.unary_unary_rpc_method_handler(respond)
 
     server = grpc.server(ThreadPoolExecutor(2), handlers=[Handler()])
     port = server.add_insecure_port("127.0.0.1:0")
@@ -56,28 +56,28 @@ def hung() -> Iterator[str]:
 
 
 def serve(tracing: Tracing, rounds: int) -> None:
-    """Rounds of one request."""
-    router, target = OtelRouterSpans(tracing), VerifierSpans(tracing)
+    """Record the spans of one request."""
+    router, verifier = OtelRouterSpans(tracing), VerifierSpans(tracing)
     handle = router.start_request(REQUEST)
     router.place(handle, "s", SamplingParams(seed=7))
     for number in range(rounds):
-        told = fact(handle.trace(), number=number)
-        target.verify_step(step(part(told.trace)))
-        router.round_ended(told)
+        round_fact = fact(handle.trace(), number=number)
+        verifier.verify_step(step(part(round_fact.trace)))
+        router.round_ended(round_fact)
     router.end_request(handle, completed())
 
 
 @pytest.mark.parametrize("kind", ["dead", "hung"])
-async def test_without_an_answering_collector_serving_goes_on_and_shutdown_keeps_its_deadline(
+async def test_an_unresponsive_collector_blocks_neither_serving_nor_shutdown(
     kind: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(provider, "EXPORT_DEADLINE_S", FOREVER_S)  # whoever waits for a batch to be sent hangs
+    monkeypatch.setattr(provider, "EXPORT_DEADLINE_S", FOREVER_S)  # any wait for an export would hang
     tracing = setup(Telemetry(otlp_endpoint=request.getfixturevalue(kind)), "router", "i")
     with caplog.at_level(logging.WARNING):
         await bounded(asyncio.to_thread(serve, tracing, QUEUE_SPANS))  # three times as many spans as are kept
         assert tracing.lost >= 2 * QUEUE_SPANS - provider.BATCH_SPANS
         assert not await bounded(asyncio.to_thread(tracing.shutdown, 0.5))
-        serve(tracing, 10)  # spans that come too late are dropped in silence
+        serve(tracing, 10)  # spans that come too late are dropped silently
     assert len(caplog.records) <= 6, caplog.messages
 
 
@@ -87,7 +87,7 @@ async def test_a_second_shutdown_does_nothing(dead: str) -> None:
     assert tracing.shutdown()
 
 
-def test_unconfigured_it_does_nothing_and_passes_the_callers_context_on() -> None:
+def test_disabled_tracing_only_propagates_the_callers_context() -> None:
     tracing = setup(Telemetry(), "router", "i")
     router = OtelRouterSpans(tracing)
     handle = router.start_request(Request(trace=CALLER))
@@ -133,13 +133,13 @@ async def test_contexts_survive_the_wire() -> None:
 )
 def test_a_malformed_context_counts_as_none(trace: Trace) -> None:
     assert extract(trace) == Context()
-    assert not sampled(extract(trace))
+    assert not is_sampled(extract(trace))
     assert inject(otel.get_current_span(extract(trace))) == NO_TRACE
 
 
 def test_a_context_says_whether_it_is_sampled() -> None:
-    assert sampled(extract(CALLER))
-    assert not sampled(extract(UNSAMPLED))
+    assert is_sampled(extract(CALLER))
+    assert not is_sampled(extract(UNSAMPLED))
 
 
 def test_an_oversized_tracestate_is_left_out() -> None:
@@ -147,10 +147,10 @@ def test_an_oversized_tracestate_is_left_out() -> None:
 
 
 def test_logs_of_the_sdk_come_once_per_template() -> None:
-    quiet = Quiet()
+    log_filter = SdkLogFilter()
 
     def passes(template: str) -> bool:
-        return quiet.filter(logging.LogRecord("sdk", logging.WARNING, __file__, 1, template, None, None))
+        return log_filter.filter(logging.LogRecord("sdk", logging.WARNING, __file__, 1, template, None, None))
 
     assert [passes("a"), passes("a"), passes("b"), passes("b")] == [True, False, True, False]
     assert all(passes(str(number)) for number in range(1000))

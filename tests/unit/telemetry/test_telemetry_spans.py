@@ -1,4 +1,4 @@
-"""Spans end to end: through the real exporter to a real OTLP servicer, from the nouns the services really use."""
+"""Spans end to end: through the real exporter to a real OTLP servicer, from the events that the services emit."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.unit.telemetry.telemetry_kit import CALLER, REQUEST, UNSAMPLED, B, co
 
 
 class Cluster:
-    """One service of each kind, telling one collector."""
+    """One service of each kind, exporting to one collector."""
 
     def __init__(self, collector: Collector, sample_ratio: float = 1.0) -> None:
         config = collector.config(sample_ratio)
@@ -85,7 +85,7 @@ async def test_one_request_is_one_trace_across_services() -> None:
     assert (verify.span.start_time_unix_nano, verify.span.end_time_unix_nano) == (3_000, 4_000)
 
 
-async def test_attributes_say_what_was_asked_and_what_came() -> None:
+async def test_attributes_describe_the_request_and_its_output() -> None:
     async with collecting() as collector:
         cluster = Cluster(collector)
         cluster.answer()
@@ -258,7 +258,7 @@ async def test_values_that_protobuf_refuses_lose_no_batch() -> None:
     attributes = collector.one(names.GENERATE).attributes
     assert attributes[names.REQUEST_MODEL] == "?" + "m" * 255
     assert attributes[names.TENANT] == "?"
-    assert attributes[names.REQUEST_SEED] == 7  # the session says it
+    assert attributes[names.REQUEST_SEED] == 7  # taken from the session
     assert attributes[names.REQUEST_TEMPERATURE] == 0.7
 
 
@@ -274,7 +274,7 @@ async def test_the_widest_rounds_fit_a_collectors_message() -> None:
     assert 2**20 < max(collector.message_bytes) < 4 * 2**20
 
 
-async def test_a_wider_round_is_our_bug() -> None:
+async def test_an_oversized_round_fails_an_assertion() -> None:
     async with collecting() as collector:
         cluster = Cluster(collector)
         with pytest.raises(AssertionError):

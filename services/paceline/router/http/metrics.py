@@ -1,7 +1,8 @@
-"""What speculation did for one answer: vLLM's record, which benchmarks read, and our own, which says more."""
+"""Per-response speculation statistics, in vLLM's format, which benchmarks read, and in Paceline's fuller one."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -9,83 +10,85 @@ from typing import Any
 from paceline.types.messages import RoundStats, TokenSource
 from paceline.types.requests import Committed, Completed, Started
 
-_SAMPLING = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")  # what a model may recommend
+_SAMPLING_OPTIONS = (
+    "temperature",
+    "top_k",
+    "top_p",
+    "min_p",
+    "repetition_penalty",
+)  # options a model may set defaults for
 
 
 @dataclass(slots=True)
-class Models:
-    """Who wrote an answer, in order of appearance."""
+class ContributingModels:
+    """The models and drafters that contributed to a response, in order of first appearance."""
 
     verifiers: list[str] = field(default_factory=list)
     proposers: list[str] = field(default_factory=list)
     drafters: list[str] = field(default_factory=list)
 
     def add(self, event: Committed) -> None:
-        """Note who committed a round, and whose drafts it accepted."""
-        _note(self.verifiers, event.verdict.verifier_model_id)
+        _append_unique(self.verifiers, event.verdict.verifier_model_id)
         if event.verdict.accepted:
-            _note(self.proposers, event.proposer_model_id)
+            _append_unique(self.proposers, event.proposer_model_id)
         if event.drafted:
-            _note(self.drafters, event.drafter)
+            _append_unique(self.drafters, event.drafter)
 
 
-def _note(seen: list[str], name: str) -> None:
-    if name and name not in seen:
-        seen.append(name)
+def _append_unique(names: list[str], name: str) -> None:
+    if name and name not in names:
+        names.append(name)
 
 
 def total(stats: Sequence[RoundStats]) -> RoundStats:
-    """What several choices took together."""
-    out = RoundStats()
-    for each in stats:
-        out.rounds += each.rounds
-        out.drafted += each.drafted
-        out.missed_drafts += each.missed_drafts
-        out.per_round_verified += each.per_round_verified
-        out.per_round_accepted += each.per_round_accepted
-        out.speculative_commits += each.speculative_commits
-        for source, count in each.by_source.items():
-            out.by_source[source] += count
-    return out
+    """Sum the statistics of several choices."""
+    summed = RoundStats()
+    for choice in stats:
+        summed.rounds += choice.rounds
+        summed.drafted += choice.drafted
+        summed.missed_drafts += choice.missed_drafts
+        summed.per_round_verified += choice.per_round_verified
+        summed.per_round_accepted += choice.per_round_accepted
+        summed.speculative_commits += choice.speculative_commits
+        for source, count in choice.by_source.items():
+            summed.by_source[source] += count
+    return summed
 
 
 def speculative_decoding(stats: RoundStats) -> dict[str, Any]:
-    """vLLM's ``metrics.speculative_decoding``, over the rounds that carried draft tokens to the target.
+    """Build vLLM's ``metrics.speculative_decoding`` from the rounds that verified draft tokens.
 
-    Drafted means verified here, as in vLLM, where every draft token is: the lists and totals must agree. What was
-    drafted and never verified is in ``record``.
+    vLLM verifies every draft token, and its lists and totals must agree, so "drafted" means verified here.
+    ``record`` also counts draft tokens that were never verified.
     """
-    verified, accepted = stats.per_round_verified, stats.per_round_accepted
-    steps = len(verified)
-    longest = max(verified, default=0)
+    verified = stats.per_round_verified
+    accepted = stats.per_round_accepted
+    rounds_by_accepted = Counter(accepted)
+    num_steps = len(verified)
+    max_verified = max(verified, default=0)
     return {
-        "num_spec_steps": steps,
-        "num_spec_tokens": longest,
+        "num_spec_steps": num_steps,
+        "num_spec_tokens": max_verified,
         "num_draft_tokens": stats.verified,
         "num_accepted_draft_tokens": stats.accepted,
-        "mean_acceptance_length": 1 + (stats.accepted / steps if steps else 0.0),
+        "mean_acceptance_length": 1 + (stats.accepted / num_steps if num_steps else 0.0),
         "draft_acceptance_rate": stats.accepted / stats.verified if stats.verified else 0.0,
-        "acceptance_histogram": _histogram(accepted, longest),
+        "acceptance_histogram": [rounds_by_accepted[count] for count in range(max_verified + 1)],
         "per_step_accepted": list(accepted),
         "per_step_drafted": list(verified),
     }
 
 
-def _histogram(accepted: Sequence[int], longest: int) -> list[int]:
-    counts = [0] * (longest + 1)
-    for count in accepted:
-        counts[count] += 1
-    return counts
-
-
-def record(started: Started, completed: Completed, models: Models) -> dict[str, Any]:
-    """Our own record, in the terms of docs/design/architecture.md. Ratios without a denominator are null."""
-    stats, waits, finish = completed.stats, completed.waits, completed.finish
+def record(started: Started, completed: Completed, models: ContributingModels) -> dict[str, Any]:
+    """Build the ``paceline`` field of a response (terms: docs/design/architecture.md). Undefined ratios are null."""
+    stats = completed.stats
+    waits = completed.waits
+    finish = completed.finish
     return {
         "request_id": started.request_id,
         "session_id": started.session_id,
         "seed": started.seed,
-        "sampling": {name: getattr(started.sampling, name) for name in _SAMPLING},
+        "sampling": {name: getattr(started.sampling, name) for name in _SAMPLING_OPTIONS},
         "fingerprint": started.fingerprint,
         "numerics_class": started.numerics_class,
         "class_changed": started.class_changed,
