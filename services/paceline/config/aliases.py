@@ -25,6 +25,13 @@ CONFIG_KEYS: dict[str, dict[str, str]] = {
         "http_names": "http_allowed_hosts",
         "audit.on_trouble": "audit.on_write_error",
     },
+    "autoscaler": {"goals.settle_s": "goals.scale_down_window_s", "goals.blind_s": "goals.metrics_timeout_s"},
+    "scenario": {  # the input of `paceline simulate`
+        "goals.settle_s": "goals.scale_down_window_s",
+        "goals.blind_s": "goals.metrics_timeout_s",
+        "patience_s": "queue_timeout_s",
+        "workload.answer_tokens": "workload.output_tokens",
+    },
 }
 
 # New variable -> (old variable, old value -> new value). Any other old value selected the default.

@@ -1,14 +1,14 @@
-"""The autoscaler against an API server, in a time that tests set: what it does, and what it refuses by name."""
+"""The autoscaler against a fake API server and clock: its changes, its holds, and their reasons."""
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
 
-import aiohttp
 import pytest
 import yaml
 from click.testing import CliRunner
@@ -19,17 +19,20 @@ from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.application import Metrics
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
-from paceline.scaling.autoscaler.leader import DURATION_S, Candidate
-from paceline.scaling.autoscaler.scraping import Intervals, Pages, Scraper
-from paceline.scaling.autoscaler.service import OTHER_OWNER_S, Autoscaler
+from paceline.scaling.autoscaler import scraping
+from paceline.scaling.autoscaler.leader import LEASE_DURATION_S, LeaderElector
+from paceline.scaling.autoscaler.scraping import ActivityTracker, Scraper, Scrapes
+from paceline.scaling.autoscaler.service import OTHER_OWNER_HOLD_S, Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig, ScaledPool
 from paceline.scaling.planning.planner import Decision
+from starlette.responses import RedirectResponse
+from starlette.types import Receive, Scope, Send
 
 from tests.kube_api import KubeApi, kube_api
 from tests.pki import Authority
 from tests.waiting import until
 
-EACH_REQUEST = {  # of 1,000 + 300 tokens, in 100 rounds
+PER_REQUEST = {  # of 1,000 + 300 tokens, in 100 rounds
     "router": {"requests_total": 1, "time_to_first_token_seconds_count": 1, "request_duration_seconds_count": 1}
     | {"committed_tokens_total": 300, "verify_length_tokens_count": 100, "verify_length_tokens_sum": 400},
     "verifier": {"step_rows_total": 1500},
@@ -37,26 +40,28 @@ EACH_REQUEST = {  # of 1,000 + 300 tokens, in 100 rounds
 }
 
 
-class World:
-    """A cluster that serves whatever comes, and whose pods are ready a turn after they are asked for."""
+class FakeCluster:
+    """A cluster that serves any load, and whose pods are ready one iteration after they are requested."""
 
     def __init__(self, api: KubeApi, kube: Kube) -> None:
         self.api, self.kube = api, kube
         self.now, self.rate, self.acceptance = 0.0, 5.0, 0.75
-        self.room = {"verifier": 99, "draft": 99}
-        self.silent, self.extra = False, ""  # of the router's page
+        self.capacity = {"verifier": 99, "draft": 99}
+        self.silent, self.extra = False, ""  # the router's scrape fails; text appended to it
         self.decisions: list[tuple[float, Decision]] = []
         self._counts: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
         self.scale("verifier", 3)
         self.scale("draft", 1)
-        self.begin()
+        self.restart_autoscaler()
 
-    def begin(self, mode: str = "scale", leads: Callable[[], bool] = lambda: True, **goals: Any) -> Autoscaler:
-        pools = {f"{name}s": {"deployment": name} for name in self.room}
-        goals = {"headroom": 1.4, "settle_s": 120, "drafts": {"min": 0, "max": 1, "gpus": 0.25}} | goals
+    def restart_autoscaler(
+        self, mode: str = "scale", is_leader: Callable[[], bool] = lambda: True, **goals: Any
+    ) -> Autoscaler:
+        pools = {f"{name}s": {"deployment": name} for name in self.capacity}
+        goals = {"headroom": 1.4, "scale_down_window_s": 120, "drafts": {"min": 0, "max": 1, "gpus": 0.25}} | goals
         config = AutoscalerConfig.model_validate({"mode": mode, "goals": goals, **pools})
         self.scaler = Autoscaler(
-            config, self.kube, self.pages, leads=leads, clock=lambda: self.now, tracer=NoOpTracer()
+            config, self.kube, self.scrape, is_leader=is_leader, clock=lambda: self.now, tracer=NoOpTracer()
         )
         return self.scaler
 
@@ -66,102 +71,103 @@ class World:
     def size(self, name: str = "verifier") -> int:
         return int(self.api.objects["deployments"][name]["spec"]["replicas"])
 
-    async def pages(self) -> Pages:
-        texts = {s: "".join(f"paceline_{k} {v}\n" for k, v in self._counts[s].items()) for s in EACH_REQUEST}
+    async def scrape(self) -> Scrapes:
+        texts = {s: "".join(f"paceline_{k} {v}\n" for k, v in self._counts[s].items()) for s in PER_REQUEST}
         pods = {
-            s: {str(n): "" if n else texts[s] for n in range(min(room, self.size(s)))} for s, room in self.room.items()
+            s: {str(n): "" if n else texts[s] for n in range(min(capacity, self.size(s)))}
+            for s, capacity in self.capacity.items()
         }
         return {"router": {"0": None if self.silent else texts["router"] + self.extra}, **pods}
 
     def advance(self) -> None:
         self.now += 10
-        for service, counts in EACH_REQUEST.items():
+        for service, counts in PER_REQUEST.items():
             for name, each in counts.items():
                 self._counts[service][name] += 10 * self.rate * each
         for verdict, share in (("accepted", self.acceptance), ("rejected", 1 - self.acceptance)):
             self._counts["router"][f'draft_position_total{{verdict="{verdict}"}}'] += 1000 * share * self.size("draft")
 
     async def run(self, seconds: float) -> list[str]:
-        """The reasons, without repetitions."""
+        """Run the autoscaler and return its reasons, with consecutive duplicates removed."""
         self.decisions = []
         for _ in range(round(seconds / 10)):
             self.advance()
-            writes, decision = self.api.asked.count("update deployments"), await self.scaler.turn()
+            writes, decision = self.api.asked.count("update deployments"), await self.scaler.run_once()
             assert decision is not None
-            assert decision.why
+            assert decision.message
             assert self.api.asked.count("update deployments") <= writes + 1
             self.decisions.append((self.now, decision))
         return [reason for reason, _ in groupby(each.reason.value for _, each in self.decisions)]
 
 
 @pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
+async def cluster(tmp_path: Path) -> AsyncIterator[FakeCluster]:
     async with kube_api(tmp_path) as api, connected() as kube:
-        made = World(api, kube)
-        assert await made.run(30) == ["no_metrics", "steady"]  # counters say nothing at the first look
+        made = FakeCluster(api, kube)
+        assert await made.run(30) == ["no_metrics", "steady"]  # the first scrape has no deltas
         yield made
 
 
-async def test_pools_grow_at_once_and_shrink_when_load_has_settled(world: World) -> None:
-    world.rate = 20
-    assert await world.run(30) == ["load", "steady"]
-    assert world.size() >= 9
-    _, _, event, _ = world.api.objects["events"].values()
-    assert (event["reason"], event["message"]) == ("Load", str(world.decisions[0][1]))
-    world.rate = 5
-    assert await world.run(150) == ["settling", "load", "steady"]
-    (since, held), changed = world.decisions[0], next(at for at, each in world.decisions if each.change)
-    assert (world.size(), changed) == (3, since + held.hold_s)
-    assert 'decisions_total{reason="load"} 2' in world.scaler.text()
+async def test_pools_grow_at_once_and_shrink_when_load_has_settled(cluster: FakeCluster) -> None:
+    cluster.rate = 20
+    assert await cluster.run(30) == ["load", "steady"]
+    assert cluster.size() >= 9
+    _, _, event, _ = cluster.api.objects["events"].values()
+    assert (event["reason"], event["message"]) == ("Load", str(cluster.decisions[0][1]))
+    cluster.rate = 5
+    assert await cluster.run(150) == ["settling", "load", "steady"]
+    (since, held), changed = cluster.decisions[0], next(at for at, each in cluster.decisions if each.change)
+    assert (cluster.size(), changed) == (3, since + held.hold_s)
+    assert 'decisions_total{reason="load"} 2' in cluster.scaler.render_metrics()
 
 
-async def test_drafts_that_do_not_pay_go_and_come_back_from_zero(world: World) -> None:
-    world.acceptance = 0.02
-    await world.run(250)
-    assert world.size("draft") == 0
-    assert world.size() > 3
-    world.acceptance = 0.75
-    assert "probe" in await world.run(500)
-    assert (world.size(), world.size("draft")) == (3, 1)
+async def test_drafts_that_do_not_pay_go_and_come_back_from_zero(cluster: FakeCluster) -> None:
+    cluster.acceptance = 0.02
+    await cluster.run(250)
+    assert cluster.size("draft") == 0
+    assert cluster.size() > 3
+    cluster.acceptance = 0.75
+    assert "probe" in await cluster.run(500)
+    assert (cluster.size(), cluster.size("draft")) == (3, 1)
 
 
-async def test_verifiers_make_up_for_draft_workers_that_do_not_come(world: World) -> None:
-    world.room["draft"] = 0
-    await world.run(200)
-    assert world.size() > 3
-    assert world.size("draft") == 1
+async def test_verifiers_compensate_for_unschedulable_draft_workers(cluster: FakeCluster) -> None:
+    cluster.capacity["draft"] = 0
+    await cluster.run(200)
+    assert cluster.size() > 3
+    assert cluster.size("draft") == 1
 
 
-async def test_a_pod_that_never_comes_is_not_asked_for_again_and_cancelled_when_load_falls(world: World) -> None:
-    world.room["verifier"], world.rate = 3, 10
-    assert await world.run(200) == ["load", "steady"]
-    asked, world.rate = world.size(), 20
-    assert await world.run(200) == ["unschedulable", "load", "unschedulable"]
-    assert world.size() == asked + 1
-    world.rate = 5
-    await world.run(40)
-    assert world.size() == 3
+async def test_unschedulable_pods_limit_growth_and_are_cancelled_when_load_falls(cluster: FakeCluster) -> None:
+    cluster.capacity["verifier"], cluster.rate = 3, 10
+    assert await cluster.run(200) == ["load", "steady"]
+    asked, cluster.rate = cluster.size(), 20
+    assert await cluster.run(200) == ["unschedulable", "load", "unschedulable"]
+    assert cluster.size() == asked + 1
+    cluster.rate = 5
+    await cluster.run(40)
+    assert cluster.size() == 3
 
 
-async def test_draft_workers_stay_until_the_verifiers_that_replace_them_are_there(world: World) -> None:
-    world.room["verifier"], world.acceptance = 3, 0.02
-    assert "in_flight" in await world.run(300)
+async def test_draft_workers_stay_until_the_verifiers_that_replace_them_are_there(cluster: FakeCluster) -> None:
+    cluster.capacity["verifier"], cluster.acceptance = 3, 0.02
+    assert "in_flight" in await cluster.run(300)
 
 
-async def test_metrics_missing_for_ten_minutes_hold_the_pools_and_then_bring_the_fallback(world: World) -> None:
-    world.begin(verifiers={"fallback": 7})
-    world.silent = True
-    assert (await world.run(600), world.size()) == (["no_metrics"], 3)
-    assert (await world.run(20), world.size()) == (["fallback"], 7)
-    world.silent = False
-    await world.run(40)
-    assert world.size() == 7, "one look is not enough to shrink by"
-    await world.run(140)
-    assert world.size() == 3
+async def test_metrics_missing_for_ten_minutes_hold_the_pools_and_then_bring_the_fallback(cluster: FakeCluster) -> None:
+    cluster.restart_autoscaler(verifiers={"fallback": 7})
+    cluster.silent = True
+    assert (await cluster.run(600), cluster.size()) == (["no_metrics"], 3)
+    assert (await cluster.run(20), cluster.size()) == (["fallback"], 7)
+    cluster.silent = False
+    await cluster.run(40)
+    assert cluster.size() == 7, "one observation does not justify a scale-down"
+    await cluster.run(140)
+    assert cluster.size() == 3
 
 
 @pytest.mark.parametrize(
-    "lie",
+    "sample",
     [
         "requests_waiting NaN",
         "requests_waiting -5",
@@ -170,64 +176,64 @@ async def test_metrics_missing_for_ten_minutes_hold_the_pools_and_then_bring_the
         "requests_total +Inf",
     ],
 )
-async def test_a_metric_that_cannot_be_true_changes_nothing(world: World, lie: str) -> None:
-    world.extra = f"paceline_{lie}\n"
-    assert (await world.run(10), world.size()) == (["implausible"], 3)
-    world.extra = ""
-    assert ((await world.run(50))[-1], world.size()) == ("steady", 3)
+async def test_an_implausible_metric_changes_nothing(cluster: FakeCluster, sample: str) -> None:
+    cluster.extra = f"paceline_{sample}\n"
+    assert (await cluster.run(10), cluster.size()) == (["implausible"], 3)
+    cluster.extra = ""
+    assert ((await cluster.run(50))[-1], cluster.size()) == ("steady", 3)
 
 
-async def test_a_queue_of_requests_that_were_aborted_decays(world: World) -> None:
-    world.extra, world.rate = "paceline_requests_waiting 500\n", 0
-    await world.run(10)
-    assert world.size() <= 4 * 3
-    await world.run(600)
-    assert world.size() == 1
+async def test_a_queue_of_requests_that_were_aborted_decays(cluster: FakeCluster) -> None:
+    cluster.extra, cluster.rate = "paceline_requests_waiting 500\n", 0
+    await cluster.run(10)
+    assert cluster.size() <= 4 * 3
+    await cluster.run(600)
+    assert cluster.size() == 1
 
 
-async def test_load_that_jumps_about_is_no_hail_of_patches(world: World) -> None:
+async def test_oscillating_load_does_not_cause_flapping(cluster: FakeCluster) -> None:
     moments = []
     for turn in range(30):
-        world.rate = (6 + turn / 2) * (1.5 if turn % 2 else 0.7)
-        await world.run(10)
-        moments += [at for at, each in world.decisions if each.change]
+        cluster.rate = (6 + turn / 2) * (1.5 if turn % 2 else 0.7)
+        await cluster.run(10)
+        moments += [at for at, each in cluster.decisions if each.change]
     gaps = [later - earlier for earlier, later in pairwise(moments)]
     assert min(map(sum, pairwise(gaps))) > 30
 
 
-async def test_the_budget_is_kept(world: World) -> None:
-    world.begin(gpu_hours_per_day=24 * 5.25)
-    world.rate = 20
-    assert ((await world.run(100))[-1], world.size()) == ("budget", 5)
-    world.begin(gpu_hours_per_day=24 * 2.25)
-    await world.run(100)
-    assert world.size() == 2
+async def test_the_budget_is_kept(cluster: FakeCluster) -> None:
+    cluster.restart_autoscaler(gpu_hours_per_day=24 * 5.25)
+    cluster.rate = 20
+    assert ((await cluster.run(100))[-1], cluster.size()) == ("budget", 5)
+    cluster.restart_autoscaler(gpu_hours_per_day=24 * 2.25)
+    await cluster.run(100)
+    assert cluster.size() == 2
 
 
-async def test_a_change_between_reading_and_writing_is_not_overwritten_nor_fought_over(world: World) -> None:
-    world.rate = 20
-    world.api.before_write = lambda resource: world.scale("verifier", 2)
-    assert (await world.run(10), world.size()) == (["conflict"], 2)
-    world.api.before_write = lambda resource: None
-    assert await world.run(OTHER_OWNER_S + 10) == ["other_owner", "load"]
+async def test_a_change_between_reading_and_writing_is_not_overwritten_nor_fought_over(cluster: FakeCluster) -> None:
+    cluster.rate = 20
+    cluster.api.before_write = lambda resource: cluster.scale("verifier", 2)
+    assert (await cluster.run(10), cluster.size()) == (["conflict"], 2)
+    cluster.api.before_write = lambda resource: None
+    assert await cluster.run(OTHER_OWNER_HOLD_S + 10) == ["other_owner", "load"]
 
 
-async def test_an_api_server_that_is_away_or_refuses_is_named_and_waited_for(world: World) -> None:
-    world.rate, world.api.away = 20, True
-    assert await world.run(60) == ["api_error"]
-    world.api.away, world.api.denied = False, {"deployments"}
-    await world.run(10)
-    assert "needs a Role" in world.decisions[0][1].why
-    world.api.denied = {"events"}
-    assert await world.run(10) == ["load"]
+async def test_api_server_errors_are_reported_and_retried(cluster: FakeCluster) -> None:
+    cluster.rate, cluster.api.away = 20, True
+    assert await cluster.run(60) == ["api_error"]
+    cluster.api.away, cluster.api.denied = False, {"deployments"}
+    await cluster.run(10)
+    assert "needs a Role" in cluster.decisions[0][1].message
+    cluster.api.denied = {"events"}
+    assert await cluster.run(10) == ["load"]
 
 
-async def test_a_dry_run_only_tells_and_others_can_follow_it(world: World) -> None:
-    world.begin("export", policy="threshold")
-    world.extra = "paceline_requests_waiting 200\n"
-    assert ((await world.run(150))[-1], world.size()) == ("dry_run", 3)
+async def test_a_dry_run_exports_sizes_for_keda_and_hpa(cluster: FakeCluster) -> None:
+    cluster.restart_autoscaler("export", policy="threshold")
+    cluster.extra = "paceline_requests_waiting 200\n"
+    assert ((await cluster.run(150))[-1], cluster.size()) == ("dry_run", 3)
     series = 'paceline_autoscaler_desired_replicas{deployment="verifier"}'
-    assert f"{series} 6" in world.scaler.text()
+    assert f"{series} 6" in cluster.scaler.render_metrics()
     keda, hpa = (
         yaml.safe_load(CliRunner().invoke(paceline, ["autoscale", "--set=verifiers.deployment=verifier", how]).output)
         for how in ("--print-keda=http://prometheus", "--print-hpa")
@@ -236,59 +242,92 @@ async def test_a_dry_run_only_tells_and_others_can_follow_it(world: World) -> No
     assert series.startswith(hpa["spec"]["metrics"][0]["external"]["metric"]["name"])
 
 
-async def test_of_two_one_acts_and_the_other_takes_over_only_after_it_has_stopped(world: World) -> None:
-    first, second = (Candidate(world.kube, "lease", name, lambda: world.now) for name in "ab")
-    scalers = world.begin(leads=lambda: first.leads), world.begin(leads=lambda: second.leads)
+async def test_the_standby_takes_over_only_after_the_leader_stops_acting(cluster: FakeCluster) -> None:
+    first, second = (LeaderElector(cluster.kube, "lease", name, lambda: cluster.now) for name in "ab")
+    scalers = (
+        cluster.restart_autoscaler(is_leader=lambda: first.is_leader),
+        cluster.restart_autoscaler(is_leader=lambda: second.is_leader),
+    )
 
-    async def acting(*campaigning: Candidate) -> list[bool]:
-        world.advance()
+    async def acting(*campaigning: LeaderElector) -> list[bool]:
+        cluster.advance()
         for each in campaigning:
             await each.campaign()
-        return [await each.turn() is not None for each in scalers]
+        return [await each.run_once() is not None for each in scalers]
 
-    for _ in range(DURATION_S // 5):
+    for _ in range(LEASE_DURATION_S // 5):
         assert await acting(first, second) == [True, False]
-    assert "desired_replicas{" not in scalers[1].text()
+    assert "desired_replicas{" not in scalers[1].render_metrics()
     assert [await acting(second) for _ in range(3)] == [[True, False], [False, False], [False, True]]
     assert await acting(first, second) == [False, True]
     await second.resign()
     assert await acting(first) == [True, False]
-    world.api.away = True
+    cluster.api.away = True
     with pytest.raises(KubeError):
         await acting(first)
     assert await acting() == [False, False]
 
 
-async def test_who_loses_the_race_for_the_lease_does_not_lead(world: World) -> None:
-    world.api.before_write = lambda resource: world.api.put("leases", {"metadata": {"name": "lease"}})
-    await (late := Candidate(world.kube, "lease", "a", lambda: 0.0)).campaign()
-    assert not late.leads
+async def test_the_loser_of_a_lease_race_does_not_lead(cluster: FakeCluster) -> None:
+    cluster.api.before_write = lambda resource: cluster.api.put("leases", {"metadata": {"name": "lease"}})
+    await (late := LeaderElector(cluster.kube, "lease", "a", lambda: 0.0)).campaign()
+    assert not late.is_leader
 
 
-def test_workers_that_come_or_start_again_make_no_jump() -> None:
-    intervals = Intervals()
+def test_new_and_restarted_workers_cause_no_jump_in_totals() -> None:
+    tracker = ActivityTracker()
 
     def rows(now: float, **counts: int | None) -> float | None:
         verifiers = {at: None if n is None else f"paceline_step_rows_total {n}" for at, n in counts.items()}
-        seen = intervals.since_last({"router": {"r": ""}, "verifier": verifiers}, now)
-        return None if seen is None else seen.rows
+        activity = tracker.update({"router": {"r": ""}, "verifier": verifiers}, now)
+        return None if activity is None else activity.step_tokens
 
     assert [rows(0, a=50), rows(1, a=60, b=900), rows(2, a=3, b=910), rows(3, a=None, b=920)] == [None, 10, 20, 20]
 
 
 async def test_routers_are_scraped_by_address_under_their_certificates_name(tmp_path: Path) -> None:
-    files, bound = Authority().issue(tmp_path, "door").model_copy(update={"ca_file": ""}), shared_socket("127.0.0.1", 0)
+    files, bound = (
+        Authority().issue(tmp_path, "frontend").model_copy(update={"ca_file": ""}),
+        shared_socket("127.0.0.1", 0),
+    )
     server = HttpServer(Metrics("some 1"), bound, grace_s=0, tls=Certificates(files, "tls").https())
     config = AutoscalerConfig(
         router_metrics=f"https://127.0.0.1:{bound.getsockname()[1]}/metrics", router_ca_file=files.cert_file,
-        router_name="door", verifiers=ScaledPool(metrics="http://127.0.0.1:1/metrics"),
+        router_name="frontend", verifiers=ScaledPool(metrics="http://127.0.0.1:1/metrics"),
     )  # fmt: skip
     await server.start()
-    async with aiohttp.ClientSession() as web:
 
-        async def scraped() -> bool:
-            pages = await Scraper(config, "", web).pages()
-            return pages == {"router": {"127.0.0.1": "some 1"}, "verifier": {"127.0.0.1": None}, "draft": {}}
+    async def scraped() -> bool:
+        scrapes = await Scraper(config, "").scrape()
+        return scrapes == {"router": {"127.0.0.1": "some 1"}, "verifier": {"127.0.0.1": None}, "draft": {}}
 
-        await until(scraped)
+    await until(scraped)
+    wrong_name = await Scraper(config.model_copy(update={"router_name": "other"}), "").scrape()
+    assert wrong_name["router"] == {"127.0.0.1": None}
     await server.stop()
+
+
+async def test_scrapes_are_direct_bounded_and_quiet(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    requests = []
+
+    async def app(scope: Scope, receive: Receive, send: Send) -> None:
+        requests.append((scope["path"], dict(scope["headers"])[b"authorization"]))
+        responses = {"/ok": Metrics("a 1"), "/moved": RedirectResponse("/ok"), "/large": Metrics("a 1\n" * 100)}
+        await responses[scope["path"]](scope, receive, send)
+
+    bound = shared_socket("127.0.0.1", 0)
+    url = f"http://127.0.0.1:{bound.getsockname()[1]}"
+    server = HttpServer(app, bound, grace_s=0)
+    await server.start()
+    monkeypatch.setattr(scraping, "MAX_RESPONSE_BYTES", 100)
+    monkeypatch.setenv("http_proxy", url)  # a proxied request would arrive with an absolute URL as its path
+    monkeypatch.setenv("no_proxy", "")
+    caplog.set_level(logging.INFO)
+    pools = {"verifiers": {"metrics": f"{url}/moved"}, "drafts": {"metrics": f"{url}/large"}}
+    scrapes = await Scraper(AutoscalerConfig.model_validate({"router_metrics": f"{url}/ok", **pools}), "key").scrape()
+    await server.stop()
+    assert [texts["127.0.0.1"] for texts in scrapes.values()] == ["a 1", None, None]
+    assert sorted(requests) == [(path, b"Bearer key") for path in ("/large", "/moved", "/ok")]
+    assert not [record for record in caplog.records if record.name == "httpx"]

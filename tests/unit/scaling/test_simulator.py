@@ -1,4 +1,4 @@
-"""The simulator against arithmetic and queueing theory, its two kinds against each other, and its command."""
+"""The simulator against arithmetic and queueing theory, its two modes against each other, and `paceline simulate`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import yaml
 from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.simulation import Simulated, simulate
+from paceline.scaling.simulator.simulation import SimulationResult, simulate
 from paceline.scaling.simulator.workload import Arrivals, read_trace
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import Side
@@ -20,62 +20,62 @@ from paceline.types.workers import Side
 from tests.deploy import helm
 
 FLAT = {"step_ms": [(1, 100), (1024, 100)], "context_ms": 0, "network_ms": 0, "draft_token_ms": 0}
-both_kinds = pytest.mark.parametrize("fluid", [False, True], ids=["exact", "fluid"])
+both_modes = pytest.mark.parametrize("fluid", [False, True], ids=["exact", "fluid"])
 
 
-def run(arrivals: Arrivals | None = None, **given: Any) -> Simulated:
-    return simulate(Scenario.model_validate({"workload": {"duration_s": 60}} | given), arrivals=arrivals)
+def run(arrivals: Arrivals | None = None, **scenario: Any) -> SimulationResult:
+    return simulate(Scenario.model_validate({"workload": {"duration_s": 60}} | scenario), arrivals=arrivals)
 
 
-def alike(times: Any, prompt: int, answer: int) -> Arrivals:
+def identical_requests(times: Any, prompt: int, output: int) -> Arrivals:
     count = len(times)
-    return Arrivals(np.array(times), np.full(count, prompt), np.full(count, answer), np.ones(count), times[-1] + 1)
+    return Arrivals(np.array(times), np.full(count, prompt), np.full(count, output), np.ones(count), times[-1] + 1)
 
 
-def test_one_request_takes_what_can_be_worked_out_by_hand() -> None:
-    seen = run(alike([0.0], 2500, 21), profile=FLAT | {"acceptance": [1]}).latencies
-    assert seen.first_token == pytest.approx([3 * 0.1])
-    assert seen.between_tokens == pytest.approx([(0.002 + 4 * 0.001 + 0.1) / 5])
+def test_a_single_request_matches_the_closed_form() -> None:
+    latencies = run(identical_requests([0.0], 2500, 21), profile=FLAT | {"acceptance": [1]}).latencies
+    assert latencies.ttft_s == pytest.approx([3 * 0.1])
+    assert latencies.itl_s == pytest.approx([(0.002 + 4 * 0.001 + 0.1) / 5])
 
 
-def test_one_place_is_the_queue_of_pollaczek_and_khinchine() -> None:
+def test_one_slot_matches_the_pollaczek_khinchine_formula() -> None:
     times = np.random.default_rng(1).exponential(0.2, 20_000).cumsum()
-    seen = run(alike(times, 1, 1), profile=FLAT | {"max_sessions": 1}, verifiers=1).latencies
-    assert seen.first_token.mean() == pytest.approx(0.1 + 0.5 * 0.1 / (2 * (1 - 0.5)), rel=0.03)
+    latencies = run(identical_requests(times, 1, 1), profile=FLAT | {"max_sessions": 1}, verifiers=1).latencies
+    assert latencies.ttft_s.mean() == pytest.approx(0.1 + 0.5 * 0.1 / (2 * (1 - 0.5)), rel=0.03)
 
 
-@both_kinds
-def test_rounds_commit_what_acceptance_by_position_says(fluid: bool) -> None:
-    out = run(profile={"acceptance": [0.5, 0.8], "k": 3}, fixed_k=True, fluid=fluid)
-    assert out.total("accepted") / out.total("rounds") == pytest.approx(0.5 + 0.4 + 0.32, rel=0.03)
+@both_modes
+def test_accepted_tokens_follow_per_position_acceptance(fluid: bool) -> None:
+    result = run(profile={"acceptance": [0.5, 0.8], "k": 3}, fixed_k=True, fluid=fluid)
+    assert result.total("accepted_tokens") / result.total("rounds") == pytest.approx(0.5 + 0.4 + 0.32, rel=0.03)
 
 
 def test_a_seed_fixes_the_result() -> None:
-    assert run(seed=1).figures() == run(seed=1).figures() != run(seed=2).figures()
+    assert run(seed=1).summary() == run(seed=1).summary() != run(seed=2).summary()
 
 
-def test_the_fluid_has_the_means_of_the_exact_one() -> None:
-    workload = {"rate": 40, "prompt_tokens": 300, "answer_tokens": 400, "duration_s": 120}
-    exact, fluid = (run(workload=workload, verifiers=10, drafts=3, fluid=each).figures() for each in (False, True))
+def test_fluid_means_match_the_event_simulation() -> None:
+    workload = {"rate": 40, "prompt_tokens": 300, "output_tokens": 400, "duration_s": 120}
+    exact, fluid = (run(workload=workload, verifiers=10, drafts=3, fluid=each).summary() for each in (False, True))
     for name in ("tokens_per_s", "sessions", "itl_p50_ms", "verifiers_busy_%"):
         assert fluid[name] == pytest.approx(exact[name], rel=0.05), name
 
 
-@both_kinds
-def test_requests_that_give_up_count_as_missed(fluid: bool) -> None:
-    figures = run(workload={"rate": 30, "duration_s": 60}, verifiers=1, fluid=fluid).figures()
-    assert figures["attainment_%"] < 5
-    assert figures["ttft_p95_ms"] == np.inf
+@both_modes
+def test_timed_out_requests_miss_the_targets(fluid: bool) -> None:
+    summary = run(workload={"rate": 30, "duration_s": 60}, verifiers=1, fluid=fluid).summary()
+    assert summary["attainment_%"] < 5
+    assert summary["ttft_p95_ms"] == np.inf
 
 
-@both_kinds
+@both_modes
 def test_the_autoscaler_follows_the_load_and_no_session_is_lost_to_it(fluid: bool) -> None:
     workload = {"duration_s": 400, "shape": [(40, 0.5), (50, 2), (150, 2), (160, 0.5)]}
-    goals = {"settle_s": 60, "verifiers": {"start_s": 20}}
-    out = run(workload=workload, goals=goals, autoscale=True, verifiers=2, fluid=fluid)
-    sizes = [look.pools[Side.VERIFIER].ready for look in out.looks]
+    goals = {"scale_down_window_s": 60, "verifiers": {"start_s": 20}}
+    result = run(workload=workload, goals=goals, autoscale=True, verifiers=2, fluid=fluid)
+    sizes = [observation.pools[Side.VERIFIER].ready for observation in result.observations]
     assert max(sizes) >= 2 * sizes[-1]
-    assert np.isfinite(out.latencies.between_tokens).all()
+    assert np.isfinite(result.latencies.itl_s).all()
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_the_autoscaler_follows_the_load_and_no_session_is_lost_to_it(fluid: boo
         '0, 7, 8, more\n\n"1.5","9","1"',
     ],
 )
-def test_traces_are_read_as_people_save_them(tmp_path: Path, text: str) -> None:
+def test_common_csv_dialects_are_read(tmp_path: Path, text: str) -> None:
     (tmp_path / "t.csv").write_text(text)
     assert [each.tolist() for each in read_trace(tmp_path / "t.csv")] == [[0, 1.5], [7, 9], [8, 1]]
 
@@ -99,34 +99,34 @@ def test_a_wrong_line_is_named(tmp_path: Path, line: str) -> None:
 
 
 @pytest.mark.parametrize("autoscale", [False, True])
-def test_a_question_ends_in_values_that_the_chart_takes(tmp_path: Path, autoscale: bool) -> None:
+def test_a_sweep_writes_valid_helm_values(tmp_path: Path, autoscale: bool) -> None:
     drafters = [{"name": "good", "profile.acceptance": [0.8]}, {"name": "poor", "profile.acceptance": [0.05]}]
-    question = {
+    sweep = {
         "workload": {"duration_s": 30},
         "sweep": {"verifiers": [1, 3], "drafter": drafters},
         "autoscale": autoscale,
     }
-    (tmp_path / "q").write_text(json.dumps(question))
+    (tmp_path / "q").write_text(json.dumps(sweep))
     more = ["--json", "--explain"] if autoscale else [f"--plots={tmp_path}"]
-    ran = CliRunner().invoke(
+    invocation = CliRunner().invoke(
         paceline, ["simulate", f"{tmp_path}/q", f"--values={tmp_path}/v", *more], catch_exceptions=False
     )
-    assert "SLO attainment: verifiers=3 drafter=good" in ran.stderr
-    assert len(json.loads(ran.stdout)) == 4 if autoscale else (tmp_path / "timeline.png").exists()
+    assert "SLO attainment: verifiers=3 drafter=good" in invocation.stderr
+    assert len(json.loads(invocation.stdout)) == 4 if autoscale else (tmp_path / "timeline.png").exists()
     deployments = helm.named(helm.rendered(yaml.safe_load((tmp_path / "v").read_text())), "Deployment")
     assert deployments["verifier-main"]["spec"].get("replicas") == (None if autoscale else 3)
 
 
 @pytest.mark.parametrize(
-    ("setting", "words"),
+    ("setting", "message"),
     [
         ("sweep={profile.kk: [1]}", "profile.kk: expected a known field"),
         ("sweep={drafts: []}", "sweep: expected 1 to"),
-        ("goals.drafts.min=99", "goals.drafts: expected a min of max at most"),
+        ("goals.drafts.min=99", "goals.drafts: expected min <= max"),
         ("workload.scale=1000000", "fluid: true"),
         ("incidents=[{since: 1}]", "expected a known field (acceptance, drafts_down"),
     ],
 )
-def test_a_wrong_question_is_refused_by_name(setting: str, words: str) -> None:
-    ran = CliRunner().invoke(paceline, ["simulate", f"--set={setting}"])
-    assert (ran.exit_code, words in ran.stderr) == (2, True), ran.stderr
+def test_an_invalid_scenario_names_the_key(setting: str, message: str) -> None:
+    invocation = CliRunner().invoke(paceline, ["simulate", f"--set={setting}"])
+    assert (invocation.exit_code, message in invocation.stderr) == (2, True), invocation.stderr

@@ -1,8 +1,11 @@
-"""Leader election by a Lease, as client-go does it; the ``kubernetes`` client's own can't be asked before each act.
+"""Leader election with a Kubernetes Lease, following client-go.
 
-Whoever finds the Lease free, its own, or unchanged for its whole duration writes it, at the version read: of two, one
-gets a conflict. Nobody compares its clock with another's. A leader acts for half of the duration from before its last
-write, so that what it has begun is over when another takes the Lease.
+The ``kubernetes`` package's election is not used because it cannot be queried before each action.
+
+A candidate writes the Lease if it is free, already its own, or unchanged for its whole duration. The write carries the
+resource version that was read, so one of two competing candidates gets a conflict. Clocks are never compared across
+machines. A leader acts only for half the duration, counted from before its last write, so that its actions have
+finished before another candidate can take over.
 """
 
 from __future__ import annotations
@@ -14,39 +17,41 @@ from http import HTTPStatus
 
 from paceline.registry.kube import Kube, KubeError, Object
 
-DURATION_S = 30
-RENEW_S = 5.0
+LEASE_DURATION_S = 30
+RENEW_INTERVAL_S = 5.0
 
 
-class Candidate:
-    """Args: clock: monotonic seconds."""
-
+class LeaderElector:
     def __init__(self, kube: Kube, lease: str, identity: str, clock: Callable[[], float]) -> None:
-        self._kube, self._name, self._identity, self._clock = kube, lease, identity, clock
-        self._lease: Object = {}  # as last seen …
-        self._since = self._leads_until = -math.inf  # … and since when it is so
+        self._kube = kube
+        self._name = lease
+        self._identity = identity
+        self._clock = clock  # monotonic seconds
+        self._lease: Object = {}  # as last observed
+        self._lease_changed_at = self._leader_until = -math.inf
 
     @property
-    def leads(self) -> bool:
-        return self._clock() < self._leads_until
+    def is_leader(self) -> bool:
+        return self._clock() < self._leader_until
 
     async def campaign(self) -> None:
-        """Take the Lease or renew it, if it may. Raises KubeError."""
-        began = self._clock()
-        found = await self._read()
-        if found != self._lease:
-            self._lease, self._since = found, self._clock()
-        holder = found.get("spec", {}).get("holderIdentity")
+        """Acquire or renew the Lease if possible. Raises KubeError."""
+        started_at = self._clock()
+        lease = await self._read()
+        if lease != self._lease:
+            self._lease = lease
+            self._lease_changed_at = self._clock()
+        holder = lease.get("spec", {}).get("holderIdentity")
         if holder != self._identity:
-            self._leads_until = -math.inf
-        free = holder in {None, "", self._identity} or began >= self._since + DURATION_S
+            self._leader_until = -math.inf
+        free = holder in {None, "", self._identity} or started_at >= self._lease_changed_at + LEASE_DURATION_S
         if free and await self._write(self._identity):
-            self._leads_until = began + DURATION_S / 2
+            self._leader_until = started_at + LEASE_DURATION_S / 2
 
     async def resign(self) -> None:
-        """So that another needn't wait. Raises KubeError."""
-        if self.leads:
-            self._leads_until = -math.inf
+        """Release the Lease, so that another candidate need not wait for it to expire. Raises KubeError."""
+        if self.is_leader:
+            self._leader_until = -math.inf
             await self._write("")
 
     async def _read(self) -> Object:
@@ -59,12 +64,11 @@ class Candidate:
 
     async def _write(self, holder: str) -> bool:
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-        spec = {"holderIdentity": holder, "leaseDurationSeconds": DURATION_S, "renewTime": now}
+        spec = {"holderIdentity": holder, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": now}
         method, path = ("PUT", f"leases/{self._name}") if self._lease else ("POST", "leases")
+        body = {"metadata": {"name": self._name}, **self._lease, "spec": spec}
         try:
-            self._lease = await self._kube.call(
-                method, path, {"metadata": {"name": self._name}, **self._lease, "spec": spec}
-            )
+            self._lease = await self._kube.call(method, path, body)
         except KubeError as error:
             if error.status != HTTPStatus.CONFLICT:
                 raise

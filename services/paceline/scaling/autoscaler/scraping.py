@@ -1,6 +1,6 @@
-"""What routers and workers have done since the last look, from their own ``/metrics``: no Prometheus stands between.
+"""Scrapes the ``/metrics`` endpoints of routers and workers directly, without a Prometheus server.
 
-Counters are followed for each process, so that one that comes, goes or starts again makes no jump in the sum.
+Counters are tracked per process, so that a process that joins, leaves or restarts causes no jump in the totals.
 """
 
 from __future__ import annotations
@@ -13,136 +13,147 @@ import ssl
 from collections import defaultdict
 from collections.abc import Mapping
 
-import aiohttp
-from yarl import URL
+import httpx
 
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.scaling.planning.signals import Activity
 from paceline.telemetry import metrics
-from paceline.telemetry.exposition import samples
+from paceline.telemetry.exposition import parse_samples
 from paceline.types.workers import Side
 
 log = logging.getLogger(__name__)
 
 TIMEOUT_S = 3.0
+MAX_RESPONSE_BYTES = 16 << 20
 ROUTER = "router"
-Pages = Mapping[str, Mapping[str, str | None]]
-"""By service and address; None of one that didn't answer."""
+Scrapes = Mapping[str, Mapping[str, str | None]]  # service -> address -> response body, or None if the scrape failed
 
-_COUNTERS = {
+_FIELDS = {  # sample name -> field of Activity
+    metrics.REQUESTS.name: "arrived",
+    metrics.WAITING.name: "waiting",
     f"{metrics.FIRST_TOKEN.name}_count": "started",
-    f"{metrics.FIRST_TOKEN.name}_sum": "first_token_s",
-    f"{metrics.INTER_TOKEN.name}_sum": "between_tokens_s",
-    f"{metrics.DURATION.name}_count": "ended",
+    f"{metrics.FIRST_TOKEN.name}_sum": "ttft_sum_s",
+    f"{metrics.INTER_TOKEN.name}_sum": "itl_sum_s",
+    f"{metrics.DURATION.name}_count": "finished",
     metrics.PROMPT_TOKENS.name: "prompt_tokens",
-    metrics.COMMITTED_TOKENS.name: "tokens",
+    metrics.COMMITTED_TOKENS.name: "output_tokens",
     f"{metrics.VERIFY_LENGTH.name}_count": "rounds",
-    f"{metrics.VERIFY_LENGTH.name}_sum": "verified",
-    metrics.JUDGED_POSITIONS.name: "judged",
+    f"{metrics.VERIFY_LENGTH.name}_sum": "verified_tokens",
+    metrics.DRAFT_POSITIONS.name: "evaluated_tokens",
     f"{metrics.STEPS.name}_count": "steps",
     f"{metrics.STEPS.name}_sum": "step_s",
-    metrics.STEP_ROWS.name: "rows",
+    metrics.STEP_ROWS.name: "step_tokens",
     f"{metrics.DRAFT_RUNS.name}_count": "draft_runs",
     f"{metrics.DRAFT_RUNS.name}_sum": "draft_s",
 }
 _GAUGES = {"running", "waiting"}
-_NO_LOAD = {"invalid_argument", "not_found"}  # outcomes that no worker would have changed
+_CLIENT_ERRORS = {"invalid_argument", "not_found"}  # these requests are not load: more workers would not serve them
 
 
-class Intervals:
-    """Turns pages into what happened between them. Args: model: whose series count; empty for all."""
+class ActivityTracker:
+    """Computes the activity between consecutive scrapes, for one ``model`` or, if that is empty, for all."""
 
     def __init__(self, model: str = "") -> None:
         self._model = model
-        self._before: dict[tuple[str, str], Mapping[str, float]] = {}
-        self._at: float | None = None
-        self._held = 0.0  # requests that ran or waited
+        self._previous: dict[tuple[str, str], Mapping[str, float]] = {}  # by service and address
+        self._previous_time: float | None = None
+        self._num_unfinished = 0.0  # running and waiting requests
 
-    def since_last(self, pages: Pages, now: float) -> Activity | None:
-        """None at first, and while no router answers, or no verifier of those there are. Where only some of a service
-        do, the others are taken to be like them."""
-        total: defaultdict[str, float] = defaultdict(float)
-        before, self._before, complete = self._before, {}, bool(pages[ROUTER])
-        for service, texts in pages.items():
-            read = {(service, at): self._read(service, text) for at, text in texts.items() if text is not None}
-            self._before |= read
-            grown = [_grown(before[key], counts) for key, counts in read.items() if key in before]
-            known = [each for each in grown if each is not None]
-            complete &= bool(known) or not texts or service == Side.DRAFT.value
-            for each in known:
-                for name, value in each.items():
-                    total[name] += value * (len(grown) + len(texts) - len(read)) / len(known)
-            for name in _GAUGES if read else ():
-                total[name] += sum(counts.get(name, 0.0) for counts in read.values()) * len(texts) / len(read)
-        since, held = self._at, self._held
-        self._at, self._held = now, total["running"] + total["waiting"]
-        if since is None or not complete or not math.isfinite(held):
+    def update(self, scrapes: Scrapes, now: float) -> Activity | None:
+        """Return the activity since the last call. Processes that did not respond are assumed to be like their peers.
+
+        Returns None on the first call, if no router responds, or if there are verifiers and none responds.
+        """
+        totals: defaultdict[str, float] = defaultdict(float)
+        previous, self._previous = self._previous, {}
+        complete = bool(scrapes[ROUTER])
+        for service, texts in scrapes.items():
+            current = {(service, host): self._parse(service, text) for host, text in texts.items() if text is not None}
+            self._previous |= current
+            deltas = [_counter_deltas(previous[key], values) for key, values in current.items() if key in previous]
+            valid = [delta for delta in deltas if delta is not None]
+            complete &= bool(valid) or not texts or service == Side.DRAFT.value
+            for delta in valid:
+                for name, value in delta.items():
+                    totals[name] += value * (len(deltas) + len(texts) - len(current)) / len(valid)
+            for name in _GAUGES if current else ():
+                totals[name] += sum(values.get(name, 0.0) for values in current.values()) * len(texts) / len(current)
+        since, self._previous_time = self._previous_time, now
+        unfinished_before, self._num_unfinished = self._num_unfinished, totals["running"] + totals["waiting"]
+        if since is None or not complete or not math.isfinite(unfinished_before):
             return None
-        total["arrived"] = max(0.0, total["arrived"] + self._held - held)  # routers count a request when it is over
-        return Activity(seconds=now - since, **total)
+        # Routers count a request only when it ends.
+        totals["arrived"] = max(0.0, totals["arrived"] + self._num_unfinished - unfinished_before)
+        return Activity(duration_s=now - since, **totals)
 
-    def _read(self, service: str, text: str) -> Mapping[str, float]:
-        counts: defaultdict[str, float] = defaultdict(float)
-        names = _COUNTERS | {metrics.REQUESTS.name: "arrived", metrics.WAITING.name: "waiting"}
-        names |= {metrics.SESSIONS.name: "running"} if service == Side.VERIFIER.value else {}
-        for name, labels, value in samples(text):
-            ours = self._model in {"", labels.get("model", self._model)} and labels.get("outcome") not in _NO_LOAD
-            if name in names and ours:
-                counts[names[name]] += value
-                counts["accepted"] += value if labels.get("verdict") == "accepted" else 0
-        return counts
+    def _parse(self, service: str, text: str) -> Mapping[str, float]:
+        values: defaultdict[str, float] = defaultdict(float)
+        fields = _FIELDS | ({metrics.SESSIONS.name: "running"} if service == Side.VERIFIER.value else {})
+        for name, labels, value in parse_samples(text):
+            model_matches = self._model in {"", labels.get("model", self._model)}
+            if name in fields and model_matches and labels.get("outcome") not in _CLIENT_ERRORS:
+                values[fields[name]] += value
+                values["accepted_tokens"] += value if labels.get("verdict") == "accepted" else 0
+        return values
 
 
-def _grown(before: Mapping[str, float], now: Mapping[str, float]) -> dict[str, float] | None:
-    """By how much a process's counters grew. None if one fell: it has started again, or was wrong."""
-    grown = {name: now.get(name, 0.0) - before.get(name, 0.0) for name in {*before, *now} - _GAUGES}
-    return None if any(each < 0 for each in grown.values()) else grown
+def _counter_deltas(before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, float] | None:
+    """Return the growth of one process's counters, or None if one decreased, as after a restart."""
+    deltas = {name: after.get(name, 0.0) - before.get(name, 0.0) for name in {*before, *after} - _GAUGES}
+    return None if any(delta < 0 for delta in deltas.values()) else deltas
 
 
 class Scraper:
-    """Asks every address that a URL's name has. Raises OSError for a ``router_ca_file`` that can't be read."""
+    """Scrapes every address that each URL's host resolves to. Raises OSError if ``router_ca_file`` is unreadable."""
 
-    def __init__(self, config: AutoscalerConfig, token: str, web: aiohttp.ClientSession) -> None:
-        self._config, self._web, self._complain = config, web, RateLimitedLogger(log)
+    def __init__(self, config: AutoscalerConfig, token: str) -> None:
+        self._config = config
+        self._warn = RateLimitedLogger(log)
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
-        self._tls = self._trusted()
+        self._tls = self._load_tls_context()
+        logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs every request at INFO
 
-    def _trusted(self) -> ssl.SSLContext:
+    def _load_tls_context(self) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=self._config.router_ca_file or None)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         return context
 
-    async def pages(self) -> Pages:
-        """As they are now."""
+    async def scrape(self) -> Scrapes:
         config = self._config
-        if config.router_ca_file:  # it may have been renewed
-            self._tls = await asyncio.to_thread(self._trusted)
+        if config.router_ca_file:  # the certificate may have been renewed
+            self._tls = await asyncio.to_thread(self._load_tls_context)
         urls = {ROUTER: config.router_metrics, "verifier": config.verifiers.metrics, "draft": config.drafts.metrics}
-        found = await asyncio.gather(*(self._all_of(URL(url)) for url in urls.values()))
-        return {name: (each or {}) if None not in found else {} for name, each in zip(urls, found, strict=True)}
+        # A client's TLS context is fixed, so each scrape has its own client. Proxies and redirects are not used.
+        async with httpx.AsyncClient(headers=self._headers, verify=self._tls, trust_env=False) as client:
+            results = await asyncio.gather(*(self._scrape_service(client, httpx.URL(url)) for url in urls.values()))
+        return {name: (texts or {}) if None not in results else {} for name, texts in zip(urls, results, strict=True)}
 
-    async def _all_of(self, url: URL) -> dict[str, str | None] | None:
-        """None if DNS doesn't answer: that is not a pool without workers."""
+    async def _scrape_service(self, client: httpx.AsyncClient, url: httpx.URL) -> dict[str, str | None] | None:
+        """Return None if DNS fails, which must not be mistaken for a pool without workers."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                found = await asyncio.get_running_loop().getaddrinfo(url.host, url.port) if url.host else []
+                records = await asyncio.get_running_loop().getaddrinfo(url.host, url.port) if url.host else []
         except OSError as error:
             return {} if error.errno in {socket.EAI_NONAME, socket.EAI_NODATA} else None
-        hosts = sorted({str(each[4][0]) for each in found if each[0] == found[0][0]})  # of one family
-        return dict(zip(hosts, await asyncio.gather(*(self._one(url, host) for host in hosts)), strict=True))
+        # Use one address family only, or a dual-stack pod would count twice.
+        hosts = sorted({str(address[0]) for family, *_, address in records if family == records[0][0]})
+        texts = await asyncio.gather(*(self._fetch(client, url, host) for host in hosts))
+        return dict(zip(hosts, texts, strict=True))
 
-    async def _one(self, url: URL, host: str) -> str | None:
-        name = self._config.router_name or url.host
+    async def _fetch(self, client: httpx.AsyncClient, url: httpx.URL, host: str) -> str | None:
+        extensions = {"sni_hostname": self._config.router_name or url.host}
+        url = url.copy_with(host=host)
         try:
-            async with (
-                asyncio.timeout(TIMEOUT_S),
-                self._web.get(
-                    url.with_host(host), headers=self._headers, ssl=self._tls, server_hostname=name
-                ) as answer,
-            ):
-                answer.raise_for_status()
-                return await answer.text(errors="replace")
-        except (aiohttp.ClientError, OSError) as error:
-            self._complain("no metrics of %s: %s", url.with_host(host), str(error) or "no answer in time")
+            async with asyncio.timeout(TIMEOUT_S), client.stream("GET", url, extensions=extensions) as response:
+                if not response.is_success:
+                    raise httpx.HTTPError(f"HTTP status {response.status_code}")
+                body = bytearray()
+                async for chunk in response.aiter_bytes():
+                    body += chunk
+                    if len(body) > MAX_RESPONSE_BYTES:
+                        raise httpx.HTTPError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
+                return body.decode(errors="replace")
+        except (httpx.HTTPError, OSError) as error:
+            self._warn("failed to scrape %s: %s", url, str(error) or type(error).__name__)
             return None

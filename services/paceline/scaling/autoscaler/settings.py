@@ -12,37 +12,39 @@ from paceline.scaling.planning.settings import Goals, Profile
 
 
 class ScaledPool(StrictConfig):
-    """Where a pool is."""
+    """The Kubernetes resources of one worker pool."""
 
     deployment: str = ""
-    """Its name, in the autoscaler's namespace; for drafts, empty if there are none."""
+    """Name of the Deployment, in the autoscaler's namespace. For `drafts`, leave it empty if there is no draft pool."""
     metrics: str = ""
-    """URL of its workers' metrics, by a name that has the address of each ready one: a headless Service's."""
+    """URL of the workers' metrics. Its host must resolve to every ready worker, as a headless Service does."""
 
 
 class AutoscalerConfig(StrictConfig):
-    """The autoscaler of one pool of verifiers and one of draft workers."""
+    """Configuration of the autoscaler for one verifier pool and one draft pool."""
+
+    alias_scope = "autoscaler"
 
     verifiers: ScaledPool = ScaledPool()
     drafts: ScaledPool = ScaledPool()
     router_metrics: str = ""
-    """URL of the routers' metrics, likewise."""
+    """URL of the routers' metrics. Its host must resolve to every ready router."""
     router_ca_file: str = ""
-    """With https: their certificate, or its authority's."""
+    """For https: a PEM file with the routers' certificate or its CA."""
     router_name: str = ""
-    """With https: a name in their certificate; by default that of the URL."""
+    """For https: the server name expected in the routers' certificate. Defaults to the URL's host."""
     model: str = ""
-    """Whose requests count, where routers serve several."""
+    """Count only requests for this model. Empty counts all models."""
     metrics_token_file: str = ""
-    """File with the token that opens their metrics, and the autoscaler's own."""
+    """File with the bearer token that is sent when scraping, and required for the autoscaler's own metrics."""
     mode: Literal["scale", "export"] = "scale"
-    """`export` is a dry run: it tells what it would do, in its log and as a metric that KEDA or an HPA can follow."""
+    """`scale` resizes the Deployments. `export` only logs the desired sizes and exports them for KEDA or an HPA."""
     lease: str = "paceline-autoscaler"
-    """Name of the Lease by which several agree on one that acts."""
+    """Name of the Kubernetes Lease used for leader election."""
     host: str = "127.0.0.1"
-    """Address of GET /metrics and /healthz."""
+    """Listen address for /metrics and /healthz."""
     port: int = Field(9001, ge=0, le=65535)
-    """Their port."""
+    """Port for /metrics and /healthz."""
     profile: Profile = Profile()
     goals: Goals = Goals()
     telemetry: Telemetry = Telemetry()

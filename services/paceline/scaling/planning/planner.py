@@ -1,19 +1,20 @@
-"""One decision after the other: observe → predict (``signals``) → propose (``policies``) → constrain → apply.
+"""The scaling loop: observe → forecast (``signals``) → recommend (``policies``) → constrain.
 
-Whoever drives it applies a decision, or doesn't; the next look tells. A decision changes one pool at most, growth
-first. Where it doesn't do what was proposed it says why, and until when at the latest:
+The caller may or may not apply a decision; the next observation shows which. A decision changes at most one pool, and
+scale-ups come first. When a recommendation is held back, the decision gives the reason and the maximum delay:
 
-    reason           while                                             ends after
-    no_metrics       they are missing                                  blind_s; then pools get their fallback
-    implausible      they contradict each other                        the same
-    cooldown         the pool was changed lately                       cooldown_s
-    settling         more was proposed lately, or is not known yet     settle_s
-    in_flight        workers are coming that this change relies on     twice their start_s
-    unschedulable    those asked for didn't come: no more are          twice their start_s; then one more is
-    budget           there are no GPU-hours for it                     each look: it is refused anew
+    reason          condition                                      ends after
+    no_metrics      metrics are missing                            metrics_timeout_s; then the fallback sizes apply
+    implausible     metrics contradict each other                  the same
+    cooldown        the pool was resized recently                  cooldown_s
+    settling        a larger size was recommended recently,        scale_down_window_s
+                    or there is no history yet
+    in_flight       the change relies on workers still starting    twice their start_s
+    unschedulable   requested workers never became ready           twice their start_s; then one more is requested
+    budget          the GPU budget does not cover the change       one interval; it is checked again each time
 
-Workers that are coming count as there. They are cancelled when load falls, without waiting for it to settle. Those that
-don't come are planned without, so that verifiers make up for draft workers; they stay asked for.
+Starting workers count as capacity. If load falls, they are cancelled without waiting for the scale-down window.
+Unschedulable draft workers stay requested, but the plan assumes their absence and adds verifiers to compensate.
 """
 
 from __future__ import annotations
@@ -21,22 +22,21 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from paceline.scaling.planning.policies import POLICIES, Outlook, Sizes
-from paceline.scaling.planning.settings import Goals, Profile
-from paceline.scaling.planning.signals import Forecast, Observation, PoolSize, doubt, ratio
+from paceline.scaling.planning.policies import POLICIES, PolicyInput, Recommendation
+from paceline.scaling.planning.settings import Goals, PoolLimits, Profile
+from paceline.scaling.planning.signals import Activity, Forecast, Observation, PoolSize, ratio, validate_metrics
 from paceline.types.workers import Side
 
-MOST_GROWTH = 4  # times, in one decision: so much a metric can cost that lies plausibly
-URGENT = 1.1  # times: growth by so much waits for no cooldown
-HOUR_S, SAVED_HOURS = 3600.0, 12
+MAX_GROWTH_FACTOR = 4  # per decision; bounds the cost of a metric that is wrong but plausible
+URGENT_GROWTH_FACTOR = 1.1  # a scale-up by this factor, and by at least two workers, skips the cooldown
+MAX_SAVED_HOURS = 12  # of unused GPU budget
+_POOL_NAMES = {Side.VERIFIER: "verifiers", Side.DRAFT: "draft workers"}
 
 
 class Reason(StrEnum):
-    """Of a decision. The last four are of whoever applies it."""
-
     STEADY = "steady"
     LOAD = "load"
     PROBE = "probe"
@@ -48,6 +48,7 @@ class Reason(StrEnum):
     IN_FLIGHT = "in_flight"
     UNSCHEDULABLE = "unschedulable"
     BUDGET = "budget"
+    # Set by the code that applies a decision:
     DRY_RUN = "dry_run"
     CONFLICT = "conflict"
     OTHER_OWNER = "other_owner"
@@ -56,184 +57,195 @@ class Reason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A pool's new size, or none."""
-
     reason: Reason
-    why: str
-    change: tuple[Side, int] | None = None
-    hold_s: float = 0.0  # after which a hold is over, at the latest
+    message: str
+    change: tuple[Side, int] | None = None  # a pool and its new size
+    hold_s: float = 0.0  # maximum remaining duration of a hold
 
     def __str__(self) -> str:
-        what = f"{self.change[0].value}s to {self.change[1]}" if self.change else "no change"
-        return f"{what} ({self.reason}{f', {self.hold_s:.0f} s at most' if self.hold_s else ''}): {self.why}"
+        action = f"scale {_POOL_NAMES[self.change[0]]} to {self.change[1]}" if self.change else "no change"
+        return f"{action} ({self.reason}{f', for up to {self.hold_s:.0f} s' if self.hold_s else ''}): {self.message}"
 
 
 @dataclass(slots=True)
 class _Pool:
-    """What is remembered of one. Moments are seconds."""
-
+    limits: PoolLimits
     size: PoolSize
+    recommended: deque[tuple[float, int]]  # times and sizes within the scale-down window
     changed_at: float = -math.inf
-    awaited_until: float = math.inf  # workers that are missing; infinite while none is
-    proposed: deque[tuple[float, int]] = field(default_factory=deque)  # lately
+    ready_deadline: float = math.inf  # for missing workers; infinite while none is missing
 
-    def see(self, size: PoolSize, now: float, before: float, patience_s: float) -> None:
+    def update(self, size: PoolSize, now: float, previous_time: float) -> None:
         if size.desired != self.size.desired:
-            self.changed_at = before
+            self.changed_at = previous_time
         if size.ready >= size.desired:
-            self.awaited_until = math.inf
-        elif not size.ready and self.size.ready:  # all at once: no pod that is merely replaced
-            self.awaited_until = now
-        elif self.awaited_until == math.inf or size.ready > self.size.ready:
-            self.awaited_until = now + patience_s
+            self.ready_deadline = math.inf
+        elif not size.ready and self.size.ready:  # losing all workers at once is an outage, not a pod being replaced
+            self.ready_deadline = now
+        elif self.ready_deadline == math.inf or size.ready > self.size.ready:
+            self.ready_deadline = now + 2 * self.limits.start_s
         self.size = size
 
-    def most(self, since: float) -> int:
-        return max(size for moment, size in self.proposed if moment >= since)
+    @property
+    def gpus(self) -> float:
+        return self.size.desired * self.limits.gpus
+
+    def max_recommended(self, since: float) -> int:
+        return max(size for time, size in self.recommended if time >= since)
 
 
 class Planner:
-    """Of one pair of pools."""
+    """Plans the sizes of one verifier pool and one draft pool."""
 
     def __init__(self, profile: Profile, goals: Goals) -> None:
-        self._profile, self._goals, self._forecast = profile, goals, Forecast(profile, goals)
+        self._profile = profile
+        self._goals = goals
+        self._forecast = Forecast(profile, goals)
         self._pools: dict[Side, _Pool] = {}
-        self._now = self._sighted_at = self._drafted_at = 0.0
-        self._saved = 0.0  # GPU-hours; none at a start, so that restarts can't overspend
+        self._now = self._metrics_valid_at = self._drafts_ready_at = 0.0
+        self._saved_gpu_hours = 0.0  # starts empty, so that restarts cannot overspend
 
-    def decide(self, look: Observation) -> Decision:
-        """To be called about every ``interval_s``."""
-        before = self._pools[Side.VERIFIER].size.ready if self._pools else 0
-        verifiers = max(before, look.pools[Side.VERIFIER].ready)
-        self._observe(look)
-        if look.activity is None:
-            return self._blind(Reason.NO_METRICS, "metrics are missing")
-        if wrong := doubt(look.activity, verifiers, self._profile):
-            return self._blind(Reason.IMPLAUSIBLE, wrong)
-        self._sighted_at = look.now
-        self._forecast.add(look)
-        sizes = self._propose(look)
-        decision = self._constrain({Side.VERIFIER: max(1, sizes.verifiers), Side.DRAFT: sizes.drafts})
-        return replace(decision, why="; ".join(filter(None, (decision.why, sizes.why, _seen(look)))))
+    def decide(self, observation: Observation) -> Decision:
+        """Make the next decision. Call this about every ``interval_s``."""
+        previously_ready = self._pools[Side.VERIFIER].size.ready if self._pools else 0
+        num_verifiers = max(previously_ready, observation.pools[Side.VERIFIER].ready)
+        self._observe(observation)
+        activity = observation.activity
+        if activity is None:
+            return self._decide_without_metrics(Reason.NO_METRICS, "metrics are missing")
+        if problem := validate_metrics(activity, num_verifiers, self._profile):
+            return self._decide_without_metrics(Reason.IMPLAUSIBLE, problem)
+        self._metrics_valid_at = observation.now
+        self._forecast.add(activity)
+        recommended = self._recommend(observation)
+        decision = self._constrain({Side.VERIFIER: max(1, recommended.verifiers), Side.DRAFT: recommended.drafts})
+        messages = decision.message, recommended.message, _describe(observation, activity)
+        return replace(decision, message="; ".join(filter(None, messages)))
 
-    def _observe(self, look: Observation) -> None:
-        now = look.now
+    def _observe(self, observation: Observation) -> None:
+        now = observation.now
         if not self._pools:
-            self._now = self._sighted_at = self._drafted_at = now
-            self._pools = {s: _Pool(look.pools[s], proposed=deque([(now, look.pools[s].desired)])) for s in Side}
+            self._now = self._metrics_valid_at = self._drafts_ready_at = now
+            for side in Side:
+                size = observation.pools[side]
+                self._pools[side] = _Pool(self._goals.limits(side), size, deque([(now, size.desired)]))
         if self._goals.gpu_hours_per_day is not None:
             hourly = self._goals.gpu_hours_per_day / 24
-            self._saved = min(SAVED_HOURS * hourly, self._saved + (hourly - self._gpus()) * (now - self._now) / HOUR_S)
+            unused = (hourly - self._gpus()) * (now - self._now) / 3600
+            self._saved_gpu_hours = min(MAX_SAVED_HOURS * hourly, self._saved_gpu_hours + unused)
         for side, pool in self._pools.items():
-            pool.see(look.pools[side], now, self._now, 2 * self._goals.of(side).start_s)
-        if look.pools[Side.DRAFT].ready:
-            self._drafted_at = now
+            pool.update(observation.pools[side], now, self._now)
+        if observation.pools[Side.DRAFT].ready:
+            self._drafts_ready_at = now
         self._now = now
 
     def _gpus(self) -> float:
-        return sum(pool.size.desired * self._goals.of(side).gpus for side, pool in self._pools.items())
+        return sum(pool.gpus for pool in self._pools.values())
 
-    def _blind(self, reason: Reason, why: str) -> Decision:
-        for pool in self._pools.values():  # what was not seen is no reason to shrink afterwards
-            pool.proposed = deque([(self._now, pool.size.desired)])
-        left_s = self._sighted_at + self._goals.blind_s - self._now
-        if left_s > 0:
-            return Decision(reason, why, hold_s=left_s)
-        why = f"{why}, for {self._now - self._sighted_at:.0f} s now"
+    def _decide_without_metrics(self, reason: Reason, message: str) -> Decision:
+        for pool in self._pools.values():  # a gap in the metrics must not justify a later scale-down
+            pool.recommended = deque([(self._now, pool.size.desired)])
+        remaining_s = self._metrics_valid_at + self._goals.metrics_timeout_s - self._now
+        if remaining_s > 0:
+            return Decision(reason, message, hold_s=remaining_s)
+        message = f"{message}; no valid metrics for {self._now - self._metrics_valid_at:.0f} s"
         for side, pool in self._pools.items():
-            limits = self._goals.of(side)
-            if pool.size.desired < (least := min(max(limits.fallback, limits.min), limits.max)):
-                return Decision(Reason.FALLBACK, why, (side, least))
-        return Decision(Reason.FALLBACK, f"{why}; pools have their fallback, or more")
+            fallback = min(max(pool.limits.fallback, pool.limits.min), pool.limits.max)
+            if pool.size.desired < fallback:
+                return Decision(Reason.FALLBACK, message, (side, fallback))
+        return Decision(Reason.FALLBACK, f"{message}; both pools have at least their fallback size")
 
-    def _propose(self, look: Observation) -> Sizes:
-        policy, drafts = POLICIES[self._goals.policy], self._pools[Side.DRAFT]
-        outlook = Outlook(look, self._forecast.demand(), self._forecast.curves(), self._goals.drafts.max)
-        sizes = policy(outlook, self._goals)
-        if drafts.awaited_until > look.now:
-            return sizes
-        without = policy(replace(outlook, most_drafts=drafts.size.ready), self._goals)
-        return Sizes(without.verifiers, sizes.drafts, f"draft workers don't come, so {without.why}")
+    def _recommend(self, observation: Observation) -> Recommendation:
+        policy = POLICIES[self._goals.policy]
+        drafts = self._pools[Side.DRAFT]
+        inputs = PolicyInput(observation, self._forecast.demand(), self._forecast.perf_model(), drafts.limits.max)
+        ideal = policy(inputs, self._goals)
+        if drafts.ready_deadline > observation.now:
+            return ideal
+        degraded = policy(replace(inputs, max_drafts=drafts.size.ready), self._goals)
+        return Recommendation(degraded.verifiers, ideal.drafts, f"draft workers are unavailable; {degraded.message}")
 
-    def _constrain(self, wanted: Mapping[Side, int]) -> Decision:
-        """The first change that nothing holds, else the first hold."""
-        goals, now, found = self._goals, self._now, []
+    def _constrain(self, recommended: Mapping[Side, int]) -> Decision:
+        """Return the first change that is allowed, or else the first hold. The order is up, down, budget cut."""
+        scale_ups, scale_downs = [], []
+        probe_due = self._now >= self._drafts_ready_at + self._goals.probe_s
         for side, pool in self._pools.items():
-            probe = side is Side.DRAFT and not wanted[side] and now >= self._drafted_at + goals.probe_s
-            size = min(max(wanted[side], goals.of(side).min, int(probe)), goals.of(side).max)
-            pool.proposed.append((now, size))
-            while pool.proposed[0][0] < now - goals.settle_s:
-                pool.proposed.popleft()
+            probe = side is Side.DRAFT and not recommended[side] and probe_due
+            size = min(max(recommended[side], pool.limits.min, int(probe)), pool.limits.max)
+            pool.recommended.append((self._now, size))
+            while pool.recommended[0][0] < self._now - self._goals.scale_down_window_s:
+                pool.recommended.popleft()
             if size > pool.size.desired:
-                found.append((0, self._grow(side, size, Reason.PROBE if probe else Reason.LOAD)))
+                scale_ups.append(self._scale_up(side, size, Reason.PROBE if probe else Reason.LOAD))
             elif size < pool.size.desired:
-                found.append((1, self._shrink(side)))
-        if (cut := self._overspent()) is not None:
-            found.append((2, cut))
-        ranked = sorted(((rank, self._cooled(each)) for rank, each in found), key=lambda x: (not x[1].change, x[0]))
-        return ranked[0][1] if ranked else Decision(Reason.STEADY, "")
+                scale_downs.append(self._scale_down(side))
+        candidates = map(self._apply_cooldown, filter(None, (*scale_ups, *scale_downs, self._budget_cut())))
+        return min(candidates, key=lambda decision: decision.change is None, default=Decision(Reason.STEADY, ""))
 
-    def _cooled(self, decision: Decision) -> Decision:
+    def _apply_cooldown(self, decision: Decision) -> Decision:
         if decision.change is None:
             return decision
         side, size = decision.change
-        left_s = self._pools[side].changed_at + self._goals.cooldown_s - self._now
+        remaining_s = self._pools[side].changed_at + self._goals.cooldown_s - self._now
         desired = self._pools[side].size.desired
-        if left_s <= 0 or size >= max(URGENT * desired, desired + 2):
+        if remaining_s <= 0 or size >= max(URGENT_GROWTH_FACTOR * desired, desired + 2):
             return decision
-        return Decision(Reason.COOLDOWN, f"{size} {side.value}s next", hold_s=left_s)
+        return Decision(Reason.COOLDOWN, f"waiting to scale {_POOL_NAMES[side]} to {size}", hold_s=remaining_s)
 
-    def _grow(self, side: Side, size: int, reason: Reason) -> Decision:
-        pool, limits = self._pools[side], self._goals.of(side)
-        now, desired = self._now, pool.size.desired
-        if pool.awaited_until <= now:
-            size, left_s = desired + 1, max(pool.awaited_until, pool.changed_at) + 2 * limits.start_s - now
-            if left_s > 0:
-                return Decision(
-                    Reason.UNSCHEDULABLE, f"{pool.size.ready} of {desired} {side.value}s came", hold_s=left_s
-                )
-        affordable = desired + self._spare_gpus() / limits.gpus
-        size = max(limits.min, int(min(size, MOST_GROWTH * max(1, desired), affordable)))
+    def _scale_up(self, side: Side, size: int, reason: Reason) -> Decision:
+        pool = self._pools[side]
+        desired = pool.size.desired
+        if pool.ready_deadline <= self._now:
+            remaining_s = max(pool.ready_deadline, pool.changed_at) + 2 * pool.limits.start_s - self._now
+            if remaining_s > 0:
+                message = f"only {pool.size.ready} of {desired} {_POOL_NAMES[side]} became ready"
+                return Decision(Reason.UNSCHEDULABLE, message, hold_s=remaining_s)
+            size = desired + 1
+        affordable = desired + self._spare_gpus() / pool.limits.gpus
+        size = max(pool.limits.min, int(min(size, MAX_GROWTH_FACTOR * max(1, desired), affordable)))
         if size <= desired:
-            return Decision(Reason.BUDGET, f"{self._saved:.2f} GPU-hours are saved", hold_s=self._goals.interval_s)
+            message = f"the GPU budget allows no scale-up ({self._saved_gpu_hours:.2f} GPU-hours saved)"
+            return Decision(Reason.BUDGET, message, hold_s=self._goals.interval_s)
         return Decision(reason, "", (side, size))
 
-    def _shrink(self, side: Side) -> Decision:
-        pool, goals, now = self._pools[side], self._goals, self._now
-        settled, lately = pool.most(now - goals.settle_s), pool.most(now - goals.cooldown_s)
-        size = min(settled, max(lately, pool.size.ready))
+    def _scale_down(self, side: Side) -> Decision:
+        pool = self._pools[side]
+        goals = self._goals
+        now = self._now
+        stabilised = pool.max_recommended(now - goals.scale_down_window_s)
+        size = min(stabilised, max(pool.max_recommended(now - goals.cooldown_s), pool.size.ready))
         if size >= pool.size.desired:
-            last = max(moment for moment, each in pool.proposed if each >= pool.size.desired)
-            return Decision(
-                Reason.SETTLING, f"fewer {side.value}s next", hold_s=last + goals.settle_s + goals.interval_s - now
-            )
-        for other, its in self._pools.items():
-            if other is not side and size < pool.size.ready and now < its.awaited_until < math.inf:
-                return Decision(Reason.IN_FLIGHT, f"{other.value}s are coming", hold_s=its.awaited_until - now)
+            last_needed_at = max(time for time, needed in pool.recommended if needed >= pool.size.desired)
+            hold_s = last_needed_at + goals.scale_down_window_s + goals.interval_s - now
+            return Decision(Reason.SETTLING, f"waiting to scale {_POOL_NAMES[side]} down", hold_s=hold_s)
+        for other_side, other in self._pools.items():
+            if other_side is not side and size < pool.size.ready and now < other.ready_deadline < math.inf:
+                message = f"{_POOL_NAMES[other_side]} are still starting"
+                return Decision(Reason.IN_FLIGHT, message, hold_s=other.ready_deadline - now)
         return Decision(Reason.LOAD, "", (side, size))
 
     def _spare_gpus(self) -> float:
-        """Beside those there are, that the budget would pay for an hour."""
+        """Return how many additional GPUs the budget would cover for one hour."""
         daily = self._goals.gpu_hours_per_day
-        return math.inf if daily is None else daily / 24 + self._saved - self._gpus()
+        return math.inf if daily is None else daily / 24 + self._saved_gpu_hours - self._gpus()
 
-    def _overspent(self) -> Decision | None:
-        """Once nothing is saved, the dearer pool gives up what the budget doesn't pay."""
-        if self._saved >= 0 or (over := self._saved - self._spare_gpus()) <= 1e-9:
+    def _budget_cut(self) -> Decision | None:
+        """Once savings are exhausted, shrink the more expensive pool by the GPUs that the budget does not cover."""
+        if self._saved_gpu_hours >= 0 or (excess_gpus := self._saved_gpu_hours - self._spare_gpus()) <= 1e-9:
             return None
-        for side in sorted(Side, key=lambda each: -self._pools[each].size.desired * self._goals.of(each).gpus):
-            limits, desired = self._goals.of(side), self._pools[side].size.desired
-            size = max(limits.min, int(side is Side.VERIFIER), desired - math.ceil(over / limits.gpus))
-            if size < desired:
-                return Decision(Reason.BUDGET, "the GPU-hours are spent", (side, size))
+        for side, pool in sorted(self._pools.items(), key=lambda item: -item[1].gpus):
+            affordable = pool.size.desired - math.ceil(excess_gpus / pool.limits.gpus)
+            size = max(pool.limits.min, int(side is Side.VERIFIER), affordable)
+            if size < pool.size.desired:
+                return Decision(Reason.BUDGET, "the GPU budget is exhausted", (side, size))
         return None
 
 
-def _seen(look: Observation) -> str:
-    seen = look.activity
-    assert seen is not None
-    ttft_ms, itl_ms = 1e3 * ratio(seen.first_token_s, seen.started), 1e3 * ratio(seen.between_tokens_s, seen.tokens)
-    acceptance = f"{seen.accepted / seen.judged:.2f}" if seen.judged else "unknown"
-    idle = " and ".join(f"{max(0.0, 1 - look.busy(side)):.0%}" for side in Side)
+def _describe(observation: Observation, activity: Activity) -> str:
+    ttft_ms = 1e3 * ratio(activity.ttft_sum_s, activity.started)
+    itl_ms = 1e3 * ratio(activity.itl_sum_s, activity.output_tokens)
+    evaluated = activity.evaluated_tokens
+    acceptance = f"{activity.accepted_tokens / evaluated:.2f}" if evaluated else "unknown"
+    idle = ", ".join(f"{_POOL_NAMES[side]} {max(0.0, 1 - observation.utilisation(side)):.0%} idle" for side in Side)
     latencies = f"TTFT {ttft_ms:.0f} ms, ITL {itl_ms:.0f} ms"
-    return f"seen {latencies}, acceptance {acceptance}, {seen.waiting:.0f} waiting, idle {idle}"
+    return f"observed {latencies}, acceptance {acceptance}, {activity.waiting:.0f} waiting, {idle}"

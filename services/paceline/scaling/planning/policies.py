@@ -1,14 +1,14 @@
-"""Policies: pure functions from an outlook to the sizes that both pools should have.
+"""Scaling policies: pure functions that recommend the sizes of both pools.
 
-**joint** solves a model of the steady state. A verifier runs one step a cycle for all its n sessions; by Little's law
+**joint** solves a steady-state model. A verifier runs one step per cycle for all its n sessions. By Little's law,
 
-    n = r · c                               r: its rounds a second, answers' tokens over τ(K)
-    c = drafts + network + T(rows, context)    rows = n · (1 + K) + c · its prompt tokens a second
+    n = r · c                                     r: its rounds per second, which is output tokens per second / τ(K)
+    c = drafting + network + T(tokens, context)   tokens = n · (1 + K) + c · its prefill tokens per second
 
-and tokens come every c / τ. Draft workers are one batch server for all verifiers: a run is for those that came during
-the last. Prompts queue for the rows that answers leave (Pollaczek and Khinchine). More draft workers shorten c, a
-larger K lowers r and lengthens T: so one pool's size is worth nothing without the other's, and pairs are searched
-for the cheapest that meets both targets.
+and the ITL is c / τ. The draft pool is one batch server for all verifiers: each run serves the requests that arrived
+during the previous one. Prefills queue for the token budget that decoding leaves (Pollaczek-Khinchine). More draft
+workers shorten c, while a larger K lowers r and lengthens T. The two pool sizes therefore depend on each other, and
+the policy searches for the cheapest pair that meets both latency targets.
 """
 
 from __future__ import annotations
@@ -16,142 +16,146 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from paceline.scaling.planning.settings import Curves, Goals
+from paceline.scaling.planning.settings import Goals, PerfModel
 from paceline.scaling.planning.signals import Demand, Observation
 from paceline.types.workers import Side
 
-ITL_TAIL, TTFT_TAIL = 1.5, 3.0  # times the mean, which the model gives: what the slower requests see
-WORTH_A_CHANGE = 1.03  # other sizes of the draft pool must be cheaper by so much than the present one
-PARTS = 8  # of a verifier: compared by whole ones, draft workers would come and go with every rounding
-ITERATIONS = 40
+# The model predicts means. Slower requests see these multiples of them.
+ITL_TAIL_FACTOR = 1.5
+TTFT_TAIL_FACTOR = 3.0
+HYSTERESIS = 1.03  # another draft pool size must be cheaper than the current one by this factor
+VERIFIER_FRACTIONS = 8  # costs are compared in eighths of a verifier, or rounding would make the draft pool flap
+MAX_ITERATIONS = 40
 
 
 @dataclass(frozen=True, slots=True)
-class Outlook:
-    """What a policy goes by."""
-
-    look: Observation
+class PolicyInput:
+    observation: Observation
     demand: Demand
-    curves: Curves
-    most_drafts: int  # that can be had
+    perf: PerfModel
+    max_drafts: int  # draft workers that are obtainable
 
 
 @dataclass(frozen=True, slots=True)
-class Sizes:
-    """Of both pools, and why."""
-
+class Recommendation:
     verifiers: int
     drafts: int
-    why: str
+    message: str
 
 
 @dataclass(frozen=True, slots=True)
 class SteadyState:
-    """Mean seconds."""
-
     k: int
-    ttft_s: float
-    itl_s: float
+    ttft_s: float  # mean
+    itl_s: float  # mean
 
 
 def draft_wait_s(
-    curves: Curves, k: int, rounds_per_s: float, sessions: float, *, verifiers: float, drafts: float
+    perf: PerfModel, k: int, rounds_per_s: float, sessions: float, *, verifiers: float, drafts: float
 ) -> float:
-    """How long a verifier waits for the drafts of its sessions, where all together ask for so many rounds a second."""
+    """Return how long a verifier waits for the drafts of its ``sessions``. ``rounds_per_s`` is cluster-wide."""
     if not k:
         return 0.0
-    fixed_s, own_s = curves.draft_s(k, 0), curves.draft_s(k, sessions / drafts)
-    load = (curves.draft_s(k, 1) - fixed_s) * rounds_per_s / drafts
-    run_s = min(max(own_s, fixed_s / max(1 - load, 1e-9)), curves.draft_s(k, sessions * verifiers / drafts))
+    fixed_s = perf.draft_s(k, 0)
+    own_s = perf.draft_s(k, sessions / drafts)
+    load = (perf.draft_s(k, 1) - fixed_s) * rounds_per_s / drafts
+    run_s = min(max(own_s, fixed_s / max(1 - load, 1e-9)), perf.draft_s(k, sessions * verifiers / drafts))
     others_busy = min(1.0, own_s * rounds_per_s / max(sessions, 1.0) * (1 - 1 / verifiers))
     return run_s * (1 + others_busy / 2)
 
 
-def steady_state(curves: Curves, demand: Demand, verifiers: float, drafts: int, k: int) -> SteadyState | None:
-    """None if there is none: queues would grow."""
-    profile, rate = curves.profile, demand.rate / verifiers
-    rounds, cycle_s = rate * demand.answer / curves.tau[k], 0.0
-    for _ in range(ITERATIONS):
-        sessions = 1 + rounds * cycle_s  # as one of them sees it
-        rows = sessions * (1 + k) + rate * demand.computed * cycle_s
-        if sessions > 1 + profile.max_sessions or rows >= profile.step_tokens:
+def steady_state(perf: PerfModel, demand: Demand, verifiers: float, drafts: int, k: int) -> SteadyState | None:
+    """Solve the model by fixed-point iteration. Returns None if queues would grow without bound."""
+    profile = perf.profile
+    requests_per_s = demand.requests_per_s / verifiers
+    rounds_per_s = requests_per_s * demand.output_tokens / perf.tau[k]
+    cycle_s = 0.0
+    for _ in range(MAX_ITERATIONS):
+        sessions = 1 + rounds_per_s * cycle_s  # as seen by one of them
+        num_tokens = sessions * (1 + k) + requests_per_s * demand.prefill_tokens * cycle_s
+        if sessions > 1 + profile.max_sessions or num_tokens >= profile.step_tokens:
             return None
-        beside_s = draft_wait_s(curves, k, rounds * verifiers, sessions, verifiers=verifiers, drafts=drafts)
-        beside_s += curves.network_s(sessions)
-        before_s, cycle_s = cycle_s, beside_s + curves.step_s(rows, sessions * demand.context)
-        if cycle_s < 1.002 * before_s:
+        overhead_s = draft_wait_s(perf, k, rounds_per_s * verifiers, sessions, verifiers=verifiers, drafts=drafts)
+        overhead_s += perf.network_s(sessions)
+        previous_s = cycle_s
+        cycle_s = overhead_s + perf.step_s(num_tokens, sessions * demand.context_tokens)
+        if cycle_s < 1.002 * previous_s:
             break
-    steps = demand.computed / (profile.step_tokens - sessions * (1 + k))
-    prompt_s = steps * (beside_s + curves.step_s(profile.step_tokens, sessions * demand.context))
-    if rate * prompt_s >= 1:
+    prefill_steps = demand.prefill_tokens / (profile.step_tokens - sessions * (1 + k))
+    prefill_s = prefill_steps * (overhead_s + perf.step_s(profile.step_tokens, sessions * demand.context_tokens))
+    if (load := requests_per_s * prefill_s) >= 1:
         return None
-    # Half the queue of one server alone: routers choose the least busy.
-    return SteadyState(k, cycle_s + prompt_s * (1 + 1 / (1 - rate * prompt_s)) / 2, cycle_s / curves.tau[k])
+    # The queue is half that of a single server, because routers choose the least loaded verifier.
+    return SteadyState(k, cycle_s + prefill_s * (1 + 1 / (1 - load)) / 2, cycle_s / perf.tau[k])
 
 
-def joint(outlook: Outlook, goals: Goals) -> Sizes:
-    """The cheapest sizes that meet both targets, or else come as near as a verifier with little to do."""
-    curves, expected, pools = outlook.curves, outlook.demand, outlook.look.pools
-    if not expected.answer and expected.rate:
-        return Sizes(max(1, pools[Side.VERIFIER].desired), pools[Side.DRAFT].desired, "no answer was seen yet")
-    demand = Demand(expected.rate * goals.headroom, expected.computed, expected.answer, expected.context)
-    counts = range(PARTS * max(1, goals.verifiers.min), PARTS * max(1, goals.verifiers.max) + 1)
+def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
+    """Find the cheapest sizes that meet both targets or, for an unreachable target, come close to an idle cluster."""
+    perf = inputs.perf
+    pools = inputs.observation.pools
+    current_drafts = pools[Side.DRAFT].desired
+    if not inputs.demand.output_tokens and inputs.demand.requests_per_s:
+        return Recommendation(max(1, pools[Side.VERIFIER].desired), current_drafts, "no output observed yet")
+    demand = replace(inputs.demand, requests_per_s=inputs.demand.requests_per_s * goals.headroom)
+    unit = VERIFIER_FRACTIONS
+    counts = range(unit * max(1, goals.verifiers.min), unit * max(1, goals.verifiers.max) + 1)
 
-    def best(verifiers: float, drafts: int) -> SteadyState:
-        ks = _some(curves.profile.k if drafts else 0)
-        states = filter(None, (steady_state(curves, demand, verifiers, drafts, k) for k in ks))
+    def best_state(verifiers: float, drafts: int) -> SteadyState:
+        ks = _geometric_range(perf.profile.k if drafts else 0)
+        states = filter(None, (steady_state(perf, demand, verifiers, drafts, k) for k in ks))
         return min(states, key=lambda state: state.itl_s, default=SteadyState(0, math.inf, math.inf))
 
-    idle = best(10**6, 10**6 if outlook.most_drafts else 0)  # a target that it misses would else take every GPU
-    ttft_s = max(goals.ttft_ms / 1e3 / TTFT_TAIL, 1.25 * idle.ttft_s)
-    itl_s = max(goals.itl_ms / 1e3 / ITL_TAIL, 1.25 * idle.itl_s)
+    idle = best_state(10**6, 10**6 if inputs.max_drafts else 0)  # an unreachable target must not claim every GPU
+    ttft_s = max(goals.ttft_ms / 1e3 / TTFT_TAIL_FACTOR, 1.25 * idle.ttft_s)
+    itl_s = max(goals.itl_ms / 1e3 / ITL_TAIL_FACTOR, 1.25 * idle.itl_s)
 
-    def miss(verifiers: float, drafts: int) -> float:
-        state = best(verifiers, drafts)
+    def overshoot(verifiers: float, drafts: int) -> float:
+        state = best_state(verifiers, drafts)
         return max(1.0, state.ttft_s / ttft_s, state.itl_s / itl_s)
 
-    def option(drafts: int) -> tuple[float, float, int, int]:
-        fewest = bisect_left(counts, True, hi=len(counts) - 1, key=lambda count: miss(count / PARTS, drafts) <= 1)
-        verifiers = counts[fewest] / PARTS
-        paid = verifiers if verifiers > 2 else math.ceil(verifiers)  # of so few, rounding is most of the cost
-        cost = paid * goals.verifiers.gpus + drafts * goals.drafts.gpus
-        missed, same = miss(verifiers, drafts), drafts == pools[Side.DRAFT].desired
-        if missed == math.inf:  # overloaded whatever is done: no time to take draft workers away
-            return missed, not same, math.ceil(verifiers), drafts
-        return round(missed, 1), cost / (WORTH_A_CHANGE if same else 1), math.ceil(verifiers), drafts
+    def evaluate(drafts: int) -> tuple[float, float, int, int]:
+        """Return the overshoot, the cost and the two pool sizes. The smallest tuple is the best option."""
+        index = bisect_left(counts, True, hi=len(counts) - 1, key=lambda count: overshoot(count / unit, drafts) <= 1)
+        verifiers = counts[index] / unit
+        billed = verifiers if verifiers > 2 else math.ceil(verifiers)  # with so few, rounding up dominates the cost
+        cost = billed * goals.verifiers.gpus + drafts * goals.drafts.gpus
+        factor = overshoot(verifiers, drafts)
+        if factor == math.inf:  # overloaded at any size, so prefer to leave the draft pool as it is
+            return factor, drafts != current_drafts, math.ceil(verifiers), drafts
+        return round(factor, 1), cost / (HYSTERESIS if drafts == current_drafts else 1), math.ceil(verifiers), drafts
 
-    most = outlook.most_drafts
-    near = _some(4 * max(1, pools[Side.DRAFT].desired))
-    sizes = {min(max(each, goals.drafts.min), most) for each in (*near, pools[Side.DRAFT].desired)}
-    missed, _, verifiers, drafts = min(map(option, sizes))
-    state = best(verifiers, drafts)
-    load = f"{demand.rate:.3g} requests/s of {demand.computed:.0f} + {demand.answer:.0f} tokens"
-    outcome = (
-        f"K {state.k}, τ {curves.tau[state.k]:.2f}, TTFT {1e3 * state.ttft_s:.0f} ms, ITL {1e3 * state.itl_s:.0f} ms"
+    nearby = (*_geometric_range(4 * max(1, current_drafts)), current_drafts)
+    candidates = {min(max(size, goals.drafts.min), inputs.max_drafts) for size in nearby}
+    factor, _, verifiers, drafts = min(map(evaluate, candidates))
+    state = best_state(verifiers, drafts)
+    message = (
+        f"{demand.requests_per_s:.3g} requests/s ({demand.prefill_tokens:.0f} prefill + {demand.output_tokens:.0f}"
+        f" output tokens) need {'more than ' if factor > 1 else ''}{verifiers} verifiers + {drafts} draft workers;"
+        f" predicted TTFT {1e3 * state.ttft_s:.0f} ms, ITL {1e3 * state.itl_s:.0f} ms,"
+        f" K {state.k}, accepted length {perf.tau[state.k]:.2f}"
     )
-    need = "need more than" if missed > 1 else "need"
-    return Sizes(verifiers, drafts, f"{load} {need} {verifiers} + {drafts} workers: {outcome}")
+    return Recommendation(verifiers, drafts, message)
 
 
-def _some(most: int) -> list[int]:
-    """0, 1, 2, 3, 4, 6, 9, … and the last."""
-    counts = [0]
-    while counts[-1] < most:
-        counts.append(min(most, max(counts[-1] + 1, counts[-1] * 3 // 2)))
-    return counts
+def _geometric_range(last: int) -> list[int]:
+    """Return 0, 1, 2, 3, 4, 6, 9, …, ``last``."""
+    values = [0]
+    while values[-1] < last:
+        values.append(min(last, max(values[-1] + 1, values[-1] * 3 // 2)))
+    return values
 
 
-def threshold(outlook: Outlook, goals: Goals) -> Sizes:
-    """Each pool by itself, without a model."""
-    seen = outlook.look.activity
-    assert seen is not None
-    sessions = seen.running + min(seen.waiting, outlook.demand.rate * goals.verifiers.start_s)
-    verifiers = math.ceil(sessions / (goals.threshold * outlook.curves.profile.max_sessions))
-    drafting = seen.draft_s / seen.seconds
-    drafts = min(math.ceil(drafting / goals.threshold), verifiers)  # a batch server is busy however many there are
-    return Sizes(verifiers, drafts, f"{sessions:.0f} sessions, and work for {drafting:.2f} draft workers")
+def threshold(inputs: PolicyInput, goals: Goals) -> Recommendation:
+    """Size each pool by its own utilisation, without a model."""
+    activity = inputs.observation.activity
+    assert activity is not None
+    sessions = activity.running + min(activity.waiting, inputs.demand.requests_per_s * goals.verifiers.start_s)
+    verifiers = math.ceil(sessions / (goals.threshold * inputs.perf.profile.max_sessions))
+    busy_drafts = activity.draft_s / activity.duration_s
+    drafts = min(math.ceil(busy_drafts / goals.threshold), verifiers)  # capped: batch servers look busy at any count
+    return Recommendation(verifiers, drafts, f"{sessions:.0f} sessions and {busy_drafts:.2f} busy draft workers")
 
 
-POLICIES: Mapping[str, Callable[[Outlook, Goals], Sizes]] = {"joint": joint, "threshold": threshold}
+POLICIES: Mapping[str, Callable[[PolicyInput, Goals], Recommendation]] = {"joint": joint, "threshold": threshold}

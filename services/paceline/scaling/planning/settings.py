@@ -1,4 +1,4 @@
-"""What is known of the workers, and what is wanted of them: the same for the autoscaler and the simulator."""
+"""The performance profile and the scaling goals, shared by the autoscaler and the simulator."""
 
 from __future__ import annotations
 
@@ -14,111 +14,105 @@ from paceline.types.workers import Side
 
 
 class Profile(StrictConfig):
-    """What a target and its drafter take. The defaults are made up, in the likeness of a large model on a GPU;
-    `paceline simulate --measure` prints those of a running cluster."""
+    """Performance of a target model and its drafter. The defaults are invented to resemble a large model on a GPU;
+    `paceline simulate --measure` prints the profile of a running cluster."""
 
     step_ms: tuple[tuple[PositiveInt, PositiveFloat], ...] = Field(((1, 40), (128, 46), (1024, 160)), min_length=2)
-    """Pairs of a step's rows and what it takes; linear between them and beyond."""
+    """Pairs of tokens per step and step time, interpolated and extrapolated linearly."""
     context_ms: float = Field(0.1, ge=0)
-    """That a step takes more for each 1,000 tokens that its sessions have."""
+    """Extra step time per 1,000 tokens of context in the batch."""
     draft_ms: float = Field(2.0, ge=0)
-    """That a drafter's run takes, beside the next two."""
+    """Fixed time of a drafter run."""
     draft_position_ms: float = Field(1.0, ge=0)
-    """For each of the K positions."""
+    """Extra time of a drafter run for each of the K draft positions."""
     draft_token_ms: float = Field(0.04, ge=0)
-    """For each token drafted."""
+    """Extra time of a drafter run per draft token in the batch."""
     network_ms: float = Field(1.0, ge=0)
-    """That a round spends in network and router."""
+    """Time that a round spends in the network and the router."""
     session_ms: float = Field(0.0, ge=0)
-    """That each session of a step adds to that."""
+    """Extra network and router time per session in the step."""
     acceptance: tuple[Annotated[float, Field(ge=0, le=1)], ...] = Field((0.8, 0.75, 0.7), min_length=1)
-    """By position, if all before it were accepted; the last holds for further ones."""
+    """Acceptance rate at each draft position, given that all earlier ones were accepted. The last value repeats."""
     k: int = Field(4, ge=0, le=64)
-    """Draft tokens of a round, at most."""
+    """Maximum draft tokens per round."""
     step_tokens: int = Field(1024, ge=2)
-    """As the verifier's setting."""
+    """Token budget of a step, as in the verifier's `step_tokens`."""
     max_sessions: int = Field(128, ge=1)
-    """That a verifier has places and KV space for."""
+    """Concurrent sessions per verifier, as limited by its configuration and its KV cache."""
 
 
 class PoolLimits(StrictConfig):
-    """Of one pool."""
+    """Limits and cost of one worker pool."""
 
     min: int = Field(1, ge=0)
-    """Workers at least. With 0, draft workers go while they don't pay."""
+    """Minimum number of workers. With 0, the draft pool scales to zero while speculation does not pay off."""
     max: int = Field(64, ge=0)
-    """Workers at most."""
+    """Maximum number of workers."""
     gpus: float = Field(1.0, gt=0)
-    """What a worker costs: its GPUs, a cheaper one counting as a part."""
+    """Cost of one worker in GPUs. Use a fraction for cheaper hardware."""
     start_s: float = Field(90.0, gt=0)
-    """From asking for a worker until it is ready. After twice that it is no longer expected."""
+    """Start-up time of a worker. One that is not ready after twice this time is considered unschedulable."""
     fallback: int = Field(0, ge=0)
-    """Workers at least, once metrics have been missing or wrong for `blind_s`."""
+    """Minimum number of workers once metrics have been missing or implausible for `metrics_timeout_s`."""
 
     @model_validator(mode="after")
-    def _ordered(self) -> Self:
+    def _check_range(self) -> Self:
         if self.min > self.max:
-            raise ValueError("a min of max at most")
+            raise ValueError("min <= max")
         return self
 
 
 class Goals(StrictConfig):
-    """What the pools are scaled for, and within what."""
+    """Latency targets, pool limits and timing of the scaling decisions."""
 
     policy: Literal["joint", "threshold"] = "joint"
-    """`joint` looks for the cheapest two sizes that meet the targets; `threshold` goes by sessions and busy time."""
+    """`joint` finds the cheapest pair of pool sizes that meets the targets; `threshold` scales by utilisation."""
     ttft_ms: float = Field(2000.0, gt=0)
-    """Target: until a request's first token."""
+    """Target time to first token."""
     itl_ms: float = Field(75.0, gt=0)
-    """Target: between a request's tokens, on average."""
+    """Target inter-token latency, averaged over a request."""
     headroom: float = Field(1.8, ge=0.5, le=10)
-    """`joint` plans for so many times the load it expects."""
+    """The `joint` policy provisions for this multiple of the forecast load."""
     threshold: float = Field(0.3, gt=0, le=1)
-    """`threshold` aims at this share of the verifiers' places, and of the draft workers' time."""
+    """The `threshold` policy's target utilisation of verifier concurrency slots and of draft worker time."""
     verifiers: PoolLimits = PoolLimits()
     drafts: PoolLimits = PoolLimits()
     interval_s: float = Field(10.0, gt=0)
-    """Between decisions. Load is averaged over about six of them."""
+    """Time between decisions. Load is averaged over about six intervals."""
     cooldown_s: float = Field(30.0, ge=0)
-    """Between two changes of a pool, unless it must grow by two workers and a tenth, or more."""
-    settle_s: float = Field(120.0, ge=0)
-    """A pool shrinks only to the most it was meant to have within this time."""
-    blind_s: float = Field(600.0, gt=0)
-    """How long sizes are held while metrics are missing or wrong."""
+    """Minimum time between changes to a pool. A scale-up by at least two workers and 10 % is exempt."""
+    scale_down_window_s: float = Field(120.0, ge=0)
+    """Stabilisation window: a pool shrinks only to the largest size recommended within this time."""
+    metrics_timeout_s: float = Field(600.0, gt=0)
+    """How long pool sizes are held while metrics are missing or implausible, before `fallback` applies."""
     probe_s: float = Field(300.0, gt=0)
-    """After so long without draft workers one is tried, to see whether drafts pay again."""
+    """After this long without draft workers, one is started to test whether speculation pays off again."""
     gpu_hours_per_day: float | None = Field(None, gt=0)
-    """Budget. It comes evenly; half a day's can be saved for peaks. Pools keep their `min` whatever it is."""
+    """GPU budget. It accrues evenly, and half a day's worth can be saved for peaks. Pools always keep their `min`."""
 
-    def of(self, side: Side) -> PoolLimits:
+    def limits(self, side: Side) -> PoolLimits:
         return self.verifiers if side is Side.VERIFIER else self.drafts
 
 
-class Curves:
-    """A profile as functions; seconds.
+class PerfModel:
+    """Predicts times in seconds from a profile. The slowdown factors scale its step and drafter times."""
 
-    Args:
-        slower: how many times longer than it says a step takes, and a drafter's run.
-    """
-
-    def __init__(self, profile: Profile, slower: tuple[float, float] = (1.0, 1.0)) -> None:
+    def __init__(self, profile: Profile, step_slowdown: float = 1.0, draft_slowdown: float = 1.0) -> None:
         self.profile = profile
-        self._step = CostCurve([(rows, slower[0] * ms / 1e3) for rows, ms in profile.step_ms]).seconds
-        self._context_s, self._draft_unit = slower[0] * profile.context_ms / 1e6, slower[1] / 1e3
-        chances = (*profile.acceptance, *[profile.acceptance[-1]] * profile.k)[: profile.k]
-        self.survival = tuple(accumulate(chances, mul))
-        """Chance that the draft at each position is accepted."""
-        self.tau = tuple(accumulate(self.survival, initial=1.0))
-        """Tokens that a round commits, by its draft tokens."""
+        self._step_s = CostCurve([(tokens, step_slowdown * ms / 1e3) for tokens, ms in profile.step_ms]).seconds
+        self._context_token_s = step_slowdown * profile.context_ms / 1e6
+        self._draft_scale = draft_slowdown / 1e3
+        rates = (*profile.acceptance, *[profile.acceptance[-1]] * profile.k)[: profile.k]
+        self.survival = tuple(accumulate(rates, mul))  # unconditional probability that each position is accepted
+        self.tau = tuple(accumulate(self.survival, initial=1.0))  # expected tokens committed per round, indexed by K
 
-    def step_s(self, rows: float, context: float) -> float:
-        """Of a step whose sessions have ``context`` tokens together."""
-        return self._step(rows) + self._context_s * context
+    def step_s(self, num_tokens: float, context_tokens: float) -> float:
+        return self._step_s(num_tokens) + self._context_token_s * context_tokens
 
-    def draft_s(self, k: float, sessions: float) -> float:
-        """Of one draft worker's run."""
-        it = self.profile
-        return k and self._draft_unit * (it.draft_ms + k * (it.draft_position_ms + it.draft_token_ms * sessions))
+    def draft_s(self, k: float, num_sessions: float) -> float:
+        """Return the duration of one run on one draft worker, or 0 if ``k`` is 0."""
+        position_ms = self.profile.draft_position_ms + self.profile.draft_token_ms * num_sessions
+        return k and self._draft_scale * (self.profile.draft_ms + k * position_ms)
 
-    def network_s(self, sessions: float) -> float:
-        return (self.profile.network_ms + self.profile.session_ms * sessions) / 1e3
+    def network_s(self, num_sessions: float) -> float:
+        return (self.profile.network_ms + self.profile.session_ms * num_sessions) / 1e3

@@ -1,4 +1,4 @@
-"""What an autoscaler sees of a cluster, whether that can be true, and what load it expects from it."""
+"""Cluster observations, their plausibility check, and the load forecast derived from them."""
 
 from __future__ import annotations
 
@@ -7,153 +7,154 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
 from paceline.rounds.cost import Ema
-from paceline.scaling.planning.settings import Curves, Goals, Profile
+from paceline.scaling.planning.settings import Goals, PerfModel, Profile
 from paceline.types.workers import Side
 
-LOAD_WEIGHT, SHAPE_WEIGHT = 1 / 6, 1 / 12  # of an interval: in how many requests come, and in what they are like
-SURPRISE = 3.0  # standard deviations: beyond them the load has changed, and its past says nothing
-LEAST_JUDGED = 20  # draft tokens of an interval that say something of acceptance
-MOST_BUSY = 1.5  # a step is counted when it ends, in one interval or the next
+RATE_WEIGHT = 1 / 6  # of one interval in the moving average of the arrival rate
+SLOW_WEIGHT = 1 / 12  # likewise for request lengths and the trend's baseline
+CHANGE_SIGMAS = 3.0  # a larger deviation in arrivals means that the load has changed, and its history is discarded
+MIN_EVALUATED_TOKENS = 20  # per interval, to update the acceptance rate
+MAX_UTILISATION = 1.5  # above 1 because a step is counted in the interval in which it ends
 
 
 @dataclass(slots=True)
 class Activity:
-    """Of all routers and workers together, over an interval."""
+    """Totals of all routers and workers over one interval."""
 
-    seconds: float = 0.0
-    arrived: float = 0.0  # requests, refused ones too
-    started: float = 0.0  # had their first token
-    ended: float = 0.0  # after that
-    prompt_tokens: float = 0.0  # of those that ended
-    tokens: float = 0.0  # committed
-    rounds: float = 0.0  # of one session each
-    verified: float = 0.0  # draft tokens
-    judged: float = 0.0  # of these, with all before them accepted
-    accepted: float = 0.0
+    duration_s: float = 0.0
+    arrived: float = 0.0  # requests, including rejected ones
+    started: float = 0.0  # requests that got their first token
+    finished: float = 0.0
+    prompt_tokens: float = 0.0  # of finished requests
+    output_tokens: float = 0.0
+    rounds: float = 0.0  # counted per session
+    verified_tokens: float = 0.0
+    evaluated_tokens: float = 0.0  # verified draft tokens whose predecessors were all accepted
+    accepted_tokens: float = 0.0
     steps: float = 0.0
-    rows: float = 0.0  # of steps; what a cache had of prompts is not among them
+    step_tokens: float = 0.0  # computed in steps, so excluding prefix cache hits
     step_s: float = 0.0
     draft_runs: float = 0.0
     draft_s: float = 0.0
-    first_token_s: float = 0.0  # summed over those that started
-    between_tokens_s: float = 0.0  # summed over tokens
-    # At its end:
-    running: float = 0.0  # sessions that verifiers hold
-    waiting: float = 0.0  # requests that have no place yet
+    ttft_sum_s: float = 0.0  # over started requests
+    itl_sum_s: float = 0.0  # over output tokens
+    running: float = 0.0  # sessions on verifiers at the end of the interval
+    waiting: float = 0.0  # requests awaiting admission at the end of the interval
 
 
 @dataclass(frozen=True, slots=True)
 class PoolSize:
-    """Workers that a pool is meant to have, and those that serve."""
-
     desired: int
     ready: int
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """One look at a cluster, at a moment in seconds. Without activity, metrics are missing."""
-
-    now: float
+    now: float  # seconds
     pools: Mapping[Side, PoolSize]
-    activity: Activity | None
+    activity: Activity | None  # None if metrics are missing
 
-    def busy(self, side: Side) -> float:
-        """The share of their time that a pool's workers computed."""
-        seen = self.activity or Activity()
-        return ratio(seen.step_s if side is Side.VERIFIER else seen.draft_s, seen.seconds * self.pools[side].ready)
-
-
-def ratio(part: float, whole: float) -> float:
-    """0 where there is no whole."""
-    return part / whole if whole else 0.0
+    def utilisation(self, side: Side) -> float:
+        """Return the fraction of the interval that a pool's ready workers spent computing."""
+        activity = self.activity or Activity()
+        busy_s = activity.step_s if side is Side.VERIFIER else activity.draft_s
+        return ratio(busy_s, activity.duration_s * self.pools[side].ready)
 
 
-def doubt(seen: Activity, verifiers: int, profile: Profile) -> str:
-    """Why metrics can't be true of so many verifiers; empty if they can. Routers and workers count apart, so that each
-    is a witness of the other."""
-    for each in fields(seen):
-        if not 0 <= getattr(seen, each.name) < math.inf:
-            return f"{each.name} is {getattr(seen, each.name)}"
-    under_way = 4 * verifiers * profile.step_tokens  # rows that one has counted, and the other not yet
-    contradictions = {
-        "no time has passed": not seen.seconds,
-        "more drafts are accepted than were judged": seen.accepted > seen.judged,
-        "verifiers were busy for longer than they ran": seen.step_s > MOST_BUSY * seen.seconds * max(1, verifiers),
-        "routers count more tokens than verifiers rows": seen.tokens > 2 * seen.rows + under_way,
-        "routers count more answers than tokens": seen.started > seen.tokens + under_way,
-        "verifiers hold more sessions than they can": seen.running > 16 * max(1, verifiers) * profile.max_sessions,
+def ratio(numerator: float, denominator: float) -> float:
+    return numerator / denominator if denominator else 0.0
+
+
+def validate_metrics(activity: Activity, num_verifiers: int, profile: Profile) -> str:
+    """Return why the metrics are implausible, or "". Routers and workers count separately, so they check each other."""
+    for field in fields(activity):
+        if not 0 <= (value := getattr(activity, field.name)) < math.inf:
+            return f"{field.name} is {value}"
+    slack = 4 * num_verifiers * profile.step_tokens  # tokens that one side has counted and the other has not yet
+    max_step_s = MAX_UTILISATION * activity.duration_s * max(1, num_verifiers)
+    max_running = 16 * max(1, num_verifiers) * profile.max_sessions
+    violations = {
+        "the interval has zero length": not activity.duration_s,
+        "more draft tokens were accepted than evaluated": activity.accepted_tokens > activity.evaluated_tokens,
+        "verifier busy time exceeds the elapsed time": activity.step_s > max_step_s,
+        "more tokens were output than computed": activity.output_tokens > 2 * activity.step_tokens + slack,
+        "more requests started than tokens were output": activity.started > activity.output_tokens + slack,
+        "running sessions exceed the verifiers' capacity": activity.running > max_running,
     }
-    return next((words for words, holds in contradictions.items() if holds), "")
+    return next((message for message, violated in violations.items() if violated), "")
 
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """Requests a second, and the tokens of each on average."""
+    """The arrival rate and the mean token counts of a request."""
 
-    rate: float
-    computed: float  # of its prompt
-    answer: float
-    context: float  # while it is answered
+    requests_per_s: float
+    prefill_tokens: float  # prompt tokens that miss the prefix cache
+    output_tokens: float
+    context_tokens: float  # averaged over its decode phase
 
 
 class Forecast:
-    """Demand and curves as of late. Demand is what arrives, not what is served: that says nothing of a full cluster."""
+    """Tracks demand and performance. Demand is based on arrivals, because throughput understates it under overload."""
 
     def __init__(self, profile: Profile, goals: Goals) -> None:
-        self.acceptance: float | None = None  # of a draft whose forerunners were accepted
-        self._profile, self._goals = profile, goals
-        self._rate = self._slow_rate = self._backlog = self._recent = 0.0
-        self._intervals = 0  # since the load last changed
-        self._shape = {each.name: Ema(SHAPE_WEIGHT) for each in fields(Activity)}
-        self._slower = Ema(), Ema()
+        self._profile = profile
+        self._goals = goals
+        self._acceptance: float | None = None  # of a draft token whose predecessors were accepted
+        self._rate = self._slow_rate = 0.0  # requests per second
+        self._backlog = self._recent_arrivals = 0.0  # requests
+        self._intervals_since_change = 0
+        self._means = {field.name: Ema(SLOW_WEIGHT) for field in fields(Activity)}
+        self._step_slowdown = Ema()
+        self._draft_slowdown = Ema()
 
-    def add(self, look: Observation) -> None:
-        """An interval whose metrics can be true."""
-        seen = look.activity
-        assert seen is not None
-        self._arrived(seen)
-        if seen.tokens:
-            for name, mean in self._shape.items():
-                mean.add(getattr(seen, name))
-        if seen.judged >= LEAST_JUDGED:
-            share = seen.accepted / seen.judged
-            self.acceptance = share if self.acceptance is None else (share + self.acceptance) / 2
-        # A gauge can go on counting requests that were aborted: no more wait than have come lately.
-        self._recent = (1 - LOAD_WEIGHT) * self._recent + seen.arrived
-        # Most of them wait inside verifiers, where they count as running: Little's law tells how many.
-        late_s = ratio(seen.first_token_s, seen.started) - self._goals.ttft_ms / 2e3
-        self._backlog = min(max(seen.waiting, self._rate * late_s), self._recent)
-        self._compare(seen)
+    def add(self, activity: Activity) -> None:
+        """Record an interval that has passed ``validate_metrics``."""
+        self._update_rate(activity)
+        if activity.output_tokens:
+            for name, mean in self._means.items():
+                mean.add(getattr(activity, name))
+        if activity.evaluated_tokens >= MIN_EVALUATED_TOKENS:
+            acceptance = activity.accepted_tokens / activity.evaluated_tokens
+            self._acceptance = acceptance if self._acceptance is None else (acceptance + self._acceptance) / 2
+        # A gauge may keep counting aborted requests, so the backlog is capped at the number of recent arrivals.
+        self._recent_arrivals = (1 - RATE_WEIGHT) * self._recent_arrivals + activity.arrived
+        # Most of the backlog waits inside verifiers, where it counts as running. Little's law gives its size.
+        excess_ttft_s = ratio(activity.ttft_sum_s, activity.started) - self._goals.ttft_ms / 2e3
+        self._backlog = min(max(activity.waiting, self._rate * excess_ttft_s), self._recent_arrivals)
+        self._update_slowdowns(activity)
 
-    def _arrived(self, seen: Activity) -> None:
-        expected = self._rate * seen.seconds
-        # Real arrivals scatter more than Poisson's, by about a tenth of their number.
-        changed = abs(seen.arrived - expected) > SURPRISE * math.sqrt(1 + expected + (expected / 10) ** 2)
-        self._intervals = 1 if changed else self._intervals + 1
-        self._rate += max(LOAD_WEIGHT, 1 / self._intervals) * (seen.arrived / seen.seconds - self._rate)
-        self._slow_rate += (1 if self._intervals < 1 / LOAD_WEIGHT else SHAPE_WEIGHT) * (self._rate - self._slow_rate)
+    def _update_rate(self, activity: Activity) -> None:
+        expected = self._rate * activity.duration_s
+        # Real arrivals vary more than a Poisson process, by about a tenth of their number.
+        changed = abs(activity.arrived - expected) > CHANGE_SIGMAS * math.sqrt(1 + expected + (expected / 10) ** 2)
+        age = self._intervals_since_change = 1 if changed else self._intervals_since_change + 1
+        self._rate += max(RATE_WEIGHT, 1 / age) * (activity.arrived / activity.duration_s - self._rate)
+        self._slow_rate += (1 if age < 1 / RATE_WEIGHT else SLOW_WEIGHT) * (self._rate - self._slow_rate)
 
-    def _compare(self, seen: Activity) -> None:
-        """What steps and runs took, with what the profile says of them."""
-        said = Curves(self._profile)
-        if seen.steps and seen.step_s:
-            context = self.demand().context * seen.rounds / seen.steps
-            self._slower[0].add(seen.step_s / seen.steps / said.step_s(seen.rows / seen.steps, context))
-        if seen.draft_runs and seen.verified >= seen.rounds > 0:
-            run_s = said.draft_s(seen.verified / seen.rounds, seen.rounds / seen.draft_runs)
-            self._slower[1].add(ratio(seen.draft_s / seen.draft_runs, run_s))
+    def _update_slowdowns(self, activity: Activity) -> None:
+        nominal = PerfModel(self._profile)
+        if activity.steps and activity.step_s:
+            context_tokens = self.demand().context_tokens * activity.rounds / activity.steps
+            step_s = nominal.step_s(activity.step_tokens / activity.steps, context_tokens)
+            self._step_slowdown.add(activity.step_s / activity.steps / step_s)
+        if activity.draft_runs and activity.verified_tokens >= activity.rounds > 0:
+            run_s = nominal.draft_s(activity.verified_tokens / activity.rounds, activity.rounds / activity.draft_runs)
+            self._draft_slowdown.add(ratio(activity.draft_s / activity.draft_runs, run_s))
 
     def demand(self) -> Demand:
-        """When a verifier that is asked for now will be ready (Brown's linear trend), with what waits worked off."""
-        ahead_s, lag_s = self._goals.verifiers.start_s, self._goals.interval_s / SHAPE_WEIGHT
-        rate = self._rate + max(0.0, self._rate - self._slow_rate) * ahead_s / lag_s + self._backlog / ahead_s
-        mean = Activity(**{name: each.get(0.0) for name, each in self._shape.items()})
-        computed = ratio(max(0.0, mean.rows - mean.rounds - mean.verified), mean.started)
-        answer = ratio(2 * mean.tokens, mean.started + mean.ended)
-        return Demand(rate, computed, answer, max(computed, ratio(mean.prompt_tokens, mean.ended)) + answer / 2)
+        """Predict demand one verifier start-up time ahead (Brown's linear trend), including the backlog."""
+        horizon_s = self._goals.verifiers.start_s
+        lag_s = self._goals.interval_s / SLOW_WEIGHT
+        rate = self._rate + max(0.0, self._rate - self._slow_rate) * horizon_s / lag_s + self._backlog / horizon_s
+        mean = Activity(**{name: average.get(0.0) for name, average in self._means.items()})
+        prefill = ratio(max(0.0, mean.step_tokens - mean.rounds - mean.verified_tokens), mean.started)
+        output = ratio(2 * mean.output_tokens, mean.started + mean.finished)
+        return Demand(rate, prefill, output, max(prefill, ratio(mean.prompt_tokens, mean.finished)) + output / 2)
 
-    def curves(self) -> Curves:
-        """The profile's shapes, at the speed and the acceptance that were seen."""
-        seen = {} if self.acceptance is None else {"acceptance": (self.acceptance,)}
-        return Curves(self._profile.model_copy(update=seen), (self._slower[0].get(1.0), self._slower[1].get(1.0)))
+    def perf_model(self) -> PerfModel:
+        """Return the profile, corrected by the measured speed and acceptance rate."""
+        profile = self._profile.model_copy(
+            update={} if self._acceptance is None else {"acceptance": (self._acceptance,)}
+        )
+        return PerfModel(profile, self._step_slowdown.get(1.0), self._draft_slowdown.get(1.0))

@@ -1,1 +1,1 @@
-"""A cluster made of its measured curves, to try sizes and policies on a trace before buying a GPU."""
+"""A cluster simulator driven by a measured profile, for trying pool sizes and policies on a trace."""

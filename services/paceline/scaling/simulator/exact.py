@@ -1,13 +1,13 @@
-"""A cluster, event by event: every request, every step, and every session's luck with its drafts.
+"""Discrete-event simulation of every request, every step and every round's acceptance outcome.
 
-    a request ─▶ the verifier with the fewest sessions, or the queue, which it leaves when its patience ends
-    a verifier ─▶ asks for drafts ─▶ waits for the draft pool's run ─▶ a step ─▶ asks for drafts …
+    request  ─▶ the verifier with the fewest sessions, or the queue, until it is admitted or times out
+    verifier ─▶ requests drafts ─▶ waits for the draft pool's run ─▶ runs a step ─▶ requests drafts …
 
-A verifier's sessions are spread over all draft workers, so the pool is one batch server whose work is divided. Rows are
-shared out as ``verifier.schedule`` does: answers, their drafts, then prompts. K is chosen for a step as a whole.
+A verifier's sessions are spread over all draft workers, so the pool acts as one batch server whose work is divided.
+The token budget is assigned as in ``verifier.schedule``: decode tokens, drafts, then prefills. K is chosen per step.
 
-Left out: two cohorts, prompts computed while drafts are awaited (both make a real cluster faster), the pacing of
-prompts and preemption. The sessions of a verifier that goes move with their prefixes, as where there is a cache tier.
+Not modelled: two cohorts and prefill during draft waits (both make a real cluster faster), prefill pacing, and
+preemption. The sessions of a removed verifier move without recomputation, as they would with a shared cache tier.
 """
 
 from __future__ import annotations
@@ -21,224 +21,238 @@ from operator import sub
 
 import numpy as np
 
-from paceline.scaling.planning.settings import Curves
+from paceline.scaling.planning.settings import PerfModel
 from paceline.scaling.planning.signals import Activity
 from paceline.scaling.simulator.scenario import Latencies, Scenario, best_k
 from paceline.scaling.simulator.workload import Arrivals
 
-REVIEW = 32  # steps for which a K holds; one of them drafts a token in any case, as sessions probe
-LUCK = 1 << 15  # rounds drawn at a time
+REPLAN_STEPS = 32  # K is chosen this often; that step drafts at least one token, as real sessions probe
+DRAW_BATCH = 1 << 15  # acceptance outcomes drawn at a time
 
 
 @dataclass(slots=True, eq=False)
 class _Verifier:
-    answering: list[int] = field(default_factory=list)  # requests
-    left: list[int] = field(default_factory=list)  # their tokens to come
-    prompts: deque[list[int]] = field(default_factory=deque)  # request, and its tokens to compute
+    decoding: list[int] = field(default_factory=list)  # request indices
+    remaining: list[int] = field(default_factory=list)  # output tokens remaining for each of them
+    prefills: deque[list[int]] = field(default_factory=deque)  # request index and prompt tokens remaining
     sessions: int = 0
-    context: int = 0
+    context_tokens: int = 0
     idle: bool = True
-    gone: bool = False
+    removed: bool = False
     steps: int = 0
-    planned: int = 0  # K
-    prompt_rows: int = 0  # since that was chosen
-    # Of the round under way:
+    planned_k: int = 0
+    prefill_tokens: int = 0  # since planned_k was chosen
+    # The current round:
     k: int = 0
-    riders: int = 0  # the first so many of ``answering``
-    chunk: int = 0
-    asked_at: float = 0.0
+    batch_size: int = 0  # a prefix of ``decoding``
+    prefill_chunk: int = 0
+    round_start: float = 0.0
 
 
 class ExactCluster:
-    """See ``scenario.SimulatedCluster``."""
-
     def __init__(self, scenario: Scenario, arrivals: Arrivals, rng: np.random.Generator) -> None:
-        self.seen, self.bubbles_s = Activity(), 0.0
-        self._scenario, self._rng, self._curves = scenario, rng, Curves(scenario.profile)
-        self._arrivals = arrivals = arrivals.one_by_one(rng)
+        self.activity = Activity()
+        self.draft_stall_s = 0.0
+        self._scenario = scenario
+        self._rng = rng
+        self._perf = PerfModel(scenario.profile)
+        self._arrivals = arrivals = arrivals.unweighted(rng)
         self._times: list[float] = [*arrivals.times.tolist(), math.inf]
-        self._prompts: list[int] = arrivals.prompts.tolist()
-        self._answers: list[int] = arrivals.answers.tolist()
-        self._first, self._last = [math.inf] * len(self._prompts), [math.inf] * len(self._prompts)
-        self._now, self._next = 0.0, 0
+        self._prompt_tokens: list[int] = arrivals.prompt_tokens.tolist()
+        self._output_tokens: list[int] = arrivals.output_tokens.tolist()
+        self._first_token_at = [math.inf] * len(arrivals.times)
+        self._finished_at = self._first_token_at.copy()
+        self._now = 0.0
+        self._next_request = 0
         self._queue: deque[int] = deque()
         self._verifiers: list[_Verifier] = []
-        self._events: list[tuple[float, int, _Verifier | None]] = []  # a step ends; None: the draft pool's run
+        self._events: list[tuple[float, int, _Verifier | None]] = []  # ends of steps; None for a draft run
         self._order = count()
-        self._drafts, self._run_s = 0, 0.0
-        self._asking: list[_Verifier] = []
+        self._drafts = 0
+        self._draft_run_s = 0.0
+        self._awaiting_drafts: list[_Verifier] = []
         self._drafting: list[_Verifier] = []
-        self._luck: dict[int, list[int]] = {}  # by K: tokens that rounds to come commit
+        self._outcomes: dict[int, list[int]] = {}  # by K: tokens that future rounds commit
 
-    def resize(self, verifiers: int, drafts: int, curves: Curves) -> None:
-        if curves is not self._curves:
-            self._luck.clear()
-        self._drafts, self._curves = drafts, curves
+    def resize(self, verifiers: int, drafts: int, perf: PerfModel) -> None:
+        if perf is not self._perf:
+            self._outcomes.clear()
+        self._drafts = drafts
+        self._perf = perf
         self._verifiers += [_Verifier() for _ in range(verifiers - len(self._verifiers))]
-        self._verifiers, leaving = self._verifiers[:verifiers], self._verifiers[verifiers:]
-        for each in leaving:
-            each.gone = True
-            for request, left in zip(each.answering, each.left, strict=True):
-                self._answer(other := self._take(request), request, left)
+        removed = self._verifiers[verifiers:]
+        del self._verifiers[verifiers:]
+        for verifier in removed:
+            verifier.removed = True
+            for request, remaining in zip(verifier.decoding, verifier.remaining, strict=True):
+                self._start_decode(other := self._assign(request), request, remaining)
                 self._wake(other)
-            for prompt in each.prompts:
-                (other := self._take(prompt[0])).prompts.append(prompt)
+            for prefill in verifier.prefills:
+                (other := self._assign(prefill[0])).prefills.append(prefill)
                 self._wake(other)
         self._admit()
 
     def run(self, until: float) -> None:
-        events, times = self._events, self._times
+        events = self._events
         while True:
             step_at = events[0][0] if events else math.inf
-            self._now = min(step_at, times[self._next], until)
+            self._now = min(step_at, self._times[self._next_request], until)
             if self._now >= until:
                 break
             if self._now < step_at:
-                self._queue.append(self._next)
-                self._next += 1
-                self.seen.arrived += 1
+                self._queue.append(self._next_request)
+                self._next_request += 1
+                self.activity.arrived += 1
                 self._admit()
             elif (verifier := heapq.heappop(events)[2]) is None:
-                self._drafted()
-            elif not verifier.gone:
-                self._stepped(verifier)
-        self.seen.running, self.seen.waiting = sum(each.sessions for each in self._verifiers), len(self._queue)
+                self._advance_draft_pool()
+            elif not verifier.removed:
+                self._finish_step(verifier)
+        self.activity.running = sum(verifier.sessions for verifier in self._verifiers)
+        self.activity.waiting = len(self._queue)
 
     @property
     def prefilling(self) -> float:
-        return sum(len(each.prompts) for each in self._verifiers)
+        return sum(len(verifier.prefills) for verifier in self._verifiers)
 
     def latencies(self) -> Latencies:
-        first, last, asked = np.array(self._first), np.array(self._last), self._arrivals
-        between = np.subtract(last, first, out=last.copy(), where=np.isfinite(last)) / np.maximum(1, asked.answers - 1)
-        return Latencies(first - asked.times, between, asked)
-
-    # Requests -------------------------------------------------------------------------------------------------------
+        return Latencies.from_times(self._arrivals, np.array(self._first_token_at), np.array(self._finished_at))
 
     def _admit(self) -> None:
-        queue, scenario = self._queue, self._scenario
-        while queue and self._now - self._times[queue[0]] > scenario.patience_s:
+        queue = self._queue
+        scenario = self._scenario
+        while queue and self._now - self._times[queue[0]] > scenario.queue_timeout_s:
             queue.popleft()
-        while queue and any(each.sessions < scenario.profile.max_sessions for each in self._verifiers):
-            verifier = self._take(request := queue.popleft())
-            verifier.prompts.append([request, max(1, round(self._prompts[request] * (1 - scenario.workload.cached)))])
+        while queue and any(verifier.sessions < scenario.profile.max_sessions for verifier in self._verifiers):
+            verifier = self._assign(request := queue.popleft())
+            uncached = round(self._prompt_tokens[request] * (1 - scenario.workload.cached))
+            verifier.prefills.append([request, max(1, uncached)])
             self._wake(verifier)
 
-    def _take(self, request: int) -> _Verifier:
-        verifier = min(self._verifiers, key=lambda each: each.sessions)
+    def _assign(self, request: int) -> _Verifier:
+        verifier = min(self._verifiers, key=lambda verifier: verifier.sessions)
         verifier.sessions += 1
-        verifier.context += self._prompts[request] + self._answers[request] // 2
+        verifier.context_tokens += self._prompt_tokens[request] + self._output_tokens[request] // 2
         return verifier
 
-    def _answer(self, verifier: _Verifier, request: int, left: int) -> None:
-        verifier.answering.append(request)
-        verifier.left.append(left)
+    def _start_decode(self, verifier: _Verifier, request: int, remaining: int) -> None:
+        verifier.decoding.append(request)
+        verifier.remaining.append(remaining)
 
-    def _end(self, verifier: _Verifier, request: int) -> None:
+    def _finish(self, verifier: _Verifier, request: int) -> None:
         verifier.sessions -= 1
-        verifier.context -= self._prompts[request] + self._answers[request] // 2
-        self._last[request] = self._now
-        self.seen.ended += 1
-        self.seen.prompt_tokens += self._prompts[request]
-
-    # Rounds ---------------------------------------------------------------------------------------------------------
+        verifier.context_tokens -= self._prompt_tokens[request] + self._output_tokens[request] // 2
+        self._finished_at[request] = self._now
+        self.activity.finished += 1
+        self.activity.prompt_tokens += self._prompt_tokens[request]
 
     def _wake(self, verifier: _Verifier) -> None:
         if verifier.idle:
-            self._begin(verifier)
+            self._start_round(verifier)
 
-    def _begin(self, verifier: _Verifier) -> None:
-        verifier.idle, verifier.asked_at = not verifier.sessions, self._now
+    def _start_round(self, verifier: _Verifier) -> None:
+        verifier.idle = not verifier.sessions
+        verifier.round_start = self._now
         if verifier.idle:
             return
-        rows = self._curves.profile.step_tokens
-        rows -= max(1, rows // 4) if verifier.prompts else 0
-        verifier.riders = riders = min(len(verifier.left), rows)
-        verifier.k = min(self._k(verifier), rows // riders - 1) if riders and self._drafts else 0
+        num_tokens = self._perf.profile.step_tokens
+        num_tokens -= max(1, num_tokens // 4) if verifier.prefills else 0
+        verifier.batch_size = batch_size = min(len(verifier.remaining), num_tokens)
+        verifier.k = min(self._choose_k(verifier), num_tokens // batch_size - 1) if batch_size and self._drafts else 0
         if not verifier.k:
-            self._step(verifier)
+            self._start_step(verifier)
             return
-        self._asking.append(verifier)
+        self._awaiting_drafts.append(verifier)
         if not self._drafting:
-            self._drafted()
+            self._advance_draft_pool()
 
-    def _k(self, verifier: _Verifier) -> int:
+    def _choose_k(self, verifier: _Verifier) -> int:
         verifier.steps += 1
-        if verifier.steps % REVIEW != 1:
-            return verifier.planned
-        curves, others_s = self._curves, self._run_s if self._drafting else 0.0
+        if verifier.steps % REPLAN_STEPS != 1:
+            return verifier.planned_k
+        perf = self._perf
+        others_s = self._draft_run_s if self._drafting else 0.0
 
         def cycle_s(k: int) -> float:
-            rows = verifier.riders * (1 + k) + verifier.prompt_rows / REVIEW
-            wait_s = k and others_s / 2 + max(others_s, curves.draft_s(k, verifier.riders / self._drafts))
-            return wait_s + curves.network_s(verifier.riders) + curves.step_s(rows, verifier.context)
+            num_tokens = verifier.batch_size * (1 + k) + verifier.prefill_tokens / REPLAN_STEPS
+            wait_s = k and others_s / 2 + max(others_s, perf.draft_s(k, verifier.batch_size / self._drafts))
+            return wait_s + perf.network_s(verifier.batch_size) + perf.step_s(num_tokens, verifier.context_tokens)
 
-        verifier.planned, verifier.prompt_rows = best_k(self._scenario, curves, cycle_s), 0
-        return verifier.planned or min(1, curves.profile.k)
+        verifier.planned_k = best_k(self._scenario, perf, cycle_s)
+        verifier.prefill_tokens = 0
+        return verifier.planned_k or min(1, perf.profile.k)
 
-    def _drafted(self) -> None:
-        """The pool's run is over, if there was one; the next is for all who have asked meanwhile."""
+    def _advance_draft_pool(self) -> None:
+        """Finish the draft pool's current run, if any, and start one for the verifiers that are waiting."""
         for verifier in self._drafting:
-            self.bubbles_s += self._now - verifier.asked_at
-            self._step(verifier)
-        self._drafting, self._asking = self._asking, []
+            self.draft_stall_s += self._now - verifier.round_start
+            self._start_step(verifier)
+        self._drafting, self._awaiting_drafts = self._awaiting_drafts, []
         if self._drafting:
-            workers = max(1, min(self._drafts, sum(each.riders for each in self._drafting)))
-            k = max(each.k for each in self._drafting)
-            self._run_s = self._curves.draft_s(k, sum(each.riders * each.k for each in self._drafting) / k / workers)
-            self.seen.draft_runs += workers
-            self.seen.draft_s += workers * self._run_s
-            heapq.heappush(self._events, (self._now + self._run_s, next(self._order), None))
+            workers = max(1, min(self._drafts, sum(verifier.batch_size for verifier in self._drafting)))
+            k = max(verifier.k for verifier in self._drafting)
+            draft_tokens = sum(verifier.batch_size * verifier.k for verifier in self._drafting)
+            self._draft_run_s = self._perf.draft_s(k, draft_tokens / k / workers)
+            self.activity.draft_runs += workers
+            self.activity.draft_s += workers * self._draft_run_s
+            heapq.heappush(self._events, (self._now + self._draft_run_s, next(self._order), None))
 
-    def _step(self, verifier: _Verifier) -> None:
-        curves, seen, rows = self._curves, self.seen, verifier.riders * (1 + verifier.k)
-        verifier.chunk = min(curves.profile.step_tokens - rows, sum(left for _, left in verifier.prompts))
-        verifier.prompt_rows += verifier.chunk
-        took_s = curves.step_s(rows + verifier.chunk, verifier.context)
-        seen.steps += 1
-        seen.rows += rows + verifier.chunk
-        seen.step_s += took_s
-        ends = self._now + took_s + curves.network_s(verifier.riders)
-        heapq.heappush(self._events, (ends, next(self._order), verifier))
+    def _start_step(self, verifier: _Verifier) -> None:
+        perf = self._perf
+        activity = self.activity
+        num_tokens = verifier.batch_size * (1 + verifier.k)
+        pending = sum(remaining for _, remaining in verifier.prefills)
+        verifier.prefill_chunk = min(perf.profile.step_tokens - num_tokens, pending)
+        verifier.prefill_tokens += verifier.prefill_chunk
+        step_s = perf.step_s(num_tokens + verifier.prefill_chunk, verifier.context_tokens)
+        activity.steps += 1
+        activity.step_tokens += num_tokens + verifier.prefill_chunk
+        activity.step_s += step_s
+        end_time = self._now + step_s + perf.network_s(verifier.batch_size)
+        heapq.heappush(self._events, (end_time, next(self._order), verifier))
 
-    def _stepped(self, verifier: _Verifier) -> None:
-        seen, riders, k, left = self.seen, verifier.riders, verifier.k, verifier.left
-        committed = self._committed(k, riders)
-        left[:riders] = map(sub, left, committed)
+    def _finish_step(self, verifier: _Verifier) -> None:
+        activity = self.activity
+        batch_size = verifier.batch_size
+        remaining = verifier.remaining
+        committed = self._draw_committed(verifier.k, batch_size)
+        remaining[:batch_size] = map(sub, remaining, committed)
         tokens = sum(committed)
-        seen.rounds += riders
-        seen.tokens += tokens
-        seen.verified += riders * k
-        seen.accepted += tokens - riders
-        seen.judged += tokens - committed.count(k + 1)
-        seen.between_tokens_s += len(left) * (self._now - verifier.asked_at)
-        self._prefilled(verifier)
-        while left and (least := min(left)) <= 0:
-            seen.tokens += left.pop(place := left.index(least))  # drafts beyond its end
-            self._end(verifier, verifier.answering.pop(place))
+        activity.rounds += batch_size
+        activity.output_tokens += tokens
+        activity.verified_tokens += batch_size * verifier.k
+        activity.accepted_tokens += tokens - batch_size
+        activity.evaluated_tokens += tokens - committed.count(verifier.k + 1)
+        activity.itl_sum_s += len(remaining) * (self._now - verifier.round_start)
+        self._advance_prefills(verifier)
+        while remaining and (lowest := min(remaining)) <= 0:
+            activity.output_tokens += remaining.pop(index := remaining.index(lowest))  # subtracts the overshoot
+            self._finish(verifier, verifier.decoding.pop(index))
         if self._queue:
             self._admit()
-        self._begin(verifier)
+        self._start_round(verifier)
 
-    def _prefilled(self, verifier: _Verifier) -> None:
-        chunk, prompts = verifier.chunk, verifier.prompts
-        while prompts and prompts[0][1] <= chunk:
-            request, rows = prompts.popleft()
-            chunk -= rows
-            self._first[request] = self._now
-            self.seen.started += 1
-            self.seen.tokens += 1
-            self.seen.first_token_s += self._now - self._times[request]
-            self._answer(verifier, request, self._answers[request] - 1)
-        if prompts:
-            prompts[0][1] -= chunk
+    def _advance_prefills(self, verifier: _Verifier) -> None:
+        prefill_chunk = verifier.prefill_chunk
+        prefills = verifier.prefills
+        while prefills and prefills[0][1] <= prefill_chunk:
+            request, num_tokens = prefills.popleft()
+            prefill_chunk -= num_tokens
+            self._first_token_at[request] = self._now
+            self.activity.started += 1
+            self.activity.output_tokens += 1
+            self.activity.ttft_sum_s += self._now - self._times[request]
+            self._start_decode(verifier, request, self._output_tokens[request] - 1)
+        if prefills:
+            prefills[0][1] -= prefill_chunk
 
-    def _committed(self, k: int, rounds: int) -> list[int]:
-        """Tokens that each of so many rounds commits."""
+    def _draw_committed(self, k: int, rounds: int) -> list[int]:
+        """Draw the number of tokens that each round commits."""
         if not k:
             return [1] * rounds
-        luck = self._luck.setdefault(k, [])
-        if len(luck) < rounds:
-            luck += (1 + (self._rng.random((LUCK + rounds, 1)) < self._curves.survival[:k]).sum(1)).tolist()
-        drawn, luck[-rounds:] = luck[-rounds:], []
+        outcomes = self._outcomes.setdefault(k, [])
+        if len(outcomes) < rounds:
+            outcomes += (1 + (self._rng.random((DRAW_BATCH + rounds, 1)) < self._perf.survival[:k]).sum(1)).tolist()
+        drawn = outcomes[-rounds:]
+        del outcomes[-rounds:]
         return drawn

@@ -1,10 +1,11 @@
-"""A cluster as a fluid: one average verifier stands for all, so that their number costs nothing.
+"""Fluid approximation: one average verifier represents all of them, so run time is independent of cluster size.
 
-In each cycle every answer gets τ tokens further. So one number, the *progress*, says how far all have come, and an
-answer ends at the progress at which it began, plus its length. Prompts are one queue for all rows that answers leave.
+Every cycle advances all decoding requests by τ tokens. A single number, the *progress*, therefore tracks them all: a
+request ends at the progress at which it started plus its output length. Prefills form one queue for the token budget
+that decoding leaves.
 
-Chance is left out. Throughput, busy time and the time between tokens hardly depend on it; tails do, and so does the
-time to the first token, which is too short here while the cluster keeps up.
+Randomness is ignored. Throughput, utilisation and ITL barely depend on it. Tail latencies do, and so does TTFT, which
+is underestimated while the cluster keeps up with its load.
 """
 
 from __future__ import annotations
@@ -15,152 +16,173 @@ from functools import partial
 import numpy as np
 
 from paceline.scaling.planning.policies import draft_wait_s
-from paceline.scaling.planning.settings import Curves
+from paceline.scaling.planning.settings import PerfModel
 from paceline.scaling.planning.signals import Activity
 from paceline.scaling.simulator.scenario import Latencies, Scenario, best_k
 from paceline.scaling.simulator.workload import Arrivals
 
 
 class FluidCluster:
-    """See ``scenario.SimulatedCluster``. Requests before ``_started`` have begun or given up; those before
-    ``_admitted`` have a place; those before ``_arrived`` have come."""
+    """Three indices divide the requests, which are in arrival order.
+
+    Those before ``_started`` have their first token or have timed out, those before ``_admitted`` have been admitted,
+    and those before ``_arrived`` have arrived.
+    """
 
     def __init__(self, scenario: Scenario, arrivals: Arrivals) -> None:
-        self.seen, self.bubbles_s = Activity(), 0.0
-        self._scenario, self._asked, self._curves = scenario, arrivals, Curves(scenario.profile)
-        self._computed = np.maximum(1, arrivals.prompts * (1 - scenario.workload.cached))
-        # Summed up to each request: how many there are, and the rows of their prompts.
-        self._count, self._rows = (np.append(0, np.cumsum(arrivals.weights * each)) for each in (1, self._computed))
-        self._first, self._mark = np.full((2, len(arrivals.times)), math.inf)  # mark: the progress at which it ends
-        self._late = np.zeros(len(arrivals.times))  # of its first token, beyond ``_first``
+        self.activity = Activity()
+        self.draft_stall_s = 0.0
+        self._scenario = scenario
+        self._arrivals = arrivals
+        self._prefill_tokens = np.maximum(1, arrivals.prompt_tokens * (1 - scenario.workload.cached))
+        self._cum_requests = np.append(0, np.cumsum(arrivals.weights))
+        self._cum_prefill = np.append(0, np.cumsum(arrivals.weights * self._prefill_tokens))
+        self._first_token_at, self._end_progress = np.full((2, len(arrivals.times)), math.inf)
+        self._ttft_delay_s = np.zeros(len(arrivals.times))  # extra TTFT of prefills that take longer than a cycle
         self._started = self._arrived = 0
-        self._done_rows = 0.0
-        self._ending: dict[int, np.ndarray] = {}  # by progress: sessions, their context, their prompts' tokens
-        self._sessions = self._context = self._wait_s = self._chunk = (
-            0.0  # chunk: a verifier's rows of prompts, as of late
-        )
-        self._moments, self._progress = [0.0], [0.0]
-        self._verifiers, self._drafts, self._cycle_s = 1, 0, 1.0
+        self._prefill_done = 0.0
+        self._ending: dict[int, np.ndarray] = {}  # by progress: sessions, their context tokens and their prompt tokens
+        self._sessions = self._context_tokens = self._wait_s = 0.0
+        self._mean_chunk = 0.0  # moving average of one verifier's prefill tokens per step
+        self._times = [0.0]
+        self._progress = [0.0]  # at each of those times
+        self._cycle_s = 1.0
+        self.resize(1, 0, PerfModel(scenario.profile))
 
-    def resize(self, verifiers: int, drafts: int, curves: Curves) -> None:
-        self._verifiers, self._drafts, self._curves = verifiers, drafts, curves
+    def resize(self, verifiers: int, drafts: int, perf: PerfModel) -> None:
+        self._verifiers = verifiers
+        self._drafts = drafts
+        self._perf = perf
 
     def run(self, until: float) -> None:
-        while self._moments[-1] < until:
+        while self._times[-1] < until:
             self._cycle()
-        self.seen.running = self._sessions + self.prefilling
-        self.seen.waiting = self._count[self._arrived] - self._count[self._admitted]
+        self.activity.running = self._sessions + self.prefilling
+        self.activity.waiting = self._cum_requests[self._arrived] - self._cum_requests[self._admitted]
 
     @property
     def prefilling(self) -> float:
-        return float(self._count[self._admitted] - self._count[self._started])
+        return float(self._cum_requests[self._admitted] - self._cum_requests[self._started])
 
     @property
     def _admitted(self) -> int:
-        room = self._verifiers * self._curves.profile.max_sessions - self._sessions
-        fit = int(self._count.searchsorted(self._count[self._started] + room))
+        free_slots = self._verifiers * self._perf.profile.max_sessions - self._sessions
+        fit = int(self._cum_requests.searchsorted(self._cum_requests[self._started] + free_slots))
         return max(self._started, min(self._arrived, fit))
 
     def latencies(self) -> Latencies:
-        asked, last = self._asked, np.interp(self._mark, self._progress, self._moments, right=math.inf)
-        between = np.subtract(last, self._first, out=last.copy(), where=np.isfinite(last))
-        return Latencies(self._first + self._late - asked.times, between / np.maximum(1, asked.answers - 1), asked)
+        last = np.interp(self._end_progress, self._progress, self._times, right=math.inf)
+        return Latencies.from_times(self._arrivals, self._first_token_at, last, self._ttft_delay_s)
 
     def _cycle(self) -> None:
-        curves, seen, now = self._curves, self.seen, self._moments[-1]
-        self._arrive(now)
-        working = min(self._verifiers, self._sessions + self.prefilling)
-        if working < 1e-6:
-            self._advance(curves.step_s(1, 0), 0.0)
+        perf = self._perf
+        activity = self.activity
+        self._arrive(self._times[-1])
+        num_active = min(self._verifiers, self._sessions + self.prefilling)
+        if num_active < 1e-6:
+            self._advance(perf.step_s(1, 0), 0.0)
             return
-        riders, most = self._sessions / working, curves.profile.step_tokens
-        k = max(0, min(self._k(riders, working), int(0.75 * most / max(1.0, riders)) - 1))
-        room = max(most / 4, most - riders * (1 + k))
-        chunk = min(room, max(0.0, self._rows[self._admitted] - self._done_rows) / working)
-        self._chunk += (chunk - self._chunk) / 16
-        wait_s, network_s, step_s = self._times_s(riders, working, k, chunk)
+        batch_size = self._sessions / num_active
+        budget = perf.profile.step_tokens
+        k = max(0, min(self._choose_k(batch_size, num_active), int(0.75 * budget / max(1.0, batch_size)) - 1))
+        prefill_budget = max(budget / 4, budget - batch_size * (1 + k))
+        chunk = min(prefill_budget, max(0.0, self._cum_prefill[self._admitted] - self._prefill_done) / num_active)
+        self._mean_chunk += (chunk - self._mean_chunk) / 16
+        wait_s, network_s, step_s = self._cycle_times_s(batch_size, num_active, k, chunk)
         self._wait_s = wait_s
-        self._cycle_s, sessions, tau = wait_s + network_s + step_s, self._sessions, curves.tau[k]
-        self.bubbles_s += working * wait_s
-        seen.steps += working
-        seen.rows += sessions * (1 + k) + working * chunk
-        seen.step_s += working * step_s
-        seen.rounds += sessions
-        seen.tokens += sessions * tau
-        seen.between_tokens_s += sessions * self._cycle_s
-        self._count_drafts(k, working, wait_s)
-        self._advance(self._cycle_s, tau)
-        self._prefill(working * chunk, k, (wait_s + network_s + curves.step_s(most, self._context / working)) / room)
+        self._cycle_s = wait_s + network_s + step_s
+        sessions = self._sessions
+        self.draft_stall_s += num_active * wait_s
+        activity.steps += num_active
+        activity.step_tokens += sessions * (1 + k) + num_active * chunk
+        activity.step_s += num_active * step_s
+        activity.rounds += sessions
+        activity.output_tokens += sessions * perf.tau[k]
+        activity.itl_sum_s += sessions * self._cycle_s
+        self._count_drafts(k, num_active, wait_s)
+        self._advance(self._cycle_s, perf.tau[k])
+        full_cycle_s = wait_s + network_s + perf.step_s(budget, self._context_tokens / num_active)
+        self._prefill(num_active * chunk, k, full_cycle_s / prefill_budget)
 
-    def _k(self, riders: float, working: float) -> int:
-        """As one verifier's sessions choose it: to them, the draft pool takes what it took, unless they are alone."""
-        curves, others_s = self._curves, self._wait_s if working > 1 else 0.0
+    def _choose_k(self, batch_size: float, num_active: float) -> int:
+        """Choose K as one verifier's sessions would: with other verifiers, they expect the last draft wait again."""
+        others_s = self._wait_s if num_active > 1 else 0.0
 
         def cycle_s(k: int) -> float:
-            wait_s = k and max(others_s, curves.draft_s(k, riders / self._drafts))
-            return wait_s + sum(self._times_s(riders, working, k, self._chunk)[1:])
+            wait_s = k and max(others_s, self._perf.draft_s(k, batch_size / self._drafts))
+            return wait_s + sum(self._cycle_times_s(batch_size, num_active, k, self._mean_chunk)[1:])
 
-        return best_k(self._scenario, curves, cycle_s) if self._drafts else 0
+        return best_k(self._scenario, self._perf, cycle_s) if self._drafts else 0
 
-    def _times_s(self, riders: float, working: float, k: int, chunk: float) -> tuple[float, float, float]:
-        """Of a cycle: for drafts, network and step. Prompts come in lumps: some steps are full, and most have none."""
-        curves, rows = self._curves, riders * (1 + k)
-        step_s, room = (
-            partial(curves.step_s, context=self._context / working),
-            max(1, curves.profile.step_tokens - rows),
-        )
-        full = chunk / room
-        wait_s = draft_wait_s(
-            curves, k, self._sessions / self._cycle_s, riders, verifiers=max(1.0, working), drafts=self._drafts
-        )
-        return wait_s, curves.network_s(riders), (1 - full) * step_s(rows) + full * step_s(rows + room)
+    def _cycle_times_s(self, batch_size: float, num_active: float, k: int, chunk: float) -> tuple[float, float, float]:
+        """Return a cycle's draft wait, network time and step time. Prefills are bursty: a step is full or has none."""
+        perf = self._perf
+        num_tokens = batch_size * (1 + k)
+        step_s = partial(perf.step_s, context_tokens=self._context_tokens / num_active)
+        prefill_budget = max(1, perf.profile.step_tokens - num_tokens)
+        full_share = chunk / prefill_budget
+        mean_step_s = (1 - full_share) * step_s(num_tokens) + full_share * step_s(num_tokens + prefill_budget)
+        rounds_per_s = self._sessions / self._cycle_s
+        wait_s = draft_wait_s(perf, k, rounds_per_s, batch_size, verifiers=max(1.0, num_active), drafts=self._drafts)
+        return wait_s, perf.network_s(batch_size), mean_step_s
 
-    def _count_drafts(self, k: int, working: float, wait_s: float) -> None:
-        curves, seen, sessions = self._curves, self.seen, self._sessions
-        if self._drafts and (judged := k or min(1, curves.profile.k)):  # sessions probe
-            seen.judged += sessions * curves.tau[judged - 1]
-            seen.accepted += sessions * (curves.tau[judged] - 1)
+    def _count_drafts(self, k: int, num_active: float, wait_s: float) -> None:
+        perf = self._perf
+        activity = self.activity
+        sessions = self._sessions
+        if self._drafts and (positions := k or min(1, perf.profile.k)):  # at K = 0, sessions still probe
+            activity.evaluated_tokens += sessions * perf.tau[positions - 1]
+            activity.accepted_tokens += sessions * (perf.tau[positions] - 1)
         if wait_s:
-            runs = self._drafts * min(working, 1.5 * self._cycle_s / wait_s)
-            seen.verified += sessions * k
-            seen.draft_runs += runs
-            seen.draft_s += runs * curves.draft_s(k, sessions / runs)
+            runs = self._drafts * min(num_active, 1.5 * self._cycle_s / wait_s)
+            activity.verified_tokens += sessions * k
+            activity.draft_runs += runs
+            activity.draft_s += runs * perf.draft_s(k, sessions / runs)
 
     def _arrive(self, now: float) -> None:
-        before, self._arrived = self._arrived, int(self._asked.times.searchsorted(now, "right"))
-        self.seen.arrived += self._count[self._arrived] - self._count[before]
-        impatient = int(self._asked.times.searchsorted(now - self._scenario.patience_s))
-        if impatient > self._admitted:
-            self._started += impatient - self._admitted
-            self._done_rows = self._rows[self._started]
+        before = self._arrived
+        self._arrived = int(self._arrivals.times.searchsorted(now, "right"))
+        self.activity.arrived += self._cum_requests[self._arrived] - self._cum_requests[before]
+        timed_out = int(self._arrivals.times.searchsorted(now - self._scenario.queue_timeout_s))
+        if timed_out > self._admitted:
+            self._started += timed_out - self._admitted
+            self._prefill_done = self._cum_prefill[self._started]
 
-    def _advance(self, seconds: float, tokens: float) -> None:
+    def _advance(self, elapsed_s: float, tokens: float) -> None:
         before = self._progress[-1]
-        self._moments.append(self._moments[-1] + seconds)
-        self._progress.append(before + tokens + 1e-9)  # it must grow, to be looked up by
-        for mark in range(int(before), int(self._progress[-1]) + 1):
-            sessions, context, prompts = self._ending.pop(mark, (0.0, 0.0, 0.0))
-            self._sessions, self._context = max(0.0, self._sessions - sessions), max(0.0, self._context - context)
-            self.seen.ended += sessions
-            self.seen.prompt_tokens += prompts
+        self._times.append(self._times[-1] + elapsed_s)
+        self._progress.append(before + tokens + 1e-9)  # interpolation needs strictly increasing values
+        for end in range(int(before), int(self._progress[-1]) + 1):
+            sessions, context_tokens, prompt_tokens = self._ending.pop(end, (0.0, 0.0, 0.0))
+            self._sessions = max(0.0, self._sessions - sessions)
+            self._context_tokens = max(0.0, self._context_tokens - context_tokens)
+            self.activity.finished += sessions
+            self.activity.prompt_tokens += prompt_tokens
 
-    def _prefill(self, rows: float, k: int, row_s: float) -> None:
-        """So many rows of prompts were computed; one verifier alone takes ``row_s`` for each."""
-        self._done_rows += rows
-        whole = min(self._arrived, int(self._rows.searchsorted(self._done_rows + 1e-3, "right")) - 1)
-        new, self._started = slice(self._started, whole), max(self._started, whole)
-        asked, curves = self._asked, self._curves
-        weights, prompts, answers = asked.weights[new], asked.prompts[new], asked.answers[new]
-        # An answer's last round would have committed more: the mean overshoot of a renewal process.
-        beyond = sum(place * chance for place, chance in enumerate(curves.survival[:k], 1)) / curves.tau[k]
-        self._first[new], self._mark[new] = self._moments[-1], self._progress[-1] + answers - 1 + beyond
-        self._late[new] = np.maximum(0, self._computed[new] * row_s - self._cycle_s)
-        held = np.stack([weights, weights * (prompts + answers // 2), weights * prompts], 1)
-        for mark, each in zip(np.rint(self._mark[new] - curves.tau[k] / 2).astype(int).tolist(), held, strict=True):
-            at = max(mark, int(self._progress[-1]))
-            self._ending[at] = self._ending.get(at, 0) + each
-        sessions, context, _ = held.sum(0).tolist()
-        self._sessions, self._context = self._sessions + sessions, self._context + context
-        self.seen.started += sessions
-        self.seen.tokens = max(0.0, self.seen.tokens + sessions * (1 - beyond))
-        self.seen.first_token_s += float(weights @ (self._first[new] + self._late[new] - asked.times[new]))
+    def _prefill(self, num_tokens: float, k: int, token_s: float) -> None:
+        """Account for computed prompt tokens. A single verifier takes ``token_s`` for each."""
+        self._prefill_done += num_tokens
+        prefilled = min(self._arrived, int(self._cum_prefill.searchsorted(self._prefill_done + 1e-3, "right")) - 1)
+        new = slice(self._started, prefilled)
+        self._started = max(self._started, prefilled)
+        perf = self._perf
+        weights = self._arrivals.weights[new]
+        prompt_tokens = self._arrivals.prompt_tokens[new]
+        output_tokens = self._arrivals.output_tokens[new]
+        # A request's last round would have committed more than it needs: the mean overshoot of a renewal process.
+        overshoot = sum(position * share for position, share in enumerate(perf.survival[:k], 1)) / perf.tau[k]
+        self._first_token_at[new] = self._times[-1]
+        self._end_progress[new] = self._progress[-1] + output_tokens - 1 + overshoot
+        self._ttft_delay_s[new] = np.maximum(0, self._prefill_tokens[new] * token_s - self._cycle_s)
+        totals = np.stack([weights, weights * (prompt_tokens + output_tokens // 2), weights * prompt_tokens], 1)
+        ends = np.rint(self._end_progress[new] - perf.tau[k] / 2).astype(int).tolist()
+        for end, request_totals in zip(ends, totals, strict=True):
+            at = max(end, int(self._progress[-1]))
+            self._ending[at] = self._ending.get(at, 0) + request_totals
+        sessions, context_tokens, _ = totals.sum(0).tolist()
+        self._sessions += sessions
+        self._context_tokens += context_tokens
+        self.activity.started += sessions
+        self.activity.output_tokens = max(0.0, self.activity.output_tokens + sessions * (1 - overshoot))
+        ttft_s = self._first_token_at[new] + self._ttft_delay_s[new] - self._arrivals.times[new]
+        self.activity.ttft_sum_s += float(weights @ ttft_s)

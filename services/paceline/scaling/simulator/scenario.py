@@ -1,4 +1,4 @@
-"""What is simulated, and what the two ways to simulate it have in common."""
+"""The scenario schema, and the interface shared by the discrete-event and fluid simulators."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+import numpy as np
 from pydantic import Field
 
 from paceline.config.base import StrictConfig
-from paceline.scaling.planning.settings import Curves, Goals, Profile
+from paceline.scaling.planning.settings import Goals, PerfModel, Profile
 from paceline.scaling.planning.signals import Activity
 from paceline.scaling.simulator.workload import Arrivals, Floats, Workload
 
 
 class Incident(StrictConfig):
-    """Something that goes wrong for a while."""
+    """A temporary change of the acceptance rate, or an outage of the draft pool."""
 
     from_s: float = Field(0.0, ge=0)
     until_s: float = Field(1e9, ge=0)
@@ -24,61 +25,67 @@ class Incident(StrictConfig):
 
 
 class Scenario(StrictConfig):
-    """A cluster and what becomes of it."""
+    """A cluster and the workload to run on it."""
+
+    alias_scope = "scenario"
 
     workload: Workload = Workload()
     profile: Profile = Profile()
     goals: Goals = Goals()
     verifiers: int = Field(4, ge=1, le=100_000)
-    """At the start."""
+    """Initial number of verifiers."""
     drafts: int = Field(1, ge=0, le=100_000)
-    """At the start."""
+    """Initial number of draft workers."""
     autoscale: bool = False
-    """Whether the autoscaler runs, by `goals`."""
+    """Run the autoscaler, configured by `goals`."""
     fixed_k: bool = False
-    """Always draft profile.k tokens; else as many as pay."""
-    patience_s: float = Field(30.0, gt=0)
-    """A request that has no place by then gives up."""
+    """Always draft `profile.k` tokens, instead of the number that maximises throughput."""
+    queue_timeout_s: float = Field(30.0, gt=0)
+    """A request that is not admitted within this time is dropped."""
     incidents: tuple[Incident, ...] = ()
-    """Each has from_s, until_s, and another `acceptance` or `drafts_down: true`."""
+    """Temporary faults, each with `from_s`, `until_s`, and a different `acceptance` or `drafts_down: true`."""
     price: float = Field(0.0, ge=0)
-    """Of a GPU-hour."""
+    """Price of one GPU-hour."""
     fluid: bool = False
-    """As a fluid: any size in seconds, with good means and too good tails."""
+    """Use the fluid approximation. It simulates any cluster size in seconds; means are good, but tails optimistic."""
     seed: int = Field(0, ge=0)
-    """The same one gives the same result."""
+    """Random seed. The same seed gives the same result."""
 
 
 @dataclass(frozen=True, slots=True)
 class Latencies:
-    """Seconds for each request, [N]; infinite for one that never got so far."""
+    """Per-request latencies, [N]. A value is infinite if the request never got that far."""
 
-    first_token: Floats
-    between_tokens: Floats  # on average
-    asked: Arrivals
+    ttft_s: Floats
+    itl_s: Floats  # mean over the request
+    arrivals: Arrivals
+
+    @classmethod
+    def from_times(cls, arrivals: Arrivals, first: Floats, last: Floats, ttft_delay_s: Floats | float = 0) -> Latencies:
+        """Compute latencies from the times of each request's first and last token."""
+        decode_s = np.subtract(last, first, out=last.copy(), where=np.isfinite(last))
+        return cls(
+            first + ttft_delay_s - arrivals.times, decode_s / np.maximum(1, arrivals.output_tokens - 1), arrivals
+        )
 
 
 class SimulatedCluster(Protocol):
-    """Exact, or a fluid."""
+    activity: Activity  # accumulated by ``run``; the caller replaces it for each interval
+    draft_stall_s: float  # total time that verifiers waited for drafts
 
-    seen: Activity  # added to as it runs; whoever looks puts a new one there
-    bubbles_s: float  # that verifiers waited for drafts
-
-    def resize(self, verifiers: int, drafts: int, curves: Curves) -> None:
-        """So many workers serve from now on; a verifier at least."""
-        ...
+    def resize(self, verifiers: int, drafts: int, perf: PerfModel) -> None:
+        """Set the number of ready workers. There is always at least one verifier."""
 
     def run(self, until: float) -> None: ...
 
     @property
     def prefilling(self) -> float:
-        """Requests that have a place, and no token yet."""
-        ...
+        """Number of admitted requests that have no token yet."""
 
     def latencies(self) -> Latencies: ...
 
 
-def best_k(scenario: Scenario, curves: Curves, cycle_s: Callable[[int], float]) -> int:
-    """The K that commits the most tokens a second, as routers choose it; unless it is fixed."""
-    most = curves.profile.k
-    return most if scenario.fixed_k else max(range(most + 1), key=lambda k: curves.tau[k] / cycle_s(k))
+def best_k(scenario: Scenario, perf: PerfModel, cycle_s: Callable[[int], float]) -> int:
+    """Return the K that commits the most tokens per second, as routers choose it, unless the scenario fixes K."""
+    max_k = perf.profile.k
+    return max_k if scenario.fixed_k else max(range(max_k + 1), key=lambda k: perf.tau[k] / cycle_s(k))

@@ -1,0 +1,68 @@
+"""Parameter sweeps over a scenario, and Helm values for the chosen variant."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from pydantic import Field
+
+from paceline.config.aliases import rename_overrides
+from paceline.config.loading import parse, set_nested
+from paceline.scaling.simulator.scenario import Scenario
+from paceline.scaling.simulator.simulation import SimulationResult
+from paceline.types.errors import InvalidRequest
+
+MAX_VARIANTS = 1000
+
+
+class Sweep(Scenario):
+    """A scenario with keys to vary."""
+
+    sweep: dict[str, tuple[Any, ...]] = Field({})
+    """Dotted keys and the values to try; every combination is run. To vary several keys together, such as those of a
+    drafter, list mappings of dotted keys under any label, each with a `name`."""
+    attainment: float = Field(95.0, ge=0, le=100)
+    """Percentage of requests that must meet both latency targets for a variant to be chosen."""
+
+    def variants(self) -> Iterator[tuple[str, Scenario]]:
+        """Yield each variant with its name. Raises InvalidRequest for an unknown key or an invalid value."""
+        count = math.prod(map(len, self.sweep.values()))
+        if not 1 <= count <= MAX_VARIANTS:
+            raise InvalidRequest("sweep", expected=f"1 to {MAX_VARIANTS} combinations", got=count)
+        for combination in itertools.product(*self.sweep.values()):
+            values = self.model_dump(include=set(Scenario.model_fields))
+            names = []
+            for key, value in zip(self.sweep, combination, strict=True):
+                changes = dict(value) if isinstance(value, dict) else {key: value}
+                names.append(f"{key}={changes.pop('name', None) or json.dumps(value, default=str)}")
+                current_keys = rename_overrides(self.alias_scope, list(map(str, changes)))
+                for dotted, new_value in zip(current_keys, changes.values(), strict=True):
+                    set_nested(values, dotted.split("."), new_value)
+            yield " ".join(names) or "as given", parse(Scenario, values, source="sweep")
+
+    def cheapest(self, results: Mapping[str, SimulationResult]) -> str | None:
+        """Return the name of the cheapest variant that reaches ``attainment``, if any."""
+        good = [name for name, result in results.items() if result.summary()["attainment_%"] >= self.attainment]
+        return min(good, key=lambda name: results[name].gpu_hours * (results[name].scenario.price or 1), default=None)
+
+
+def helm_values(scenario: Scenario) -> dict[str, Any]:
+    """Return Helm values with the simulated pool sizes or autoscaler. Models and devices are left to other files."""
+    profile = scenario.profile
+    goals = scenario.goals
+    values: dict[str, Any] = {}
+    pools = {"verifiers": (scenario.verifiers, goals.verifiers), "drafts": (scenario.drafts, goals.drafts)}
+    for name, (size, limits) in pools.items():
+        scaled = {"owner": "autoscaler", "min": limits.min, "max": max(1, limits.max)}
+        values[name] = {"main": {"scaling": scaled if scenario.autoscale else {"owner": "fixed", "replicas": size}}}
+    values["verifiers"]["main"]["config"] = profile.model_dump(include={"step_tokens", "max_sessions"})
+    max_sessions = profile.max_sessions * (goals.verifiers.max if scenario.autoscale else scenario.verifiers)
+    values["drafts"]["main"]["config"] = {"max_sessions": max_sessions}
+    values["router"] = {"config": {"default_draft_tokens": profile.k, "max_sessions": max_sessions}}
+    if scenario.autoscale:
+        values["autoscaler"] = {"config": scenario.model_dump(mode="json", include={"profile", "goals"})}
+    return values
