@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import dataclasses
 import importlib
 import inspect
@@ -11,13 +10,14 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+import click
 import paceline_client
 import pytest
 import torch
 from paceline.engine.cpu import native
 
 from tests.congruence.small_cluster import small_cluster
-from tools.compat.commands import Delegated, run_cli, run_until_parsing, walk_parsers
+from tools.compat.commands import Delegated, run_cli, run_until_parsing
 from tools.compat.config_keys import load_config_key
 from tools.compat.record import SourceTree, class_members
 
@@ -90,29 +90,34 @@ def test_sdk_positional_arguments_keep_the_order_of_the_latest_release():
         assert positional[: len(recorded)] == recorded, name
 
 
-def assert_argparse_accepts(module, arguments):
+def assert_program_accepts(module, arguments):
+    """Check a flag and its sample value, after any subcommand, against ``python -m module``."""
     parsing = run_until_parsing(module, arguments)
-    for _, actions in walk_parsers(parsing.parser):
-        for action in actions:
-            action.required = False
-            action.type = None  # the recorded values are only placeholders
-    try:
-        _, unknown = parsing.parser.parse_known_args(parsing.arguments, argparse.Namespace())
-    except SystemExit as stopped:  # --help and --version exit with 0
-        unknown = arguments if stopped.code else []
-    assert not unknown
+    command = parsing.parser
+    words = parsing.arguments
+    if isinstance(command, click.Group) and words[0] in command.commands:
+        command = command.commands[words.pop(0)]
+    flag, *values = words
+    # The lookup is exact, because the parser would also accept a removed flag as the abbreviation of another.
+    option = command.options(click.Context(command, **command.context_settings))[command.aliases.get(flag, flag)]
+    assert len(values) == (0 if option.is_flag else 1)
+    if isinstance(option.type, click.Choice):
+        assert values[0] in option.type.choices
+    with pytest.raises(SystemExit) as stopped:
+        parsing.parser.run([*arguments, "--help"])
+    assert stopped.value.code == 0
 
 
 def test_commands_and_flags_parse(release):
     def check(command, flag):
         words = [*command.split(), *flag.split()]
         if words[0] == "python":
-            assert_argparse_accepts(words[2], words[3:])
+            assert_program_accepts(words[2], words[3:])
             return
         # click refuses unknown commands and flags before it shows the help, and checks values only afterwards.
         result = run_cli([*words[1:], "--help"])
         if isinstance(result, Delegated):
-            assert_argparse_accepts(result.module, result.arguments[:-1])
+            assert_program_accepts(result.module, result.arguments[:-1])
         else:
             assert result.exit_code == 0, result.output.splitlines()[-1:]
 

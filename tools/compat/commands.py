@@ -8,16 +8,17 @@ import runpy
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
-from typing import NoReturn
+from typing import Any, NoReturn
 from unittest import mock
 
+import click
 from click.testing import CliRunner, Result
 
 
 class Parsing(BaseException):
-    """Raised in place of ``parse_args``. It is not an Exception, so that the program's handlers let it through."""
+    """Raised in place of parsing. It is not an Exception, so that the program's handlers let it through."""
 
-    def __init__(self, parser: argparse.ArgumentParser, arguments: Sequence[str]) -> None:
+    def __init__(self, parser: argparse.ArgumentParser | click.Command, arguments: Sequence[str]) -> None:
         self.parser = parser
         self.arguments = list(arguments)
 
@@ -31,12 +32,19 @@ class Delegated(BaseException):
 
 
 def run_until_parsing(module: str, arguments: Sequence[str] = ()) -> Parsing:
-    """Run ``python -m module`` in this process, and stop it when it is about to parse its arguments."""
+    """Run ``python -m module`` in this process, and stop it when it is about to parse its arguments.
+
+    Releases up to 82cfeeb parse with argparse, and later ones with click.
+    """
 
     def stop(parser: argparse.ArgumentParser, args: Sequence[str] | None = None) -> NoReturn:
         raise Parsing(parser, arguments if args is None else args)
 
+    def stop_click(command: click.Command, _name: str, args: Sequence[str]) -> NoReturn:
+        raise Parsing(command, args)
+
     with (
+        mock.patch.object(click.Command, "make_context", stop_click),
         mock.patch.object(argparse.ArgumentParser, "parse_args", stop),
         mock.patch.object(sys, "argv", [module, *arguments]),
         mock.patch.object(os, "_exit", sys.exit),
@@ -47,7 +55,7 @@ def run_until_parsing(module: str, arguments: Sequence[str] = ()) -> Parsing:
             runpy.run_module(module, run_name="__main__")
         except Parsing as parsing:
             return parsing
-    raise RuntimeError(f"python -m {module} did not parse its arguments with argparse")
+    raise RuntimeError(f"python -m {module} did not parse its arguments")
 
 
 def run_cli(arguments: Sequence[str]) -> Result | Delegated:
@@ -64,11 +72,23 @@ def run_cli(arguments: Sequence[str]) -> Result | Delegated:
             return delegated
 
 
-def walk_parsers(parser: argparse.ArgumentParser, path: str = "") -> Iterator[tuple[str, list[argparse.Action]]]:
-    """Yield the subcommand path and the actions of a parser and of all its subparsers."""
-    actions = parser._actions  # noqa: SLF001  # argparse has no public way to list them
-    yield path, actions
-    for action in actions:
-        if isinstance(action.choices, dict) and not action.option_strings:
-            for name, subparser in action.choices.items():
-                yield from walk_parsers(subparser, f"{path} {name}")
+def program_flags(parser: argparse.ArgumentParser | click.Command, path: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield a program and each of its subcommands with their flags, each flag followed by sample values."""
+    subcommands: dict[str, Any] = {}
+    flags = []
+    if isinstance(parser, click.Command):
+        subcommands = getattr(parser, "commands", {})
+        for option in parser.get_params(click.Context(parser, **parser.context_settings)):
+            if isinstance(option, click.Option):
+                sample = next(iter(getattr(option.type, "choices", [1])))
+                flags += [flag + f" {sample}" * (not option.is_flag) for flag in option.opts]
+    else:
+        for action in parser._actions:  # noqa: SLF001  # argparse has no public way to list them
+            if isinstance(action.choices, dict) and not action.option_strings:
+                subcommands = action.choices
+            sample = next(iter(action.choices or [1]))
+            num_values = action.nargs if isinstance(action.nargs, int) else 1
+            flags += [flag + f" {sample}" * num_values for flag in action.option_strings]
+    yield path, flags
+    for name, subcommand in subcommands.items():
+        yield from program_flags(subcommand, f"{path} {name}")

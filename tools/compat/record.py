@@ -5,7 +5,6 @@ The tree is imported, so record one tree per process. Definitions are found by n
 
 from __future__ import annotations
 
-import argparse
 import dataclasses
 import importlib
 import inspect
@@ -22,7 +21,7 @@ import yaml
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
-from tools.compat.commands import Delegated, run_cli, run_until_parsing, walk_parsers
+from tools.compat.commands import Delegated, program_flags, run_cli, run_until_parsing
 
 CONFIG_CLASSES = {
     "target": "TargetConfig",
@@ -112,7 +111,7 @@ class SourceTree:
         """Return the flags of each command line, each followed by sample values."""
         found = dict(_click_commands(importlib.import_module("paceline.cli.main").paceline, "paceline"))
         for module in self.entry_points():
-            found.update(_argparse_commands(module, f"python -m {module}"))
+            found.update(program_flags(run_until_parsing(module).parser, f"python -m {module}"))
         return found
 
 
@@ -140,7 +139,7 @@ def _click_commands(command: click.Command, path: str) -> Iterator[tuple[str, li
     if command.context_settings.get("ignore_unknown_options"):
         delegated = run_cli([*path.split()[1:], "--help"])
         if isinstance(delegated, Delegated):  # otherwise it is a stub that refuses a former command
-            yield from _argparse_commands(delegated.module, path)
+            yield from program_flags(run_until_parsing(delegated.module).parser, path)
         return
     flags = [
         flag + " 1" * (0 if option.is_flag or option.count else option.nargs)
@@ -155,16 +154,6 @@ def _click_commands(command: click.Command, path: str) -> Iterator[tuple[str, li
             subcommand = command.get_command(context, name)
             assert subcommand is not None
             yield from _click_commands(subcommand, f"{path} {name}")
-
-
-def _argparse_commands(module: str, prefix: str) -> Iterator[tuple[str, list[str]]]:
-    for path, actions in walk_parsers(run_until_parsing(module).parser, prefix):
-        yield path, [flag + _sample_values(action) for action in actions for flag in action.option_strings]
-
-
-def _sample_values(action: argparse.Action) -> str:
-    sample = next(iter(action.choices)) if action.choices else 1
-    return f" {sample}" * (action.nargs if isinstance(action.nargs, int) else 1)
 
 
 def sdk_surface() -> dict[str, dict[str, list[str]]]:
@@ -209,12 +198,12 @@ def _to_json(surface: dict[str, Any]) -> str:
     return "{\n" + ",\n".join(f'"{name}": {section(value)}' for name, value in surface.items()) + "\n}\n"
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("tree", type=Path, help="root of the source tree")
-    parser.add_argument("output", type=Path, help="JSON file to write, such as tests/compat/surface/COMMIT.json")
-    options = parser.parse_args()
-    tree = SourceTree(options.tree.resolve())
+@click.command()
+@click.argument("root", type=Path)
+@click.argument("output", type=Path)
+def main(root: Path, output: Path) -> None:
+    """Write the public surface of the source tree ROOT to OUTPUT, such as tests/compat/surface/COMMIT.json."""
+    tree = SourceTree(root.resolve())
     sys.path[:0] = map(str, tree.package_roots)
     surface = {
         **sdk_surface(),
@@ -227,7 +216,7 @@ def main() -> None:
         "extras": tree.extras(),
         "imports": tree.imports(),
     }
-    options.output.write_text(_to_json(surface), encoding="utf-8")
+    output.write_text(_to_json(surface), encoding="utf-8")
 
 
 if __name__ == "__main__":

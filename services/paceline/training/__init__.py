@@ -2,4 +2,4 @@
 
 from paceline.runtime.compute import limit_openmp_spinning
 
-limit_openmp_spinning()  # here, since torch is loaded with the modules of this package
+limit_openmp_spinning()  # must run before this package's modules import torch

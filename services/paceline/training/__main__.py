@@ -1,171 +1,160 @@
-"""``python -m paceline.training``: train a drafter; ``paceline train`` is this."""
+"""``python -m paceline.training``, which ``paceline train`` runs."""
 
 from __future__ import annotations
 
-import argparse
-import dataclasses
 import signal
-import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
+import click
 import torch
 
 from paceline.engine.loader import models
-from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE, Parser
+from paceline.runtime.arguments import Command, ListOption
+from paceline.runtime.command import EXIT_INTERRUPTED, Progress, report_error
 from paceline.runtime.process import handled_signals
+from paceline.training import quick as quick_run
 from paceline.training import setup
-from paceline.training.progress import Display
-from paceline.training.quick import CACHE, Interrupted, Quick, prepare
+from paceline.training.distributed import ProcessGroup
+from paceline.training.progress import TrainingProgress
 from paceline.training.recipe import Recipe
-from paceline.training.replay import Replayed
-from paceline.training.state import STATE
-from paceline.training.trainer import DRAFTER, SAVE_S, Trainer
-from paceline.training.workers import ProcessGroup
+from paceline.training.state import STATE_FILE
+from paceline.training.trainer import DRAFTER_FOLDER, SAVE_INTERVAL_S, Trainer
 from paceline.types.errors import InvalidRequest, PacelineError
 
-INTERRUPTED = 130
-_MINUTES = 20.0  # unless said otherwise
-_FIELDS = {field.name: field for field in dataclasses.fields(Recipe)}
-_OPTIONS = {
-    "model": "the target: demo, a folder, a GGUF file or a Hugging Face id",
-    "drafter": "what kind: dspark or dflash",
-    "block_size": "rows of a block: the anchor and masks",
-    "layers": "decoder layers of the drafter",
-    "draft_vocab": "tokens it can draft, the target's most frequent",
-    "markov_rank": "rank of the Markov head",
-    "mask_token_id": "the token that stands for what is not known yet",
-    "init": "how it begins: target copies layers of the target, random does not; a drafter's folder goes on from it",
-    "steps": "how long to train; a run of so many steps is the same killed and resumed or not",
-    "minutes": "how long to train, by the clock",
-    "samples": "samples of a step",
-    "anchors": "blocks per sample at most",
-    "learning_rate": "at its highest",
-    "warm_up": "steps until then",
-    "seed": "fixes start and order",
-    "cross_entropy": "weight of this part of the loss",
-    "distillation": "weight of cross-entropy against the target's distribution at the start; it fades to nothing",
-    "total_variation": "weight of this part of the loss",
-    "confidence": "weight of this part of the loss",
-    "gamma": "row k of a block counts exp(-(k - 1) / gamma)",
-}
+_DEFAULT_MINUTES = 20.0
+_DEFAULTS = Recipe(steps=1)
+
+
+def _recipe_option(flag: str, text: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    """Declare an option with the type and default of the Recipe field of the same name."""
+    return click.option(flag, default=getattr(_DEFAULTS, flag.removeprefix("--").replace("-", "_")), help=text)
+
+
+@click.command("paceline train", cls=Command)
+@click.option("--cache", "caches", type=Path, multiple=True, help="Target cache to train on. May be repeated.")
+@click.option("--out", type=Path, required=True, help="Run folder. The drafter is saved in its drafter/ subfolder.")
+@click.option("--quick", is_flag=True, help="Generate prompts and capture a small target cache first, then train.")
+@click.option("--resume", is_flag=True, help="Resume the run in --out. Pass --model if its target has moved.")
+@click.option("--model", help="Target model: demo, a folder, a GGUF file or a Hugging Face id.  [default: demo]")
+@click.option("--device", default="cpu", help="Device to train on: cpu, cuda or cuda:N.")
+@click.option("--threads", type=int, help="Number of CPU threads.")
+@click.option("--save-seconds", default=SAVE_INTERVAL_S, help="Seconds between checkpoints.")
+@_recipe_option("--drafter", "Drafter architecture: dspark or dflash.")
+@_recipe_option("--block-size", "Positions per block: one anchor token followed by mask tokens.")
+@_recipe_option("--layers", "Number of decoder layers in the drafter.")
+@_recipe_option("--draft-vocab", "Size of the draft vocabulary, which holds the target's most frequent tokens.")
+@_recipe_option("--markov-rank", "Rank of the Markov head.")
+@_recipe_option("--mask-token-id", "Token id that fills the masked positions of a block.")
+@_recipe_option("--init", "Initial weights: target (copy target layers), random, or a drafter folder to fine-tune.")
+@click.option(
+    "--init-layers",
+    cls=ListOption,
+    type=int,
+    metavar="LAYER...",
+    help="Target layers to copy, one per drafter layer.  [default: the last ones]",
+)
+@click.option("--steps", type=int, help="Number of training steps. The result is the same if the run is resumed.")
+@click.option("--minutes", type=float, help="Wall-clock training time, instead of --steps.  [default: 20; --quick: 13]")
+@_recipe_option("--batch-size", "Samples per step, summed over all processes.")
+@_recipe_option("--anchors", "Maximum number of blocks per sample.")
+@_recipe_option("--learning-rate", "Peak learning rate.")
+@_recipe_option("--warmup-steps", "Steps of linear learning-rate warm-up.")
+@_recipe_option("--seed", "Seed for the initial weights and the sample order.")
+@_recipe_option("--cross-entropy", "Weight of the cross-entropy loss.")
+@_recipe_option("--distillation", "Initial weight of the distillation loss, which decays linearly to zero.")
+@_recipe_option("--total-variation", "Weight of the total variation loss.")
+@_recipe_option("--confidence", "Weight of the confidence head's loss.")
+@_recipe_option("--gamma", "Loss decay within a block: draft position k has weight exp(-(k - 1) / gamma).")
+def command(
+    *,
+    caches: Sequence[Path],
+    out: Path,
+    quick: bool,
+    resume: bool,
+    model: str | None,
+    device: str,
+    threads: int | None,
+    save_seconds: float,
+    **fields: Any,
+) -> int:
+    """Train a drafter on a target cache."""
+    if threads:
+        torch.set_num_threads(threads)
+    if fields["steps"] is None and fields["minutes"] is None:
+        fields["minutes"] = quick_run.QuickSettings().minutes if quick else _DEFAULT_MINUTES
+    group = ProcessGroup.join(torch.device(device))
+    progress = TrainingProgress(quiet=not group.is_leader)
+    try:
+        recipe = None if resume else Recipe(model=model or models.DEMO, **fields)
+        if quick:
+            if caches or group.world_size > 1:
+                raise InvalidRequest("quick", expected="a single process and no --cache", got=list(map(str, caches)))
+            caches = [out / quick_run.CACHE_FOLDER]
+            # Once training has begun, the capture is complete. Repeating it would fail under another numerics class.
+            if not (resume and (out / STATE_FILE).is_file()):
+                quick_run.prepare_cache(out, model or models.DEMO, threads, progress.log)
+        if not caches:
+            raise InvalidRequest("cache", expected="at least one", got=None, hint="or pass --quick to capture one")
+        context = setup.RunContext(out, caches, torch.device(device), group, progress.log)
+        trainer = setup.start_run(recipe, context) if recipe else setup.resume_run(context, model)
+        interrupted = _train_until_signal(trainer, progress, group, save_seconds)
+        if group.is_leader:
+            _report_result(trainer, progress.log, interrupted=interrupted)
+    finally:
+        progress.stop()
+        group.close()
+    return EXIT_INTERRUPTED if interrupted else 0
+
+
+def _train_until_signal(
+    trainer: Trainer, progress: TrainingProgress, group: ProcessGroup, save_interval_s: float
+) -> bool:
+    """Train, and return whether SIGINT or SIGTERM ended the run early."""
+    interrupted = False
+
+    def on_signal(_number: int, _frame: object) -> None:
+        nonlocal interrupted
+        if interrupted:
+            raise KeyboardInterrupt
+        interrupted = True
+        progress.log("stopping after this step; press Ctrl-C again to exit immediately")
+        trainer.stop()
+
+    previous = {number: signal.signal(number, on_signal) for number in handled_signals(signal.SIGINT, signal.SIGTERM)}
+    try:
+        if trainer.step == 0 and group.is_leader:
+            trainer.save()
+        trainer.run(progress.step, save_interval_s=save_interval_s)
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+    return interrupted
+
+
+def _report_result(trainer: Trainer, log: Progress, *, interrupted: bool) -> None:
+    log(f"{'stopped' if interrupted else 'done'} after {trainer.step} steps: {trainer.out / DRAFTER_FOLDER}")
+    if not interrupted:
+        stats = trainer.evaluate()
+        rates = ", ".join(f"{rate:.2f}" for rate in stats.per_position)
+        log(
+            f"held out: τ {stats.tau:.2f} greedy over {sum(stats.rounds)} rounds, "
+            f"{stats.tau_sampled:.2f} expected at temperature 1; acceptance by position {rates}"
+        )
+    trainer.samples.report_corrupt(log)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Returns the exit code: 0 trained, 1 failed, 2 asked something wrong, 130 stopped by Ctrl-C, with what it learned
-    saved."""
-    options = _parser().parse_args(argv)
+    """Return the exit code: 0 on success, 1 on failure, 2 for invalid arguments, 130 if interrupted and saved."""
     try:
-        return _train(options)
-    except Interrupted as error:
-        print(error, file=sys.stderr)  # noqa: T201  # what a command says
-        return INTERRUPTED
+        return int(command.run(argv))
+    except quick_run.Interrupted as error:
+        click.echo(error, err=True)
+        return EXIT_INTERRUPTED
     except PacelineError as error:
-        print(f"Error: {error}", file=sys.stderr)  # noqa: T201  # what a command says
-        return EXIT_USAGE if isinstance(error, InvalidRequest) else EXIT_FAILED
-
-
-def _train(options: argparse.Namespace) -> int:
-    device = torch.device(options.device)
-    if options.threads:
-        torch.set_num_threads(options.threads)
-    workers = ProcessGroup.join(device)
-    display = Display(quiet=not workers.leads)
-    try:
-        trainer = _trainer(options, device, workers, display)
-        stopped = _run(trainer, display, workers, options.save_seconds)
-    finally:
-        display.close()
-        workers.leave()
-    return INTERRUPTED if stopped else 0
-
-
-def _trainer(options: argparse.Namespace, device: torch.device, workers: ProcessGroup, display: Display) -> Trainer:
-    if options.resume:
-        return setup.resumed(_at(options, device, workers, display), options.model)
-    given = {name: getattr(options, name) for name in _OPTIONS if getattr(options, name) is not None}
-    if "steps" not in given and "minutes" not in given:
-        given["minutes"] = Quick().minutes if options.quick else _MINUTES
-    if options.init_layers is not None:
-        given["init_layers"] = tuple(options.init_layers)
-    recipe = Recipe(**given)
-    return setup.begin(recipe, _at(options, device, workers, display))
-
-
-def _at(
-    options: argparse.Namespace, device: torch.device, workers: ProcessGroup, display: Display
-) -> setup.Surroundings:
-    """Where the run runs; of a quick one, its own cache."""
-    caches = options.cache
-    if options.quick:
-        if caches or workers.count > 1:
-            raise InvalidRequest("quick", expected="no --cache, and one process", got=[str(each) for each in caches])
-        if options.resume and (options.out / STATE).is_file():
-            # Training has begun, so the capture is complete. Repeating it would fail under another numerics class.
-            caches = [options.out / CACHE]
-        else:
-            caches = [prepare(options.out, options.model or models.DEMO, options.threads, display.say, how=Quick())]
-    if not caches:
-        raise InvalidRequest("cache", expected="at least one", got=None, hint="or --quick, which makes its own")
-    return setup.Surroundings(options.out, caches, device, workers, display.say)
-
-
-def _run(trainer: Trainer, display: Display, workers: ProcessGroup, save_every_s: float) -> bool:
-    """Whether it was stopped."""
-    asked: list[int] = []
-
-    def stop(number: int, _frame: object) -> None:
-        if asked:
-            raise KeyboardInterrupt
-        asked.append(number)
-        display.say("stopping after this step; again to leave at once")
-        trainer.stop()
-
-    before = {number: signal.signal(number, stop) for number in handled_signals(signal.SIGINT, signal.SIGTERM)}
-    try:
-        if trainer.step == 0 and workers.leads:
-            trainer.save()
-        trainer.run(display.step, save_every_s=save_every_s)
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-    if workers.leads:
-        display.say(f"{'stopped' if asked else 'done'} after {trainer.step} steps: {trainer.out / DRAFTER}")
-        if not asked:
-            display.say(_summary(trainer.measure()))
-        trainer.samples.tell_lost(display.say)
-    return bool(asked)
-
-
-def _summary(found: Replayed) -> str:
-    share = ", ".join(f"{each:.2f}" for each in found.per_position)
-    return (
-        f"held out: τ {found.tau:.2f} greedy over {sum(found.rounds)} rounds, "
-        f"{found.tau_sampled:.2f} expected at temperature 1; acceptance by position {share}"
-    )
-
-
-def _parser() -> Parser:
-    parser = Parser("paceline train", description="Train a drafter on a target cache.")
-    parser.add_argument("--cache", type=Path, action="append", default=[], help="a target cache; may be repeated")
-    parser.add_argument("--out", type=Path, required=True, help="folder of the run; the drafter is in its drafter/")
-    parser.add_argument("--quick", action="store_true", help="from nothing: prompts, capture and training in one")
-    parser.add_argument(
-        "--resume",
-        action="store_true",
-        help="continue the run in --out; --model may locate its target",
-    )
-    parser.add_argument("--device", default="cpu", help="where it runs: cpu, cuda or cuda:N")
-    parser.add_argument("--save-seconds", type=float, default=SAVE_S, help="seconds between saved states of the run")
-    parser.add_argument("--threads", type=int, help="CPU threads")
-    parser.add_argument("--init-layers", type=int, nargs="+", help="the target's layers copied, one per drafter layer")
-    for name, text in _OPTIONS.items():
-        default = _FIELDS[name].default
-        kind = float if name == "minutes" or isinstance(default, float) else str if isinstance(default, str) else int
-        shown = "" if default is None else f" [default: {default}]"
-        parser.add_argument("--" + name.replace("_", "-"), type=kind, help=f"{text}.{shown}")
-    return parser
+        return report_error(error)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    raise SystemExit(main())

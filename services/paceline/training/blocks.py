@@ -1,12 +1,13 @@
-"""Many blocks per sample in one pass: what a batch holds, and the drafter's forward pass over it.
+"""Training batches, and the drafter's forward pass over many blocks per sample.
 
-The context's keys and values are computed once per sample; every block of it reads those before its anchor.
+A sample's context keys and values are computed once. Each block attends to those before its anchor.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 
 import numpy as np
 import torch
@@ -16,89 +17,73 @@ from torch import Tensor
 from paceline.datasets import Sample
 from paceline.drafters.hidden.attention import attend_blocks
 from paceline.drafters.hidden.network import HiddenDrafter
-from paceline.training.losses import Known, LossWeights
-from paceline.training.samples import bfloat16, first_predicted
-from paceline.training.targets import TargetDistributions
+from paceline.training.target_distributions import TargetDistributions
 
 
 @dataclass(frozen=True, slots=True)
 class SampleBlocks:
-    """Blocks of one sample. S context positions, A anchors, K draft tokens, T likely tokens."""
+    """The blocks of one sample, with S context positions, A anchors, K draft tokens and T top tokens."""
 
-    states: Tensor  # [S, L * H] bfloat16; S is the last anchor's position: nothing after it is read
+    states: Tensor  # [S, L * H] bfloat16; S is the last anchor's position, since nothing after it is read
     anchors: Tensor  # [A] token ids
-    places: Tensor  # [A] positions, ascending
-    previous: Tensor  # [A, K] the token before each that is predicted
-    labels: Tensor  # [A, K] the token that came, a target id
-    counted: Tensor  # [A, K] bool: it is in the sample, part of the answer, and so are all before it in the block
-    likely: Tensor  # [A, K, T]
-    chances: Tensor  # [A, K, T]
+    positions: Tensor  # [A] positions of the anchors, ascending
+    previous: Tensor  # [A, K] the token before each predicted token
+    labels: Tensor  # [A, K] the tokens to predict, as target ids
+    loss_mask: Tensor  # [A, K] bool: this label and all earlier ones in the block belong to a completion
+    top_ids: Tensor  # [A, K, T] the draft ids that are most probable under the target
+    top_probs: Tensor  # [A, K, T]
 
 
-def blocks_of(
-    sample: Sample, index: int, places: NDArray[np.int64], *, draft_tokens: int, targets: TargetDistributions
+def make_blocks(
+    sample: Sample, index: int, positions: NDArray[np.int64], *, draft_tokens: int, targets: TargetDistributions
 ) -> SampleBlocks:
-    """The blocks at ``places`` (at least one) of the sample at ``index`` of the targets."""
+    """Build the blocks anchored at ``positions`` (at least one). ``index`` identifies the sample in ``targets``."""
     length = len(sample.input_ids)
     tokens = torch.from_numpy(sample.input_ids.astype(np.int64))
-    anchors = torch.from_numpy(places)
-    before = anchors[:, None] + torch.arange(draft_tokens)  # positions whose next token is predicted
-    inside = before + 1 < length
-    before = before.clamp_max(length - 2)
-    answer = torch.from_numpy(sample.loss_mask.astype(bool))
-    likely, chances = targets.of(index, bfloat16(sample.last_hidden), first_predicted(sample))
+    anchors = torch.from_numpy(positions)
+    inputs = anchors[:, None] + torch.arange(draft_tokens)  # positions whose next token is predicted
+    in_bounds = inputs + 1 < length
+    inputs = inputs.clamp_max(length - 2)
+    in_completion = torch.from_numpy(sample.loss_mask.astype(bool))
+    first_predicting = int(np.flatnonzero(sample.loss_mask[1:])[0])
+    top_ids, top_probs = targets.get(index, _as_bfloat16(sample.last_hidden), first_predicting)
     return SampleBlocks(
-        states=bfloat16(sample.hidden[: int(places[-1])]),
+        states=_as_bfloat16(sample.hidden[: int(positions[-1])]),
         anchors=tokens[anchors],
-        places=anchors,
-        previous=tokens[before],
-        labels=tokens[before + 1],
-        counted=(inside & answer[before + 1]).int().cumprod(1).bool(),
-        likely=likely[before],
-        chances=chances[before],
+        positions=anchors,
+        previous=tokens[inputs],
+        labels=tokens[inputs + 1],
+        loss_mask=(in_bounds & in_completion[inputs + 1]).int().cumprod(1).bool(),
+        top_ids=top_ids[inputs],
+        top_probs=top_probs[inputs],
     )
 
 
 def forward(drafter: HiddenDrafter, batch: Sequence[SampleBlocks]) -> Tensor:
-    """Rows of all blocks, [sum of A, K, H]."""
+    """Return the drafter's hidden states for all blocks, [sum of A, K, H]."""
     device = drafter.fc.weight.device
     lengths = [len(blocks.states) for blocks in batch]
     projected = drafter.project(torch.cat([blocks.states for blocks in batch]).to(device, drafter.lm_head.dtype))
-    positions = torch.cat([torch.arange(length) for length in lengths]).to(device)
-    keys, values = drafter.context(projected, positions)
-    size = drafter.config.block_size
-    context_ends = np.cumsum(lengths).tolist()
-    row_ends = np.cumsum([size * len(blocks.places) for blocks in batch]).tolist()
-    seen = [blocks.places.to(device) for blocks in batch]
+    keys, values = drafter.context(projected, torch.cat([torch.arange(length) for length in lengths]).to(device))
+    block_size = drafter.config.block_size
+    anchor_positions = [blocks.positions.to(device) for blocks in batch]
+    context_slices = _consecutive_slices(lengths)
+    row_slices = _consecutive_slices([block_size * len(blocks.positions) for blocks in batch])
 
     def attend(layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        out = []
-        for index, places in enumerate(seen):
-            rows = slice(row_ends[index - 1] if index else 0, row_ends[index])
-            past = slice(context_ends[index - 1] if index else 0, context_ends[index])
+        outputs = []
+        for positions, rows, past in zip(anchor_positions, row_slices, context_slices, strict=True):
             context = keys[layer, past].to(q.dtype), values[layer, past].to(v.dtype)
-            out.append(attend_blocks(q[rows], k[rows], v[rows], context, block=size, lengths=places))
-        return torch.cat(out)
+            outputs.append(attend_blocks(q[rows], k[rows], v[rows], context, block=block_size, lengths=positions))
+        return torch.cat(outputs)
 
     anchors = torch.cat([blocks.anchors for blocks in batch]).to(device)
-    return drafter.rows(anchors, torch.cat(seen), attend)
+    return drafter.rows(anchors, torch.cat(anchor_positions), attend)
 
 
-def known_of(
-    batch: Sequence[SampleBlocks], drafter: HiddenDrafter, weights: LossWeights
-) -> tuple[Known, Tensor, Tensor]:
-    """What rows are to predict, of rows that count, in the order of ``forward``'s.
+def _consecutive_slices(lengths: Sequence[int]) -> list[slice]:
+    return [slice(start, end) for start, end in pairwise(accumulate(lengths, initial=0))]
 
-    Returns it (weights not yet divided by their sum), which rows count [sum of A, K], and the tokens before them [N].
-    """
-    device = drafter.fc.weight.device
-    counted = torch.cat([blocks.counted for blocks in batch]).to(device)
-    labels = torch.cat([blocks.labels for blocks in batch]).to(device)[counted]
-    rows = weights.of_rows(counted.shape[1]).to(device).expand(counted.shape)[counted]
-    known = Known(
-        labels=drafter.vocabulary.draft_ids.to(device)[labels],
-        likely=torch.cat([blocks.likely for blocks in batch]).to(device)[counted],
-        chances=torch.cat([blocks.chances for blocks in batch]).to(device)[counted],
-        weights=rows,
-    )
-    return known, counted, torch.cat([blocks.previous for blocks in batch]).to(device)[counted]
+
+def _as_bfloat16(raw: NDArray[np.uint16]) -> Tensor:
+    return torch.from_numpy(raw.view(np.int16).copy()).view(torch.bfloat16)

@@ -1,55 +1,60 @@
-"""A batch's loss and what is worth knowing of it."""
+"""The loss and statistics of a batch."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.network import HiddenDrafter
-from paceline.training.blocks import SampleBlocks, forward, known_of
-from paceline.training.losses import LossWeights, confidence_loss, score
+from paceline.training.blocks import SampleBlocks, forward
+from paceline.training.losses import LossTargets, LossWeights, confidence_loss, fused_loss
 
 
-@dataclass(frozen=True, slots=True)
-class LossSums:
-    """Sums over a batch's rows that count; add those of all processes before dividing.
+class BatchLoss:
+    """The token losses of a batch, given the drafter's ``hidden`` states for it, [sum of A, K, H].
 
-    K draft tokens; ``rows``, ``hits`` and ``overlaps`` are per draft position.
+    Tensors other than ``mask`` have one row for each of the N positions that ``mask`` selects.
     """
 
-    loss: Tensor  # scalar with gradient: a sum of weighted losses
-    weight: float  # sum of the rows' weights
-    rows: Tensor  # [K]
-    hits: Tensor  # [K] whose likeliest draft is the token that came (given the tokens before it)
-    overlaps: Tensor  # [K] sum of 1 - TV
+    def __init__(
+        self, drafter: HiddenDrafter, batch: Sequence[SampleBlocks], hidden: Tensor, weights: LossWeights
+    ) -> None:
+        device = hidden.device
+        self.mask = mask = torch.cat([blocks.loss_mask for blocks in batch]).to(device)
 
-    def facts(self) -> Tensor:
-        """[2 + 3 K]: loss, weight, rows, hits, overlaps."""
-        head = torch.tensor([float(self.loss.detach()), self.weight])
-        return torch.cat((head, self.rows.cpu(), self.hits.cpu(), self.overlaps.cpu()))
+        def select(tensors: list[Tensor]) -> Tensor:
+            return torch.cat(tensors).to(device)[mask]
+
+        self.targets = LossTargets(
+            labels=drafter.vocabulary.draft_ids.to(device)[select([blocks.labels for blocks in batch])],
+            top_ids=select([blocks.top_ids for blocks in batch]),
+            top_probs=select([blocks.top_probs for blocks in batch]),
+            weights=weights.position_weights(mask.shape[1]).to(device).expand(mask.shape)[mask],
+        )
+        self.previous = select([blocks.previous for blocks in batch])
+        self.features = hidden[mask]
+        head = drafter.markov_head
+        markov = (head.markov_w1(self.previous), head.markov_w2.weight) if head is not None else None
+        self.output = fused_loss(self.features, drafter.lm_head, markov, self.targets, weights)
 
 
-def outcome(drafter: HiddenDrafter, batch: Sequence[SampleBlocks], weights: LossWeights) -> LossSums:
-    """Run a batch: loss and its gradient's graph."""
-    hidden = forward(drafter, batch)
-    known, counted, previous = known_of(batch, drafter, weights)
-    features = hidden[counted]
-    markov = drafter.markov_head
-    side = (markov.markov_w1(previous), markov.markov_w2.weight) if markov is not None else None
-    scored = score(features, drafter.lm_head, side, known, weights)
-    loss = scored.loss
-    logits = drafter.confidence(features if weights.confidence_teaches else features.detach(), previous)
+def training_loss(drafter: HiddenDrafter, batch: Sequence[SampleBlocks], weights: LossWeights) -> tuple[Tensor, Tensor]:
+    """Run a batch, and return its weighted loss sum and its statistics.
+
+    The statistics are sums, so that they can be added over processes: the loss, the total weight, then for each of the
+    K draft positions the number of tokens, then the number of correct top-1 predictions, [2 + 2 K].
+    """
+    result = BatchLoss(drafter, batch, forward(drafter, batch), weights)
+    loss = result.output.loss
+    features = result.features if weights.backprop_confidence else result.features.detach()
+    logits = drafter.confidence(features, result.previous)
     if logits is not None and weights.confidence:
-        loss = loss + weights.confidence * confidence_loss(logits, scored.overlap, known.weights)
-    steps = counted.shape[1]
-    column = torch.arange(steps, device=counted.device).expand(counted.shape)[counted]
-    return LossSums(
-        loss=loss,
-        weight=float(known.weights.sum()),
-        rows=torch.bincount(column, minlength=steps).float(),
-        hits=torch.bincount(column, scored.hits.float(), minlength=steps),
-        overlaps=torch.bincount(column, scored.overlap.float(), minlength=steps),
-    )
+        loss = loss + weights.confidence * confidence_loss(logits, result.output.overlap, result.targets.weights)
+    draft_tokens = result.mask.shape[1]
+    position = torch.arange(draft_tokens, device=result.mask.device).expand(result.mask.shape)[result.mask]
+    totals = torch.tensor([float(loss.detach()), float(result.targets.weights.sum())])
+    num_tokens = torch.bincount(position, minlength=draft_tokens).float()
+    num_correct = torch.bincount(position, result.output.correct.float(), minlength=draft_tokens)
+    return loss, torch.cat((totals, num_tokens.cpu(), num_correct.cpu()))

@@ -1,6 +1,6 @@
-"""A drafter from nothing: the bundled model-written prompts, a capture of the target's responses, a short training.
+"""The data for ``paceline train --quick``: the bundled model-written prompts, and a capture of their completions.
 
-Each part is left in the run's folder and goes on where it was when the same command is started again.
+Both are kept in the run folder, so that the same command resumes after an interruption.
 """
 
 from __future__ import annotations
@@ -11,60 +11,49 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from paceline.training.prompts import DOMAINS
-from paceline.training.prompts.__main__ import write
+from paceline.runtime.command import EXIT_INTERRUPTED, Progress
+from paceline.training.prompts import DOMAINS, write_prompts
 from paceline.types.errors import PacelineError, Unavailable
 
-CACHE = "cache"
-_INTERRUPTED = 130
+CACHE_FOLDER = "cache"
 
 
 @dataclass(frozen=True, slots=True)
-class Quick:
-    """How much of everything. On two cores: a third of the time each for answers and states, the rest for training."""
+class QuickSettings:
+    """On two cores, the defaults spend a third of the time each on completions, hidden states and training."""
 
-    prompts: int = 240  # of each domain
-    max_tokens: int = 112  # of an answer
+    prompts: int = 240  # per domain
+    max_tokens: int = 112  # per completion
     minutes: float = 13.0  # of training
 
 
 class Interrupted(PacelineError):
-    """A part was stopped by Ctrl-C; it goes on from there."""
+    """The capture was stopped with Ctrl-C and can be resumed."""
 
 
-def child(command: Sequence[str]) -> int:
-    """Run a command that shows its own progress; its exit code."""
-    try:
-        return subprocess.run(command, check=False).returncode  # noqa: S603  # ours
-    except KeyboardInterrupt:  # the child got it as well, and was waited for
-        return _INTERRUPTED
-
-
-def prepare(
+def prepare_cache(
     out: Path,
     model: str,
     threads: int | None,
-    say: Callable[[str], None],
+    log: Progress,
     *,
-    how: Quick,
-    run: Callable[[Sequence[str]], int] = child,
+    settings: QuickSettings = QuickSettings(),
+    run: Callable[[Sequence[str]], int] = subprocess.call,
 ) -> Path:
-    """The target cache of a quick run, captured as far as it is not there yet.
-
-    Raises Unavailable if the capture fails, Interrupted if it was.
-    """
-    folder = out / "prompts"
-    folder.mkdir(parents=True, exist_ok=True)
-    paths = [write(folder, domain, how.prompts, 0) for domain in DOMAINS]
-    say(f"capturing the target's answers to {how.prompts * len(paths)} prompts, and its hidden states")
-    cache = out / CACHE
+    """Capture whatever the run's target cache still lacks, and return its folder. Raises Unavailable or Interrupted."""
+    paths = [write_prompts(out / "prompts", domain, settings.prompts, 0) for domain in DOMAINS]
+    log(f"capturing the target's completions and hidden states for {settings.prompts * len(paths)} prompts")
+    cache = out / CACHE_FOLDER
     command = [sys.executable, "-m", "paceline.training.capture", "--model", model, "--out", str(cache)]
-    command += ["--prompts", *map(str, paths), "--max-tokens", str(how.max_tokens), "--temperature", "0"]
+    command += ["--prompts", *map(str, paths), "--max-tokens", str(settings.max_tokens), "--temperature", "0"]
     if threads is not None:
         command += ["--threads", str(threads)]
-    code = run(command)
-    if code == _INTERRUPTED:
-        raise Interrupted("stopped; the same command goes on")
-    if code:
-        raise Unavailable(f"the capture failed with exit code {code}")
+    try:
+        exit_code = run(command)
+    except KeyboardInterrupt:  # the child received it too, and has been waited for
+        exit_code = EXIT_INTERRUPTED
+    if exit_code == EXIT_INTERRUPTED:
+        raise Interrupted("interrupted; run the same command to resume")
+    if exit_code:
+        raise Unavailable(f"the capture failed with exit code {exit_code}")
     return cache

@@ -1,4 +1,4 @@
-"""Everything a training run depends on, beside its caches. Imports no torch."""
+"""The hyperparameters of a training run. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -12,92 +12,99 @@ from typing import Any
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
-RECIPE = "recipe.json"
+RECIPE_FILE = "recipe.json"
 FORMAT_VERSION = 1
-TARGET = "target"
-RANDOM = "random"
+_STORED_KEYS = {  # fields that have another name in recipe.json
+    "batch_size": "samples",
+    "min_lr_ratio": "floor",
+    "warmup_steps": "warm_up",
+    "max_grad_norm": "clip",
+    "backprop_confidence": "confidence_teaches",
+}
 
 
 @dataclass(frozen=True, slots=True)
-class Recipe:
-    """A run. Exactly one of ``steps`` and ``minutes`` bounds it.
+class DrafterShape:
+    """The dimensions of a drafter that the target does not determine."""
 
-    With ``steps`` a run is a function of recipe and caches, killed and resumed or not. With ``minutes`` the learning
-    rate follows the clock.
-    """
-
-    model: str = "demo"
     drafter: str = "dspark"
     block_size: int = 5
     layers: int = 2
     draft_vocab: int = 12288
     markov_rank: int = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe(DrafterShape):
+    """Everything that determines a run, apart from its caches. Exactly one of ``steps`` and ``minutes`` is set.
+
+    With ``steps``, the run is reproducible even if it is killed and resumed. With ``minutes``, the learning rate
+    follows the clock.
+    """
+
+    model: str = "demo"
     mask_token_id: int = 0
-    init: str = TARGET  # or random, or a trained drafter's folder, whose shape and vocabulary stand
-    init_layers: tuple[int, ...] = ()  # the target's layers copied; () takes its last ones
+    init: str = "target"  # or "random", or the folder of a trained drafter, which keeps its shape and vocabulary
+    init_layers: tuple[int, ...] = ()  # the target layers to copy; empty for the last ones
     steps: int | None = None
     minutes: float | None = None
-    samples: int = 2  # of a step, all processes together
-    anchors: int = 64  # blocks per sample at most
+    batch_size: int = 2  # samples per step, over all processes
+    anchors: int = 64  # maximum blocks per sample
     learning_rate: float = 1e-3
-    floor: float = 0.02  # of the learning rate, where the run ends
-    warm_up: int = 50  # steps
-    clip: float = 1.0  # norm of the gradient
+    min_lr_ratio: float = 0.02  # the final learning rate, relative to the peak
+    warmup_steps: int = 50
+    max_grad_norm: float = 1.0
     seed: int = 0
     cross_entropy: float = 0.1
-    distillation: float = 1.0  # at the start; fades linearly to nothing at the end
+    distillation: float = 1.0  # the initial weight, which decays linearly to zero
     total_variation: float = 0.9
     confidence: float = 1.0
-    confidence_teaches: bool = False  # whether the confidence head's loss reaches the layers below it
+    backprop_confidence: bool = False  # whether the confidence loss also trains the layers below its head
     gamma: float = 4.0
 
     def __post_init__(self) -> None:
-        """Raises InvalidRequest naming a field that cannot be."""
         if (self.steps is None) == (self.minutes is None):
             raise InvalidRequest("steps", expected="either steps or minutes", got=(self.steps, self.minutes))
-        if self.begins_with is not None and not self.begins_with.is_dir():
+        if self.init_folder is not None and not self.init_folder.is_dir():
             raise InvalidRequest("init", expected="target, random or a drafter's folder", got=self.init)
-        for name in ("steps", "minutes", "samples", "anchors", "learning_rate", "clip", "gamma"):
+        for name in ("steps", "minutes", "batch_size", "anchors", "learning_rate", "max_grad_norm", "gamma"):
             value = getattr(self, name)
             if value is not None and not 0 < value < math.inf:
                 raise InvalidRequest(name, expected="more than 0", got=value)
 
     @property
-    def begins_with(self) -> Path | None:
-        """The drafter that is trained on; None begins one."""
-        return None if self.init in (TARGET, RANDOM) else Path(self.init)
+    def init_folder(self) -> Path | None:
+        """The drafter to fine-tune, or None to create a new one."""
+        return None if self.init in ("target", "random") else Path(self.init)
 
-    def rate(self, step: int, progress: float) -> float:
-        """Learning rate: linear warm-up, then half a cosine down to ``floor``; ``progress`` is 0 .. 1 of the run."""
-        warm = min(1.0, (step + 1) / max(self.warm_up, 1))
-        wave = 0.5 * (1 + math.cos(math.pi * min(max(progress, 0.0), 1.0)))
-        return self.learning_rate * warm * (self.floor + (1 - self.floor) * wave)
+    def learning_rate_at(self, step: int, progress: float) -> float:
+        """Apply linear warm-up and cosine decay. ``progress`` is the completed fraction of the run."""
+        warmup = min(1.0, (step + 1) / max(self.warmup_steps, 1))
+        cosine = 0.5 * (1 + math.cos(math.pi * min(max(progress, 0.0), 1.0)))
+        return self.learning_rate * warmup * (self.min_lr_ratio + (1 - self.min_lr_ratio) * cosine)
 
-    def copied_layers(self, target_layers: int) -> tuple[int, ...] | None:
-        """The target's layers that the drafter's begin as; None begins at random."""
-        if self.init == RANDOM:
+    def copied_layers(self, num_target_layers: int) -> tuple[int, ...] | None:
+        """Return the target layers that initialise the drafter's, or None for random weights."""
+        if self.init == "random":
             return None
-        if self.init_layers:
-            return self.init_layers
-        return tuple(range(target_layers - self.layers, target_layers))
+        return self.init_layers or tuple(range(num_target_layers - self.layers, num_target_layers))
 
     def save(self, folder: Path) -> None:
-        """Write ``recipe.json``."""
         folder.mkdir(parents=True, exist_ok=True)
-        fields = {FORMAT_VERSION_KEY: FORMAT_VERSION, **dataclasses.asdict(self)}
-        (folder / RECIPE).write_text(json.dumps(fields, indent=2) + "\n")
+        stored = {_STORED_KEYS.get(name, name): value for name, value in dataclasses.asdict(self).items()}
+        (folder / RECIPE_FILE).write_text(json.dumps({FORMAT_VERSION_KEY: FORMAT_VERSION, **stored}, indent=2) + "\n")
 
     @classmethod
     def load(cls, folder: Path) -> Recipe:
-        """Read ``recipe.json``. Raises InvalidRequest if there is none, or one of another version."""
+        """Read ``recipe.json``. Raises InvalidRequest if it is missing or from a newer version."""
         try:
-            fields: dict[str, Any] = json.loads((folder / RECIPE).read_text())
+            stored: dict[str, Any] = json.loads((folder / RECIPE_FILE).read_text())
         except FileNotFoundError as error:
-            raise InvalidRequest("resume", expected=f"a folder with {RECIPE}", got=str(folder)) from error
-        check_format_version(folder / RECIPE, fields, FORMAT_VERSION)
-        fields.pop(FORMAT_VERSION_KEY, None)
-        unknown = sorted(fields.keys() - {each.name for each in dataclasses.fields(cls)})
-        if unknown:
-            raise InvalidRequest(f"{RECIPE}.{unknown[0]}", expected="a field of this version", got=fields[unknown[0]])
-        fields["init_layers"] = tuple(fields.get("init_layers", ()))
-        return cls(**fields)
+            raise InvalidRequest("resume", expected=f"a folder with {RECIPE_FILE}", got=str(folder)) from error
+        check_format_version(folder / RECIPE_FILE, stored, FORMAT_VERSION)
+        stored.pop(FORMAT_VERSION_KEY, None)
+        names = {_STORED_KEYS.get(field.name, field.name): field.name for field in dataclasses.fields(cls)}
+        if unknown := sorted(stored.keys() - names.keys()):
+            raise InvalidRequest(f"{RECIPE_FILE}.{unknown[0]}", expected="a known field", got=stored[unknown[0]])
+        stored["init_layers"] = tuple(stored.get("init_layers", ()))
+        return cls(**{names[key]: value for key, value in stored.items()})

@@ -1,43 +1,33 @@
-"""Samples out of target caches: which are trained on, in what order, and what a step is made of.
+"""The samples of a run: the held-out split, the training order, and the anchors within a sample.
 
-The order is a function of (seed, step) alone, so a resumed run reads what the killed one would have read.
+The order depends only on the seed and the step, so a resumed run reads what the killed one would have read.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from paceline.datasets import CorruptSample, Sample, TargetCache
+from paceline.runtime.command import Progress
 from paceline.types.errors import InvalidRequest
 
-HELD_OUT_EVERY = 40  # one sample in so many is never trained on
-_TOLD = 3  # lost samples told by name
-
-
-@dataclass(frozen=True, slots=True)
-class SampleLocation:
-    """A sample: of which cache, where in it."""
-
-    cache: int
-    sample_id: int
+_HELD_OUT_EVERY = 40
+_MAX_REPORTED = 3  # corrupt samples that are logged individually
 
 
 class SampleSet:
-    """The samples of several caches of one target, split into those trained on and those held out.
+    """The samples of several caches of one target, split into training and held-out samples.
 
-    A sample is held out by a checksum of its tokens' number and place, so that it is in every run over these caches.
+    The split uses a checksum of the cache's index and the sample's id, so it is the same in every run on these caches.
     """
 
-    def __init__(self, folders: Sequence[Path], *, held_out_every: int = HELD_OUT_EVERY) -> None:
-        """Raises InvalidRequest if there are none, or if they are of different layers or targets."""
+    def __init__(self, folders: Sequence[Path]) -> None:
+        """Raises InvalidRequest if there are too few samples, or if the caches differ in layers or target."""
         if not folders:
             raise InvalidRequest("cache", expected="at least one folder", got=[])
         self.caches = [TargetCache.open(folder) for folder in folders]
@@ -50,70 +40,57 @@ class SampleSet:
                         expected=f"{getattr(self.manifest, field)}, as in {folders[0]}",
                         got=f"{getattr(cache.manifest, field)} in {folder}",
                     )
-        self.places = [SampleLocation(at, index) for at, cache in enumerate(self.caches) for index in range(len(cache))]
+        self._locations = [
+            (cache_index, sample_id) for cache_index, cache in enumerate(self.caches) for sample_id in range(len(cache))
+        ]
         self.lengths = np.concatenate([cache.lengths for cache in self.caches]).astype(np.int64)
-        self.lost: dict[int, CorruptSample] = {}  # those that turned out not to be as they were written
-        held = [at for at, place in enumerate(self.places) if _hash(place) % held_out_every == 0]
-        self.held_out = tuple(held)
-        self.trained = tuple(sorted(set(range(len(self.places))) - set(held)))
-        if not self.trained or not self.held_out:
-            raise InvalidRequest("cache", expected=f"about {held_out_every} samples or more", got=len(self.places))
+        self._corrupt: dict[int, str] = {}  # sample index -> error message
+        self.held_out: list[int] = []
+        self.training: list[int] = []
+        for index, (cache_index, sample_id) in enumerate(self._locations):
+            checksum = zlib.crc32(f"{cache_index}:{sample_id}".encode())
+            (self.training if checksum % _HELD_OUT_EVERY else self.held_out).append(index)
+        if not self.training or not self.held_out:
+            raise InvalidRequest("cache", expected=f"about {_HELD_OUT_EVERY} samples or more", got=len(self))
 
     def __len__(self) -> int:
-        return len(self.places)
+        return len(self._locations)
 
     def __getitem__(self, index: int) -> Sample | None:
-        """None for a sample that cannot be trusted; ``paceline dataset verify`` says why."""
-        place = self.places[index]
+        """Return None for a corrupt sample."""
+        cache_index, sample_id = self._locations[index]
         try:
-            return self.caches[place.cache][place.sample_id]
+            return self.caches[cache_index][sample_id]
         except CorruptSample as error:
-            self.lost[index] = error.with_traceback(None)  # it would keep all it passed through
+            self._corrupt[index] = str(error)
             return None
 
-    def tell_lost(self, say: Callable[[str], None]) -> None:
-        """Say which samples were left out so far, if any were; of many the first."""
-        for error in list(self.lost.values())[:_TOLD]:
-            say(f"left out: {error}")
-        if len(self.lost) > _TOLD:
-            say(f"… and {len(self.lost) - _TOLD} more; `paceline dataset verify` names them")
+    def report_corrupt(self, log: Progress) -> None:
+        """Log the corrupt samples that have been skipped so far."""
+        for message in list(self._corrupt.values())[:_MAX_REPORTED]:
+            log(f"skipped: {message}")
+        if len(self._corrupt) > _MAX_REPORTED:
+            log(f"… and {len(self._corrupt) - _MAX_REPORTED} more; `paceline dataset verify` lists them")
 
-    def order(self, seed: int, step: int, count: int) -> list[int]:
-        """The ``count`` samples of a step: every sample comes once before any comes again."""
-        out: list[int] = []
-        total = len(self.trained)
-        at = step * count
-        while len(out) < count:
-            epoch, offset = divmod(at + len(out), total)
-            shuffled = np.random.default_rng((seed, epoch)).permutation(total)
-            out.extend(self.trained[each] for each in shuffled[offset : offset + count - len(out)])
-        return out
+    def order(self, seed: int, step: int, batch_size: int) -> list[int]:
+        """Return the sample indices for a step. Each epoch visits every training sample once."""
+        indices: list[int] = []
+        while len(indices) < batch_size:
+            epoch, offset = divmod(step * batch_size + len(indices), len(self.training))
+            shuffled = np.random.default_rng((seed, epoch)).permutation(len(self.training))
+            indices.extend(self.training[index] for index in shuffled[offset : offset + batch_size - len(indices)])
+        return indices
 
 
-def _hash(place: SampleLocation) -> int:
-    return zlib.crc32(f"{place.cache}:{place.sample_id}".encode())
-
-
-def first_predicted(sample: Sample) -> int:
-    """The first position whose next token counts; len(sample) if none does."""
-    counted = np.flatnonzero(sample.loss_mask[1:])
-    return int(counted[0]) if len(counted) else len(sample.input_ids)
-
-
-def anchors_of(sample: Sample, limit: int | None, draw: np.random.Generator | None) -> NDArray[np.int64]:
-    """Positions blocks start at, ascending: those with a token before them whose next token counts.
+def anchor_positions(sample: Sample, limit: int | None, rng: np.random.Generator | None) -> NDArray[np.int64]:
+    """Return the positions, ascending, that have context before them and a completion token after them.
 
     Args:
-        limit: at most so many, drawn without replacement; None takes all.
+        limit: draw at most this many from ``rng``, without replacement. None returns all.
     """
-    places = np.flatnonzero(sample.loss_mask[1:])
-    places = places[places > 0]
-    if limit is not None and len(places) > limit:
-        assert draw is not None, "a choice needs a generator"
-        places = np.sort(draw.choice(places, limit, replace=False))
-    return places
-
-
-def bfloat16(bits: NDArray[np.uint16]) -> Tensor:
-    """The bits of bfloat16 numbers as a tensor, copied."""
-    return torch.from_numpy(bits.view(np.int16).copy()).view(torch.bfloat16)
+    positions = np.flatnonzero(sample.loss_mask[1:])
+    positions = positions[positions > 0]
+    if limit is not None and len(positions) > limit:
+        assert rng is not None
+        positions = np.sort(rng.choice(positions, limit, replace=False))
+    return positions

@@ -1,12 +1,10 @@
-"""What a killed run goes on from: one file, whole or not there; and the log beside it, cut back to it."""
+"""The files from which a killed run resumes: its state, and its metrics log."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import torch
 from torch import Tensor
@@ -14,64 +12,44 @@ from torch import Tensor
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
-STATE = "state.pt"
-LOG = "log.jsonl"
+STATE_FILE = "state.pt"
+LOG_FILE = "log.jsonl"
 FORMAT_VERSION = 1
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TrainingState:
-    """A run after ``step`` steps."""
+    """A run after ``step`` steps. The field names are the keys of ``state.pt``."""
 
     step: int
-    elapsed_s: float  # of training
+    elapsed_s: float
     weights: dict[str, Tensor]
     optimiser: dict[str, Any]
-    caches: list[int]  # samples of each, to notice others
+    caches: list[int]  # the number of samples in each cache, to detect a change of caches
 
 
 def save(folder: Path, state: TrainingState) -> None:
-    """Write a state, whole or not at all."""
-    staged = folder / f".{STATE}.staged"
-    torch.save(
-        {
-            FORMAT_VERSION_KEY: FORMAT_VERSION,
-            "step": state.step,
-            "elapsed_s": state.elapsed_s,
-            "weights": state.weights,
-            "optimiser": state.optimiser,
-            "caches": state.caches,
-        },
-        staged,
-    )
-    staged.replace(folder / STATE)
+    """Write the state atomically."""
+    staged = folder / f".{STATE_FILE}.staged"
+    torch.save({FORMAT_VERSION_KEY: FORMAT_VERSION, **vars(state)}, staged)
+    staged.replace(folder / STATE_FILE)
 
 
 def load(folder: Path) -> TrainingState:
     """Read the saved state. Raises InvalidRequest if there is none or its format is newer."""
-    path = folder / STATE
+    path = folder / STATE_FILE
     if not path.is_file():
-        raise InvalidRequest(
-            "resume", expected=f"a folder with {STATE}", got=str(folder), hint="train without --resume"
-        )
+        hint = "train without --resume"
+        raise InvalidRequest("resume", expected=f"a folder with {STATE_FILE}", got=str(folder), hint=hint)
     fields = torch.load(path, weights_only=True)
     check_format_version(path, fields, FORMAT_VERSION)
     fields.pop(FORMAT_VERSION_KEY, None)
     return TrainingState(**fields)
 
 
-class Log:
-    """One JSON object per step."""
-
-    def __init__(self, folder: Path, *, steps: int) -> None:
-        """Go on after ``steps`` steps: what a killed run wrote beyond its last state comes again."""
-        self._path = folder / LOG
-        lines = self._path.read_text().splitlines()[:steps] if steps and self._path.exists() else []
-        self._path.write_text("".join(line + "\n" for line in lines))
-        self._file = self._path.open("a", buffering=1)
-
-    def write(self, entry: Mapping[str, Any]) -> None:
-        self._file.write(json.dumps(entry) + "\n")
-
-    def close(self) -> None:
-        self._file.close()
+def open_log(folder: Path, num_steps: int) -> TextIO:
+    """Open the log, which has one JSON line per step. Lines after ``num_steps`` are dropped, as those steps rerun."""
+    path = folder / LOG_FILE
+    lines = path.read_text().splitlines()[:num_steps] if num_steps and path.exists() else []
+    path.write_text("".join(line + "\n" for line in lines))
+    return path.open("a", buffering=1)

@@ -1,4 +1,4 @@
-"""What the tests of ``python -m paceline.draft`` and ``python -m paceline.verifier`` share."""
+"""Helpers for the tests of ``python -m paceline.draft`` and ``python -m paceline.verifier``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.waiting import PATIENCE_S
 
 @contextlib.contextmanager
 def taken_port() -> Iterator[int]:
-    """A port somebody listens on."""
+    """Yield a port that is already in use."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -24,7 +24,7 @@ def taken_port() -> Iterator[int]:
 
 
 def start(service: str, *settings: str) -> tuple[subprocess.Popen[str], ReadyLine]:
-    """A worker that serves."""
+    """Start a worker process and wait until it is ready."""
     command = [sys.executable, "-m", f"paceline.{service}"]
     command += [word for setting in settings for word in ("--set", setting)]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -32,18 +32,18 @@ def start(service: str, *settings: str) -> tuple[subprocess.Popen[str], ReadyLin
     address = parse_address(child.stdout.readline())
     ready = parse_ready(child.stdout.readline())
     assert ready is not None
-    assert ready.address == address, "it came up somewhere else"
+    assert ready.address == address, "the worker is ready at another address than it announced"
     return child, ready
 
 
-def ended_by(child: subprocess.Popen[str], number: signal.Signals) -> str:
-    """What a worker has written to standard error, once a signal has ended it in good order."""
+def stop_worker(child: subprocess.Popen[str], number: signal.Signals) -> str:
+    """Send a signal, wait for a clean exit, and return standard error."""
     child.send_signal(number)
-    return ended(child)
+    return wait_for_exit(child)
 
 
-def ended(child: subprocess.Popen[str]) -> str:
-    """The same of one that ends by itself, or was told to."""
+def wait_for_exit(child: subprocess.Popen[str]) -> str:
+    """Wait for a clean exit, and return standard error."""
     _, errors = child.communicate(timeout=PATIENCE_S)
     assert child.returncode == 0, errors
     return errors

@@ -1,4 +1,4 @@
-"""``python -m paceline.training``: what it refuses, and what a quick run asks for first."""
+"""``python -m paceline.training``: argument errors, a short run, and the capture of a quick run."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from paceline.training.__main__ import main
-from paceline.training.capture.options import parse
+from paceline.training.capture.options import command as capture_command
 from paceline.training.prompts import DOMAINS
-from paceline.training.quick import Interrupted, Quick, prepare
+from paceline.training.quick import Interrupted, QuickSettings, prepare_cache
 from paceline.types.errors import Unavailable
 
 from tests.unit.training.training_kit import recipe_for, write_cache
@@ -26,14 +26,14 @@ from tests.unit.training.training_kit import recipe_for, write_cache
         (["--resume", "--cache", "nowhere"], "resume"),
     ],
 )
-def test_refusals_are_by_name(
+def test_errors_name_the_option(
     tmp_path: Path, arguments: Sequence[str], field: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main([*arguments, "--out", str(tmp_path / "run"), "--model", str(tmp_path)]) == 2
     assert field in capsys.readouterr().err
 
 
-def test_a_run_from_the_command_line(
+def test_train_and_resume_from_the_command_line(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
@@ -45,19 +45,19 @@ def test_a_run_from_the_command_line(
     assert "held out: τ" in capsys.readouterr().err
     config = json.loads((out / "drafter" / "config.json").read_text())
     assert (config["block_size"], config["draft_vocab_size"], config["markov_rank"]) == (3, 24, 4)
-    assert main([*options, "--resume"]) == 0  # at its end already
-    assert "going on after step 3" in capsys.readouterr().err
+    assert main([*options, "--resume"]) == 0  # already complete
+    assert "resuming after step 3" in capsys.readouterr().err
 
 
-def test_a_quick_run_captures_greedy_answers_to_prompts_of_every_domain(tmp_path: Path) -> None:
-    asked: list[Sequence[str]] = []
+def test_quick_run_captures_greedy_completions_for_every_domain(tmp_path: Path) -> None:
+    commands: list[Sequence[str]] = []
 
     def run(command: Sequence[str]) -> int:
-        asked.append(command)
+        commands.append(command)
         return 0
 
-    cache = prepare(tmp_path, "demo", 2, print, how=Quick(prompts=3, max_tokens=50), run=run)
-    options = parse(list(asked[0][3:]))  # as the capture itself understands it
+    cache = prepare_cache(tmp_path, "demo", 2, print, settings=QuickSettings(prompts=3, max_tokens=50), run=run)
+    options = capture_command.run(commands[0][3:])
     assert options.cache == cache
     assert [path.stem for path in options.prompts] == list(DOMAINS)
     assert all(len(path.read_text().splitlines()) == 3 for path in options.prompts)
@@ -65,6 +65,6 @@ def test_a_quick_run_captures_greedy_answers_to_prompts_of_every_domain(tmp_path
 
 
 @pytest.mark.parametrize(("code", "error"), [(1, Unavailable), (130, Interrupted)])
-def test_a_capture_that_fails_ends_a_quick_run(tmp_path: Path, code: int, error: type[Exception]) -> None:
+def test_failed_capture_ends_a_quick_run(tmp_path: Path, code: int, error: type[Exception]) -> None:
     with pytest.raises(error):
-        prepare(tmp_path, "demo", None, print, how=Quick(prompts=1), run=lambda command: code)
+        prepare_cache(tmp_path, "demo", None, print, settings=QuickSettings(prompts=1), run=lambda command: code)

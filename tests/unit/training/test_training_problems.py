@@ -1,4 +1,4 @@
-"""Problems given by docstring: their examples are true, and a prompt never shows the solution."""
+"""Function completion problems: their examples are correct, and a prompt never shows the solution."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from random import Random
 
 import pytest
 from paceline.training.prompts import pipelines, prompts
-from paceline.training.prompts.docstrings import written_problems
-from paceline.training.prompts.mixing import text
+from paceline.training.prompts.docstrings import fixed_problems
 from paceline.training.prompts.problems import Problem
+from paceline.training.prompts.resources import load_text
 
 
-def test_examples_of_written_problems_are_true() -> None:
+def test_examples_of_fixed_problems_are_correct() -> None:
     solved: dict[str, object] = {}
-    exec(compile(text("functions.txt"), "functions.txt", "exec"), solved)
+    exec(compile(load_text("functions"), "functions.txt", "exec"), solved)
     runner = doctest.DocTestRunner(verbose=False)
-    problems = written_problems()
+    problems = fixed_problems()
     assert len(problems) >= 160
-    assert len({each.name for each in problems}) == len(problems)
-    for each in problems:
-        source = "".join(f">>> {call}\n{result}\n" for call, result in each.examples)
-        runner.run(doctest.DocTestParser().get_doctest(source, solved, each.name, None, 0), clear_globs=False)
-        assert len(each.examples) >= 2
+    assert len({item.name for item in problems}) == len(problems)
+    for item in problems:
+        source = "".join(f">>> {call}\n{result}\n" for call, result in item.examples)
+        runner.run(doctest.DocTestParser().get_doctest(source, solved, item.name, None, 0), clear_globs=False)
+        assert len(item.examples) >= 2
     assert runner.summarize(verbose=False).failed == 0
 
 
-MEANT: dict[str, Callable[[list[int]], object]] = {
+REFERENCE_SOLUTIONS: dict[str, Callable[[list[int]], object]] = {
     "sum_of_squared_even_numbers": lambda v: sum(x * x for x in v if x % 2 == 0),
     "sum_of_odd_numbers": lambda v: sum(x for x in v if x % 2),
     "sum_of_positive_numbers": lambda v: sum(x for x in v if x > 0),
@@ -43,32 +43,32 @@ MEANT: dict[str, Callable[[list[int]], object]] = {
 }
 
 
-def test_a_pipeline_does_what_its_words_say() -> None:
+def test_pipeline_examples_match_reference_solutions() -> None:
     rng, checked = Random(0), 0
-    for each in (pipelines.problem(rng) for _ in range(10_000)):
-        if each.name in MEANT and each.parameters[0][1] == "list[int]":
-            for call, result in each.examples:
-                values = ast.literal_eval(call.removeprefix(each.name))
-                assert ast.literal_eval(result) == MEANT[each.name](values)
+    for item in (pipelines.random_problem(rng) for _ in range(10_000)):
+        if item.name in REFERENCE_SOLUTIONS and item.parameters[0][1] == "list[int]":
+            for call, result in item.examples:
+                values = ast.literal_eval(call.removeprefix(item.name))
+                assert ast.literal_eval(result) == REFERENCE_SOLUTIONS[item.name](values)
                 checked += 1
     assert checked >= 10
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_a_pipeline_is_a_well_formed_problem(seed: int) -> None:
-    made = pipelines.problem(Random(seed))
-    assert isinstance(made, Problem)
-    assert made.name.isidentifier()
-    assert 2 <= len(made.examples) <= 3
-    assert not re.search(r"[{}]|, ,|  |\.\.", made.text)
-    for call, result in made.examples:
+def test_pipeline_problem_is_well_formed(seed: int) -> None:
+    problem = pipelines.random_problem(Random(seed))
+    assert isinstance(problem, Problem)
+    assert problem.name.isidentifier()
+    assert 2 <= len(problem.examples) <= 3
+    assert not re.search(r"[{}]|, ,|  |\.\.", problem.text)
+    for call, result in problem.examples:
         ast.parse(call)
         assert result != "None"
 
 
-def test_a_prompt_ends_where_the_body_would_begin() -> None:
-    for each in prompts("code-docstring", 400, 0):
-        code = each["turns"][0].split("```")[1].removeprefix("python\n")
+def test_prompt_ends_before_the_function_body() -> None:
+    for item in prompts("code-docstring", 400, 0):
+        code = item["turns"][0].split("```")[1].removeprefix("python\n")
         module = ast.parse(code)
         (function,) = (node for node in module.body if isinstance(node, ast.FunctionDef))
         assert len(function.body) == 1

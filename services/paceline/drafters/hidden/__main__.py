@@ -1,68 +1,69 @@
-"""``python -m paceline.drafters.hidden``: what ``paceline drafter export`` and ``import`` run."""
+"""``python -m paceline.drafters.hidden``, which ``paceline drafter`` runs."""
 
 from __future__ import annotations
 
-import argparse
-import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
+import click
 import torch
 
 from paceline.drafters.hidden import checkpoint, exchange
 from paceline.engine.loader import models
-from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE, Parser
-from paceline.types.errors import InvalidRequest, PacelineError
+from paceline.runtime.arguments import Group
+from paceline.runtime.command import report_error
+from paceline.types.errors import PacelineError
 
-_DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
+_DTYPES = {"bfloat16": torch.bfloat16, "float32": torch.float32}
+_log = partial(click.echo, err=True)
+_model_option = click.option(
+    "--model", default=models.DEMO, help="Target model: demo, a folder, a GGUF file or a Hugging Face id."
+)
+_dtype_option = click.option(
+    "--dtype", type=click.Choice(list(_DTYPES)), default="bfloat16", help="Data type of the stored weights."
+)
+
+command = Group("paceline drafter", help="Convert drafters to and from the checkpoint formats of other projects.")
+
+
+@command.command("export")
+@click.argument("folder", type=Path)
+@click.argument("out", type=Path)
+@click.option(
+    "--format", "layout", type=click.Choice(exchange.FORMATS), default=exchange.SPECULATORS, help="Format to write."
+)
+@click.option("--verifier", help="Target model name to record in the exported config.  [default: the target's folder]")
+@_model_option
+@_dtype_option
+def export_drafter(folder: Path, out: Path, *, layout: str, verifier: str | None, model: str, dtype: str) -> None:
+    """Export the drafter in FOLDER to OUT, for vLLM speculators or DeepSpec."""
+    target = models.resolve(model, _log)
+    drafter = exchange.loaded(folder, target)
+    exchange.export(drafter, out, form=layout, verifier=verifier or str(target.folder), dtype=_DTYPES[dtype])
+    _log(out)
+
+
+@command.command("import")
+@click.argument("folder", type=Path)
+@click.argument("out", type=Path)
+@click.option("--int8", is_flag=True, help="Quantise the large matrices to 8 bits.")
+@_model_option
+@_dtype_option
+def import_drafter(folder: Path, out: Path, int8: bool, model: str, dtype: str) -> None:
+    """Import the speculators, DeepSpec or EAGLE-3 drafter in FOLDER to OUT."""
+    drafter = exchange.imported(folder, models.resolve(model, _log))
+    checkpoint.save(out, drafter, dtype=_DTYPES[dtype], int8=int8)
+    _log(out)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Returns the exit code: 0, 1 if it failed, 2 if it was asked something wrong."""
-    options = _parser().parse_args(arguments)
+    """Return the exit code: 0 on success, 1 on failure, 2 for invalid arguments."""
     try:
-        if options.command == "export":
-            _export(options)
-        else:
-            _import(options)
+        command.run(arguments)
     except PacelineError as error:
-        sys.stderr.write(f"Error: {error}\n")
-        return EXIT_USAGE if isinstance(error, InvalidRequest) else EXIT_FAILED
-    sys.stderr.write(f"{options.out}\n")
+        return report_error(error)
     return 0
-
-
-def _export(options: argparse.Namespace) -> None:
-    target = models.resolve(options.model, _say)
-    drafter = exchange.loaded(options.drafter, target)
-    verifier = options.verifier or str(target.folder)
-    exchange.export(drafter, options.out, form=options.format, verifier=verifier, dtype=_DTYPES[options.dtype])
-
-
-def _import(options: argparse.Namespace) -> None:
-    target = models.resolve(options.model, _say)
-    drafter = exchange.imported(options.drafter, target)
-    checkpoint.save(options.out, drafter, dtype=_DTYPES[options.dtype], int8=options.int8)
-
-
-def _say(line: str) -> None:
-    sys.stderr.write(line + "\n")
-
-
-def _parser() -> Parser:
-    parser = Parser("paceline drafter", description="Drafters to and from the folders of others.")
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    export = commands.add_parser("export", help="write a drafter as vLLM's speculators or DeepSpec reads it")
-    export.add_argument("--format", choices=exchange.FORMATS, default=exchange.SPECULATORS)
-    export.add_argument("--verifier", default="", help="the target's name for the reader (default: its folder)")
-    own = commands.add_parser("import", help="make a drafter of a speculators, DeepSpec or EAGLE-3 folder")
-    own.add_argument("--int8", action="store_true", help="store large matrices in 8 bits")
-    for each in (export, own):
-        each.add_argument("drafter", type=Path, metavar="FOLDER", help="the drafter's")
-        each.add_argument("out", type=Path, metavar="OUT", help="the folder to write")
-        each.add_argument("--model", default=models.DEMO, help="the target: demo, a folder, a GGUF file or a hub id")
-        each.add_argument("--dtype", choices=sorted(_DTYPES), default="bfloat16", help="of stored weights")
-    return parser
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Capture: prompts in, the target's own answers and its hidden states out, as a target cache.
+"""Builds a target cache from prompts, in two phases that can run separately.
 
-Two phases, which may be run apart. *Answers*: the engine answers prompts in large batches, plain decoding, and every
-finished turn is appended to a file. *States*: prompt and answer are fed to the target once more, as a prompt, and the
-hidden states of chosen layers go to the cache. The engine's steps being deterministic, both are functions of (target,
-prompt, recipe) alone: batches, restarts and the number of processes change nothing.
+First, the engine generates completions in large batches without speculation, and appends each finished turn to a file.
+Second, it prefills each prompt with its completion, and writes the hidden states of the chosen layers to the cache.
+Because the engine is batch-invariant, the results depend only on the target, the prompt and the recipe, and not on
+batching, restarts or the number of processes.
 """

@@ -1,50 +1,33 @@
-"""``python -m paceline.training.capture``, which is what ``paceline dataset capture`` runs."""
+"""``python -m paceline.training.capture``, which ``paceline dataset capture`` runs."""
 
 from __future__ import annotations
 
 import signal
-import sys
 from collections.abc import Sequence
-from typing import NoReturn
+from functools import partial
 
-from paceline.runtime.command import EXIT_FAILED, EXIT_USAGE
-from paceline.runtime.compute import limit_openmp_spinning
-from paceline.training.capture import options
-from paceline.types.errors import InvalidRequest, PacelineError
-
-INTERRUPTED = 130
+from paceline.runtime.command import EXIT_INTERRUPTED, log_line, report_error
+from paceline.training.capture.options import command
+from paceline.types.errors import PacelineError
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Returns the exit code: 0, 1 if it failed, 2 if it was asked something wrong, 130 if it was interrupted."""
-    before = signal.signal(signal.SIGTERM, _interrupt)
+    """Return the exit code: 0 on success, 1 on failure, 2 for invalid arguments, 130 if interrupted."""
+    log = partial(log_line, "dataset capture")
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        asked = options.parse(arguments)
-        limit_openmp_spinning()
-        from paceline.training.capture.job import run  # noqa: PLC0415  # torch, which --help needs not
+        options = command.run(arguments)
+        from paceline.training.capture.job import run  # noqa: PLC0415  # imports torch, which --help does not need
 
-        run(asked, _say)
-    except InvalidRequest as error:
-        sys.stderr.write(f"Error: {error}\n")
-        return EXIT_USAGE
+        run(options, log)
     except (PacelineError, OSError) as error:
-        sys.stderr.write(f"Error: {error}\n")
-        return EXIT_FAILED
+        return report_error(error)
     except KeyboardInterrupt:
-        _say("interrupted; nothing finished is lost, the same command goes on")
-        return INTERRUPTED
+        log("interrupted; finished work is saved, so run the same command to resume")
+        return EXIT_INTERRUPTED
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)
     return 0
-
-
-def _interrupt(number: int, frame: object) -> NoReturn:
-    raise KeyboardInterrupt
-
-
-def _say(line: str) -> None:
-    sys.stderr.write(f"paceline dataset capture: {line}\n")
-    sys.stderr.flush()
 
 
 if __name__ == "__main__":

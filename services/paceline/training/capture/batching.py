@@ -1,10 +1,10 @@
-"""Plain decoding of many prompts at once: as soon as an answer ends, the next prompt takes its place."""
+"""Continuous batching of capture requests, without speculation."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from paceline.engine.interface import Engine, KvRequest, Slice, StepPlan
 from paceline.training.capture.dialogue import TurnRequest
@@ -12,109 +12,96 @@ from paceline.types.errors import InvalidRequest
 
 
 @dataclass(slots=True)
-class _Run:
-    """An ask under way. Invariant: the KV state holds ``tokens[:held]``, and less than all of them."""
+class _Running:
+    """A running request. Its KV cache holds ``tokens[:num_computed_tokens]``, which excludes at least the last one."""
 
-    ask: TurnRequest
-    ends: frozenset[int]
-    held: int
-    tokens: list[int] = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.tokens = list(self.ask.prompt)
+    request: TurnRequest
+    tokens: list[int]  # the prompt, followed by the output so far
+    num_computed_tokens: int
 
     @property
-    def missing(self) -> int:
-        return len(self.tokens) - self.held
+    def num_pending_tokens(self) -> int:
+        return len(self.tokens) - self.num_computed_tokens
 
-    @property
-    def output(self) -> list[int]:
-        return self.tokens[len(self.ask.prompt) :]
-
-    @property
-    def ended(self) -> bool:
-        made = len(self.tokens) - len(self.ask.prompt)
-        return made > 0 and (self.tokens[-1] in self.ends or made == self.ask.sampling.max_tokens)
-
-    def piece(self, rows: int) -> Slice:
+    def next_slice(self, num_tokens: int) -> Slice:
+        start = self.num_computed_tokens
         return Slice(
-            session_id=self.ask.session_id,
-            start=self.held,
-            tokens=tuple(self.tokens[self.held : self.held + rows]),
-            samples=1 if rows == self.missing else 0,
-            sampling=self.ask.sampling,
-            prompt_len=len(self.ask.prompt),
-            choice=self.ask.choice,
+            session_id=self.request.session_id,
+            start=start,
+            tokens=tuple(self.tokens[start : start + num_tokens]),
+            samples=1 if num_tokens == self.num_pending_tokens else 0,
+            sampling=self.request.sampling,
+            prompt_len=len(self.request.prompt),
+            choice=self.request.choice,
         )
 
 
 class Batcher:
-    """Answers asks, in batches. What is waiting is a bounded number of asks by the caller's doing: see ``wants``.
+    """Runs up to ``concurrency`` requests at a time on an engine that nothing else uses.
 
-    Args:
-        engine: driven by this batch alone.
-        sessions: answers under way at once.
-        step_tokens: rows of a step at most; at least ``sessions``.
+    The caller appends to ``waiting``, and bounds its length by doing so only while ``has_capacity`` is true.
     """
 
-    def __init__(self, engine: Engine, *, sessions: int, step_tokens: int) -> None:
-        if not 1 <= sessions <= step_tokens:
-            raise InvalidRequest("step_tokens", expected=f"at least the {sessions} sessions", got=step_tokens)
-        self._engine, self._sessions, self._step_tokens = engine, sessions, step_tokens
-        self._ends = frozenset(engine.info.eos_token_ids)
-        self._waiting: deque[TurnRequest] = deque()
-        self._runs: list[_Run] = []
-        self._steps = 0
-
-    def put(self, ask: TurnRequest, *, first: bool = False) -> None:
-        """Let an ask wait for its turn, or go before all others."""
-        (self._waiting.appendleft if first else self._waiting.append)(ask)
+    def __init__(self, engine: Engine, *, concurrency: int, step_tokens: int) -> None:
+        if not 1 <= concurrency <= step_tokens:
+            raise InvalidRequest("step_tokens", expected=f"at least the concurrency ({concurrency})", got=step_tokens)
+        self.waiting: deque[TurnRequest] = deque()
+        self._running: list[_Running] = []
+        self._engine = engine
+        self._concurrency = concurrency
+        self._step_tokens = step_tokens
+        self._eos_token_ids = frozenset(engine.info.eos_token_ids)
+        self._num_steps = 0
 
     @property
-    def wants(self) -> int:
-        """How many more asks are of use before the next step."""
-        return max(0, self._sessions - len(self._runs) - len(self._waiting))
+    def has_capacity(self) -> bool:
+        return len(self._running) + len(self.waiting) < self._concurrency
 
     @property
     def busy(self) -> bool:
-        return bool(self._runs or self._waiting)
+        return bool(self._running or self.waiting)
 
     def step(self) -> Iterator[tuple[TurnRequest, list[int]]]:
-        """One forward pass; yields the answers that ended with it.
+        """Run one forward pass, and yield the requests that it finished with their output tokens.
 
-        Raises InvalidRequest if an ask needs more KV positions than the engine has.
+        Raises InvalidRequest if a request does not fit in the KV cache.
         """
         self._admit()
-        pieces = list(self._pieces())
-        self._steps += 1
-        result = self._engine.step(StepPlan(self._steps, tuple(piece for _, piece in pieces)))
-        for (run, piece), samples in zip(pieces, result.samples, strict=True):
-            run.held = piece.end
-            if samples:
-                if run.held == len(run.ask.prompt):  # others begin with the same words
-                    self._engine.publish(run.ask.session_id, run.tokens, run.held)
-                run.tokens.extend(samples)
-        done = [run for run in self._runs if run.ended]
-        self._runs = [run for run in self._runs if not run.ended]
-        for run in done:
-            self._engine.free(run.ask.session_id)
-            yield run.ask, run.output
+        scheduled = list(self._schedule())
+        self._num_steps += 1
+        result = self._engine.step(StepPlan(self._num_steps, tuple(chunk for _, chunk in scheduled)))
+        for (running, chunk), sampled in zip(scheduled, result.samples, strict=True):
+            running.num_computed_tokens = chunk.end
+            if sampled:
+                if chunk.end == len(running.request.prompt):  # other prompts may share this prefix
+                    self._engine.publish(running.request.session_id, running.tokens, chunk.end)
+                running.tokens.extend(sampled)
+        finished = [running for running in self._running if self._is_finished(running)]
+        self._running = [running for running in self._running if not self._is_finished(running)]
+        for running in finished:
+            self._engine.free(running.request.session_id)
+            yield running.request, running.tokens[len(running.request.prompt) :]
+
+    def _is_finished(self, running: _Running) -> bool:
+        num_output_tokens = len(running.tokens) - len(running.request.prompt)
+        at_limit = num_output_tokens == running.request.sampling.max_tokens
+        return num_output_tokens > 0 and (at_limit or running.tokens[-1] in self._eos_token_ids)
 
     def _admit(self) -> None:
-        while self._waiting and len(self._runs) < self._sessions:
-            ask = self._waiting[0]
-            length = len(ask.prompt) + ask.sampling.max_tokens
-            held = self._engine.admit(KvRequest(ask.session_id, ask.prompt, length))
-            if held is None:
-                if not self._runs:
-                    raise InvalidRequest("kv_tokens", expected=f"{length} at least", got=self._engine.info.kv_tokens)
+        while self.waiting and len(self._running) < self._concurrency:
+            request = self.waiting[0]
+            length = len(request.prompt) + request.sampling.max_tokens
+            num_cached_tokens = self._engine.admit(KvRequest(request.session_id, request.prompt, length))
+            if num_cached_tokens is None:
+                if not self._running:
+                    raise InvalidRequest("kv_tokens", expected=f"at least {length}", got=self._engine.info.kv_tokens)
                 return
-            self._runs.append(_Run(self._waiting.popleft(), self._ends, held))
+            self._running.append(_Running(self.waiting.popleft(), list(request.prompt), num_cached_tokens))
 
-    def _pieces(self) -> Iterator[tuple[_Run, Slice]]:
-        """Answers under way first, one row each; then prompts, as far as the step has room."""
-        left = self._step_tokens
-        for run in sorted(self._runs, key=lambda run: run.missing > 1):
-            if rows := min(run.missing, left):
-                yield run, run.piece(rows)
-                left -= rows
+    def _schedule(self) -> Iterator[tuple[_Running, Slice]]:
+        """Schedule the decodes first, then fill the remaining token budget with prefill chunks."""
+        token_budget = self._step_tokens
+        for running in sorted(self._running, key=lambda running: running.num_pending_tokens > 1):
+            if num_tokens := min(running.num_pending_tokens, token_budget):
+                yield running, running.next_slice(num_tokens)
+                token_budget -= num_tokens

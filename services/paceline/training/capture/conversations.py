@@ -1,4 +1,4 @@
-"""Prompts to be answered: JSON lines of ``{"turns": ["…", …]}``, with ``"system": "…"`` if one is wanted."""
+"""Reads prompt files: JSON lines of ``{"turns": ["…", …]}``, with an optional ``"system": "…"``."""
 
 from __future__ import annotations
 
@@ -14,28 +14,22 @@ from paceline.types.errors import InvalidRequest
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """What a user says, turn by turn."""
-
-    turns: tuple[str, ...]
+    turns: tuple[str, ...]  # the user's messages
     system: str | None = None
 
     @property
     def digest(self) -> str:
-        """What it is known by: a hash of its text."""
+        """A hash of the text, which identifies the conversation in completions files."""
         text = json.dumps([self.system, *self.turns], ensure_ascii=False)
         return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
 def read_conversations(paths: Iterable[Path]) -> list[Conversation]:
-    """All conversations of some files, in order, none twice.
-
-    Raises InvalidRequest naming file and line of one that is malformed.
-    """
-    found = (each for path in paths for each in _lines(path))
-    return list({each.digest: each for each in found}.values())
+    """Return the distinct conversations in file order. Raises InvalidRequest with the location of a malformed one."""
+    return list({conversation.digest: conversation for path in paths for conversation in _read_file(path)}.values())
 
 
-def _lines(path: Path) -> Iterator[Conversation]:
+def _read_file(path: Path) -> Iterator[Conversation]:
     try:
         text = path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
@@ -43,14 +37,15 @@ def _lines(path: Path) -> Iterator[Conversation]:
     for number, line in enumerate(text.splitlines(), 1):
         if line.strip():
             try:
-                yield _conversation(json.loads(line))
+                yield _parse_conversation(json.loads(line))
             except (ValueError, TypeError, KeyError) as error:
-                expected = '{"turns": ["…"]}, and "system": "…" beside it if wanted'
+                expected = '{"turns": ["…"]} with an optional "system": "…"'
                 raise InvalidRequest(f"{path}:{number}", expected=expected, got=line[:80]) from error
 
 
-def _conversation(fields: dict[str, Any]) -> Conversation:
-    turns, system = fields["turns"], fields.get("system")
+def _parse_conversation(fields: dict[str, Any]) -> Conversation:
+    turns = fields["turns"]
+    system = fields.get("system")
     if not turns or not all(isinstance(turn, str) for turn in turns) or not isinstance(system, str | None):
         raise TypeError(turns)
     return Conversation(tuple(turns), system)

@@ -1,193 +1,140 @@
-"""The two phases of a capture over a loaded target."""
+"""Runs the two phases of a capture."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from pathlib import Path
 
-from paceline.datasets import CacheSpec, Sample, TargetCacheWriter, seal
+from paceline.datasets import CacheSpec, TargetCacheWriter, seal
 from paceline.drafters.hidden.config import default_layer_ids
 from paceline.engine.interface import Engine, EngineInfo
-from paceline.engine.loader.loading import EngineSpec, LoadedEngine, load_engine
+from paceline.engine.loader.loading import EngineSpec, load_engine
+from paceline.runtime.command import Progress
 from paceline.text.codec import TextCodec
-from paceline.training.capture.answers import AnswerLog, CapturedAnswer, load
 from paceline.training.capture.batching import Batcher
-from paceline.training.capture.conversations import Conversation, read_conversations
+from paceline.training.capture.completions import CapturedCompletion, CompletionLog, load
+from paceline.training.capture.conversations import read_conversations
 from paceline.training.capture.dialogue import Dialogue, TurnRequest
-from paceline.training.capture.meter import Meter
-from paceline.training.capture.options import Options
-from paceline.training.capture.states import Reader, SampleTokens, scripts
+from paceline.training.capture.hidden_states import HiddenStateExtractor, build_sequences
+from paceline.training.capture.options import CaptureOptions
+from paceline.training.progress import CaptureProgress
 from paceline.types.errors import InvalidRequest
 
-LAYERS = 5  # as many as DeepSpec keeps
-
-Say = Callable[[str], None]
+_DEFAULT_NUM_LAYERS = 5  # as in DeepSpec
 
 
-def run(options: Options, say: Say) -> None:
-    """Do what is asked. Raises InvalidRequest or Unsupported by name, and what loading a model raises."""
-    loaded = load_engine(
-        EngineSpec(
-            model=options.model, dtype=options.dtype, weights=options.weights, device=options.device,
-            threads=options.threads, kv_tokens=options.kv_tokens,
-        ),
-        say,
-    )  # fmt: skip
-    if options.asks:
-        answer(options, loaded, say)
-    if options.cache is not None:
-        capture(options, loaded.engine, say)
-
-
-def settings(options: Options, engine: Engine) -> dict[str, object]:
-    """All that answers depend on, beside their prompts."""
-    info = engine.info
-    return {
-        "model": info.model_id, "fingerprint": info.fingerprint, "numerics_class": info.numerics_class,
-        **options.recipe.to_json(),
-    }  # fmt: skip
-
-
-def answer(options: Options, loaded: LoadedEngine, say: Say) -> None:
-    """Phase one: append an answer to every turn of this part's prompts to its answers file."""
-    engine, codec = loaded.engine, TextCodec(loaded.tokenizer_files)
-    conversations = read_conversations(options.prompts)[options.part :: options.parts]
-    with AnswerLog(options.answers_of(options.part), settings(options, engine)) as log:
-        known = {each.place: each for each in log.answers}
-        talks = _Talks(options, codec, engine, conversations, known)
-        batch = Batcher(engine, sessions=options.sessions, step_tokens=options.step_tokens)
-        with Meter("answers", talks.turns, done=talks.done) as meter:
-            for each in _answers(talks, batch):
-                log.append(each)
-                meter.add(done=1 + each.last * talks.unasked(each), tokens=len(each.tokens))
-    if talks.no_room:
-        say(f"{talks.no_room} prompts are longer than --max-length or the model's context and were left out")
-
-
-def _answers(talks: _Talks, batch: Batcher) -> Iterator[CapturedAnswer]:
-    """Answers as they are finished."""
-    coming = iter(talks)
-    under_way: dict[str, Dialogue] = {}
-
-    def put(dialogue: Dialogue, ask: TurnRequest, *, first: bool = False) -> None:
-        under_way[ask.session_id] = dialogue
-        batch.put(ask, first=first)
-
-    while True:
-        while batch.wants and (found := next(coming, None)) is not None:
-            put(*found)
-        if not batch.busy:
-            return
-        for ask, tokens in batch.step():
-            dialogue = under_way.pop(ask.session_id)
-            yield dialogue.take(ask, tokens)
-            if (following := dialogue.ask()) is not None:
-                put(dialogue, following, first=True)
-
-
-class _Talks:
-    """The dialogues of a part, as far as they are still to be led."""
-
-    def __init__(
-        self,
-        options: Options,
-        codec: TextCodec,
-        engine: Engine,
-        conversations: list[Conversation],
-        known: dict[tuple[str, int, int], CapturedAnswer],
-    ) -> None:
-        recipe = options.recipe
-        self._talks = [(each, choice) for each in conversations for choice in recipe.choices(each)]
-        self._lengths = {each.digest: len(each.turns) for each in conversations}
-        self._recipe, self._codec, self._known = recipe, codec, known
-        self._room = min(recipe.max_length, engine.info.context_length)
-        self._ends = engine.info.eos_token_ids
-        self.turns = sum(len(each.turns) for each, _ in self._talks)
-        self.done = sum(
-            1 + each.last * self.unasked(each) for each in known.values() if each.conversation in self._lengths
-        )
-        self.no_room = 0
-
-    def unasked(self, answer: CapturedAnswer) -> int:
-        """Turns after the last one that is answered: there is no room for them."""
-        return self._lengths[answer.conversation] - answer.turn - 1
-
-    def __iter__(self) -> Iterator[tuple[Dialogue, TurnRequest]]:
-        for conversation, choice in self._talks:
-            dialogue = Dialogue(
-                conversation, choice, recipe=self._recipe, codec=self._codec, room=self._room, ends=self._ends
-            )
-            while (known := self._known.get((conversation.digest, choice, dialogue.turn))) is not None:
-                dialogue.resume(known)
-            ask = dialogue.ask()
-            if ask is not None:
-                yield dialogue, ask
-            elif dialogue.turn == 0:
-                self.no_room += 1
-
-
-@dataclass(slots=True)
-class _Tally:
-    samples: int = 0
-    own: int = 0  # tokens of the target's
-
-
-def capture(options: Options, engine: Engine, say: Say) -> None:
-    """Phase two: write a sample of every whole conversation in this part's answers file that is not in the cache."""
-    assert options.cache is not None
-    path = options.answers_of(options.part)
-    found = load(path)
-    _require_same_target(path, found.settings, engine.info, say)
-    layers = options.layers or default_layer_ids(engine.info.layers, LAYERS)
-    spec = spec_of(options, engine, layers, dict(found.settings))
-    reader = Reader(engine, layers, step_tokens=options.step_tokens, max_length=spec.max_length)
-    wanted = [each for each in scripts(found.answers, part=options.part) if _worth(each, spec)]
-    tally = _Tally()
-    with TargetCacheWriter(
-        options.cache, spec, writer=options.part, roots=options.roots, shard_bytes=options.shard_bytes
-    ) as writer:
-        missing = [each for each in wanted if each.key not in writer]
-        with Meter("states", len(wanted), done=len(wanted) - len(missing)) as meter:
-            for sample in reader.samples(missing):
-                writer.write(sample)
-                _count(tally, sample)
-                meter.add(done=1, tokens=len(sample.input_ids))
-    sealed = seal(options.cache)
-    say(
-        f"{options.cache}: {sealed.samples} samples of {sealed.tokens:,} tokens in {sealed.shards} shards, "
-        f"{tally.samples} of them with {tally.own:,} tokens of the target's own new"
+def run(options: CaptureOptions, log: Progress) -> None:
+    spec = EngineSpec(
+        model=options.model,
+        dtype=options.dtype,
+        weights=options.weights,
+        device=options.device,
+        threads=options.threads,
+        kv_tokens=options.kv_tokens,
     )
+    loaded = load_engine(spec, log)
+    if not options.from_completions:
+        _generate_completions(options, loaded.engine, TextCodec(loaded.tokenizer_files), log)
+    if options.cache is not None:
+        _capture_hidden_states(options, options.cache, loaded.engine, log)
 
 
-def _require_same_target(path: Path, made: Mapping[str, object], info: EngineInfo, say: Say) -> None:
-    """Raises InvalidRequest if another target gave the answers; one that computes otherwise is told of."""
-    if made.get("fingerprint") != info.fingerprint:
-        hint = f"{path} holds the answers of {made.get('model')}"
-        raise InvalidRequest("fingerprint", expected=str(made.get("fingerprint")), got=info.fingerprint, hint=hint)
-    if made.get("numerics_class") != info.numerics_class:
-        say(f"answers are of numerics class {made.get('numerics_class')}: states will differ from them by rounding")
-
-
-def spec_of(options: Options, engine: Engine, layers: tuple[int, ...], made: dict[str, object]) -> CacheSpec:
-    """What the cache says of itself; the same for all parts."""
+def _generate_completions(options: CaptureOptions, engine: Engine, codec: TextCodec, log: Progress) -> None:
+    """Complete every turn of this part's prompts that is not in its completions file yet."""
     info = engine.info
-    return CacheSpec(
+    recipe = options.recipe
+    conversations = read_conversations(options.prompts)[options.part :: options.num_parts]
+    num_turns = {conversation.digest: len(conversation.turns) for conversation in conversations}
+    max_length = min(recipe.max_length, info.context_length)
+    settings = {"model": info.model_id, "fingerprint": info.fingerprint, "numerics_class": info.numerics_class}
+    num_too_long = 0
+
+    def turns_done_by(completion: CapturedCompletion) -> int:
+        """A final completion also accounts for any later turns that exceed the length limit."""
+        return num_turns[completion.conversation] - completion.turn if completion.last else 1
+
+    def first_requests(existing: Mapping[tuple[str, int, int], CapturedCompletion]) -> Iterator[TurnRequest]:
+        nonlocal num_too_long
+        for conversation in conversations:
+            for choice in recipe.choices(conversation):
+                dialogue = Dialogue(conversation, choice, recipe, codec, max_length, info.eos_token_ids)
+                while stored := existing.get((conversation.digest, choice, dialogue.turn)):
+                    dialogue.add_reply(stored.prompt, stored.tokens)
+                if request := dialogue.next_request():
+                    yield request
+                elif dialogue.turn == 0:
+                    num_too_long += 1
+
+    with CompletionLog(options.completions_path(options.part), settings | asdict(recipe)) as file:
+        existing = {stored.key: stored for stored in file.existing if stored.conversation in num_turns}
+        batcher = Batcher(engine, concurrency=options.concurrency, step_tokens=options.step_tokens)
+        total = sum(len(conversation.turns) * len(recipe.choices(conversation)) for conversation in conversations)
+        with CaptureProgress("completions", total, completed=sum(map(turns_done_by, existing.values()))) as progress:
+            for completion in _run_dialogues(first_requests(existing), batcher):
+                file.append(completion)
+                progress.advance(turns_done_by(completion), len(completion.tokens))
+    if num_too_long:
+        log(f"skipped {num_too_long} prompts that exceed --max-length or the model's context length")
+
+
+def _run_dialogues(first_requests: Iterator[TurnRequest], batcher: Batcher) -> Iterator[CapturedCompletion]:
+    """Yield completions as they finish. A dialogue's next turn goes to the front of the queue."""
+    while True:
+        while batcher.has_capacity and (request := next(first_requests, None)):
+            batcher.waiting.append(request)
+        if not batcher.busy:
+            return
+        for request, tokens in batcher.step():
+            yield request.dialogue.complete_turn(request, tokens)
+            if follow_up := request.dialogue.next_request():
+                batcher.waiting.appendleft(follow_up)
+
+
+def _capture_hidden_states(options: CaptureOptions, cache: Path, engine: Engine, log: Progress) -> None:
+    """Write a sample for every finished conversation in this part's completions file that is not in the cache yet."""
+    info = engine.info
+    path = options.completions_path(options.part)
+    stored = load(path)
+    _check_same_target(path, stored.settings, info, log)
+    layers = options.layers or default_layer_ids(info.layers, _DEFAULT_NUM_LAYERS)
+    spec = CacheSpec(  # must be identical for all parts
         target_layer_ids=layers,
         hidden_size=info.hidden_size,
         target_model_name_or_path=options.model,
-        source_jsonl_paths=tuple(options.answers_of(part).name for part in range(options.parts)),
+        source_jsonl_paths=tuple(options.completions_path(part).name for part in range(options.num_parts)),
         chat_template=info.model_id,
-        max_length=int(str(made["max_length"])),
+        max_length=int(stored.settings["max_length"]),
         min_loss_tokens=options.min_loss_tokens,
-        more={"paceline_answers": made, "paceline_states": {"numerics_class": info.numerics_class}},
+        more={"paceline_answers": dict(stored.settings), "paceline_states": {"numerics_class": info.numerics_class}},
+    )
+    extractor = HiddenStateExtractor(engine, layers, step_tokens=options.step_tokens, max_length=spec.max_length)
+    sequences = [
+        sequence
+        for sequence in build_sequences(stored.completions, part=options.part)
+        if sequence.loss_mask(spec.max_length).sum() >= spec.min_loss_tokens
+    ]
+    num_loss_tokens = 0
+    with TargetCacheWriter(
+        cache, spec, writer=options.part, roots=options.roots, shard_bytes=options.shard_bytes
+    ) as writer:
+        missing = [sequence for sequence in sequences if sequence.key not in writer]
+        with CaptureProgress("hidden states", len(sequences), completed=len(sequences) - len(missing)) as progress:
+            for sample in extractor.extract(missing):
+                writer.write(sample)
+                num_loss_tokens += int(sample.loss_mask.sum())
+                progress.advance(1, len(sample.input_ids))
+    sealed = seal(cache)
+    log(
+        f"{cache}: {sealed.samples} samples with {sealed.tokens:,} tokens in {sealed.shards} shards; "
+        f"this run added {len(missing)} samples with {num_loss_tokens:,} completion tokens"
     )
 
 
-def _worth(script: SampleTokens, spec: CacheSpec) -> bool:
-    return int(script.loss_mask(spec.max_length).sum()) >= spec.min_loss_tokens
-
-
-def _count(tally: _Tally, sample: Sample) -> None:
-    tally.samples += 1
-    tally.own += int(sample.loss_mask.sum())
+def _check_same_target(path: Path, settings: Mapping[str, object], info: EngineInfo, log: Progress) -> None:
+    """Raise InvalidRequest if another model generated the completions, and warn if only the numerics class differs."""
+    if settings.get("fingerprint") != info.fingerprint:
+        hint = f"{path} holds the completions of {settings.get('model')}"
+        raise InvalidRequest("fingerprint", expected=str(settings.get("fingerprint")), got=info.fingerprint, hint=hint)
+    if (numerics_class := settings.get("numerics_class")) != info.numerics_class:
+        log(f"the completions come from numerics class {numerics_class}, so hidden states will differ by rounding")

@@ -1,71 +1,70 @@
-"""Model-written prompts. A drafter is trained on the target's responses to them.
+"""Model-written training prompts. A drafter is trained on the target's completions of them.
 
-Every domain is a module with ``conversations(rng)``: a stream of conversations, possibly endless, in an order fixed by
-the generator it is given. Nothing here is taken from a set that anybody measures on.
+A language model wrote all the text, templates and word lists in this package and its ``data`` folder. Nothing is taken
+from an evaluation set. Each domain is a module whose ``conversations(rng)`` yields a possibly endless stream of
+conversations, in an order that depends only on ``rng``.
 """
 
 from __future__ import annotations
 
 import importlib
+import json
 import random
 from collections.abc import Iterator
-from itertools import islice
+from pathlib import Path
 from typing import TypedDict
 
 from paceline.types.errors import InvalidRequest
 
-_MODULES = {
-    "code": "paceline.training.prompts.code",
-    "code-docstring": "paceline.training.prompts.docstrings",
-    "chat": "paceline.training.prompts.chat",
-    "math": "paceline.training.prompts.mathematics",
-    "structured": "paceline.training.prompts.structured",
-}  # domain → module; a new domain is one more line
-
-DOMAINS = tuple(_MODULES)
-
-_STALE = 2_000  # repeats in a row after which a domain has nothing new to say
+_DOMAIN_MODULES = {
+    "code": "code",
+    "code-docstring": "docstrings",
+    "chat": "chat",
+    "math": "mathematics",
+    "structured": "structured",
+}
+DOMAINS = tuple(_DOMAIN_MODULES)
+_MAX_CONSECUTIVE_DUPLICATES = 2_000  # beyond this, a domain counts as exhausted
 
 
 class GeneratedConversation(TypedDict):
-    """What a user says, turn by turn; the target answers each turn before the next one is put."""
-
-    turns: list[str]
+    turns: list[str]  # the user's messages
 
 
 def prompts(domain: str, count: int, seed: int) -> Iterator[GeneratedConversation]:
-    """The first ``count`` conversations of a domain, no first turn twice.
+    """Yield a domain's first ``count`` conversations with distinct first turns.
 
-    A function of the arguments alone; a smaller count yields the beginning of what a larger one yields.
-
-    Raises InvalidRequest: an unknown domain, a negative count, or (while iterating) a count the domain cannot fill.
+    The result depends only on the arguments, and a smaller count yields a prefix of a larger one. Raises InvalidRequest
+    for an unknown domain or a negative count, and during iteration if the domain runs out of prompts.
     """
-    if domain not in _MODULES:
+    if domain not in DOMAINS:
         raise InvalidRequest("domain", expected=f"one of {', '.join(DOMAINS)}", got=domain)
     if count < 0:
         raise InvalidRequest("count", expected="0 or more", got=count)
-    return _exactly(domain, count, seed)
+    return _distinct_conversations(domain, count, seed)
 
 
-def _exactly(domain: str, count: int, seed: int) -> Iterator[GeneratedConversation]:
-    yielded = 0
-    for each in islice(_distinct(domain, seed), count):
-        yielded += 1
-        yield each
-    if yielded < count:
-        raise InvalidRequest("count", expected=f"at most {yielded}", got=count, hint=f"{domain} has no more prompts")
-
-
-def _distinct(domain: str, seed: int) -> Iterator[GeneratedConversation]:
-    module = importlib.import_module(_MODULES[domain])
-    stream: Iterator[GeneratedConversation] = module.conversations(random.Random(f"{domain}:{seed}"))  # noqa: S311 - not secret
+def _distinct_conversations(domain: str, count: int, seed: int) -> Iterator[GeneratedConversation]:
+    module = importlib.import_module(f"{__name__}.{_DOMAIN_MODULES[domain]}")
+    stream = module.conversations(random.Random(f"{domain}:{seed}"))  # noqa: S311  # not a secret
     seen: set[str] = set()
-    repeats = 0
-    for each in stream:
-        opening = " ".join(each["turns"][0].casefold().split())
-        repeats = repeats + 1 if opening in seen else 0
-        if repeats > _STALE:
-            return
-        if repeats == 0:
-            seen.add(opening)
-            yield each
+    num_duplicates = 0
+    while len(seen) < count:
+        conversation = next(stream, None)
+        if conversation is None or num_duplicates > _MAX_CONSECUTIVE_DUPLICATES:
+            hint = f"{domain} has no more prompts"
+            raise InvalidRequest("count", expected=f"at most {len(seen)}", got=count, hint=hint)
+        first_turn = " ".join(conversation["turns"][0].casefold().split())
+        num_duplicates = num_duplicates + 1 if first_turn in seen else 0
+        if not num_duplicates:
+            seen.add(first_turn)
+            yield conversation
+
+
+def write_prompts(folder: Path, domain: str, count: int, seed: int) -> Path:
+    """Write ``folder/<domain>.jsonl`` atomically, in the format of ``bench/prompts``, and return its path."""
+    folder.mkdir(parents=True, exist_ok=True)
+    text = "".join(json.dumps(prompt, ensure_ascii=False) + "\n" for prompt in prompts(domain, count, seed))
+    staged = folder / f"{domain}.partial"
+    staged.write_text(text, encoding="utf-8")
+    return staged.replace(folder / f"{domain}.jsonl")

@@ -1,4 +1,4 @@
-"""The arithmetic of prompt templates: formulas over whole numbers, read by a small interpreter (never `eval`)."""
+"""A small interpreter for the integer formulas in prompt templates. It never calls `eval`."""
 
 from __future__ import annotations
 
@@ -29,41 +29,41 @@ _FUNCTIONS: dict[str, Callable[..., int]] = {"gcd": gcd, "isqrt": isqrt, "min": 
 
 
 def evaluate(formula: str, numbers: Mapping[str, Value]) -> Value:
-    """The value of a formula (`a*b//2 + gcd(a, b)`, `a % b == 0 and a > b`) over whole numbers.
+    """Evaluate a formula such as `a*b//2 + gcd(a, b)` or `a % b == 0 and a > b`.
 
-    ValueError on anything else than whole numbers, names of `numbers`, `+ - * // % **`, comparisons, `and`/`or`/`not`,
-    and the functions gcd, isqrt, min and max.
+    Only integers, the names in `numbers`, `+ - * // % **`, comparisons, `and`/`or`/`not`, gcd, isqrt, min and max are
+    allowed. Anything else raises ValueError.
     """
-    return _value(ast.parse(formula.strip(), mode="eval").body, numbers)
+    return _evaluate_node(ast.parse(formula.strip(), mode="eval").body, numbers)
 
 
-def _value(node: ast.expr, numbers: Mapping[str, Value]) -> Value:
+def _evaluate_node(node: ast.expr, numbers: Mapping[str, Value]) -> Value:
     match node:
         case ast.Constant(value=int() as value):
             return value
         case ast.Name(id=name) if name in numbers:
             return numbers[name]
         case ast.Call(func=ast.Name(id=name), args=args) if name in _FUNCTIONS:
-            return _FUNCTIONS[name](*(_value(arg, numbers) for arg in args))
+            return _FUNCTIONS[name](*(_evaluate_node(arg, numbers) for arg in args))
         case ast.Compare():
             return _compare(node, numbers)
-    return _operation(node, numbers)
+    return _evaluate_operator(node, numbers)
 
 
-def _operation(node: ast.expr, numbers: Mapping[str, Value]) -> Value:
+def _evaluate_operator(node: ast.expr, numbers: Mapping[str, Value]) -> Value:
     match node:
         case ast.UnaryOp(op=ast.USub(), operand=operand):
-            return -_value(operand, numbers)
+            return -_evaluate_node(operand, numbers)
         case ast.UnaryOp(op=ast.Not(), operand=operand):
-            return not _value(operand, numbers)
+            return not _evaluate_node(operand, numbers)
         case ast.BinOp(left=left, op=op, right=right) if type(op) in _BINARY:
-            return _BINARY[type(op)](_value(left, numbers), _value(right, numbers))
+            return _BINARY[type(op)](_evaluate_node(left, numbers), _evaluate_node(right, numbers))
         case ast.BoolOp(op=op, values=values):
-            return (all if isinstance(op, ast.And) else any)(_value(part, numbers) for part in values)
-    raise ValueError(f"not a formula over whole numbers: {ast.unparse(node)!r}")
+            return (all if isinstance(op, ast.And) else any)(_evaluate_node(part, numbers) for part in values)
+    raise ValueError(f"not an integer formula: {ast.unparse(node)!r}")
 
 
 def _compare(node: ast.Compare, numbers: Mapping[str, Value]) -> bool:
-    values = [_value(part, numbers) for part in (node.left, *node.comparators)]
+    values = [_evaluate_node(part, numbers) for part in (node.left, *node.comparators)]
     pairs = zip(node.ops, values, values[1:], strict=False)
     return all(_COMPARE[type(op)](left, right) for op, left, right in pairs)

@@ -1,4 +1,4 @@
-"""Code: short tasks as people put them to an assistant, and work on code that is there already."""
+"""Code: model-written programming tasks, questions, and requests about existing snippets."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from random import Random
 
 from paceline.training.prompts import GeneratedConversation
-from paceline.training.prompts.mixing import blocks, lines, mixed, shuffled
+from paceline.training.prompts.mixing import interleave, shuffled, weighted_choice
+from paceline.training.prompts.resources import load_blocks, load_lines
 
 _OPENINGS = (
     (9, "Write a function to {}."),
@@ -21,7 +22,7 @@ _OPENINGS = (
     (1, "Using only the standard library, write a Python function to {}."),
 )
 
-_EXTRAS = (
+_EXTRA_INSTRUCTIONS = (
     "Include type hints.",
     "Include a docstring.",
     "Add two or three test cases.",
@@ -63,26 +64,24 @@ _SNIPPET_FOLLOW_UPS = (
 
 
 def conversations(rng: Random) -> Iterator[GeneratedConversation]:
-    """Conversations about code, short tasks without end."""
-    yield from mixed(rng, (6.0, _tasks(rng)), (2.0, _snippets(rng)), (1.0, _questions(rng)))
+    """Yield an endless stream of tasks, mixed with each snippet request and question once."""
+    yield from interleave(rng, (6.0, _tasks(rng)), (2.0, _snippets(rng)), (1.0, _questions(rng)))
 
 
 def _tasks(rng: Random) -> Iterator[GeneratedConversation]:
-    weights = [weight for weight, _ in _OPENINGS]
     while True:
-        for task in shuffled(rng, lines("code_tasks.txt")):
-            ((_, opening),) = rng.choices(_OPENINGS, weights)
-            turns = [opening.format(task)]
+        for task in shuffled(rng, load_lines("code_tasks")):
+            turns = [weighted_choice(rng, _OPENINGS).format(task)]
             if rng.random() < 0.25:
-                turns[0] += " " + rng.choice(_EXTRAS)
+                turns[0] += " " + rng.choice(_EXTRA_INSTRUCTIONS)
             if rng.random() < 0.15:
                 turns.append(rng.choice(_FOLLOW_UPS))
             yield {"turns": turns}
 
 
 def _snippets(rng: Random) -> Iterator[GeneratedConversation]:
-    """Each thing one may ask about code, of each snippet, once."""
-    pairs = [(task, code) for task in lines("code_snippet_tasks.txt") for code in blocks("code_snippets.txt")]
+    """Yield every combination of a request and a snippet once."""
+    pairs = [(task, code) for task in load_lines("code_snippet_tasks") for code in load_blocks("code_snippets")]
     for task, code in shuffled(rng, pairs):
         turns = [f"{task}\n```python\n{code}\n```"]
         if rng.random() < 0.2:
@@ -91,5 +90,5 @@ def _snippets(rng: Random) -> Iterator[GeneratedConversation]:
 
 
 def _questions(rng: Random) -> Iterator[GeneratedConversation]:
-    for line in shuffled(rng, lines("code_questions.txt")):
+    for line in shuffled(rng, load_lines("code_questions")):
         yield {"turns": line.split(" | ")}

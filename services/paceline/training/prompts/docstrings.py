@@ -1,4 +1,4 @@
-"""Functions given by signature, docstring and examples: model-written ones, and pipelines that are put together."""
+"""Function completion from a signature and docstring: model-written problems, and generated pipeline problems."""
 
 from __future__ import annotations
 
@@ -9,41 +9,42 @@ from functools import cache
 from random import Random
 
 from paceline.training.prompts import GeneratedConversation, pipelines
-from paceline.training.prompts.mixing import endless, mixed, shuffled, text
-from paceline.training.prompts.problems import Problem, asked
+from paceline.training.prompts.mixing import interleave, repeatedly, shuffled
+from paceline.training.prompts.problems import Problem, render_prompt
+from paceline.training.prompts.resources import load_text
 
 _EXAMPLE = re.compile(r"^>>> (.*)\n(.*)$", re.MULTILINE)
 
 
 def conversations(rng: Random) -> Iterator[GeneratedConversation]:
-    """Conversations that each ask for one function, without end."""
-    yield from mixed(rng, (3.0, _written(rng)), (2.0, endless(lambda: asked(rng, pipelines.problem(rng)))))
+    generated = repeatedly(lambda: render_prompt(rng, pipelines.random_problem(rng)))
+    return interleave(rng, (3.0, _fixed_prompts(rng)), (2.0, generated))
 
 
-def _written(rng: Random) -> Iterator[GeneratedConversation]:
+def _fixed_prompts(rng: Random) -> Iterator[GeneratedConversation]:
     while True:
-        for problem in shuffled(rng, written_problems()):
-            yield asked(rng, problem)
+        for problem in shuffled(rng, fixed_problems()):
+            yield render_prompt(rng, problem)
 
 
 @cache
-def written_problems() -> tuple[Problem, ...]:
-    """The model-written problems, whose solutions stand beside them in the resource but not in any prompt."""
-    tree = ast.parse(text("functions.txt"))
-    return tuple(_problem(node) for node in tree.body if isinstance(node, ast.FunctionDef))
+def fixed_problems() -> tuple[Problem, ...]:
+    """Parse the model-written problems. The file also holds their solutions, which no prompt shows."""
+    tree = ast.parse(load_text("functions"))
+    return tuple(_parse_problem(node) for node in tree.body if isinstance(node, ast.FunctionDef))
 
 
-def _problem(node: ast.FunctionDef) -> Problem:
+def _parse_problem(node: ast.FunctionDef) -> Problem:
     docstring = ast.get_docstring(node) or ""
-    said, _, _ = docstring.partition(">>>")
+    description, _, _ = docstring.partition(">>>")
     return Problem(
         node.name,
-        tuple((each.arg, _written_type(each.annotation)) for each in node.args.args),
-        _written_type(node.returns),
-        " ".join(said.split()),
-        tuple((call, result) for call, result in _EXAMPLE.findall(docstring)),
+        tuple((parameter.arg, _annotation_text(parameter.annotation)) for parameter in node.args.args),
+        _annotation_text(node.returns),
+        " ".join(description.split()),
+        tuple(_EXAMPLE.findall(docstring)),
     )
 
 
-def _written_type(annotation: ast.expr | None) -> str:
+def _annotation_text(annotation: ast.expr | None) -> str:
     return "Any" if annotation is None else ast.unparse(annotation)

@@ -1,4 +1,4 @@
-"""Math: word problems of many situations, short questions with an answer, and things to prove or explain."""
+"""Math: model-written templates of word problems, short questions, proofs and explanations."""
 
 from __future__ import annotations
 
@@ -6,45 +6,43 @@ from collections.abc import Iterator, Sequence
 from random import Random
 
 from paceline.training.prompts import GeneratedConversation
-from paceline.training.prompts.library import load_templates, load_words
-from paceline.training.prompts.mixing import mixed
-from paceline.training.prompts.templates import filled
+from paceline.training.prompts.mixing import interleave, weighted_choice
+from paceline.training.prompts.resources import load_templates, load_words
+from paceline.training.prompts.templates import fill_templates
 
 BOXED = "\nPlease reason step by step, and put your final answer within \\boxed{}."
-"""How the field asks for the answer to a math problem."""
+"""The customary instruction for maths problems."""
 
 _STORIES = ("math_shopping", "math_travel", "math_farm_kitchen", "math_people", "math_measures")
-_AFTER_STORIES = (
+_STORY_SUFFIXES = (
     (15, BOXED),
     (1, "\nShow your reasoning."),
     (1, " Think step by step."),
     (1, "\nExplain your answer."),
     (2, ""),
 )
-_AFTER_QUESTIONS = ((8, BOXED), (1, "\nThink step by step."), (5, ""))
-_SPELLED = 0.35
+_QUESTION_SUFFIXES = ((8, BOXED), (1, "\nThink step by step."), (5, ""))
+_SPELL_PROBABILITY = 0.35
 
 
 def conversations(rng: Random) -> Iterator[GeneratedConversation]:
-    """Math problems, without end: five in six are stories."""
+    """Yield an endless stream of problems, five in six of which are word problems."""
     words = load_words("words_math")
-    stories = filled(rng, load_templates(*_STORIES), words, spelled=_SPELLED)
-    longer = filled(rng, load_templates("math_longer"), words, spelled=_SPELLED)
-    questions = filled(rng, load_templates("math_direct"), words)
-    explanations = filled(rng, load_templates("math_explain"), words)
-    yield from mixed(
+    stories = fill_templates(rng, load_templates(*_STORIES), words, spell_probability=_SPELL_PROBABILITY)
+    longer = fill_templates(rng, load_templates("math_longer"), words, spell_probability=_SPELL_PROBABILITY)
+    questions = fill_templates(rng, load_templates("math_direct"), words)
+    explanations = fill_templates(rng, load_templates("math_explain"), words)
+    yield from interleave(
         rng,
-        (10.0, _closed(rng, stories, _AFTER_STORIES)),
-        (5.0, _closed(rng, longer, _AFTER_STORIES)),
-        (2.5, _closed(rng, questions, _AFTER_QUESTIONS)),
-        (0.5, _closed(rng, explanations, ((1, ""),))),
+        (10.0, _with_suffix(rng, stories, _STORY_SUFFIXES)),
+        (5.0, _with_suffix(rng, longer, _STORY_SUFFIXES)),
+        (2.5, _with_suffix(rng, questions, _QUESTION_SUFFIXES)),
+        (0.5, _with_suffix(rng, explanations, ((1, ""),))),
     )
 
 
-def _closed(
-    rng: Random, texts: Iterator[str], closings: Sequence[tuple[float, str]]
+def _with_suffix(
+    rng: Random, texts: Iterator[str], suffixes: Sequence[tuple[float, str]]
 ) -> Iterator[GeneratedConversation]:
-    weights = [weight for weight, _ in closings]
     for text in texts:
-        ((_, closing),) = rng.choices(closings, weights)
-        yield {"turns": [text + closing]}
+        yield {"turns": [text + weighted_choice(rng, suffixes)]}

@@ -1,72 +1,33 @@
-"""Parts that the domains' modules share: text resources, and streams mixed by weight."""
+"""Seeded shuffling, weighted choice and interleaving."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache
-from importlib.resources import files
 from random import Random
-from typing import Any, TypeVar
+from typing import TypeVar
 
-Item = TypeVar("Item")
-
-_DATA = files("paceline.training.prompts") / "data"
+T = TypeVar("T")
 
 
-def text(name: str) -> str:
-    """A text resource, whole."""
-    return (_DATA / name).read_text(encoding="utf-8")
-
-
-@cache
-def lines(name: str) -> tuple[str, ...]:
-    """The entries of a text resource, one a line; blank lines and lines starting with ``# `` are not entries."""
-    return tuple(line.strip() for line in text(name).splitlines() if line.strip() and not line.startswith("# "))
-
-
-@cache
-def blocks(name: str) -> tuple[str, ...]:
-    """The entries of a text resource of many-line entries, set apart by lines of ``----``."""
-    return tuple(block.strip("\n") for block in ("\n" + text(name)).split("\n----") if block.strip())
-
-
-@cache
-def sections(name: str) -> dict[str, tuple[str, ...]]:
-    """The entries of a text resource, by the ``# heading`` they stand under."""
-    found: dict[str, list[str]] = {}
-    heading = ""
-    for line in text(name).splitlines():
-        if line.startswith("# "):
-            heading = line[2:].strip()
-        elif line.strip():
-            found.setdefault(heading, []).append(line.strip())
-    return {each: tuple(entries) for each, entries in found.items()}
-
-
-@cache
-def records(name: str) -> tuple[dict[str, Any], ...]:
-    """The entries of a JSON lines resource."""
-    return tuple(json.loads(line) for line in text(name).splitlines() if line.strip())
-
-
-def shuffled(rng: Random, items: Sequence[Item]) -> list[Item]:
-    """A copy in random order."""
+def shuffled(rng: Random, items: Sequence[T]) -> list[T]:
     return rng.sample(items, len(items))
 
 
-def endless(make: Callable[[], Item]) -> Iterator[Item]:
-    """What ``make`` returns, again and again."""
+def weighted_choice(rng: Random, weighted: Sequence[tuple[float, T]]) -> T:
+    return rng.choices([item for _, item in weighted], [weight for weight, _ in weighted])[0]
+
+
+def repeatedly(make: Callable[[], T]) -> Iterator[T]:
     while True:
         yield make()
 
 
-def mixed(rng: Random, *weighted: tuple[float, Iterator[Item]]) -> Iterator[Item]:
-    """Items of several streams, each next one drawn by weight; a stream that ends leaves the mixture."""
-    left = list(weighted)
-    while left:
-        (place,) = rng.choices(range(len(left)), [weight for weight, _ in left])
+def interleave(rng: Random, *weighted: tuple[float, Iterator[T]]) -> Iterator[T]:
+    """Take each item from a stream chosen by weight, until all streams are exhausted."""
+    streams = list(weighted)
+    while streams:
+        chosen = weighted_choice(rng, streams)
         try:
-            yield next(left[place][1])
+            yield next(chosen)
         except StopIteration:
-            del left[place]
+            streams = [(weight, stream) for weight, stream in streams if stream is not chosen]

@@ -1,7 +1,4 @@
-"""Problems put together from parts: choose some elements, change them, and make one result of them.
-
-The examples are computed by the parts themselves, so they are true whatever was drawn.
-"""
+"""Generates filter-map-reduce problems. The stages themselves compute the examples, so these are always correct."""
 
 from __future__ import annotations
 
@@ -10,33 +7,31 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
-from paceline.training.prompts.mixing import lines
-from paceline.training.prompts.parts import (
-    INTEGER_CHANGES,
-    INTEGER_RESULTS,
-    INTEGERS,
-    WORD_CHANGES,
-    WORD_RESULTS,
-    WORDS,
-    Part,
+from paceline.training.prompts.pipeline_stages import (
+    INTEGER_FILTERS,
+    INTEGER_MAPS,
+    INTEGER_REDUCERS,
+    WORD_FILTERS,
+    WORD_MAPS,
+    WORD_REDUCERS,
+    Stage,
 )
 from paceline.training.prompts.problems import Problem
+from paceline.training.prompts.resources import load_lines
 
-_TRIES = 50  # draws of an input; nearly every draw will do
+_MAX_ATTEMPTS = 50  # attempts to draw example inputs; nearly every one succeeds
 
 
 @dataclass(frozen=True, slots=True)
-class Material:
-    """What a pipeline works on."""
-
-    parameters: tuple[str, ...]  # names to draw from
-    kind: str  # of the parameter
-    source: str  # in a sentence, after "of"
-    plural: str  # of the elements
+class InputType:
+    parameters: tuple[str, ...]  # candidate names for the parameter
+    annotation: str
+    source: str  # how the docstring describes the input
+    plural: str  # the noun for its elements
     elements: Callable[[Any], Sequence[Any]]
     draw: Callable[[Random], Any]
-    chosen: tuple[Part, ...]
-    changes: tuple[Part, ...]
+    filters: tuple[Stage, ...]
+    maps: tuple[Stage, ...]
 
 
 def _integers(rng: Random) -> list[int]:
@@ -45,48 +40,48 @@ def _integers(rng: Random) -> list[int]:
 
 
 def _words(rng: Random) -> list[str]:
-    return rng.sample(lines("vocabulary.txt"), rng.randint(2, 5))
+    return rng.sample(load_lines("vocabulary"), rng.randint(2, 5))
 
 
-def _stock(rng: Random) -> dict[str, int]:
+def _word_counts(rng: Random) -> dict[str, int]:
     return {word: rng.randint(-5, 40) for word in _words(rng)}
 
 
-_MATERIALS = (
-    Material(
+_INPUT_TYPES = (
+    InputType(
         ("numbers", "values", "nums", "readings", "scores"), "list[int]", "a list of integers", "numbers",
-        list, _integers, INTEGERS, INTEGER_CHANGES,
+        list, _integers, INTEGER_FILTERS, INTEGER_MAPS,
     ),
-    Material(
+    InputType(
         ("n", "limit", "top"), "int", "the integers from -{0} up to and including {0}", "numbers",
-        lambda n: range(-n, n + 1), lambda rng: rng.randint(5, 30), INTEGERS, INTEGER_CHANGES,
+        lambda n: range(-n, n + 1), lambda rng: rng.randint(5, 30), INTEGER_FILTERS, INTEGER_MAPS,
     ),
-    Material(
+    InputType(
         ("matrix", "rows", "table"), "list[list[int]]", "a list of lists of integers, read row by row", "numbers",
         lambda rows: [x for row in rows for x in row],
         lambda rng: [_integers(rng)[:3] for _ in range(rng.randint(1, 3))],
-        INTEGERS, INTEGER_CHANGES,
+        INTEGER_FILTERS, INTEGER_MAPS,
     ),
-    Material(
+    InputType(
         ("text", "line", "numbers"), "str", "a string of integers separated by spaces", "numbers",
         lambda text: [int(x) for x in text.split()], lambda rng: " ".join(map(str, _integers(rng))),
-        INTEGERS, INTEGER_CHANGES,
+        INTEGER_FILTERS, INTEGER_MAPS,
     ),
-    Material(
+    InputType(
         ("stock", "table", "balance"), "dict[str, int]", "a dictionary", "values",
-        lambda table: list(table.values()), _stock, INTEGERS, INTEGER_CHANGES,
+        lambda table: list(table.values()), _word_counts, INTEGER_FILTERS, INTEGER_MAPS,
     ),
-    Material(
+    InputType(
         ("words", "names", "items", "labels"), "list[str]", "a list of non-empty words", "words",
-        list, _words, WORDS, WORD_CHANGES,
+        list, _words, WORD_FILTERS, WORD_MAPS,
     ),
-    Material(
+    InputType(
         ("sentence", "text", "phrase"), "str", "a sentence without punctuation", "words",
-        str.split, lambda rng: " ".join(_words(rng)), WORDS, WORD_CHANGES,
+        str.split, lambda rng: " ".join(_words(rng)), WORD_FILTERS, WORD_MAPS,
     ),
-    Material(
+    InputType(
         ("stock", "ages", "table"), "dict[str, int]", "a dictionary", "keys",
-        list, _stock, WORDS, WORD_CHANGES,
+        list, _word_counts, WORD_FILTERS, WORD_MAPS,
     ),
 )  # fmt: skip
 
@@ -98,44 +93,44 @@ _SENTENCES = (
     "You are given {source}. Select the {chosen}{change} and return {result}.",
 )
 
-_OTHER_NAMES = ("process_{}", "summarize_{}", "select_{}", "collect_{}", "filtered_{}", "report_{}", "reduce_{}")
+_GENERIC_NAMES = ("process_{}", "summarize_{}", "select_{}", "collect_{}", "filtered_{}", "report_{}", "reduce_{}")
 
 
-def problem(rng: Random) -> Problem:
-    """A problem drawn from all that the parts can make."""
-    material = rng.choice(_MATERIALS)
-    parameter = rng.choice(material.parameters)
-    chosen, change = rng.choice(material.chosen), rng.choice(material.changes)
-    numeric = isinstance(change.does(7 if material.chosen is INTEGERS else "word"), int)
-    result, kind = rng.choice(INTEGER_RESULTS if numeric else WORD_RESULTS)
+def random_problem(rng: Random) -> Problem:
+    input_type = rng.choice(_INPUT_TYPES)
+    parameter = rng.choice(input_type.parameters)
+    chosen = rng.choice(input_type.filters)
+    change = rng.choice(input_type.maps)
+    numeric = isinstance(change.apply(7 if input_type.filters is INTEGER_FILTERS else "word"), int)
+    result, annotation = rng.choice(INTEGER_REDUCERS if numeric else WORD_REDUCERS)
 
-    def solve(given: Any) -> Any:
-        return result.does([change.does(each) for each in material.elements(given) if chosen.does(each)])
+    def solve(value: Any) -> Any:
+        return result.apply([change.apply(element) for element in input_type.elements(value) if chosen.apply(element)])
 
     if rng.random() < 0.8:
-        name = "_".join(filter(None, (result.name, change.name, chosen.name, material.plural)))
+        name = "_".join(filter(None, (result.name, change.name, chosen.name, input_type.plural)))
     else:
-        name = rng.choice(_OTHER_NAMES).format(material.plural)
-    said = rng.choice(_SENTENCES).format(
-        chosen=chosen.said.format(material.plural),
-        source=material.source.format(parameter),
-        change=f", {change.said}" if change.said else "",
-        result=result.said,
+        name = rng.choice(_GENERIC_NAMES).format(input_type.plural)
+    description = rng.choice(_SENTENCES).format(
+        chosen=chosen.description.format(input_type.plural),
+        source=input_type.source.format(parameter),
+        change=f", {change.description}" if change.description else "",
+        result=result.description,
     )
-    examples = [(f"{name}({given!r})", repr(solve(given))) for given in _inputs(rng, material, chosen)]
+    examples = [(f"{name}({value!r})", repr(solve(value))) for value in _example_inputs(rng, input_type, chosen)]
     if len(examples) < 2:
-        return problem(rng)  # nothing of this material is ever chosen
-    return Problem(name, ((parameter, material.kind),), kind, said, tuple(examples))
+        return random_problem(rng)  # the filter rejects every element of this input type
+    return Problem(name, ((parameter, input_type.annotation),), annotation, description, tuple(examples))
 
 
-def _inputs(rng: Random, material: Material, chosen: Part) -> list[Any]:
-    """Two or three inputs from which something is chosen."""
-    wanted = rng.choice((2, 2, 3))
-    found: list[Any] = []
-    for _ in range(_TRIES):
-        given = material.draw(rng)
-        if given not in found and any(map(chosen.does, material.elements(given))):
-            found.append(given)
-        if len(found) == wanted:
+def _example_inputs(rng: Random, input_type: InputType, chosen: Stage) -> list[Any]:
+    """Draw two or three inputs in which at least one element passes the filter."""
+    count = rng.choice((2, 2, 3))
+    inputs: list[Any] = []
+    for _ in range(_MAX_ATTEMPTS):
+        value = input_type.draw(rng)
+        if value not in inputs and any(map(chosen.apply, input_type.elements(value))):
+            inputs.append(value)
+        if len(inputs) == count:
             break
-    return found
+    return inputs

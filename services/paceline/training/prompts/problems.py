@@ -1,4 +1,4 @@
-"""Functions to be written, shown as signature and docstring, in the forms that people use for them."""
+"""Renders a programming problem as a signature and docstring, in a variety of common styles."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from random import Random
 
 from paceline.training.prompts import GeneratedConversation
-from paceline.training.prompts.mixing import shuffled
+from paceline.training.prompts.mixing import shuffled, weighted_choice
 
-_ASKS = (
+_INSTRUCTIONS = (
     (12, "Write a solution to the following problem and make sure that it passes the tests:"),
     (1, "Complete the following Python function:"),
     (1, "Implement this function so that the examples in its docstring are true:"),
@@ -20,49 +20,47 @@ _ASKS = (
 )
 
 _STYLES = ("typing", "typing", "typing", "builtin", "builtin", "bare")
-_ARROWS = ("{} ➞ {}", "{} == {}", "{} => {}", "{} -> {}", "{}  # {}", "{} returns {}")
-_HEADS = ("Example:", "Examples:", "For example:", "Some examples:")
-_TYPING = {"list": "List", "dict": "Dict", "tuple": "Tuple", "set": "Set"}
+_EXAMPLE_FORMATS = ("{} ➞ {}", "{} == {}", "{} => {}", "{} -> {}", "{}  # {}", "{} returns {}")
+_EXAMPLE_HEADINGS = ("Example:", "Examples:", "For example:", "Some examples:")
+_TYPING_NAMES = {"list": "List", "dict": "Dict", "tuple": "Tuple", "set": "Set"}
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A function to be written."""
-
     name: str
-    parameters: tuple[tuple[str, str], ...]  # name and type, the type as Python 3.9 writes it
+    parameters: tuple[tuple[str, str], ...]  # names and their annotations, in Python 3.9 syntax
     returns: str
     text: str
     examples: tuple[tuple[str, str], ...]  # a call and the repr of its result
 
 
-def asked(rng: Random, problem: Problem) -> GeneratedConversation:
-    """One conversation that asks for the function, in a form drawn from ``rng``."""
-    ((_, ask),) = rng.choices(_ASKS, [weight for weight, _ in _ASKS])
+def render_prompt(rng: Random, problem: Problem) -> GeneratedConversation:
+    """Return a conversation that asks for the function, in a random style."""
+    instruction = weighted_choice(rng, _INSTRUCTIONS)
     style = rng.choice(_STYLES)
     code = f"{_imports(problem, style)}\n\n{_signature(problem, style)}\n{_docstring(rng, problem)}"
-    return {"turns": [f"{ask}\n```python\n{code}\n\n```"]}
+    return {"turns": [f"{instruction}\n```python\n{code}\n\n```"]}
 
 
 def _imports(problem: Problem, style: str) -> str:
-    types = " ".join([problem.returns, *(kind for _, kind in problem.parameters)])
+    types = " ".join([problem.returns, *(annotation for _, annotation in problem.parameters)])
     names = set(re.findall(r"Optional|Any", types)) if style != "bare" else set()
     if style == "typing":
-        names |= {name for kind, name in _TYPING.items() if re.search(rf"\b{kind}\b", types)}
+        names |= {name for annotation, name in _TYPING_NAMES.items() if re.search(rf"\b{annotation}\b", types)}
     return f"from typing import {', '.join(sorted(names))}\n" if names else ""
 
 
 def _signature(problem: Problem, style: str) -> str:
     if style == "bare":
         return f"def {problem.name}({', '.join(name for name, _ in problem.parameters)}):"
-    parameters = ", ".join(f"{name}: {_type(kind, style)}" for name, kind in problem.parameters)
+    parameters = ", ".join(f"{name}: {_type(annotation, style)}" for name, annotation in problem.parameters)
     return f"def {problem.name}({parameters}) -> {_type(problem.returns, style)}:"
 
 
-def _type(kind: str, style: str) -> str:
+def _type(annotation: str, style: str) -> str:
     if style != "typing":
-        return kind
-    return re.sub(r"\b(list|dict|tuple|set)\b", lambda found: _TYPING[found[1]], kind)
+        return annotation
+    return re.sub(r"\b(list|dict|tuple|set)\b", lambda match: _TYPING_NAMES[match[1]], annotation)
 
 
 def _docstring(rng: Random, problem: Problem) -> str:
@@ -83,5 +81,5 @@ def _examples(rng: Random, problem: Problem) -> list[str]:
     if rng.random() < 0.7:
         gap = [""] if rng.random() < 0.3 else []
         return [*gap, *(line for call, result in chosen for line in (f">>> {call}", result))]
-    arrow = rng.choice(_ARROWS)
-    return ["", rng.choice(_HEADS), *(arrow.format(call, result) for call, result in chosen)]
+    example_format = rng.choice(_EXAMPLE_FORMATS)
+    return ["", rng.choice(_EXAMPLE_HEADINGS), *(example_format.format(call, result) for call, result in chosen)]

@@ -1,4 +1,4 @@
-"""Structured and other short work: facts into JSON and tables, texts with a change, e-mails, steps, definitions."""
+"""Structured tasks from model-written templates: extraction into JSON and tables, rewriting, and short writing."""
 
 from __future__ import annotations
 
@@ -6,26 +6,26 @@ from collections.abc import Iterator, Sequence
 from random import Random
 
 from paceline.training.prompts import GeneratedConversation
-from paceline.training.prompts.library import load_templates, load_words
-from paceline.training.prompts.mixing import mixed
-from paceline.training.prompts.templates import filled
+from paceline.training.prompts.mixing import interleave
+from paceline.training.prompts.resources import load_templates, load_words
+from paceline.training.prompts.templates import fill_templates
 
-_FOLLOWED = 0.15  # the share of conversations with a second turn
-_AFTER_EXTRACTING = (
+_FOLLOW_UP_PROBABILITY = 0.15
+_EXTRACT_FOLLOW_UPS = (
     "Now give the same as a markdown table.",
     "Now write it as JSON with an indent of two spaces.",
     "How sure are you? Check your answer against the text.",
     "Now say the same in one full sentence.",
     "Which part of the text did you take that from?",
 )
-_AFTER_REWRITING = (
+_REWRITE_FOLLOW_UPS = (
     "Make it shorter.",
     "Now make it sound more formal.",
     "What did you change, and why? Answer with a list.",
     "Give me a second version.",
     "Write it again in simpler words.",
 )
-_AFTER_WRITING = (
+_WRITE_FOLLOW_UPS = (
     "Make it half as long.",
     "Turn that into a table.",
     "Rewrite it for a ten-year-old.",
@@ -36,18 +36,17 @@ _AFTER_WRITING = (
 
 
 def conversations(rng: Random) -> Iterator[GeneratedConversation]:
-    """Structured and other tasks, without end; about one in seven goes on for a second turn."""
-    yield from mixed(
+    yield from interleave(
         rng,
-        (1.0, _followed(rng, "other_extract", _AFTER_EXTRACTING)),
-        (1.0, _followed(rng, "other_rewrite", _AFTER_REWRITING)),
-        (1.0, _followed(rng, "other_write", _AFTER_WRITING)),
+        (1.0, _with_follow_ups(rng, "other_extract", _EXTRACT_FOLLOW_UPS)),
+        (1.0, _with_follow_ups(rng, "other_rewrite", _REWRITE_FOLLOW_UPS)),
+        (1.0, _with_follow_ups(rng, "other_write", _WRITE_FOLLOW_UPS)),
     )
 
 
-def _followed(rng: Random, name: str, follow_ups: Sequence[str]) -> Iterator[GeneratedConversation]:
-    for text in filled(rng, load_templates(name), load_words("words_other", "words_math")):
+def _with_follow_ups(rng: Random, name: str, follow_ups: Sequence[str]) -> Iterator[GeneratedConversation]:
+    for text in fill_templates(rng, load_templates(name), load_words("words_other", "words_math")):
         turns = [text]
-        if rng.random() < _FOLLOWED:
+        if rng.random() < _FOLLOW_UP_PROBABILITY:
             turns.append(rng.choice(follow_ups))
         yield {"turns": turns}

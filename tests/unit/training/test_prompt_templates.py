@@ -1,4 +1,4 @@
-"""Prompt templates: every slot filled, numbers that keep their conditions, and phrasings that are all reached."""
+"""Prompt templates: slots are filled, numbers meet their conditions, and every phrasing is reachable."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from random import Random
 import pytest
 from paceline.training.prompts import prompts
 from paceline.training.prompts.arithmetic import evaluate
-from paceline.training.prompts.library import load_templates, load_words
 from paceline.training.prompts.mathematics import BOXED
+from paceline.training.prompts.resources import load_templates, load_words
 from paceline.training.prompts.templates import Template, read_templates
-from paceline.training.prompts.words import Words, article, number_form, numeral, read_words
+from paceline.training.prompts.word_lists import WordLists, fix_article, number_form, numeral, read_words
 
 MATH = (
     "math_shopping",
@@ -22,10 +22,10 @@ MATH = (
     "math_direct",
     "math_explain",
 )
-WORDS = Words({"person": ("Ann|f", "Bo|m"), "fruit": ("fig|figs", "pear|pears"), "pet": ("an {fruit.one} fly",)})
+WORDS = WordLists({"person": ("Ann|f", "Bo|m"), "fruit": ("fig|figs", "pear|pears"), "pet": ("an {fruit.one} fly",)})
 
 
-def one(text: str) -> Template:
+def parse_template(text: str) -> Template:
     (template,) = read_templates(text)
     return template
 
@@ -46,13 +46,13 @@ def test_formulas(formula: str, value: int) -> None:
 
 
 @pytest.mark.parametrize("formula", ["a/2", "z + 1", "open('x')", "a.real", "[a]", "'a'", "1.5"])
-def test_what_is_no_formula_over_whole_numbers_is_refused(formula: str) -> None:
-    with pytest.raises(ValueError, match="not a formula over whole numbers"):
+def test_non_integer_formulas_are_refused(formula: str) -> None:
+    with pytest.raises(ValueError, match="not an integer formula"):
         evaluate(formula, {"a": 3})
 
 
-def test_numbers_keep_their_conditions() -> None:
-    template = one("= a=2..40:2; b=3|5; c:=a*b; c%4==0; c>a+b\n{a} {b} {c}")
+def test_numbers_meet_their_conditions() -> None:
+    template = parse_template("= a=2..40:2; b=3|5; c:=a*b; c%4==0; c>a+b\n{a} {b} {c}")
     for seed in range(200):
         a, b, c = map(int, template.fill(Random(seed), WORDS).split())
         assert a % 2 == 0
@@ -62,20 +62,20 @@ def test_numbers_keep_their_conditions() -> None:
         assert c % 4 == 0
 
 
-def test_conditions_that_cannot_hold_are_reported() -> None:
+def test_unsatisfiable_conditions_are_reported() -> None:
     with pytest.raises(ValueError, match=r"no numbers meet the conditions of the template 'None of \{a\}'"):
-        one("= a=2..4; a>9\nNone of {a}").fill(Random(0), WORDS)
+        parse_template("= a=2..4; a>9\nNone of {a}").fill(Random(0), WORDS)
 
 
-def test_a_slot_without_a_list_and_a_block_without_a_sentence_are_reported() -> None:
-    with pytest.raises(ValueError, match="no word list, or no word left in it: 'tree'"):
-        one("a {tree}").fill(Random(0), WORDS)
+def test_unknown_list_and_empty_block_are_reported() -> None:
+    with pytest.raises(ValueError, match="unknown or exhausted word list: 'tree'"):
+        parse_template("a {tree}").fill(Random(0), WORDS)
     with pytest.raises(ValueError, match="a template without a sentence"):
         read_templates("= a=1..2")
 
 
-def test_a_slot_means_one_thing_and_two_slots_two_things() -> None:
-    template = one("{A} gives {B} {A.his} {fruit}. {B.he} likes every {fruit.one} and {fruit2}.")
+def test_repeated_slots_agree_and_different_slots_differ() -> None:
+    template = parse_template("{A} gives {B} {A.his} {fruit}. {B.he} likes every {fruit.one} and {fruit2}.")
     found = {template.fill(Random(seed), WORDS) for seed in range(40)}
     assert found == {
         "Ann gives Bo her figs. He likes every fig and pears.",
@@ -86,24 +86,26 @@ def test_a_slot_means_one_thing_and_two_slots_two_things() -> None:
 
 
 def test_every_phrasing_and_order_is_reached() -> None:
-    template = one("[Now|Then] start.\n~ one.\n~ two.\n? Why?\n? How[ much|]?")
+    template = parse_template("[Now|Then] start.\n~ one.\n~ two.\n? Why?\n? How[ much|]?")
     found = {template.fill(Random(seed), WORDS) for seed in range(300)}
     assert len(found) == 2 * 2 * 3
     assert "Then start. Two. One. How?" in found
 
 
-def test_small_plain_numbers_can_be_words() -> None:
-    template = one("= a=7..7; b=12..12\n{A.he} paid ${a} for {b} figs ({a} : {b}, {a}%, {a}x). {b}, no more\\n{a}?")
+def test_small_numbers_can_be_spelled() -> None:
+    template = parse_template(
+        "= a=7..7; b=12..12\n{A.he} paid ${a} for {b} figs ({a} : {b}, {a}%, {a}x). {b}, no more\\n{a}?"
+    )
     assert template.fill(Random(1), WORDS, spell=True)[3:].lstrip() == (
         "paid $7 for twelve figs (7 : 12, 7%, 7x). Twelve, no more\nseven?"
     )
 
 
-def test_entries_may_hold_slots() -> None:
-    assert one("It is {pet}.").fill(Random(0), WORDS) in ("It is an fig fly.", "It is an pear fly.")
-    endless = Words({"loop": ("{loop}",)})
-    with pytest.raises(ValueError, match=r"no word left|without end"):
-        one("{loop}").fill(Random(0), endless)
+def test_entries_may_contain_slots() -> None:
+    assert parse_template("It is {pet}.").fill(Random(0), WORDS) in ("It is an fig fly.", "It is an pear fly.")
+    endless = WordLists({"loop": ("{loop}",)})
+    with pytest.raises(ValueError, match=r"exhausted|nested too deeply"):
+        parse_template("{loop}").fill(Random(0), endless)
 
 
 def test_word_lists_are_read() -> None:
@@ -139,12 +141,12 @@ def test_number_forms(number: int, form: str, written: str) -> None:
 
 def test_numerals_and_articles() -> None:
     assert [numeral(number) for number in (7, 9_999, 12_345)] == ["7", "9999", "12,345"]
-    assert article("He has a ", "orange") == "He has an "
-    assert article("A ", "apple") == "An "
-    assert article("a ", "uniform") == "a "
-    assert article("a ", "one-way ticket") == "a "
-    assert article("a ", "8-page book") == "an "
-    assert article("Anna ", "ate") == "Anna "
+    assert fix_article("He has a ", "orange") == "He has an "
+    assert fix_article("A ", "apple") == "An "
+    assert fix_article("a ", "uniform") == "a "
+    assert fix_article("a ", "one-way ticket") == "a "
+    assert fix_article("a ", "8-page book") == "an "
+    assert fix_article("Anna ", "ate") == "Anna "
 
 
 @pytest.mark.parametrize("name", MATH)
@@ -158,7 +160,7 @@ def test_every_math_template_fills(name: str) -> None:
             assert not re.search(r"\b(?:a (?!one)[aeio]\w|a 8|an [bcdfg]\w)", text), text
 
 
-def test_there_are_many_different_math_problems_near_the_fields_form() -> None:
+def test_math_problems_are_varied_and_in_the_customary_form() -> None:
     found = [each["turns"][0] for each in prompts("math", 3_000, 0)]
     assert len(set(found)) == 3_000
     boxed = sum(text.endswith(BOXED) for text in found)

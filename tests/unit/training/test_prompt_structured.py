@@ -1,4 +1,4 @@
-"""Structured prompts: every template fills, what looks like data is left as it was written, and there are many."""
+"""Structured prompts: every template fills, embedded data stays intact, and there are many."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 from paceline.training.prompts import prompts
-from paceline.training.prompts.library import load_templates, load_words
+from paceline.training.prompts.resources import load_templates, load_words
 
 FILES = ("other_extract", "other_rewrite", "other_write")
 
@@ -26,7 +26,7 @@ def test_every_template_fills(name: str) -> None:
             assert not re.search(r"\b(?:a (?!one|eu)[aeio]\w|an [bcdfgjklmnpqrstvwxyz])", text), text
 
 
-def test_word_lists_hold_text_without_marks_and_no_entry_twice_in_a_file() -> None:
+def test_word_lists_have_no_markup_or_duplicates() -> None:
     lists = load_words("words_other").lists
     for name, entries in lists.items():
         assert len(set(entries)) == len(entries), name
@@ -35,18 +35,18 @@ def test_word_lists_hold_text_without_marks_and_no_entry_twice_in_a_file() -> No
     assert all(len(paragraph.split()) >= 30 for paragraph in lists["paragraph"])
 
 
-def test_there_are_many_and_some_go_on() -> None:
+def test_prompts_are_varied_and_some_have_follow_ups() -> None:
     found = list(prompts("structured", 2_500, 0))
-    assert len({each["turns"][0] for each in found}) == 2_500
-    followed = sum(len(each["turns"]) == 2 for each in found)
+    assert len({item["turns"][0] for item in found}) == 2_500
+    followed = sum(len(item["turns"]) == 2 for item in found)
     assert 250 < followed < 500
-    openings = {" ".join(each["turns"][0].split()[:6]) for each in found}
+    openings = {" ".join(item["turns"][0].split()[:6]) for item in found}
     assert len(openings) > 700
-    assert max(len(each["turns"][0]) for each in found) < 1_500
+    assert max(len(item["turns"][0]) for item in found) < 1_500
 
 
-def test_json_that_is_given_as_correct_is_correct() -> None:
-    given = [each["turns"][0] for each in prompts("structured", 2_500, 1)]
+def test_embedded_json_is_valid() -> None:
+    given = [item["turns"][0] for item in prompts("structured", 2_500, 1)]
     found = [text.split(":\n", 1)[1] for text in given if text.startswith("Convert this JSON to")]
     assert len(found) > 5
     assert all(json.loads(text) for text in found)

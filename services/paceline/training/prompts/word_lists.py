@@ -1,4 +1,4 @@
-"""What template slots can say: word lists, people with their pronouns, and the ways to write a number."""
+"""The values of template slots: word lists, people with their pronouns, and number formats."""
 
 from __future__ import annotations
 
@@ -7,9 +7,23 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from random import Random
 
-_SMALL = ["zero", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten", "eleven", "twelve"]
+_NUMBER_WORDS = [
+    "zero",
+    "one",
+    "two",
+    "three",
+    "four",
+    "five",
+    "six",
+    "seven",
+    "eight",
+    "nine",
+    "ten",
+    "eleven",
+    "twelve",
+]
 _TIMES = {2: "twice", 3: "three times", 4: "four times", 5: "five times", 6: "six times"}
-_PARTS = {2: "half", 3: "a third", 4: "a quarter", 5: "a fifth", 6: "a sixth", 8: "an eighth", 10: "a tenth"}
+_FRACTIONS = {2: "half", 3: "a third", 4: "a quarter", 5: "a fifth", 6: "a sixth", 8: "an eighth", 10: "a tenth"}
 _PRONOUNS = {
     "f": {"he": "she", "his": "her", "him": "her", "himself": "herself"},
     "m": {"he": "he", "his": "his", "him": "him", "himself": "himself"},
@@ -18,36 +32,36 @@ _SOUNDS_LIKE_VOWEL = re.compile(r"(?!on(?:e\b|ce)|eu)[aeio]|u(?!ni|s[eu]|til)|8|
 
 
 @dataclass(frozen=True)
-class Words:
+class WordLists:
     """Word lists by name. An entry `loaf|loaves` has a singular and a plural; a person is `name|f` or `name|m`."""
 
     lists: Mapping[str, tuple[str, ...]]
 
     def draw(self, name: str, rng: Random, taken: Set[str]) -> str:
-        """An entry of a list that is not taken; ValueError when there is no such list or nothing left of it."""
+        """Draw an entry that is not in `taken`. Raises ValueError if the list is unknown or exhausted."""
         free = [entry for entry in self.lists.get(name, ()) if entry not in taken]
         if not free:
-            raise ValueError(f"no word list, or no word left in it: {name!r}")
+            raise ValueError(f"unknown or exhausted word list: {name!r}")
         return rng.choice(free)
 
     @staticmethod
     def form(entry: str, form: str) -> str:
-        """An entry as a plural (no form), `one` (singular), `cap` (first letter upper-case) or `title`."""
-        one, _, many = entry.partition("|")
+        """Format an entry as a plural (the default), or as `one` (singular), `cap` (capitalised) or `title`."""
+        singular, _, plural = entry.partition("|")
         if form == "one":
-            return one
-        text = many or one
+            return singular
+        text = plural or singular
         if form == "cap":
             return text[:1].upper() + text[1:]
         if form == "title":
             return text.title()
         if form:
-            raise ValueError(f"a word has no form {form!r}: {entry!r}")
+            raise ValueError(f"unknown form {form!r} of the word {entry!r}")
         return text
 
 
 def read_words(text: str) -> dict[str, tuple[str, ...]]:
-    """The lists of a file of lines `name: entry, entry, …`; long entries stand one to a line under a line `name:`."""
+    """Parse lines of `name: entry, entry, …`. Long entries are listed one per line below a line `name:`."""
     lists: dict[str, tuple[str, ...]] = {}
     current = ""
     for line in text.splitlines():
@@ -62,7 +76,7 @@ def read_words(text: str) -> dict[str, tuple[str, ...]]:
 
 
 def person_form(entry: str, form: str) -> str:
-    """A person's name, or `he`, `his`, `him`, `himself` in the person's gender; upper-case first letter if asked so."""
+    """Return the name, or the person's pronoun for `he`, `his`, `him` or `himself`, capitalised like `form`."""
     name, _, gender = entry.partition("|")
     if not form:
         return name
@@ -71,15 +85,15 @@ def person_form(entry: str, form: str) -> str:
 
 
 def numeral(number: int, spell: bool = False) -> str:
-    """A number in digits, with commas from ten thousand; up to twelve as a word when `spell`."""
+    """Format a number in digits, with commas from 10,000. With `spell`, numbers up to twelve become words."""
     if spell and 0 <= number <= 12:
-        return _SMALL[number]
+        return _NUMBER_WORDS[number]
     return f"{number:,}" if abs(number) >= 10_000 else str(number)
 
 
-def number_form(number: int, form: str) -> str:  # noqa: PLR0911 - one line a form
-    """A number as `w` (word up to twelve), `times`, `part` (1/n), `th`, `money` (of cents), `clock` (of minutes), `dec`
-    (of tenths), `digits` or `hm` (minutes as hours and minutes); ValueError for another form."""
+def number_form(number: int, form: str) -> str:  # noqa: PLR0911  # one return per form
+    """Format a number as `w` (a word, up to twelve), `digits`, `times`, `part` (1/n), `th` (an ordinal), `money` (from
+    cents), `dec` (from tenths), `clock` or `hm` (both from minutes). Raises ValueError for any other form."""
     match form:
         case "w":
             return numeral(number, spell=True)
@@ -88,9 +102,9 @@ def number_form(number: int, form: str) -> str:  # noqa: PLR0911 - one line a fo
         case "times":
             return _TIMES.get(number, f"{number} times")
         case "part":
-            return _PARTS.get(number, f"1/{number}")
+            return _FRACTIONS.get(number, f"1/{number}")
         case "th":
-            return f"{number}{_suffix(number)}"
+            return f"{number}{_ordinal_suffix(number)}"
         case "money":
             return f"${number // 100:,}" + (f".{number % 100:02d}" if number % 100 else "")
         case "dec":
@@ -103,16 +117,16 @@ def number_form(number: int, form: str) -> str:  # noqa: PLR0911 - one line a fo
             written = f"{hours} hour{'s' if hours > 1 else ''}" if hours else ""
             rest = f"{minutes} minute{'s' if minutes > 1 else ''}" if minutes else ""
             return " and ".join(part for part in (written, rest) if part)
-    raise ValueError(f"a number has no form {form!r}")
+    raise ValueError(f"unknown number form {form!r}")
 
 
-def article(before: str, value: str) -> str:
-    """The text before a slot with its last `a` turned into `an` where the value asks for it."""
+def fix_article(before: str, value: str) -> str:
+    """Return the text before a slot, with a final `a` changed to `an` if the value starts with a vowel sound."""
     match = re.search(r"(?:^|\W)([aA]) $", before)
     return f"{before[:-1]}n " if match and _SOUNDS_LIKE_VOWEL.match(value) else before
 
 
-def _suffix(number: int) -> str:
+def _ordinal_suffix(number: int) -> str:
     if number % 100 in (11, 12, 13):
         return "th"
     return {1: "st", 2: "nd", 3: "rd"}.get(number % 10, "th")
