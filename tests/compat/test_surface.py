@@ -14,7 +14,7 @@ import click
 import paceline_client
 import pytest
 import torch
-from paceline.engine.cpu import native
+from paceline.engine.backends.cpu import native
 
 from tests.congruence.small_cluster import small_cluster
 from tools.compat.commands import Delegated, run_cli, run_until_parsing

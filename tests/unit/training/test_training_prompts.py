@@ -75,7 +75,7 @@ def test_domain_has_thousands_of_prompts(domain: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("least", "entries"),
+    ("min_entries", "entries"),
     [
         (450, load_lines("code_tasks")),
         (120, load_lines("code_questions")),
