@@ -1,0 +1,192 @@
+"""Conversions of the messages between routers and verifiers (verifier.proto)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from operator import attrgetter
+
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import (
+    Proposal,
+    Resync,
+    StepReport,
+    TokenSource,
+    Verdict,
+    VerifyResult,
+    VerifyTask,
+)
+from paceline.types.wire.common import (
+    check_protocol,
+    from_distributions,
+    from_fence,
+    from_finish,
+    from_logprobs,
+    from_resync,
+    from_timing,
+    from_trace,
+    from_vocabulary,
+    require,
+    scalar_fields,
+    select,
+    to_distributions,
+    to_fence,
+    to_finish,
+    to_logprobs,
+    to_resync,
+    to_timing,
+    to_trace,
+)
+from paceline.types.wire.features import from_feed, to_feed
+from paceline.types.workers import CacheTier, VerifierInfo
+from paceline.v1 import verifier_pb2
+
+_SOURCES = {int(source): source for source in TokenSource}
+_VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict)
+_MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
+_step_values = attrgetter(*StepReport.__match_args__)  # in constructor order
+
+
+def to_verify_batch(router_id: str, tasks: Iterable[VerifyTask]) -> verifier_pb2.VerifyBatch:
+    batch = verifier_pb2.VerifyBatch(router_id=router_id)
+    add = batch.tasks.add
+    for task in tasks:
+        to_verify_task(task, add())
+    return batch
+
+
+def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None) -> verifier_pb2.VerifyTask:
+    message = into or verifier_pb2.VerifyTask()
+    proposal = task.proposal
+    to_fence(task.fence, message.fence)
+    message.draft_tokens.extend(proposal.tokens)
+    message.drafter = proposal.drafter
+    message.proposer_model_id = proposal.proposer_model_id
+    message.features_later = task.features_later
+    if proposal.distributions:
+        message.distributions.extend(to_distributions(proposal.distributions))
+    if trace := to_trace(task.trace):
+        message.trace.CopyFrom(trace)
+    if feed := to_feed(task.feed):
+        message.feed.CopyFrom(feed)
+    return message
+
+
+def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
+    tokens = tuple(message.draft_tokens[:])
+    distributions = from_distributions(message.distributions, tokens)
+    proposal = Proposal(tokens, message.drafter, message.proposer_model_id, distributions=distributions)
+    return VerifyTask(
+        from_fence(message.fence),
+        proposal,
+        from_trace(message.trace),
+        from_feed(message.feed),
+        message.features_later,
+    )
+
+
+def to_verify_result(result: VerifyResult) -> verifier_pb2.VerifyResult:
+    message = verifier_pb2.VerifyResult()
+    outcome = result.outcome
+    to_fence(result.fence, message.fence)
+    to_timing(result.timing, message.timing)
+    if isinstance(outcome, Resync):
+        message.resync.CopyFrom(to_resync(outcome))
+        return message
+    verdict = message.verdict
+    for name in _VERDICT_FIELDS:
+        setattr(verdict, name, getattr(outcome, name))
+    verdict.tokens.extend(outcome.tokens)
+    verdict.sources.extend(outcome.sources)  # type: ignore[arg-type]
+    if outcome.finish:
+        verdict.finish.CopyFrom(to_finish(outcome.finish))
+    if outcome.logprobs or outcome.prompt_logprobs:
+        verdict.logprobs.extend(to_logprobs(outcome.logprobs))
+        verdict.prompt_logprobs.extend(to_logprobs(outcome.prompt_logprobs))
+    return message
+
+
+def from_verify_result(message: verifier_pb2.VerifyResult) -> VerifyResult:
+    kind = message.WhichOneof("outcome")
+    require(kind is not None, "outcome", "a verdict or a resync", kind)
+    outcome = from_resync(message.resync) if kind == "resync" else _verdict(message.verdict)
+    return VerifyResult(from_fence(message.fence), outcome, from_timing(message.timing))
+
+
+def _verdict(message: verifier_pb2.Verdict) -> Verdict:
+    tokens = tuple(message.tokens[:])
+    sources = tuple(map(_SOURCES.get, message.sources[:]))
+    count = len(tokens)
+    logprobs = message.logprobs
+    if (
+        None in sources
+        or len(sources) != count
+        or sources[:-1].count(TokenSource.ACCEPTED) != len(sources[:-1])
+        or message.accepted > message.verify_len
+        or len(logprobs) not in (0, count)
+    ):
+        raise _verdict_error(message)
+    return Verdict(
+        tokens=tokens,
+        sources=sources,  # type: ignore[arg-type]  # None was excluded above
+        finish=from_finish(message.finish) if message.HasField("finish") else None,
+        logprobs=from_logprobs(logprobs),
+        prompt_logprobs=from_logprobs(message.prompt_logprobs),
+        **{name: getattr(message, name) for name in _VERDICT_FIELDS},
+    )
+
+
+def _verdict_error(message: verifier_pb2.Verdict) -> InvalidRequest:
+    """Build the error that describes a malformed verdict."""
+    count = len(message.tokens)
+    sources = list(message.sources)
+    if len(sources) != count:
+        return InvalidRequest("verdict.sources", expected=f"{count}, one per token", got=len(sources))
+    if message.accepted > message.verify_len:
+        expected = f"at most verify_len, {message.verify_len}"
+        return InvalidRequest("verdict.accepted", expected=expected, got=message.accepted)
+    if len(message.logprobs) not in (0, count):
+        return InvalidRequest(
+            "verdict.logprobs", expected=f"{count}, one per token, or none", got=len(message.logprobs)
+        )
+    return InvalidRequest("verdict.sources", expected="known ones, accepted before the last", got=sources)
+
+
+def to_step(report: StepReport) -> verifier_pb2.StepReport:
+    return verifier_pb2.StepReport(
+        step_id=report.step_id,
+        sessions=report.sessions,
+        tokens=report.tokens,
+        duration_us=report.duration_us,
+        waiting=report.waiting,
+        preemptions=report.preemptions,
+        recomputed_tokens=report.recomputed_tokens,
+    )
+
+
+def from_step(message: verifier_pb2.StepReport) -> StepReport:
+    return StepReport(*_step_values(message))
+
+
+def to_cache(tiers: Iterable[CacheTier]) -> verifier_pb2.VerifyBatchResult:
+    return verifier_pb2.VerifyBatchResult(
+        cache=[verifier_pb2.CacheTier(name=tier.name, place=tier.place, trouble=tier.trouble) for tier in tiers]
+    )
+
+
+def from_cache(message: verifier_pb2.VerifyBatchResult) -> tuple[CacheTier, ...]:
+    return tuple(CacheTier(tier.name, tier.place, tier.trouble) for tier in message.cache)
+
+
+def from_verifier_description(message: verifier_pb2.VerifierDescription) -> VerifierInfo:
+    """Raises Unsupported if the worker speaks another protocol."""
+    check_protocol(message.protocol_version)
+    model = message.model
+    return VerifierInfo(
+        **select(message, ("incarnation", "sampler_version", "codec_fingerprint")),
+        **select(model, _MODEL_FIELDS),
+        **select(message.limits, ("max_sessions", "max_draft_tokens", "kv_tokens")),
+        eos_token_ids=tuple(model.eos_token_ids),
+        cost_curve=tuple((point.tokens, point.seconds) for point in message.cost_curve),
+        projectors=tuple(message.projectors),
+        vocabulary=from_vocabulary(model.vocabulary),
+    )
