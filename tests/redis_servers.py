@@ -1,14 +1,14 @@
-"""Real Redis servers for tests, which are skipped, saying so, where there is none."""
+"""Real Redis servers for tests. The tests are skipped if no server is installed."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
-from paceline.redis_client.client import Lane, RedisClient
+from paceline.redis_client.client import RedisClient
 from paceline.redis_client.local_server import LocalRedisServer, find_program
-from paceline.redis_client.resp import Pipeline, Reply, command
 from paceline.types.errors import Unavailable
 
 from tests.waiting import PATIENCE_S
@@ -17,7 +17,7 @@ MAX_BYTES = 256 << 20
 
 
 def program() -> str:
-    """That of a server."""
+    """Return the path of the server executable, or skip the test."""
     try:
         return find_program()
     except Unavailable as error:
@@ -25,26 +25,24 @@ def program() -> str:
 
 
 @asynccontextmanager
-async def serving(*options: str, max_bytes: int = MAX_BYTES) -> AsyncIterator[LocalRedisServer]:
-    """A server of the test's own."""
+async def redis_server(*options: str, max_bytes: int = MAX_BYTES) -> AsyncIterator[LocalRedisServer]:
     program()
     async with await LocalRedisServer.start(max_bytes=max_bytes, options=options) as server:
         yield server
 
 
 @asynccontextmanager
-async def reaching(url: str, *, budget_s: float = PATIENCE_S) -> AsyncIterator[RedisClient]:
-    """The servers of a URL, looked at. By default they may take whatever a slow machine does."""
-    shards = RedisClient(url, budget_s=budget_s)
+async def redis_client(url: str, *, budget_s: float = PATIENCE_S) -> AsyncIterator[RedisClient]:
+    """A started client. The default budget is long enough for a slow machine."""
+    client = RedisClient(url, budget_s=budget_s)
     try:
-        await shards.start()
-        yield shards
+        await client.start()
+        yield client
     finally:
-        await shards.close()
+        await client.close()
 
 
-async def tell(shards: RedisClient, *words: str) -> Reply:
-    """The answer to a command of the test's own."""
-    question = Pipeline(command(*(word.encode() for word in words)))
-    (reply,) = await shards.execute(Lane.SMALL, [b""], lambda _: question)
+async def run_command(client: RedisClient, *words: str) -> Any:
+    """Run a command on a standalone server. Return redis-py's reply, or None on failure."""
+    (reply,) = await client.execute([words])
     return reply

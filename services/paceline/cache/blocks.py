@@ -1,7 +1,7 @@
 """The record format in which KV blocks move between cache tiers.
 
 A block is a few consecutive KV pages of a committed prefix, aligned to its start. The chain hash of its last page
-(``engine.kv.prefix``) covers its tokens, all earlier tokens, the numerics class and the authenticated tenant. The
+(``engine.kv_cache.prefix``) covers its tokens, all earlier tokens, the numerics class and the authenticated tenant. The
 block's key adds the memory layout, so the same tokens in another layout are another block.
 
     record = header ‖ payload

@@ -95,7 +95,7 @@ class MemoryTier:
             policy.use(keys)
         return [None if entry is None else entry.record for entry in entries]
 
-    def keep(self, key: bytes, record: Record, parent: bytes | None, *, owner: str = "") -> bool:
+    def put(self, key: bytes, record: Record, parent: bytes | None, *, owner: str = "") -> bool:
         """Store a record and return whether it is now present. All blocks of a chain must have the same owner.
 
         Insertion counts as a use, as does reinsertion after eviction. So call this when a block is computed, not when
@@ -124,7 +124,7 @@ class MemoryTier:
         self.counts.kept += 1
         return True
 
-    def drop(self, keys: Iterable[bytes]) -> None:
+    def delete(self, keys: Iterable[bytes]) -> None:
         """Remove records and their descendants."""
         for key in keys:
             self._remove(self._policy.remove(key))

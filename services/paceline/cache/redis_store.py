@@ -11,7 +11,7 @@ from itertools import takewhile
 
 from paceline.cache.blocks import Buffer, Record
 from paceline.cache.store import RecordLocation
-from paceline.redis_client.client import Lane, RedisClient
+from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import LOCATION_PREFIX, RECORD_PREFIX, Keyspace
 from paceline.types.workers import CacheTier
 
@@ -24,19 +24,19 @@ class RedisStore:
 
     def __init__(self, client: RedisClient, *, ttl_s: float | None = None) -> None:
         self._client = client
-        self._records = Keyspace(client, RECORD_PREFIX, ttl_s)
+        self._records = Keyspace(client, RECORD_PREFIX, ttl_s=ttl_s)
 
     async def match_prefix(self, keys: Sequence[bytes]) -> int:
-        return sum(1 for _ in takewhile(lambda reply: reply == 1, await self._records.execute(b"EXISTS", keys)))
+        return sum(1 for _ in takewhile(bool, await self._records.exists(keys)))
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        return list(await asyncio.gather(*map(self._records.read, keys)))
+        return list(await asyncio.gather(*map(self._records.read_bulk, keys)))
 
-    async def keep(self, key: bytes, record: Record, parent: bytes | None) -> bool:
-        return await self._records.write({key: record}, Lane.WRITE)
+    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
+        return await self._records.write_bulk(key, record)
 
-    async def drop(self, keys: Sequence[bytes]) -> None:
-        await self._records.execute(b"UNLINK", keys)
+    async def delete(self, keys: Sequence[bytes]) -> None:
+        await self._records.delete(keys)
 
     def state(self) -> CacheTier:
         return self._client.state()
@@ -50,15 +50,13 @@ class RedisIndex:
     """An ``Index`` in Redis. Without ``ttl_s``, locations stay until Redis evicts them."""
 
     def __init__(self, client: RedisClient, *, ttl_s: float | None = None) -> None:
-        self._locations = Keyspace(client, LOCATION_PREFIX, ttl_s)
+        self._locations = Keyspace(client, LOCATION_PREFIX, ttl_s=ttl_s)
 
     async def find(self, keys: Sequence[bytes]) -> list[RecordLocation | None]:
-        return [
-            None if value is None else RecordLocation.unpack(bytes(value)) for value in await self._locations.get(keys)
-        ]
+        return [None if value is None else RecordLocation.unpack(value) for value in await self._locations.find(keys)]
 
-    async def note(self, locations: dict[bytes, RecordLocation]) -> None:
-        await self._locations.write({key: (location.pack(),) for key, location in locations.items()}, Lane.SMALL)
+    async def publish(self, locations: dict[bytes, RecordLocation]) -> None:
+        await self._locations.put({key: (location.pack(),) for key, location in locations.items()})
 
-    async def forget(self, keys: Sequence[bytes]) -> None:
-        await self._locations.execute(b"UNLINK", keys)
+    async def retract(self, keys: Sequence[bytes]) -> None:
+        await self._locations.delete(keys)

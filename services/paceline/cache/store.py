@@ -26,7 +26,7 @@ class Store(Protocol):
         """Return the records in key order, with None for a miss."""
         ...
 
-    async def keep(self, key: bytes, record: Record, parent: bytes | None) -> bool:
+    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
         """Store a record and return whether it was accepted.
 
         ``parent`` is the key of the preceding block, without which this one is useless. The record's buffers may be
@@ -34,7 +34,7 @@ class Store(Protocol):
         """
         ...
 
-    async def drop(self, keys: Sequence[bytes]) -> None:
+    async def delete(self, keys: Sequence[bytes]) -> None:
         """Remove records, typically corrupt ones."""
         ...
 
@@ -74,10 +74,10 @@ class Index(Protocol):
         """Return the locations in key order, using one concurrent round trip per shard."""
         ...
 
-    async def note(self, locations: dict[bytes, RecordLocation]) -> None:
+    async def publish(self, locations: dict[bytes, RecordLocation]) -> None:
         """Publish locations."""
         ...
 
-    async def forget(self, keys: Sequence[bytes]) -> None:
+    async def retract(self, keys: Sequence[bytes]) -> None:
         """Remove published locations."""
         ...

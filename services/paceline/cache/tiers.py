@@ -115,11 +115,11 @@ def _update_estimate(estimate: float | None, sample: float) -> float:
 
 
 class Tier:
-    """A store with its latency estimate and a write queue of at most ``waiting_bytes``."""
+    """A store with its latency estimate and a write queue of at most ``max_queued_bytes``."""
 
-    def __init__(self, name: str, store: Store, waiting_bytes: int, clock: Callable[[], float]) -> None:
+    def __init__(self, name: str, store: Store, max_queued_bytes: int, clock: Callable[[], float]) -> None:
         self.name = name
-        self.speed = LatencyModel()
+        self.latency = LatencyModel()
         self.counts = TierCounts()
         self._store = store
         self._clock = clock
@@ -129,7 +129,7 @@ class Tier:
         self._written: OrderedDict[bytes, None] = OrderedDict()  # recently written, or queued
         self._queue: deque[tuple[ChainedKey, Buffer | None]] = deque()  # None means delete
         self._queued_bytes = 0
-        self._max_queued_bytes = waiting_bytes
+        self._max_queued_bytes = max_queued_bytes
         self._work = asyncio.Event()
         self.idle = asyncio.Event()  # set when no record is queued
 
@@ -145,7 +145,7 @@ class Tier:
     async def match_prefix(self, keys: Sequence[bytes]) -> int:
         started = self._clock()
         count = await self._guarded(self._store.match_prefix(keys), 0)
-        self.speed.record_lookup(self._clock() - started)
+        self.latency.record_lookup(self._clock() - started)
         return count
 
     async def fetch(self, keys: Sequence[bytes], size: float, limit_s: float) -> Sequence[Buffer | None]:
@@ -159,16 +159,16 @@ class Tier:
             self.counts.late += len(keys)
         seconds, received_bytes = self._clock() - started, sum(len(record) for record in records if record is not None)
         if 2 * received_bytes >= size:
-            self.speed.record_fetch(received_bytes, seconds)
+            self.latency.record_fetch(received_bytes, seconds)
         elif 2 * seconds > limit_s:  # a timeout: a plain miss would have returned sooner
-            self.speed.record_timeout(size, seconds)
+            self.latency.record_timeout(size, seconds)
         return records
 
     def decline(self, links: Sequence[ChainedKey], size: float) -> None:
         """Count blocks of ``size`` bytes each as faster to recompute, and probe the store if a probe is due."""
         self.counts.declined += len(links)
-        reading_s = self.speed.seconds(len(links) * size)
-        log.info("%s: recomputing %d blocks; loading them would take %.3g s", self.name, len(links), reading_s)
+        load_s = self.latency.seconds(len(links) * size)
+        log.info("%s: recomputing %d blocks; loading them would take %.3g s", self.name, len(links), load_s)
         if self._clock() >= self._measured_at + RETRY_S and (self._measuring is None or self._measuring.done()):
             self._measuring = asyncio.create_task(self._measure(links[0].key, size), name=f"measure {self.name}")
 
@@ -176,21 +176,21 @@ class Tier:
         if await self.match_prefix([key]):
             await self.fetch([key], size, RETRY_S)
 
-    def drop(self, keys: Iterable[bytes]) -> None:
+    def enqueue_delete(self, keys: Iterable[bytes]) -> None:
         """Queue deletions, which run before any later write of the same keys."""
         for key in keys:
-            self.forget([key])
+            self.mark_absent([key])
             self._queue.append((ChainedKey(key, None), None))
         self._work.set()
 
-    def put(self, link: ChainedKey, record: Buffer) -> None:
+    def enqueue_write(self, link: ChainedKey, record: Buffer) -> None:
         """Queue a write, unless the record was written recently or the queue is full."""
         if link.key in self._written:
             return
         if self._queued_bytes + len(record) > self._max_queued_bytes:
             self.counts.dropped += 1
             return
-        self.remember(link.key)
+        self.mark_written(link.key)
         self._queue.append((link, record))
         self._queued_bytes += len(record)
         self.idle.clear()
@@ -204,25 +204,25 @@ class Tier:
             while self._queue:
                 link, record = self._queue.popleft()
                 if record is None:
-                    await self._guarded(self._store.drop([link.key]), None)
+                    await self._guarded(self._store.delete([link.key]), None)
                     continue
-                if await self._guarded(self._store.keep(link.key, (record,), link.parent), False):
+                if await self._guarded(self._store.put(link.key, (record,), link.parent), False):
                     self.counts.written += 1
                 else:
                     self.counts.refused += 1
-                    self.forget([link.key])
+                    self.mark_absent([link.key])
                 self._queued_bytes -= len(record)
             self._work.clear()
             self.idle.set()
             await self._work.wait()
 
-    def remember(self, key: bytes) -> None:
+    def mark_written(self, key: bytes) -> None:
         """Mark a record as written or queued."""
         self._written[key] = None
         if len(self._written) > MAX_TRACKED_KEYS:
             self._written.popitem(last=False)
 
-    def forget(self, keys: Iterable[bytes]) -> None:
+    def mark_absent(self, keys: Iterable[bytes]) -> None:
         """Mark records as absent, so that they can be written again."""
         for key in keys:
             self._written.pop(key, None)
@@ -244,7 +244,7 @@ class PrefixMatch:
     num_in_memory: int  # leading blocks that are in memory
     num_in_store: Mapping[Tier, int]  # per store, how many of the following blocks it holds
     size: float  # bytes per block, including companions
-    computing_s: float  # recompute time per block
+    recompute_s: float  # recompute time per block
 
 
 class TenantUsage(NamedTuple):
@@ -257,7 +257,7 @@ class TieredCache:
 
     Args:
         stores: the stores by display name.
-        waiting_bytes: the capacity of each store's write queue.
+        max_queued_bytes: the capacity of each store's write queue.
         clock: returns monotonic seconds.
     """
 
@@ -267,11 +267,11 @@ class TieredCache:
         stores: Mapping[str, Store],
         *,
         write: WritePolicy = WritePolicy.SELECTIVE,
-        waiting_bytes: int = 256 << 20,
+        max_queued_bytes: int = 256 << 20,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.memory = memory
-        self.tiers = [Tier(name, store, waiting_bytes, clock) for name, store in stores.items()]
+        self.tiers = [Tier(name, store, max_queued_bytes, clock) for name, store in stores.items()]
         self._write = write
         self._engine_hits = 0  # blocks found in the engine's own KV cache
         self._hits: Counter[str] = Counter()  # blocks, by tenant
@@ -289,16 +289,16 @@ class TieredCache:
         names = sorted(owners.keys() | self._hits.keys())
         return {name: TenantUsage(owners[name].bytes if name in owners else 0, self._hits[name]) for name in names}
 
-    async def find(self, links: Sequence[ChainedKey], *, size: int, computing_s: float) -> PrefixMatch | None:
+    async def find(self, links: Sequence[ChainedKey], *, size: int, recompute_s: float) -> PrefixMatch | None:
         """Return the leading blocks that are faster to load than to recompute, or None if there are none.
 
         Args:
             links: the blocks in prefix order.
             size: their total size in bytes.
-            computing_s: the time to recompute all of them.
+            recompute_s: the time to recompute all of them.
         """
         num_in_memory = self.memory.match_prefix([link.key for link in links])
-        block_bytes, block_compute_s = size / len(links), computing_s / len(links)
+        block_bytes, block_compute_s = size / len(links), recompute_s / len(links)
         num_in_store = (
             await self._match_stores(links[num_in_memory:], block_bytes, block_compute_s)
             if num_in_memory < len(links)
@@ -325,8 +325,8 @@ class TieredCache:
             parts = [record for link in batch_links for record in link.records]
             keys = [record.key for record in parts]
             records = self.memory.fetch(keys)
-            valid, damaged = _verify_records(keys, records, unchecked_payload, "memory")
-            self.memory.drop(damaged)
+            valid, corrupt = _verify_records(keys, records, unchecked_payload, "memory")
+            self.memory.delete(corrupt)
             loaded = _leading_payloads(batch_links, valid)
             if loaded:
                 yield loaded
@@ -343,9 +343,9 @@ class TieredCache:
             batch = min(2 * batch, STORE_BATCH)
             parts = [record for link in batch_links for record in link.records]
             keys = [record.key for record in parts]
-            limit_s = tier.speed.seconds(0) + (len(batch_links) + GRACE_FRACTION * len(links)) * found.computing_s
+            limit_s = tier.latency.seconds(0) + (len(batch_links) + GRACE_FRACTION * len(links)) * found.recompute_s
             records = await tier.fetch(keys, len(batch_links) * found.size, limit_s)
-            valid, damaged = _verify_records(keys, records, unseal, tier.name)
+            valid, corrupt = _verify_records(keys, records, unseal, tier.name)
             tier.counts.read += len(valid)
             loaded = _leading_payloads(batch_links, valid)
             end += len(loaded)
@@ -355,41 +355,41 @@ class TieredCache:
                 yield loaded
             for part, record in zip(parts, records, strict=True):
                 if record is not None and part.key in valid:
-                    tier.remember(part.key)
-                    self.memory.keep(part.key, (bytes(record),), part.parent, owner=owner)
-            if damaged:
-                tier.counts.damaged += len(damaged)
-                tier.drop(damaged)
+                    tier.mark_written(part.key)
+                    self.memory.put(part.key, (bytes(record),), part.parent, owner=owner)
+            if corrupt:
+                tier.counts.damaged += len(corrupt)
+                tier.enqueue_delete(corrupt)
         for tier, count in num_in_store.items():
             if count > end:
                 tier.decline(links[end:count], found.size)
 
-    async def _match_stores(self, links: Sequence[ChainedKey], size: float, computing_s: float) -> dict[Tier, int]:
+    async def _match_stores(self, links: Sequence[ChainedKey], size: float, recompute_s: float) -> dict[Tier, int]:
         """Return the matched prefix length of each store that is faster than recomputing.
 
-        ``size`` and ``computing_s`` are per block. A store that would be too slow even with every block is not queried.
+        ``size`` and ``recompute_s`` are per block. A store that would be too slow even with every block is not queried.
         """
-        keys, total_compute_s = [link.key for link in links], len(links) * computing_s
-        queried = [tier for tier in self.tiers if tier.speed.seconds(len(links) * size) < total_compute_s]
+        keys, total_compute_s = [link.key for link in links], len(links) * recompute_s
+        queried = [tier for tier in self.tiers if tier.latency.seconds(len(links) * size) < total_compute_s]
         counts = dict(zip(queried, await asyncio.gather(*(tier.match_prefix(keys) for tier in queried)), strict=True))
         num_in_store = {}
         for tier in self.tiers:
             count = counts.get(tier, len(links))
             for link in links[count:]:  # it may have lost them, for example in a restart
-                tier.forget(record.key for record in link.records)
-            if count * computing_s > tier.speed.seconds(count * size):
+                tier.mark_absent(record.key for record in link.records)
+            if count * recompute_s > tier.latency.seconds(count * size):
                 num_in_store[tier] = count
             elif count:
                 tier.decline(links[:count], size)
         return num_in_store
 
-    def keep(self, link: ChainedKey, record: Buffer, owner: str) -> None:
+    def put(self, link: ChainedKey, record: Buffer, owner: str) -> None:
         """Store a newly computed block."""
-        kept = self.memory.keep(link.key, (record,), link.parent, owner=owner)
-        if self._write is WritePolicy.THROUGH or (self._write is WritePolicy.BACK and not kept):
-            self._put(link, record)
+        stored = self.memory.put(link.key, (record,), link.parent, owner=owner)
+        if self._write is WritePolicy.THROUGH or (self._write is WritePolicy.BACK and not stored):
+            self._write_to_stores(link, record)
 
-    def used(self, links: Sequence[ChainedKey], owner: str) -> None:
+    def record_engine_hit(self, links: Sequence[ChainedKey], owner: str) -> None:
         """Record a hit on blocks that were still in the engine's KV cache."""
         self._engine_hits += len(links)
         self._hits[owner] += len(links)
@@ -401,7 +401,7 @@ class TieredCache:
         for link in links:
             for member, record in zip(link.records, self.memory.use([part.key for part in link.records]), strict=True):
                 if record is not None:
-                    self._put(member, record)
+                    self._write_to_stores(member, record)
             for tier in self.tiers:  # wait after each block, or the queues would overflow
                 await tier.idle.wait()
 
@@ -422,14 +422,14 @@ class TieredCache:
         if self._write is not WritePolicy.BACK:
             for link, record in records:
                 if record is not None:
-                    self._put(link, record)
+                    self._write_to_stores(link, record)
 
     def _on_evicted(self, key: bytes, record: Buffer, parent: bytes | None) -> None:
-        self._put(ChainedKey(key, parent), record)
+        self._write_to_stores(ChainedKey(key, parent), record)
 
-    def _put(self, link: ChainedKey, record: Buffer) -> None:
+    def _write_to_stores(self, link: ChainedKey, record: Buffer) -> None:
         for tier in self.tiers:
-            tier.put(link, record)
+            tier.enqueue_write(link, record)
 
 
 def _fastest_tier(num_in_store: Mapping[Tier, int], start: int, found: PrefixMatch) -> Tier | None:
@@ -437,7 +437,7 @@ def _fastest_tier(num_in_store: Mapping[Tier, int], start: int, found: PrefixMat
     best, best_saved_s = None, 0.0
     for tier, count in num_in_store.items():
         remaining = count - start
-        saved_s = remaining * found.computing_s - tier.speed.seconds(remaining * found.size)
+        saved_s = remaining * found.recompute_s - tier.latency.seconds(remaining * found.size)
         if remaining > 0 and saved_s > best_saved_s:
             best, best_saved_s = tier, saved_s
     return best
@@ -450,15 +450,15 @@ def _verify_records(
     tier_name: str,
 ) -> tuple[dict[bytes, memoryview], list[bytes]]:
     """Return the valid payloads by key and the keys of the corrupt records, which are logged."""
-    valid, damaged = {}, []
+    valid, corrupt = {}, []
     for key, record in zip(keys, records, strict=True):
         try:
             if record is not None:
                 valid[key] = payload(key, record)
         except CorruptRecordError as error:
             log.warning("%s: dropping a corrupt block: %s", tier_name, error)
-            damaged.append(key)
-    return valid, damaged
+            corrupt.append(key)
+    return valid, corrupt
 
 
 def _leading_payloads(links: Sequence[ChainedKey], valid: Mapping[bytes, memoryview]) -> list[Payloads]:

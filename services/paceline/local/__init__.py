@@ -1,1 +1,1 @@
-"""A cluster on this machine: its services as child processes."""
+"""Runs a cluster on one machine, with each service as a child process."""

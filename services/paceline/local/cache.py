@@ -1,6 +1,6 @@
-"""What the workers of a cluster keep for each other, and where: a Redis server, its own or another's, and a folder.
+"""The shared cache tiers of a local cluster: a managed or external Redis server, and a folder.
 
-Whatever is wrong with these is told once. The cluster goes on without them, each verifier with its own memory.
+An unusable tier is reported once and the cluster runs without it. Each verifier still has its memory tier.
 """
 
 from __future__ import annotations
@@ -23,89 +23,91 @@ from paceline.types.errors import InvalidRequest, Unavailable
 
 NAME = "cache"
 OWN = "own"
-LOOK_S = 2.0
-MOST_BYTES, LEAST_BYTES = 16 << 30, 1 << 28
-_SHARE = 4  # of what is free on a disk, the part that is taken
+CHECK_TIMEOUT_S = 2.0
+MAX_FOLDER_BYTES = 16 << 30
+MIN_FOLDER_BYTES = 256 << 20
+_DISK_DIVISOR = 4  # by default the folder takes at most a quarter of the free disk space
 
 
 class CacheSection(StrictConfig):
-    """Where the workers of a cluster keep what others may use again: computed prefixes, and answers as drafts."""
+    """Cache tiers that the workers share: KV blocks of prefixes, and earlier completions to use as drafts."""
 
     redis: str = OWN
-    """A server: `own` starts one that goes with the cluster, redis://, rediss:// or unix:// names another, with user
-    and password; empty for none."""
+    """Redis server. `own` starts one with the cluster. A redis://, rediss:// or unix:// URL, with user and password,
+    selects an existing one. Empty disables it."""
     redis_bytes: int = Field(1 << 30, ge=1 << 24)
-    """What a server of its own may keep."""
+    """Memory limit of the server that `own` starts."""
     folder: str = Field(default_factory=lambda: str(cache_root() / "prefixes"))
-    """A folder, which is there for later clusters too; empty for none."""
+    """Folder of the disk tier, which persists across runs. Empty disables it."""
     folder_bytes: int | None = Field(None, ge=1 << 26)
-    """Size of the folder, at most; by default 16 GiB, or a quarter of what the disk has left if that is less."""
+    """Size limit of the folder. Defaults to 16 GiB or a quarter of the free disk space, whichever is less."""
 
 
-def budget_of(path: str) -> int:
-    """How large a folder may become by default, in bytes, whether it is there yet or not.
-
-    Raises OSError, which says what is wrong, if nothing can be kept there.
-    """
+def default_folder_bytes(path: str) -> int:
+    """Return the default size limit of a cache folder, which need not exist yet. Raises OSError if it is unusable."""
     folder = Path(os.path.expanduser(path)).absolute()
-    existing = next(each for each in (folder, *folder.parents) if each.exists())
+    existing = next(parent for parent in (folder, *folder.parents) if parent.exists())
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
-        raise PermissionError(f"{folder}: expected a folder that may be written to")
+        raise PermissionError(f"{folder}: expected a folder with write permission")
     files = os.scandir(folder) if existing == folder else ()
-    held = sum(entry.stat().st_size for entry in files if entry.is_file(follow_symlinks=False))
-    budget = min(MOST_BYTES, (held + shutil.disk_usage(existing).free) // _SHARE)
-    if budget < LEAST_BYTES:
-        raise OSError(f"{folder}: expected {_SHARE * LEAST_BYTES >> 20} MiB free on its disk, got less")
+    used_bytes = sum(entry.stat().st_size for entry in files if entry.is_file(follow_symlinks=False))
+    budget = min(MAX_FOLDER_BYTES, (used_bytes + shutil.disk_usage(existing).free) // _DISK_DIVISOR)
+    if budget < MIN_FOLDER_BYTES:
+        raise OSError(f"{folder}: expected {_DISK_DIVISOR * MIN_FOLDER_BYTES >> 20} MiB free on its disk, got less")
     return budget
 
 
-class Keeping:
-    """Runs from ``start`` to ``stop``.
+class SharedCache:
+    """Provides the tiers of a ``CacheSection`` from ``start`` until ``stop``.
 
     Args:
-        free_cpus: those no worker computes on.
-        restart: of its own server.
-        observe: told of that as of a child process, and of warnings.
+        free_cpus: the number of CPUs that no worker uses.
+        restart: the restart policy of the managed server.
+        observe: receives warnings and the managed server's state changes, as for a child process.
     """
 
     def __init__(self, section: CacheSection, *, free_cpus: int, restart: Restart, observe: Observer) -> None:
-        self.redis = ""
-        """URL of the server, once started; empty if there is none."""
-        self._section, self._free_cpus, self._restart, self._observe = section, free_cpus, restart, observe
-        self._folder_bytes = 0  # none is used
+        self.redis_url = ""  # empty before the start, or without a server
+        self._section = section
+        self._free_cpus = free_cpus
+        self._restart = restart
+        self._observe = observe
+        self._folder_bytes = 0  # 0 means that no folder is used
         self._server: LocalRedisServer | None = None
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Returns as soon as it is known where things are kept: a server of its own starts meanwhile, and another's is
-        looked at."""
+        """Return once the locations are known. The server is launched or checked in the background."""
         section = self._section
         if section.folder:
-            await self._find_folder(section.folder)
+            try:
+                default_bytes = await asyncio.to_thread(default_folder_bytes, section.folder)
+                self._folder_bytes = section.folder_bytes or default_bytes
+            except OSError as error:
+                self._warn(f"continuing without a cache folder: {error}")
         if section.redis == OWN:
             try:
                 program = await asyncio.to_thread(find_program)
             except Unavailable as error:
-                self._warn(f"prefixes and answers are kept in no server: {error}")
+                self._warn(f"continuing without Redis: {error}")
                 return
             self._server = LocalRedisServer(program, max_bytes=section.redis_bytes, free_cpus=self._free_cpus)
-            self.redis = self._server.url
-            self._task = asyncio.create_task(self._keep_running(self._server), name=NAME)
+            self.redis_url = self._server.url
+            self._task = asyncio.create_task(self._supervise(self._server), name=NAME)
         elif section.redis:
-            self.redis = section.redis
-            self._task = asyncio.create_task(self._look_at(section.redis), name=NAME)
+            self.redis_url = section.redis
+            self._task = asyncio.create_task(self._check_external(section.redis), name=NAME)
 
     def defaults(self, service: str) -> Mapping[str, Any]:
-        """What follows for a service's configuration."""
+        """Return the settings that point a service at these tiers."""
         if service == "draft":
-            return {"continuation.redis": self.redis}
+            return {"continuation.redis": self.redis_url}
         if service == "router":
-            return {"affinity_redis": self.redis}
+            return {"affinity_redis": self.redis_url}
         folder = {"cache.folder": self._section.folder, "cache.folder_bytes": self._folder_bytes}
-        return {"cache.redis": self.redis, **(folder if self._folder_bytes else {})}
+        return {"cache.redis": self.redis_url, **(folder if self._folder_bytes else {})}
 
     async def stop(self) -> None:
-        """Of a server of its own nothing is left."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -115,57 +117,48 @@ class Keeping:
             self._observe(NAME, ChildState.STOPPED, "")
 
     def kill_now(self) -> None:
-        """Without waiting."""
         if self._task is not None:
             self._task.cancel()
         if self._server is not None:
             self._server.kill_now()
 
-    async def _find_folder(self, folder: str) -> None:
-        try:
-            budget = await asyncio.to_thread(budget_of, folder)
-        except OSError as error:
-            self._warn(f"prefixes are kept in no folder: {error}")
-        else:
-            self._folder_bytes = self._section.folder_bytes or budget
-
-    async def _keep_running(self, server: LocalRedisServer) -> None:
-        """Start it, and again when it ends, as often in a row as workers are."""
-        row = 0
+    async def _supervise(self, server: LocalRedisServer) -> None:
+        """Launch the managed server, and restart it under the same policy as the workers."""
+        num_restarts = 0
         while True:
             self._observe(NAME, ChildState.STARTING, "")
-            since = time.monotonic()
+            started_at = time.monotonic()
             try:
                 await server.launch()
                 self._observe(NAME, ChildState.READY, server.url)
                 await server.ended()
-                why = "it ended"
+                reason = "the server exited"
             except Unavailable as error:
-                why = " ".join(str(error).split())
-            row = 0 if time.monotonic() - since >= self._restart.healthy_s else row
-            if row >= self._restart.limit:
-                self._observe(NAME, ChildState.FAILED, why)
+                reason = " ".join(str(error).split())
+            num_restarts = 0 if time.monotonic() - started_at >= self._restart.healthy_s else num_restarts
+            if num_restarts >= self._restart.limit:
+                self._observe(NAME, ChildState.FAILED, reason)
                 return
-            self._observe(NAME, ChildState.RESTARTING, why)
-            await asyncio.sleep(self._restart.pause_s(row))
-            row += 1
+            self._observe(NAME, ChildState.RESTARTING, reason)
+            await asyncio.sleep(self._restart.pause_s(num_restarts))
+            num_restarts += 1
 
-    async def _look_at(self, url: str) -> None:
-        """Say what is wrong with another's server; workers find out when it is better."""
-        # redis-py takes a while to import, which workers that are to be started shouldn't wait for.
+    async def _check_external(self, url: str) -> None:
+        """Report an external server's problems. Workers retry on their own, so they notice when it recovers."""
+        # redis-py is slow to import, which must not delay the start of the workers.
         from paceline.redis_client.address import Address  # noqa: PLC0415
         from paceline.redis_client.discovery import discover  # noqa: PLC0415
 
         try:
             address = Address.parse(url)
-            view = await asyncio.to_thread(discover, [address], time.monotonic() + LOOK_S)
+            server = await discover(address, CHECK_TIMEOUT_S)
         except InvalidRequest as error:
-            self._warn(f"{str(error).removeprefix('cache: ')}; prefixes and answers are kept in no server")
+            self._warn(f"{str(error).removeprefix('cache: ')}; continuing without Redis")
         except OSError as error:
-            self._warn(f"{address}: {str(error) or 'no answer in time'}; it is used once it can be")
+            self._warn(f"{address}: {str(error) or 'timed out'}; workers will keep retrying")
         else:
-            for warning in view.warnings:
+            for warning in server.warnings:
                 self._warn(f"{address}: {warning}")
 
-    def _warn(self, words: str) -> None:
-        self._observe(NAME, ChildState.STARTING, f"{NAME}: {words}")
+    def _warn(self, message: str) -> None:
+        self._observe(NAME, ChildState.STARTING, f"{NAME}: {message}")

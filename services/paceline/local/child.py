@@ -1,8 +1,8 @@
-"""One child process: started, watched, restarted within bounds, and ended so that nothing of it is left.
+"""Starts, monitors, restarts and stops one child process, leaving no descendants behind.
 
-It leads its own session, so a terminal's Ctrl-C reaches the parent alone, and is killed by the kernel (Linux) when
-the parent dies, even by SIGKILL. Both output streams go to one log file: no pipe can fill up or break, and what the
-child said last survives it.
+The child leads its own session, so a terminal's Ctrl-C reaches only the parent. On Linux the kernel kills it when the
+parent dies, even by SIGKILL. Both output streams go to one log file, so no pipe can fill up or break, and the last
+output survives a crash.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ TAIL_BYTES = 8192
 TAIL_LINES = 15
 KILL_WAIT_S = 5.0
 
-# Asks the kernel for a SIGKILL at the parent's death and becomes the real child. A process of its own instead of
-# preexec_fn: forking a process that has threads (gRPC's, torch's) and running Python in the fork can deadlock.
+# Requests SIGKILL on the parent's death, then executes the real child. This replaces preexec_fn, because running Python
+# in the fork of a process with threads (gRPC's, torch's) can deadlock.
 _LAUNCHER = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL)
@@ -42,8 +42,6 @@ if os.getppid() == int(sys.argv[1]):
 
 
 class ChildState(Enum):
-    """Where a child is in its life."""
-
     STARTING = "starting"
     READY = "ready"
     RESTARTING = "restarting"
@@ -52,26 +50,22 @@ class ChildState(Enum):
 
 
 class StartFailed(Unavailable):
-    """A child did not get ready; the message ends with the last lines of its log."""
+    """A child did not become ready. The message ends with the last lines of its log."""
 
-    def __init__(self, name: str, *, got: str, log: Path, tail: str, returncode: int | None) -> None:
+    def __init__(self, name: str, *, reason: str, log: Path, tail: str, returncode: int | None) -> None:
         self.returncode = returncode
         self.last_line = tail.rpartition("\n")[2]
-        super().__init__(f"{name}: expected it to get ready, got {got}; its log is {log}\n{tail}".rstrip())
+        super().__init__(f"{name}: failed to start: {reason}; see {log}\n{tail}".rstrip())
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """How often a dead child comes back, and how soon."""
+    """A restart policy with exponential backoff."""
 
-    limit: int = 5
-    """Restarts in a row; 0 never restarts."""
-    backoff_s: float = 0.25
-    """Pause before the first one; doubles each time."""
+    limit: int = 5  # consecutive restarts; 0 disables them
+    backoff_s: float = 0.25  # pause before the first restart; doubles each time
     backoff_max_s: float = 8.0
-    """Longest pause."""
-    healthy_s: float = 30.0
-    """A child that was ready this long starts a new row."""
+    healthy_s: float = 30.0  # staying ready this long resets the count
 
     def pause_s(self, restarts: int) -> float:
         return float(min(self.backoff_s * 2**restarts, self.backoff_max_s))
@@ -82,105 +76,103 @@ NEVER = Restart(limit=0)
 
 @dataclass(frozen=True, slots=True)
 class ProcessSpec:
-    """A child: ``python *arguments``, which prints a ready line."""
+    """A child that runs as ``python *arguments`` and prints a ready line."""
 
     name: str
     arguments: tuple[str, ...]
     ready_timeout_s: float = 300.0
     restart: Restart = NEVER
-    stop_stage: int = 0
-    """Stages stop one after the other, in ascending order."""
+    stop_stage: int = 0  # stages stop one at a time, in ascending order
     environment: Mapping[str, str] | None = None
 
     def command(self, ready: ReadyLine | None) -> list[str]:
-        """The command line; a child that was ready before must come back on its ports, where others look for it."""
+        """Build the command line. A restarted child reuses its ports, because other processes know them."""
         same_ports = [part for port in ready.ports for part in ("--set", port)] + ["--ports-held"] if ready else []
         launcher = ("-I", "-S", "-c", _LAUNCHER, str(os.getpid())) if sys.platform == "linux" else ()
         return [sys.executable, *launcher, *self.arguments, "--parent-pid", str(os.getpid()), *same_ports]
 
 
 Observer = Callable[[str, ChildState, str], None]
-"""Told of a child's name, its new state and, if there is more to say, the detail: a warning, while it is starting."""
+"""Called with a child's name, its new state and an optional detail. While it is starting, the detail is a warning."""
 
 
 class Child:
-    """One child process through all its restarts. Made by ``Supervisor.start``."""
+    """One child process across all its restarts."""
 
     def __init__(self, spec: ProcessSpec, log: Path, observe: Observer) -> None:
-        self.spec, self.log = spec, log
+        self.spec = spec
+        self.log = log
         self.state = ChildState.STARTING
-        self.address = ""
-        """Where it will serve, or does; empty until it holds its port."""
+        self.address = ""  # empty until the child has bound its port
         self.ready: ReadyLine | None = None
         self.restarts = 0
         self._observe = observe
         self._process: asyncio.subprocess.Process | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
-        self._places: list[Reservation] = []  # its ports, held for it while it is away
+        self._reservations: list[Reservation] = []  # hold its ports during a restart
 
     @property
     def pid(self) -> int | None:
-        """Process id of a live child."""
-        alive = self._process is not None and self._process.returncode is None
-        return self._process.pid if alive and self._process else None
+        """The process id, or None unless the child is running."""
+        return self._process.pid if self._process is not None and self._process.returncode is None else None
 
     async def start(self) -> ReadyLine:
-        """Start and wait for the ready line; who ends with EXIT_AGAIN is started again. Raises StartFailed."""
+        """Start the child and wait for its ready line, retrying if it exits with EXIT_RETRY. Raises StartFailed."""
         attempt = self._launch()
-        for row in itertools.count():
+        for num_restarts in itertools.count():
             try:
                 ready = await attempt
                 break
             except StartFailed as error:
-                if error.returncode != EXIT_RETRY or row >= self.spec.restart.limit:
-                    self._enter(ChildState.FAILED)
+                if error.returncode != EXIT_RETRY or num_restarts >= self.spec.restart.limit:
+                    self._set_state(ChildState.FAILED)
                     raise
-                attempt = self._relaunch(row, error.last_line)
+                attempt = self._relaunch(num_restarts, error.last_line)
         self._watcher = asyncio.create_task(self._watch(), name=f"watch {self.spec.name}")
         return ready
 
-    async def placed(self) -> str:
-        """Wait until it holds its port; returns its address. To be called beside ``start``, which tells of failures."""
+    async def wait_for_address(self) -> str:
+        """Wait until the child has bound its port. Run this concurrently with ``start``, which reports failures."""
         while not self.address:
-            await self._change()
+            await self._wait_for_change()
         return self.address
 
-    async def kill(self, number: signal.Signals = signal.SIGKILL) -> None:
-        """Take a ready child down with a signal; returns when it is gone. A restart follows if the spec allows it."""
+    async def kill(self, signum: signal.Signals = signal.SIGKILL) -> None:
+        """Signal a ready child and wait for it to exit. It is restarted if its policy allows."""
         process = self._process
         if process is None or process.returncode is not None:
             return
-        await self._end(process, number, KILL_WAIT_S)
+        await self._terminate(process, signum, KILL_WAIT_S)
         while self.state is ChildState.READY and self._process is process:
-            await self._change()
+            await self._wait_for_change()
 
     async def until(self, state: ChildState, timeout_s: float) -> None:
-        """Wait for a state. Raises Unavailable at the deadline, or as soon as it can't be reached any more."""
+        """Wait for a state. Raises Unavailable at the timeout, or as soon as the state becomes unreachable."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self.state is not state and self.state not in {ChildState.FAILED, ChildState.STOPPED}:
-                    await self._change()
+                    await self._wait_for_change()
         if self.state is not state:
             raise Unavailable(
-                f"{self.spec.name}: expected it {state.value} within {timeout_s:g} s, got {self.state.value}; "
-                f"its log is {self.log}"
+                f"{self.spec.name}: expected state {state.value} within {timeout_s:g} s, got {self.state.value}; "
+                f"see {self.log}"
             )
 
     async def stop(self, grace_s: float) -> None:
-        """SIGTERM, ``grace_s`` seconds, SIGKILL; nothing the child started is left either."""
+        """Send SIGTERM, then SIGKILL after ``grace_s``. The child's descendants are killed too."""
         if self._watcher is not None:
-            self._watcher.cancel()  # ends a restart under way, with its process
+            self._watcher.cancel()  # aborts a restart in progress
             await asyncio.gather(self._watcher, return_exceptions=True)
         if self._process is not None and self._process.returncode is None:
-            await self._end(self._process, signal.SIGTERM, grace_s)
-        for place in self._places:
-            place.close()
+            await self._terminate(self._process, signal.SIGTERM, grace_s)
+        for reservation in self._reservations:
+            reservation.close()
         if self.state is not ChildState.FAILED:
-            self._enter(ChildState.STOPPED)
+            self._set_state(ChildState.STOPPED)
 
     def kill_now(self) -> None:
-        """SIGKILL without waiting, for the way out of the parent process."""
+        """Send SIGKILL without waiting, for use when the parent is exiting."""
         if self._watcher is not None:
             self._watcher.cancel()
         if self.pid is not None:
@@ -188,12 +180,11 @@ class Child:
             _kill_group(self.pid)
             _kill(descendants)
 
-    async def _change(self) -> None:
-        """Wait for the next change of state."""
+    async def _wait_for_change(self) -> None:
         self._changed.clear()
         await self._changed.wait()
 
-    def _enter(self, state: ChildState, detail: str = "") -> None:
+    def _set_state(self, state: ChildState, detail: str = "") -> None:
         if state is not self.state or detail:
             self.state = state
             self._changed.set()
@@ -203,7 +194,7 @@ class Child:
         self._observe(self.spec.name, ChildState.STARTING, "")
         self.log.touch(mode=0o600)
         with self.log.open("ab") as log:
-            begin = log.tell()
+            log_offset = log.tell()
             self._process = process = await asyncio.create_subprocess_exec(
                 *self.spec.command(self.ready),
                 stdin=asyncio.subprocess.DEVNULL,
@@ -214,33 +205,33 @@ class Child:
             )
         try:
             async with asyncio.timeout(self.spec.ready_timeout_s):
-                ready = await self._await_ready(process, begin)
+                ready = await self._await_ready(process, log_offset)
         except asyncio.CancelledError:
-            raise  # whoever cancels a start calls ``stop``, which gives the child time to end what it has started
+            raise  # the caller then calls ``stop``, which gives the child time to stop its own children
         except BaseException as error:
-            await self._end(process, signal.SIGKILL, KILL_WAIT_S)
+            await self._terminate(process, signal.SIGKILL, KILL_WAIT_S)
             if isinstance(error, TimeoutError):
-                got = f"no ready line within {self.spec.ready_timeout_s:g} s"
-                raise self._failure(got, begin, None) from None
+                reason = f"not ready within {self.spec.ready_timeout_s:g} s"
+                raise self._failure(reason, log_offset, None) from None
             raise
         if ready is None:
-            raise self._failure(_describe_exit(process.returncode), begin, process.returncode)
+            raise self._failure(_describe_exit(process.returncode), log_offset, process.returncode)
         if self.ready is None:
-            self._places = list(_held(ready))
+            self._reservations = list(_reserve_ports(ready))
         self.ready, self.address = ready, ready.address
-        self._enter(ChildState.READY, ready.address)
+        self._set_state(ChildState.READY, ready.address)
         return ready
 
-    async def _relaunch(self, row: int, why: str) -> ReadyLine:
-        """Launch once more, after as long a pause as follows so many restarts in a row."""
-        self._enter(ChildState.RESTARTING, why)
-        await asyncio.sleep(self.spec.restart.pause_s(row))
+    async def _relaunch(self, num_restarts: int, reason: str) -> ReadyLine:
+        self._set_state(ChildState.RESTARTING, reason)
+        await asyncio.sleep(self.spec.restart.pause_s(num_restarts))
         self.restarts += 1
         return await self._launch()
 
-    async def _await_ready(self, process: asyncio.subprocess.Process, begin: int) -> ReadyLine | None:
-        """The ready line written to the log after ``begin``; None if the child ended without. Passes warnings on."""
-        position, rest = begin, b""
+    async def _await_ready(self, process: asyncio.subprocess.Process, log_offset: int) -> ReadyLine | None:
+        """Follow the log until the ready line, forwarding warnings. Return None if the child exits first."""
+        position = log_offset
+        rest = b""
         while True:
             ended = process.returncode is not None
             chunk = _read(self.log, position)
@@ -249,66 +240,69 @@ class Child:
             for line in (part.decode(errors="replace") for part in lines):
                 if (ready := parse_ready(line)) is not None:
                     return ready
-                self._hear(line)
+                self._on_log_line(line)
             if ended:
                 return None
             await asyncio.sleep(POLL_S)
 
-    def _hear(self, line: str) -> None:
+    def _on_log_line(self, line: str) -> None:
         if (address := parse_address(line)) is not None:
             self.address = address
             self._changed.set()
         if (warning := parse_warning(line)) is not None:
             self._observe(self.spec.name, ChildState.STARTING, warning)
 
-    def _failure(self, got: str, begin: int, returncode: int | None) -> StartFailed:
-        lines = _read(self.log, max(begin, self.log.stat().st_size - TAIL_BYTES)).decode(errors="replace").splitlines()
+    def _failure(self, reason: str, log_offset: int, returncode: int | None) -> StartFailed:
+        lines = (
+            _read(self.log, max(log_offset, self.log.stat().st_size - TAIL_BYTES)).decode(errors="replace").splitlines()
+        )
         return StartFailed(
-            self.spec.name, got=got, log=self.log, tail="\n".join(lines[-TAIL_LINES:]), returncode=returncode
+            self.spec.name, reason=reason, log=self.log, tail="\n".join(lines[-TAIL_LINES:]), returncode=returncode
         )
 
     async def _watch(self) -> None:
-        """Restart the child whenever it dies, as often as the spec allows in a row."""
-        row, detail = 0, ""
+        """Restart the child whenever it exits, up to the limit of consecutive restarts."""
+        num_restarts = 0
+        detail = ""
         while True:
             if self._process is not None and self.state is ChildState.READY:
-                since = time.monotonic()
+                started_at = time.monotonic()
                 detail = _describe_exit(await self._process.wait())
-                _kill_group(self._process.pid)  # what a crash left behind
-                row = 0 if time.monotonic() - since >= self.spec.restart.healthy_s else row
-            if row >= self.spec.restart.limit:
-                self._enter(ChildState.FAILED, detail)
+                _kill_group(self._process.pid)  # processes orphaned by the crash
+                num_restarts = 0 if time.monotonic() - started_at >= self.spec.restart.healthy_s else num_restarts
+            if num_restarts >= self.spec.restart.limit:
+                self._set_state(ChildState.FAILED, detail)
                 return
             try:
-                await self._relaunch(row, detail)
+                await self._relaunch(num_restarts, detail)
             except StartFailed as error:
                 detail = str(error)
-            row += 1
+            num_restarts += 1
 
-    async def _end(self, process: asyncio.subprocess.Process, number: signal.Signals, grace_s: float) -> None:
-        """Signal the child, then kill it and all its descendants that outlive the grace."""
+    async def _terminate(self, process: asyncio.subprocess.Process, signum: signal.Signals, grace_s: float) -> None:
+        """Signal the child, then kill it and all its descendants that outlive the grace period."""
         descendants = _descendants(process.pid)
         deadline = time.monotonic() + grace_s
         with contextlib.suppress(ProcessLookupError):
-            process.send_signal(number)
-        if not await _ended(process, grace_s):
+            process.send_signal(signum)
+        if not await _wait_for_exit(process, grace_s):
             descendants |= _descendants(process.pid)
             _kill_group(process.pid)
-            await _ended(process, KILL_WAIT_S)
-        if descendants and number is not signal.SIGKILL:
-            left_s = max(0.0, deadline - time.monotonic())
-            await asyncio.to_thread(psutil.wait_procs, list(descendants), left_s)
+            await _wait_for_exit(process, KILL_WAIT_S)
+        if descendants and signum is not signal.SIGKILL:
+            remaining_s = max(0.0, deadline - time.monotonic())
+            await asyncio.to_thread(psutil.wait_procs, list(descendants), remaining_s)
         _kill_group(process.pid)
         _kill(descendants)
 
 
-def _held(ready: ReadyLine) -> Iterator[Reservation]:
+def _reserve_ports(ready: ReadyLine) -> Iterator[Reservation]:
     for address in filter(None, (ready.address, ready.http, ready.admin)):
-        with contextlib.suppress(InvalidRequest):  # a system where ports can't be shared
+        with contextlib.suppress(InvalidRequest):  # this system cannot share ports
             yield Reservation("port", host_of(address), int(address.rpartition(":")[2]), held=True)
 
 
-async def _ended(process: asyncio.subprocess.Process, timeout_s: float) -> bool:
+async def _wait_for_exit(process: asyncio.subprocess.Process, timeout_s: float) -> bool:
     with contextlib.suppress(TimeoutError):
         await asyncio.wait_for(process.wait(), timeout_s)
     return process.returncode is not None

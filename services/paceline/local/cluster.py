@@ -1,4 +1,4 @@
-"""A whole cluster on this machine: draft workers, target verifiers and the router as child processes.
+"""Runs draft workers, verifiers and the router as child processes on this machine.
 
     async with LocalCluster(ClusterSpec(drafts=2)) as cluster:
         print(cluster.http_url, cluster.grpc_address, cluster.processes)
@@ -17,15 +17,14 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import yaml
 
 from paceline.config.router import RouterConfig
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import file_bytes
-from paceline.local.cache import CacheSection, Keeping
+from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.preflight import check_draft_model, fetch_models
@@ -39,43 +38,37 @@ from paceline.types.errors import NotFound, Unavailable
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 
-_POOLS = ("verifier", "draft")
 _SLOWEST_LOAD_BYTES_PER_S = 1 << 20  # weights are hashed, checked, packed and timed, perhaps from a network disk
 _STOP_STAGES = {"router": 0, "draft": 1, "verifier": 2}
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessInfo:
-    """A process of the cluster as it is now."""
+    """A snapshot of one process of the cluster."""
 
     service: str
     address: str
-    pid: int | None
-    """None while it is down."""
+    pid: int | None  # None while it is down
     model_id: str
     state: ChildState
     restarts: int
-    replicas: tuple[int, ...] = ()
-    """Process ids of a router's replicas, as they were when it got ready."""
-    admin: str = ""
-    """A worker's admin port, host:port, if it has one."""
+    replicas: tuple[int, ...] = ()  # process ids of a router's replicas when it became ready
+    admin: str = ""  # host:port of a worker's admin port, if it has one
 
 
 class LocalWorkers:
-    """Draft workers and target verifiers. ``async with`` starts them and leaves no process behind."""
+    """Draft workers and verifiers. ``async with`` starts them and leaves no process behind."""
 
     def __init__(self, spec: ClusterSpec, *, observe: Observer = lambda *_: None) -> None:
         self.spec = spec
-        self.log_dir = spec.log_dir or Path(tempfile.gettempdir())  # a folder in it, once started
-        self.cluster_token_file = ""
-        """File with the token the workers want, once started; empty if they take it from the environment, too."""
-        self.start_timeout_s = spec.start_timeout_s
-        """For each process to get ready; ``prepare`` extends it by the size of the models."""
+        self.log_dir = spec.log_dir or Path(tempfile.gettempdir())  # ``start`` creates a subfolder of the latter
+        self.cluster_token_file = ""  # set by ``start``, unless the token comes from the environment
+        self.start_timeout_s = spec.start_timeout_s  # per process; ``prepare`` extends it for large models
         self._temporary = False
         self._observe = observe
         self._changed = asyncio.Event()
         self._configurations = Configurations(spec)
-        self._keeping: Keeping | None = None
+        self._cache: SharedCache | None = None
         self._supervisor = Supervisor(self.log_dir, observe=self._on_change, grace_s=spec.stop_grace_s)
         self._any_failed = False
         self._memory: MemoryPlan = {}
@@ -84,9 +77,7 @@ class LocalWorkers:
         await self.start()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.stop()
 
     def prepare(self, progress: Progress) -> None:
@@ -97,81 +88,83 @@ class LocalWorkers:
             Unavailable: a model cannot be downloaded.
         """
         self._configurations.check()
-        fetched, engines = fetch_models(self.models, progress), self._configurations.engines()
+        fetched = fetch_models(self.models, progress)
+        engines = self._configurations.engines()
         if "draft" in engines:
             check_draft_model(engines["draft"].model, engines["verifier"].model, fetched)
         self._memory = plan_memory(self.spec, fetched, available_bytes())
-        to_load = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
-        self.start_timeout_s = self.spec.start_timeout_s + to_load // _SLOWEST_LOAD_BYTES_PER_S
+        load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
+        self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
 
     async def start(self) -> None:
-        """Start everything side by side; returns when all of it serves.
+        """Start all processes concurrently and wait until they are ready.
 
         Raises:
             InvalidRequest: the specification is wrong; nothing was started.
-            StartFailed: a process did not get ready; the others are stopped.
+            StartFailed: a process did not become ready; the others are stopped.
         """
         self._configurations.check()
         try:
             self._make_log_dir()
-            self._make_token()
+            self._write_token()
             await self._start_services()
         except BaseException:
             await self.stop()
             raise
 
     async def stop(self) -> None:
-        """Stop everything in order: router, draft workers, target verifiers."""
+        """Stop the router, then the draft workers, then the verifiers."""
         await self._supervisor.stop()
-        if self._keeping is not None:
-            await self._keeping.stop()
+        if self._cache is not None:
+            await self._cache.stop()
         if self._temporary and not self._any_failed:
             shutil.rmtree(self.log_dir, ignore_errors=True)
 
     def kill_now(self) -> None:
-        """SIGKILL everything at once, without waiting; the logs stay."""
+        """Send SIGKILL to every process without waiting. The logs are kept."""
         self._any_failed = True
         self._supervisor.kill_now()
-        if self._keeping is not None:
-            self._keeping.kill_now()
+        if self._cache is not None:
+            self._cache.kill_now()
 
-    async def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> None:
-        """Kill one process and return when it is gone.
+    async def kill(self, name: str, signum: signal.Signals = signal.SIGKILL) -> None:
+        """Kill one process and wait for it to exit.
 
-        A worker comes back on its port unless ``spec.restart`` is NEVER. Raises NotFound if there is no such process.
+        It restarts on the same port unless ``spec.restart`` is NEVER. Raises NotFound if there is no such process.
         """
         if name not in self._supervisor.children:
             raise NotFound(f"process {name}: expected one of {', '.join(self._supervisor.children)}")
-        await self._supervisor.children[name].kill(number)
+        await self._supervisor.children[name].kill(signum)
 
     async def until_ready(self, name: str, timeout_s: float = 60.0) -> None:
-        """Wait for a killed worker to be back. Raises Unavailable if it isn't in time."""
+        """Wait for a killed worker to restart. Raises Unavailable at the timeout."""
         await self._supervisor.children[name].until(ChildState.READY, timeout_s)
 
     async def failed(self) -> str:
-        """Wait until the cluster can't serve any more, and say why: no router, or no target verifier left."""
+        """Wait until the router or all verifiers have failed permanently, and return an error message."""
         while True:
             down = {name for name, info in self.processes.items() if info.state is ChildState.FAILED}
             pools = [{name for name in self.processes if name.startswith(kind)} for kind in ("router", "verifier")]
             for pool in pools:
                 if pool and pool <= down:
-                    return f"{', '.join(sorted(pool))}: expected it to stay up; its log is in {self.log_dir}"
+                    return (
+                        f"{', '.join(sorted(pool))}: exited and will not be restarted; see the logs in {self.log_dir}"
+                    )
             self._changed.clear()
             await self._changed.wait()
 
     @property
     def models(self) -> tuple[str, ...]:
-        """Names of the models the workers load."""
         return self._configurations.models()
 
     @property
-    def sharing(self) -> str:
-        """How the workers share this machine's CPUs, for people."""
-        return self._configurations.sharing()
+    def cpu_allocation(self) -> str:
+        """A description of how the workers share the CPUs."""
+        return self._configurations.cpu_allocation()
 
     @property
     def processes(self) -> dict[str, ProcessInfo]:
-        """Processes that were ready once, by name: verifier-0, draft-0, router."""
+        """The processes that have been ready at least once, by name: verifier-0, draft-0, router."""
         return {
             name: ProcessInfo(
                 child.ready.service,
@@ -189,12 +182,12 @@ class LocalWorkers:
 
     @property
     def redis_url(self) -> str:
-        """Of the server that workers keep things in; empty if there is none."""
-        return "" if self._keeping is None else self._keeping.redis
+        """The URL of the shared cache's server, or an empty string if there is none."""
+        return "" if self._cache is None else self._cache.redis_url
 
     @property
     def verifiers(self) -> tuple[str, ...]:
-        """Addresses of the target verifiers."""
+        """Addresses of the verifiers."""
         return self._addresses("verifier")
 
     @property
@@ -206,24 +199,23 @@ class LocalWorkers:
         return tuple(info.address for name, info in self.processes.items() if name.startswith(f"{kind}-"))
 
     async def _start_services(self) -> None:
-        await self._supervisor.start(*await self._workers())
+        await self._supervisor.start(*await self._prepare_workers())
 
-    async def _workers(self) -> list[ProcessSpec]:
-        """What to start, now that it is known where they keep what others may use again."""
-        section = self._configurations.of("cache", {})
-        assert isinstance(section, CacheSection)
+    async def _prepare_workers(self) -> list[ProcessSpec]:
+        """Start the shared cache, and return the specifications of the workers that will use it."""
+        section = cast(CacheSection, self._configurations.of("cache", {}))
         free_cpus = self._configurations.free_cpus()
-        self._keeping = Keeping(section, free_cpus=free_cpus, restart=self.spec.restart, observe=self._on_change)
-        await self._keeping.start()
+        self._cache = SharedCache(section, free_cpus=free_cpus, restart=self.spec.restart, observe=self._on_change)
+        await self._cache.start()
         names = [f"verifier-{index}" for index in range(self.spec.verifiers)]
         names += [f"draft-{index}" for index in range(self.spec.drafts)]
-        return [self._process(name, {}) for name in names]
+        return [self._process_spec(name, {}) for name in names]
 
-    def _process(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
+    def _process_spec(self, name: str, values: Mapping[str, Any]) -> ProcessSpec:
         service = name.partition("-")[0]
-        kept = {} if self._keeping is None else self._keeping.defaults(service)
-        defaults = {trust.FIELD: self.cluster_token_file, **kept, **self._memory.get(service, {})}
-        path = self._private(f"{name}.yaml")  # the URL of a Redis may hold a password
+        cache_defaults = {} if self._cache is None else self._cache.defaults(service)
+        defaults = {trust.FIELD: self.cluster_token_file, **cache_defaults, **self._memory.get(service, {})}
+        path = self._create_private_file(f"{name}.yaml")  # a Redis URL may contain a password
         path.write_text(yaml.safe_dump(self._configurations.of(service, values, defaults).model_dump(mode="json")))
         return ProcessSpec(
             name,
@@ -241,18 +233,18 @@ class LocalWorkers:
             self.log_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._supervisor.log_dir = self.log_dir
 
-    def _make_token(self) -> None:
-        """Have the processes know each other by a file: command lines are there for all to see."""
+    def _write_token(self) -> None:
+        """Pass the cluster token in a file, because other users can read command lines."""
         if os.environ.get(trust.VARIABLE):
             return
-        path = self._private("token")
+        path = self._create_private_file("token")
         path.write_text(secrets.token_urlsafe(32))
         self.cluster_token_file = str(path.absolute())
 
-    def _private(self, name: str) -> Path:
-        """An empty file that only its owner can read."""
+    def _create_private_file(self, name: str) -> Path:
+        """Create an empty file that only its owner can read."""
         path = self.log_dir / name
-        path.unlink(missing_ok=True)  # an earlier cluster's
+        path.unlink(missing_ok=True)  # left by an earlier run
         path.touch(mode=0o600, exist_ok=False)
         return path
 
@@ -263,42 +255,37 @@ class LocalWorkers:
 
 
 class LocalCluster(LocalWorkers):
-    """The workers and a router that serves them."""
+    """The workers and a router in front of them."""
 
-    http_url = ""
-    """Base URL of the HTTP ingress, once started."""
-    router: ReadyLine | None = None
-    """The router's ready line, once started."""
+    http_url = ""  # base URL of the HTTP frontend, once started
+    router: ReadyLine | None = None  # once started
 
     @property
     def grpc_address(self) -> str:
-        """host:port of the gRPC ingress. Raises Unavailable before the start."""
+        """The host:port of the gRPC frontend. Raises Unavailable before the start."""
         if self.router is None:
-            raise Unavailable("cluster: expected it to be started; await start() first")
+            raise Unavailable("cluster: not started; await start() first")
         return _reachable(self.router.address)
 
     async def _start_services(self) -> None:
-        asked = self._configurations.of("router", {})
-        assert isinstance(asked, RouterConfig)
+        config = cast(RouterConfig, self._configurations.of("router", {}))
         # The router checks too, but only once the workers have been started.
-        require_free("http_port", asked.http_host, asked.http_port)
-        require_free("grpc_port", asked.grpc_host, asked.grpc_port)
-        self._supervisor.grace_s = self.spec.stop_grace_s + asked.drain_timeout_s
-        *_, self.router = await self._supervisor.start(*await self._workers(), last=self._router)
+        require_free("http_port", config.http_host, config.http_port)
+        require_free("grpc_port", config.grpc_host, config.grpc_port)
+        self._supervisor.grace_s = self.spec.stop_grace_s + config.drain_timeout_s
+        *_, self.router = await self._supervisor.start(*await self._prepare_workers(), last=self._router_spec)
         self.http_url = f"http://{_reachable(self.router.http)}"
 
-    def _router(self, workers: Mapping[str, str]) -> ProcessSpec:
-        """The router, which waits for the workers' models while they load. workers: addresses by name."""
-        pools = {kind: [workers[name] for name in workers if name.startswith(f"{kind}-")] for kind in _POOLS}
-        values = {
-            "verifiers": pools["verifier"],
-            "drafts": pools["draft"],
-            "start_timeout_s": self.start_timeout_s,
+    def _router_spec(self, addresses: Mapping[str, str]) -> ProcessSpec:
+        """The router starts while the workers are still loading their models, and waits for them."""
+        pools = {
+            f"{service}s": [address for name, address in addresses.items() if name.startswith(f"{service}-")]
+            for service in ("verifier", "draft")
         }
-        return self._process("router", values)
+        return self._process_spec("router", {**pools, "start_timeout_s": self.start_timeout_s})
 
 
 def _reachable(address: str) -> str:
-    """An address to call, of one that may stand for all interfaces."""
+    """Replace a wildcard host with the loopback address."""
     host, _, port = address.rpartition(":")
     return f"127.0.0.1:{port}" if is_everywhere(host) else address

@@ -28,7 +28,7 @@ class _Pool:
     service: str
     count: int
     engine: EngineConfig
-    weights: int  # bytes in each worker
+    weight_bytes: int  # per worker
     token_bytes: int
 
     @property
@@ -43,23 +43,22 @@ def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available:
     for service, engine in configs.engines().items():
         if engine.model in fetched:
             size = footprint(fetched[engine.model], engine.dtype, engine.weights)
-            count, projectors = (
-                (spec.drafts, ()) if service == "draft" else (spec.verifiers, configs.verifier.projectors)
-            )
+            count = spec.drafts if service == "draft" else spec.verifiers
+            projectors = () if service == "draft" else configs.verifier.projectors
             token_bytes = size.kv_per_token + len(projectors) * size.features_per_token
             pools.append(_Pool(service, count, engine, size.weights, token_bytes))
     plan = _divide_host([pool for pool in pools if pool.device == "cpu"], available, _overhead(spec, configs))
     for pool in pools:
         if pool.device != "cpu":
             # By weights, so that a draft model that loads first leaves room for the target.
-            total = sum(other.count * other.weights for other in pools if other.device == pool.device)
-            plan[pool.service] = {"engine.kv_memory_fraction": max(0.01, DEVICE_FRACTION * pool.weights / total)}
+            total = sum(other.count * other.weight_bytes for other in pools if other.device == pool.device)
+            plan[pool.service] = {"engine.kv_memory_fraction": max(0.01, DEVICE_FRACTION * pool.weight_bytes / total)}
     return plan
 
 
 def _divide_host(pools: Sequence[_Pool], available: int, overhead: int) -> MemoryPlan:
     """Every worker without an explicit capacity gets room for the same number of tokens."""
-    models = sum(pool.count * (pool.weights + (pool.engine.kv_tokens or 0) * pool.token_bytes) for pool in pools)
+    models = sum(pool.count * (pool.weight_bytes + (pool.engine.kv_tokens or 0) * pool.token_bytes) for pool in pools)
     automatic = [pool for pool in pools if pool.engine.kv_tokens is None]
     token_bytes = sum(pool.count * pool.token_bytes for pool in automatic)
     plan: MemoryPlan = {}
@@ -81,7 +80,8 @@ def _divide_host(pools: Sequence[_Pool], available: int, overhead: int) -> Memor
 
 def _overhead(spec: ClusterSpec, configs: Configurations) -> int:
     """Host memory that the cluster needs apart from its engines."""
-    cache, hidden = cast(CacheSection, configs.of("cache", {})), configs.draft.hidden
+    cache = cast(CacheSection, configs.of("cache", {}))
+    hidden = configs.draft.hidden
     per_draft = configs.draft.host_cache_bytes
     if spec.drafts and hidden.checkpoint and hidden.device == "cpu":
         size = footprint(LocalModel(Path(os.path.expanduser(hidden.checkpoint)), ""), hidden.dtype)

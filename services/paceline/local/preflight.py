@@ -18,9 +18,9 @@ def fetch_models(names: Iterable[str], progress: models.Progress) -> dict[str, m
     fetched = {}
     for name in names:
         if name.partition(":")[0] != "fake":
-            began = time.monotonic()
+            started_at = time.monotonic()
             fetched[name] = models.resolve(name, progress)
-            progress(f"model {name}: on disk after {time.monotonic() - began:.1f} s")
+            progress(f"model {name}: on disk after {time.monotonic() - started_at:.1f} s")
     return fetched
 
 
@@ -31,11 +31,14 @@ def check_draft_model(draft: str, target: str, fetched: Mapping[str, models.Loca
     )
     if fingerprint(draft_files) == fingerprint(target_files):
         return
-    ours, theirs = token_table(draft_files), token_table(target_files)
-    reason = VocabularyDigest.of(ours).mismatch(VocabularyDigest.of(theirs))
+    draft_tokens = token_table(draft_files)
+    target_tokens = token_table(target_files)
+    reason = VocabularyDigest.of(draft_tokens).mismatch(VocabularyDigest.of(target_tokens))
     if not reason:
         return
-    first = min((index for index in ours.keys() & theirs.keys() if ours[index] != theirs[index]), default=None)
+    shared_ids = draft_tokens.keys() & target_tokens.keys()
+    first = min((index for index in shared_ids if draft_tokens[index] != target_tokens[index]), default=None)
     if first is not None:
-        reason += f" (id {first} is {ours[first]!r} in the draft model and {theirs[first]!r} in the target)"
+        reason += f" (id {first} is {draft_tokens[first]!r} in the draft model"
+        reason += f" and {target_tokens[first]!r} in the target)"
     raise InvalidRequest("draft_model", expected=f"a model with the vocabulary of {target}", got=draft, hint=reason)

@@ -24,10 +24,13 @@ from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.types.errors import InvalidRequest
 
-KINDS: dict[str, type[StrictConfig]] = {"verifier": VerifierConfig, "draft": DraftConfig, "router": RouterConfig}
+KINDS: dict[str, type[StrictConfig]] = {
+    "verifier": VerifierConfig,
+    "draft": DraftConfig,
+    "router": RouterConfig,
+}
 SECTIONS: dict[str, type[StrictConfig]] = {**KINDS, "cache": CacheSection}
 NO_MODEL = NO_CACHE = "none"
-LOOKUPS = selection.LOOKUPS
 ROUTER_DRAIN_TIMEOUT_S = 2.0
 """Short, because the user has pressed Ctrl-C and is waiting."""
 
@@ -93,6 +96,7 @@ class Configurations:
 
     def __init__(self, spec: ClusterSpec) -> None:
         self._spec = spec
+        self._pool_sizes = {"verifier": spec.verifiers, "draft": spec.drafts}
         self._settings = rename_overrides("cluster", spec.settings)
         sections = load(_Sections, spec.config).model_dump()
         # Deprecated keys are renamed before defaults are merged in, or they would conflict with the defaults' keys.
@@ -116,7 +120,9 @@ class Configurations:
     def of(self, service: str, values: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> StrictConfig:
         """Build the configuration of a service or of `cache`. ``values`` take top precedence, ``defaults`` lowest."""
         given = self._overrides[service]
-        base = [f"{key}={json.dumps(value)}" for key, value in {**(defaults or {}), **self._base(service)}.items()]
+        base = [
+            f"{key}={json.dumps(value)}" for key, value in {**(defaults or {}), **self._spec_settings(service)}.items()
+        ]
         if any(text.startswith("engine.") for text in given):
             base = [text for text in base if text != "engine=null"]  # fields cannot be set inside a null group
         try:
@@ -145,13 +151,13 @@ class Configurations:
         """Names of the models the workers load."""
         return tuple(dict.fromkeys(engine.model for engine in self.engines().values()))
 
-    def sharing(self) -> str:
+    def cpu_allocation(self) -> str:
         """Describe the allocation of CPU threads for the user.
 
         The pools share the CPUs, since a session's draft and verify steps alternate; a pool's workers split them.
         """
         parts = []
-        for service, count in (("verifier", self._spec.verifiers), ("draft", self._spec.drafts)):
+        for service, count in self._pool_sizes.items():
             threads = self._threads(service)
             if count and threads:
                 parts.append(f"{count} {service} × {threads} thread{'s' if threads > 1 else ''}")
@@ -159,22 +165,23 @@ class Configurations:
 
     def free_cpus(self) -> int:
         """Count the CPUs that neither pool uses."""
-        pools = ("verifier", self._spec.verifiers), ("draft", self._spec.drafts)
-        return max(0, _cores() - max(count * (self._threads(service) or 0) for service, count in pools))
+        return max(0, _cores() - max(self._threads_per_pool()))
+
+    def _threads_per_pool(self) -> list[int]:
+        return [count * (self._threads(service) or 0) for service, count in self._pool_sizes.items()]
 
     def _pools_share_cores(self) -> bool:
         draft = self.draft.loaded_engine or self.draft.hidden
-        pools = ("verifier", self._spec.verifiers), ("draft", self._spec.drafts)
-        threads = sum(count * (self._threads(service) or 0) for service, count in pools)
-        return self.verifier.engine.device == draft.device == "cpu" and threads > _cores()
+        return self.verifier.engine.device == draft.device == "cpu" and sum(self._threads_per_pool()) > _cores()
 
     def _threads(self, service: str) -> int | None:
         """Return a worker's compute threads, or None if it runs no model."""
-        found = self.of(service, {})
-        engine, hidden = getattr(found, "engine", None), getattr(found, "hidden", None)
+        config = self.of(service, {})
+        engine = getattr(config, "engine", None)
+        hidden = getattr(config, "hidden", None)
         return getattr(engine, "threads", None) or getattr(hidden, "threads", None)
 
-    def _base(self, service: str) -> dict[str, Any]:
+    def _spec_settings(self, service: str) -> dict[str, Any]:
         spec = self._spec
         if service == "cache":
             return {"redis": "", "folder": ""} if spec.cache == NO_CACHE else {"redis": spec.cache}
@@ -184,9 +191,8 @@ class Configurations:
             lockstep = {"cohorts": 1} if self._pools_share_cores() else {}
             return {**ports, "replicas": spec.routers, "drain_timeout_s": ROUTER_DRAIN_TIMEOUT_S, **lockstep}
         model = spec.model if service == "verifier" else spec.draft_model or NO_MODEL
-        pool = max(1, spec.verifiers if service == "verifier" else spec.drafts)
-        threads = spec.threads or max(1, _cores() // pool)
-        extra = self._hidden(service, threads)
+        threads = spec.threads or max(1, _cores() // max(1, self._pool_sizes[service]))
+        extra = self._hidden_drafter_settings(service, threads)
         if model == NO_MODEL:
             if spec.draft_weights is not None:
                 raise InvalidRequest("draft_weights", expected="a draft model to quantise", got=spec.draft_weights)
@@ -196,7 +202,7 @@ class Configurations:
         given = {key: value for key, value in options.items() if value is not None}
         return {"engine.model": model, "engine.threads": threads, **given, **extra}
 
-    def _hidden(self, service: str, threads: int) -> dict[str, Any]:
+    def _hidden_drafter_settings(self, service: str, threads: int) -> dict[str, Any]:
         """Return the settings that a hidden-state drafter adds to a worker."""
         given = self._spec.drafter_checkpoint
         chosen = SHIPPED.get(self._spec.model) if given is None else given

@@ -1,4 +1,4 @@
-"""The children of one cluster, started side by side and stopped in order."""
+"""Starts a cluster's child processes concurrently and stops them in stages."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ from pathlib import Path
 from paceline.local.child import Child, Observer, ProcessSpec
 from paceline.runtime.process import ReadyLine
 
-Last = Callable[[Mapping[str, str]], ProcessSpec]
-"""Makes the specification of a child that must know the others' addresses, given by name."""
+DependentSpec = Callable[[Mapping[str, str]], ProcessSpec]
+"""Builds a child's specification from the other children's addresses, by name."""
 
 
 class Supervisor:
-    """Owns the children of one cluster; logs go to ``log_dir/NAME.log``."""
+    """Owns the children of one cluster. Their logs go to ``log_dir/NAME.log``."""
 
     def __init__(self, log_dir: Path, *, observe: Observer = lambda *_: None, grace_s: float = 10.0) -> None:
-        self.log_dir, self.grace_s = log_dir, grace_s
+        self.log_dir = log_dir
+        self.grace_s = grace_s
         self.children: dict[str, Child] = {}
         self._observe = observe
 
-    async def start(self, *specs: ProcessSpec, last: Last | None = None) -> list[ReadyLine]:
-        """Start children side by side, ``last`` as soon as each of the others holds its port.
+    async def start(self, *specs: ProcessSpec, last: DependentSpec | None = None) -> list[ReadyLine]:
+        """Start the children concurrently, and ``last`` as soon as all the others have bound their ports.
 
-        If one fails the others are stopped and its StartFailed is raised.
+        If one fails, the others are stopped and its StartFailed is raised.
         """
         children = [self._add(spec) for spec in specs]
-        works = [child.start() for child in children]
+        tasks = [asyncio.create_task(child.start()) for child in children]
         if last is not None:
-            works.append(self._start_last(children, last))
-        tasks = [asyncio.create_task(work) for work in works]
+            tasks.append(asyncio.create_task(self._start_last(children, last)))
         try:
             return list(await asyncio.gather(*tasks))
         except BaseException:
@@ -40,8 +40,8 @@ class Supervisor:
             await self.stop()
             raise
 
-    async def _start_last(self, others: Sequence[Child], last: Last) -> ReadyLine:
-        addresses = {child.spec.name: await child.placed() for child in others}
+    async def _start_last(self, others: Sequence[Child], last: DependentSpec) -> ReadyLine:
+        addresses = {child.spec.name: await child.wait_for_address() for child in others}
         return await self._add(last(addresses)).start()
 
     def _add(self, spec: ProcessSpec) -> Child:
@@ -50,12 +50,10 @@ class Supervisor:
         return child
 
     async def stop(self) -> None:
-        """Stop every child, stage by stage."""
         for stage in sorted({child.spec.stop_stage for child in self.children.values()}):
             members = [child for child in self.children.values() if child.spec.stop_stage == stage]
             await asyncio.gather(*(child.stop(self.grace_s) for child in members))
 
     def kill_now(self) -> None:
-        """SIGKILL everything at once, without waiting."""
         for child in self.children.values():
             child.kill_now()

@@ -1,1 +1,1 @@
-"""A Redis client with strict deadlines, for one server or a Cluster, and a launcher for a local server."""
+"""Redis access with strict deadlines on top of redis-py, and a launcher for a local server."""

@@ -1,41 +1,64 @@
-"""Redis server addresses. redis-py parses the URL and opens the connections."""
+"""Redis server addresses, and redis-py clients for them with bounded timeouts and retries."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import ModuleType
 from typing import Any
 
+import redis
+import redis.asyncio
+import redis.retry
+from redis.asyncio import ConnectionPool, Redis, RedisCluster
+from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
-from redis.connection import AbstractConnection, Connection, SSLConnection, UnixDomainSocketConnection, parse_url
+from redis.connection import parse_url
 from redis.exceptions import AuthenticationError, RedisError
-from redis.retry import Retry
 
-from paceline.redis_client.resp import RespConnection, TlsRespConnection
+from paceline.redis_client.bulk import BulkConnection, TlsBulkConnection
 from paceline.runtime.ports import is_loopback
 from paceline.types.errors import InvalidRequest
 
 URL_FORMS = "redis://USER:PASSWORD@HOST:PORT, rediss://… with TLS, or unix://PATH"
+# These override the URL. Without driver_info, a new connection does not spend a round trip on CLIENT SETINFO.
+_FIXED_OPTIONS = {"protocol": 2, "decode_responses": False, "driver_info": None}
 
 
 class ServerRejectedError(OSError):
     """The server is unusable as configured: it rejects the credentials or is too old."""
 
 
-def authentication_error(reason: str) -> ServerRejectedError:
-    return ServerRejectedError(f"expected user and password in its URL, got {reason.rstrip('.')!r}: {URL_FORMS}")
+@contextmanager
+def as_os_error() -> Iterator[None]:
+    """Convert redis-py's exceptions to OSError. Its parsers raise built-in ones too if the peer is not Redis."""
+    try:
+        yield
+    except OSError:
+        raise
+    except AuthenticationError as error:
+        reason = str(error).rstrip(".")
+        raise ServerRejectedError(f"expected user and password in its URL, got {reason!r}: {URL_FORMS}") from error
+    except Exception as error:
+        raise ConnectionError(str(error)) from error
 
 
 class Address:
-    def __init__(self, connection_class: type[AbstractConnection], options: dict[str, Any]) -> None:
-        self._connection_class, self._options = connection_class, options
+    """A server's location, credentials and TLS options."""
+
+    def __init__(self, options: dict[str, Any], *, tls: bool) -> None:
+        self._options = options | _FIXED_OPTIONS
+        self._tls = tls
 
     @classmethod
     def parse(cls, url: str, field: str = "cache") -> Address:
         """Parse a URL, whose query may hold redis-py options such as ``ssl_ca_certs``. Raises InvalidRequest."""
         try:
             options = parse_url(url)
-            address = cls(options.pop("connection_class", Connection), options)
-            address._new_connection(1.0)
+            tls = options.pop("connection_class", None) is redis.SSLConnection
+            address = cls(options, tls=tls)
+            address._blocking_connection(1.0)  # rejects unknown options
         except (ValueError, TypeError, RedisError) as error:  # none of these messages contains a password
             raise InvalidRequest(field, expected=URL_FORMS, got=url.partition("://")[0], hint=str(error)) from error
         return address
@@ -43,10 +66,7 @@ class Address:
     def peer(self, host: str, port: int) -> Address:
         """Return the address of another node of the same Cluster, with the same credentials and TLS options."""
         options = {name: value for name, value in self._options.items() if name != "path"}
-        connection_class = (
-            Connection if issubclass(self._connection_class, UnixDomainSocketConnection) else self._connection_class
-        )
-        return Address(connection_class, options | {"host": host or self.host, "port": port})
+        return Address(options | {"host": host or self.host, "port": port}, tls=self._tls)
 
     @property
     def host(self) -> str:
@@ -62,30 +82,54 @@ class Address:
         """Format the address without the password."""
         return str(self._options.get("path") or f"{self.host}:{self._options.get('port', 6379)}")
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Address) and (self._connection_class, self._options) == (
-            other._connection_class,
-            other._options,
+    def standalone_client(self, connect_timeout_s: float) -> Redis:
+        """Return a client that connects lazily. The caller must bound each command with ``asyncio.timeout``.
+
+        A socket timeout would start a timer for every reply of a pipeline. The single retry replaces a connection that
+        the server closed while it was idle.
+        """
+        retry = Retry(NoBackoff(), 1, supported_errors=(redis.ConnectionError,))
+        limits = {"socket_timeout": None, "socket_connect_timeout": connect_timeout_s, "retry": retry}
+        return Redis.from_pool(ConnectionPool(self._connection_class(redis.asyncio), **self._options | limits))
+
+    async def cluster_client(self, node_timeout_s: float) -> RedisCluster:
+        """Connect to the Cluster that this server belongs to. The client follows redirects but never retries."""
+        client = RedisCluster(
+            self.host,
+            self._options.get("port", 6379),
+            ssl=self._tls,
+            protocol=2,
+            retry=Retry(NoBackoff(), 0),
+            require_full_coverage=False,
+            dynamic_startup_nodes=False,  # this address may be a DNS name that outlives every node
         )
+        # The constructor accepts only some of the connection options: not ssl_ca_path or ssl_password, for example.
+        options = {name: value for name, value in self._options.items() if name not in {"host", "port"}}
+        options |= {"socket_timeout": node_timeout_s, "socket_connect_timeout": node_timeout_s}
+        for defaults in (client.connection_kwargs, client.startup_nodes[0].connection_kwargs):
+            defaults.update(options)
+        try:
+            return await client.initialize()
+        except IndexError:  # redis-py found no primary
+            raise ConnectionError("the Cluster has no assigned slots") from None
 
-    def __hash__(self) -> int:
-        return hash(str(self))
-
-    def connect(self, deadline: float) -> RespConnection:
-        """Connect by a monotonic-clock deadline, which DNS resolution may overrun. Raises OSError."""
+    def connect_bulk(self, deadline: float) -> BulkConnection:
+        """Connect by a monotonic deadline, which DNS resolution may overrun. Blocks, and raises OSError."""
         remaining_s = deadline - time.monotonic()
         if remaining_s <= 0:
             raise TimeoutError("connection timed out")
-        connection = self._new_connection(remaining_s)
-        try:
+        connection = self._blocking_connection(remaining_s)
+        with as_os_error():
             connection.connect()
-        except AuthenticationError as error:
-            raise authentication_error(str(error)) from error
-        except (RedisError, ValueError) as error:
-            raise ConnectionError(str(error)) from error
-        return (TlsRespConnection if isinstance(connection, SSLConnection) else RespConnection)(connection)
+        return (TlsBulkConnection if self._tls else BulkConnection)(connection)
 
-    def _new_connection(self, timeout_s: float) -> AbstractConnection:
-        """Override redis-py's defaults, which wait for seconds and retry ten times."""
-        limits = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s, "retry": Retry(NoBackoff(), 0)}
-        return self._connection_class(**self._options | limits | {"protocol": 2, "decode_responses": False})
+    def _blocking_connection(self, timeout_s: float) -> Any:
+        retry = redis.retry.Retry(NoBackoff(), 0)
+        limits = {"socket_timeout": timeout_s, "socket_connect_timeout": timeout_s, "retry": retry}
+        return self._connection_class(redis)(**self._options | limits)
+
+    def _connection_class(self, package: ModuleType) -> Any:
+        """Select the class from ``redis`` or ``redis.asyncio``, which use the same names."""
+        if not self.host:
+            return package.UnixDomainSocketConnection
+        return package.SSLConnection if self._tls else package.Connection

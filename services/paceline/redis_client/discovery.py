@@ -1,82 +1,53 @@
-"""Discovers a Redis deployment's topology and checks its version and configuration."""
+"""Inspects a Redis server: its mode, version, configuration and memory use."""
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import closing
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from typing import Any, TypeVar
 
-from paceline.redis_client.address import Address, ServerRejectedError, authentication_error
+from redis.asyncio import Redis
+from redis.exceptions import ResponseError
+
+from paceline.redis_client.address import Address, ServerRejectedError, as_os_error
 from paceline.redis_client.local_server import MIN_VERSION
-from paceline.redis_client.resp import ErrorReply, Pipeline, Reply, RespConnection, command
 
 REPLICA_BUFFER_BYTES = 1 << 30
 SETTINGS = ("lazyfree-lazy-eviction", "client-output-buffer-limit", "cluster-require-full-coverage")
 
-
-@dataclass(frozen=True, slots=True)
-class SlotRange:
-    """An inclusive range of Cluster hash slots served by one master."""
-
-    first: int
-    last: int
-    master: Address
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Topology:
-    """The result of discovery."""
-
-    ranges: tuple[SlotRange, ...]  # empty for a standalone server
-    server: Address  # the server that was queried
+class ServerInfo:
+    cluster_seed: Address | None  # the server's TCP address if it belongs to a Cluster
     warnings: tuple[str, ...]
-    evicts: bool = False  # whether any key may be evicted when the server is full
+    evicts: bool  # whether any key may be evicted when the server is full
 
 
-def discover(addresses: Collection[Address], deadline: float) -> Topology:
-    """Query the first server that responds (blocking). A silent server uses only its share of the time.
-
-    Raises OSError if none responds, or ServerRejectedError if one is unusable.
-    """
-    last_error: OSError = ConnectionError("no server address given")
-    for num_remaining, address in zip(reversed(range(len(addresses))), addresses, strict=True):
-        now = time.monotonic()
-        try:
-            return _discover_at(address, now + (deadline - now) / (1 + num_remaining))
-        except ServerRejectedError:
-            raise
-        except OSError as error:
-            last_error = error
-    raise last_error
-
-
-def _discover_at(address: Address, deadline: float) -> Topology:
-    with closing(address.connect(deadline)) as connection:
-        return _query_topology(address, connection, deadline)
-
-
-def _query_topology(address: Address, connection: RespConnection, deadline: float) -> Topology:
-    (reply,) = connection.execute(Pipeline(command(b"INFO")), deadline)
-    if isinstance(reply, ErrorReply) and reply.text.startswith("NOAUTH"):  # other servers reject the connection itself
-        raise authentication_error(reply.text)
-    info = _parse_info(reply)
-    check_version(info)
-    ranges: tuple[SlotRange, ...] = ()
+async def discover(address: Address, timeout_s: float) -> ServerInfo:
+    """Inspect a server. Raises OSError if it does not respond in time, or ServerRejectedError if it is unusable."""
+    settings: dict[Any, Any] = {}
+    async with _temporary_client(address, timeout_s) as client:
+        info = {name: str(value) for name, value in (await _read_info(client)).items()}
+        check_version(info)
+        for name in SETTINGS:
+            with suppress(ResponseError):  # many deployments forbid CONFIG
+                settings |= await client.config_get(name)
+    seed = None
     if info.get("cluster_enabled") == "1":
-        (slots,) = connection.execute(Pipeline(command(b"CLUSTER", b"SLOTS")), deadline)
-        ranges = tuple(_parse_slots(address, slots))
-        if not ranges:
-            raise ConnectionError("the Cluster has no assigned slots")
-    commands = [part for name in SETTINGS for part in command(b"CONFIG", b"GET", name.encode())]
-    settings = dict(map(_parse_setting, connection.execute(Pipeline(commands, len(SETTINGS)), deadline)))
+        seed = address if address.host else address.peer("localhost", int(info.get("tcp_port", 0)))
     evicts = info.get("maxmemory") != "0" and info.get("maxmemory_policy", "").startswith("allkeys-")
-    return Topology(ranges, address, tuple(warnings(info, settings, private=address.private)), evicts)
+    return ServerInfo(seed, tuple(warnings(info, settings, private=address.private)), evicts)
 
 
 @dataclass(frozen=True, slots=True)
 class ServerUsage:
-    """A server's memory use and key count."""
+    """A server's memory use and key count. The field names are keys of ``--json`` output."""
 
     size: int  # bytes of memory in use
     max_size: int  # 0 = no limit
@@ -84,16 +55,23 @@ class ServerUsage:
 
 
 def usage(address: Address, deadline: float) -> ServerUsage:
-    """Query a server's usage (blocking). Raises OSError."""
-    with closing(address.connect(deadline)) as connection:
-        (reply,) = connection.execute(Pipeline(command(b"INFO")), deadline)
-    info = _parse_info(reply)
+    """Query a server's usage, blocking until the monotonic deadline at most. Raises OSError."""
+
+    async def query() -> dict[str, Any]:
+        async with _temporary_client(address, deadline - time.monotonic()) as client:
+            return await _read_info(client)
+
+    info = run_blocking(query())
     if "used_memory" not in info:
         raise ConnectionError("the server's INFO reply has no used_memory")
-    keys = (
-        int(text.partition("keys=")[2].partition(",")[0]) for name, text in info.items() if text.startswith("keys=")
-    )
-    return ServerUsage(int(info["used_memory"]), int(info.get("maxmemory", 0)), sum(keys))
+    num_keys = sum(database["keys"] for name, database in info.items() if name[:2] == "db" and name[2:].isdecimal())
+    return ServerUsage(info["used_memory"], info.get("maxmemory", 0), num_keys)
+
+
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine in a thread of its own, since the caller's thread may already have an event loop."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, coroutine).result()
 
 
 def check_version(info: Mapping[str, str]) -> None:
@@ -132,20 +110,19 @@ def warnings(info: Mapping[str, str], settings: Mapping[str, str], *, private: b
         yield "anyone who can reach the server can read and write its data: set a password"
 
 
-def _parse_info(reply: Reply) -> dict[str, str]:
-    """Parse an INFO reply. The result is empty if the command is not permitted."""
-    if not isinstance(reply, bytes):
+@asynccontextmanager
+async def _temporary_client(address: Address, timeout_s: float) -> AsyncIterator[Redis]:
+    with as_os_error():
+        async with address.standalone_client(timeout_s) as client, asyncio.timeout(timeout_s):
+            yield client
+
+
+async def _read_info(client: Redis) -> dict[str, Any]:
+    """Return the fields of INFO, or none if the command is not permitted."""
+    try:
+        return dict(await client.info())
+    except ResponseError:
         return {}
-    lines = reply.decode(errors="replace").splitlines()
-    return dict(line.split(":", 1) for line in lines if ":" in line and not line.startswith("#"))
-
-
-def _parse_setting(reply: Reply) -> tuple[str, str]:
-    """Parse a CONFIG GET reply. Many deployments forbid the command."""
-    match reply:
-        case [bytes(name), bytes(value)]:
-            return name.decode(errors="replace"), value.decode(errors="replace")
-    return "", ""
 
 
 def _replica_limit(setting: str) -> int:
@@ -155,11 +132,3 @@ def _replica_limit(setting: str) -> int:
         if name in {"slave", "replica"} and limit.isdecimal():
             return int(limit)
     return 0
-
-
-def _parse_slots(queried: Address, slots: Reply) -> Iterable[SlotRange]:
-    """Parse a CLUSTER SLOTS reply. A master that reports no host is on the queried host."""
-    for entry in slots if isinstance(slots, list) else ():
-        match entry:
-            case [int(first), int(last), [bytes() | None as host, int(port), *_], *_]:
-                yield SlotRange(first, last, queried.peer((host or b"").decode(errors="replace"), port))

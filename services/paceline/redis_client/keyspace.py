@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import partial
+from typing import Any
 
-from paceline.redis_client.client import Lane, RedisClient
-from paceline.redis_client.resp import VALUE_HEADER_BYTES, Buffer, Pipeline, Reply, command, command_per_key
+from paceline.redis_client.bulk import Buffer, encode_command
+from paceline.redis_client.client import RedisClient
 
 RECORD_PREFIX = b"plr:"  # KV cache records
 LOCATION_PREFIX = b"plp:"  # where records are in segment folders
@@ -17,59 +17,45 @@ KEY_DIGEST_BYTES = 24
 
 
 class Keyspace:
-    """The keys that share a prefix. Without ``ttl_s``, entries stay until Redis evicts them."""
+    """The keys that share a prefix. Without ``ttl_s``, entries stay until Redis evicts them.
 
-    def __init__(self, client: RedisClient, prefix: bytes, ttl_s: float | None) -> None:
-        self._client, self._prefix = client, prefix
-        self._ttl_ms = b"%d" % max(1, round(1e3 * ttl_s)) if ttl_s else b""
+    Every method takes one concurrent round trip per shard. Only the bulk methods are meant for large values.
+    """
 
-    async def execute(self, verb: bytes, keys: Sequence[bytes]) -> list[Reply]:
-        """Run a command on each key, using one round trip per shard."""
-        return await self._client.execute(Lane.SMALL, list(map(self._redis_key, keys)), partial(command_per_key, verb))
+    def __init__(self, client: RedisClient, prefix: bytes, *, ttl_s: float | None = None) -> None:
+        self._client = client
+        self._prefix = prefix
+        self._set_command = "PSETEX" if ttl_s else "SET"
+        self._ttl_args = (b"%d" % max(1, round(1e3 * ttl_s)),) if ttl_s else ()
 
-    async def get(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        """Return small values in key order (None for a miss), using one round trip per shard."""
-        return list(map(_value, await self.execute(b"GET", keys)))
+    async def exists(self, keys: Sequence[bytes]) -> list[bool]:
+        return [reply == 1 for reply in await self._execute_per_key("EXISTS", keys)]
 
-    async def read(self, key: bytes) -> Buffer | None:
-        """Read one large value."""
+    async def find(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values in key order, with None for a miss."""
+        return [reply if isinstance(reply, bytes) else None for reply in await self._execute_per_key("GET", keys)]
 
-        def build_pipeline(names: Sequence[bytes]) -> Pipeline:
-            return Pipeline(command(b"GET", *names), first_read_bytes=VALUE_HEADER_BYTES)
+    async def put(self, values: Mapping[bytes, Sequence[Buffer]]) -> bool:
+        """Write the values, each given in parts, and return whether all were stored."""
+        commands = [
+            (self._set_command, self._redis_key(key), *self._ttl_args, b"".join(parts)) for key, parts in values.items()
+        ]
+        return all(await self._client.execute(commands))
 
-        (reply,) = await self._client.execute(Lane.READ, [self._redis_key(key)], build_pipeline)
-        return _value(reply)
+    async def delete(self, keys: Sequence[bytes]) -> None:
+        await self._execute_per_key("UNLINK", keys)
 
-    async def write(self, values: Mapping[bytes, Sequence[Buffer]], lane: Lane) -> bool:
-        """Write the values and return whether all were stored."""
-        named = {self._redis_key(key): value for key, value in values.items()}
+    async def read_bulk(self, key: bytes) -> Buffer | None:
+        name = self._redis_key(key)
+        return await self._client.execute_bulk("read", name, encode_command(b"GET", name))
 
-        def build_pipeline(names: Sequence[bytes]) -> Pipeline:
-            return Pipeline([part for name in names for part in self._set(name, named[name])], len(names))
+    async def write_bulk(self, key: bytes, parts: Sequence[Buffer]) -> bool:
+        name = self._redis_key(key)
+        command = encode_command(self._set_command.encode(), name, *self._ttl_args, value=parts)
+        return await self._client.execute_bulk("write", name, command) == b"OK"
 
-        return all(reply == b"OK" for reply in await self._client.execute(lane, list(named), build_pipeline))
+    async def _execute_per_key(self, command: str, keys: Sequence[bytes]) -> list[Any]:
+        return await self._client.execute([(command, self._redis_key(key)) for key in keys])
 
     def _redis_key(self, key: bytes) -> bytes:
         return self._prefix + key[:KEY_DIGEST_BYTES]
-
-    def _set(self, name: bytes, value: Sequence[Buffer]) -> list[Buffer]:
-        return command(*((b"PSETEX", name, self._ttl_ms) if self._ttl_ms else (b"SET", name)), value=value)
-
-
-def _value(reply: Reply) -> Buffer | None:
-    return reply if isinstance(reply, bytes | memoryview) else None
-
-
-class SmallValueStore:
-    """Values of up to a few hundred bytes that processes share. The arguments are those of ``Keyspace``."""
-
-    def __init__(self, client: RedisClient, prefix: bytes, *, ttl_s: float | None = None) -> None:
-        self._keyspace = Keyspace(client, prefix, ttl_s)
-
-    async def find(self, keys: Sequence[bytes]) -> list[Buffer | None]:
-        """Return the values in key order (None for a miss), using one concurrent round trip per shard."""
-        return await self._keyspace.get(keys)
-
-    async def keep(self, records: Mapping[bytes, Sequence[Buffer]]) -> bool:
-        """Write the values and return whether all were stored."""
-        return await self._keyspace.write(records, Lane.SMALL)

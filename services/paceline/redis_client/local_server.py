@@ -15,7 +15,6 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from types import TracebackType
 
 from paceline.types.errors import Unavailable
 
@@ -91,9 +90,7 @@ class LocalRedisServer:
     async def __aenter__(self) -> LocalRedisServer:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.stop()
 
     async def stop(self) -> None:

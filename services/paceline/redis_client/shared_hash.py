@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import time
+import asyncio
 from collections.abc import Iterable
-from contextlib import closing
+from typing import Any
 
-from redis.crc import key_slot
+from redis.exceptions import ResponseError
 
-from paceline.redis_client.address import Address
-from paceline.redis_client.discovery import discover
-from paceline.redis_client.resp import ErrorReply, Pipeline, Reply, command
+from paceline.redis_client.address import Address, as_os_error
+from paceline.redis_client.discovery import discover, run_blocking
 
 TIMEOUT_S = 10.0
 
@@ -22,33 +21,33 @@ class RedisHash:
     """
 
     def __init__(self, url: str, name: bytes) -> None:
-        self._address, self._name = Address.parse(url), name
+        self._address = Address.parse(url)
+        self._name = name
         self._durable = False
 
     def entries(self) -> dict[bytes, bytes]:
-        match self._execute(b"HGETALL"):
-            case list(parts) if all(isinstance(part, bytes | memoryview) for part in parts):
-                texts = [bytes(part) for part in parts if isinstance(part, bytes | memoryview)]
-                return dict(zip(texts[::2], texts[1::2], strict=True))
-        return {}
+        return dict(run_blocking(self._execute("HGETALL")))
 
     def put(self, field: bytes, value: bytes) -> bool:
         """Set a field. Return whether it is safe from eviction when the server is full."""
-        self._execute(b"HSET", field, value)
+        run_blocking(self._execute("HSET", field, value))
         return self._durable
 
     def remove(self, fields: Iterable[bytes]) -> None:
         """Delete the fields that exist."""
         if given := list(fields):
-            self._execute(b"HDEL", *given)
+            run_blocking(self._execute("HDEL", *given))
 
-    def _execute(self, verb: bytes, *args: bytes) -> Reply:
-        deadline, slot = time.monotonic() + TIMEOUT_S, key_slot(self._name)
-        topology = discover([self._address], deadline)
-        self._durable = not topology.evicts
-        server = next((slots.master for slots in topology.ranges if slots.first <= slot <= slots.last), topology.server)
-        with closing(server.connect(deadline)) as connection:
-            (reply,) = connection.execute(Pipeline(command(verb, self._name, *args)), deadline)
-        if isinstance(reply, ErrorReply):
-            raise ConnectionError(f"{server} returned an error: {reply.text}")
-        return reply
+    async def _execute(self, command: str, *args: bytes) -> Any:
+        with as_os_error():
+            async with asyncio.timeout(TIMEOUT_S):
+                server = await discover(self._address, TIMEOUT_S)
+                self._durable = not server.evicts
+                seed = server.cluster_seed
+                client = await seed.cluster_client(TIMEOUT_S) if seed else self._address.standalone_client(TIMEOUT_S)
+                try:
+                    return await client.execute_command(command, self._name, *args)
+                except ResponseError as error:
+                    raise ConnectionError(f"{self._address} returned an error: {error}") from error
+                finally:
+                    await client.aclose()

@@ -14,15 +14,14 @@ import hmac
 import json
 import logging
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
 from paceline.config.common import RedisRegistry, WorkerConfig
-from paceline.redis_client.client import Lane, RedisClient
-from paceline.redis_client.resp import Pipeline, Reply, command
+from paceline.redis_client.client import RedisClient
 from paceline.rounds.membership import MAX_MEMBERS
 from paceline.runtime.ports import authority, is_everywhere
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -50,26 +49,24 @@ class HeartbeatRegistry:
         """Register a worker for ``ttl_s``. ``details`` are informational: routers query the worker directly."""
         fields = {"side": member.side.value, "address": member.address, "draining": member.draining}
         key, body = self._key(member.address), json.dumps(fields | details).encode()
-        await self._execute(b"PSETEX", key, b"%d" % round(1e3 * ttl_s), self._trust.signature(body) + b" " + body)
-        await self._execute(b"SADD", self._set_key, key)
+        entry = self._trust.signature(body) + b" " + body
+        await self._client.execute([("PSETEX", key, round(1e3 * ttl_s), entry), ("SADD", self._set_key, key)])
 
     async def remove(self, address: str) -> None:
-        await self._execute(b"UNLINK", self._key(address))
+        await self._client.execute([("UNLINK", self._key(address))])
 
     async def read(self) -> frozenset[Member] | None:
         """Return the registered workers, or None if Redis did not respond."""
-        names = await self._execute(b"SRANDMEMBER", self._set_key, b"%d" % MAX_MEMBERS)
-        if not isinstance(names, list):
+        (keys,) = await self._client.execute([("SRANDMEMBER", self._set_key, MAX_MEMBERS)])
+        if not isinstance(keys, list):
             return None
-        keys = _byte_strings(names)
-        values = await self._execute(b"MGET", *keys) if keys else []
-        if not isinstance(values, list):
+        (entries,) = await self._client.execute([("MGET", *keys)]) if keys else ([],)
+        if not isinstance(entries, list):
             return None
-        if expired := [key for key, value in zip(keys, values, strict=False) if value is None]:
-            await self._execute(
-                b"SREM", self._set_key, *expired
-            )  # a worker that just returned is added by its next heartbeat
-        return frozenset(filter(None, map(self._parse_entry, _byte_strings(values))))
+        if expired := [key for key, entry in zip(keys, entries, strict=False) if entry is None]:
+            # A worker that has just returned is added again by its next heartbeat.
+            await self._client.execute([("SREM", self._set_key, *expired)])
+        return frozenset(filter(None, (self._parse_entry(entry) for entry in entries if isinstance(entry, bytes))))
 
     def _parse_entry(self, entry: bytes) -> Member | None:
         signature, _, body = entry.partition(b" ")
@@ -85,14 +82,6 @@ class HeartbeatRegistry:
 
     def _key(self, address: str) -> bytes:
         return self._set_key + b":" + address.encode()
-
-    async def _execute(self, *args: bytes) -> Reply:
-        (reply,) = await self._client.execute(Lane.SMALL, [self._set_key], lambda _: Pipeline(command(*args)))
-        return reply
-
-
-def _byte_strings(replies: Sequence[Reply]) -> list[bytes]:
-    return [bytes(reply) for reply in replies if isinstance(reply, bytes | memoryview)]
 
 
 @asynccontextmanager

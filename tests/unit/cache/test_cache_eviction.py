@@ -22,8 +22,8 @@ def before(key: bytes) -> bytes | None:
     return key[:-1] or None
 
 
-def ask(policy: EvictionPolicy | Obvious, keys: Sequence[bytes], size: int = 1) -> int:
-    """Use what is there of a chain, offer the rest; how much was there."""
+def access(policy: EvictionPolicy | ReferencePolicy, keys: Sequence[bytes], size: int = 1) -> int:
+    """Use the cached part of a chain, admit the rest, and return the number of hits."""
     hits = next((count for count, key in enumerate(keys) if key not in policy), len(keys))
     policy.use(keys[:hits])
     for parent, key in zip((None, *keys), keys, strict=False):
@@ -31,13 +31,13 @@ def ask(policy: EvictionPolicy | Obvious, keys: Sequence[bytes], size: int = 1) 
     return hits
 
 
-class Obvious:
-    """The same rules, written down without regard to time."""
+class ReferencePolicy:
+    """A simple, slow reference implementation of the same rules."""
 
     def __init__(self, budget: int) -> None:
         self.budget = budget
-        self.regulars: list[bytes] = []  # in the order of their last use, the latest first
-        self.newcomers: list[bytes] = []
+        self.protected: list[bytes] = []  # in the order of their last use, the latest first
+        self.probation: list[bytes] = []
         self.sizes: dict[bytes, int] = {}
         self.gone: list[tuple[bytes, int]] = []
 
@@ -46,7 +46,7 @@ class Obvious:
 
     def use(self, keys: Sequence[bytes]) -> None:
         for key in reversed(keys):  # a chain from its beginning
-            self.place(key, self.regulars, 0)
+            self.place(key, self.protected, 0)
         self.limit()
 
     def admit(self, key: bytes, size: int, parent: bytes | None) -> list[bytes]:
@@ -60,12 +60,12 @@ class Obvious:
             self.remember(key, size)
             return [key]
         self.sizes[key] = size
-        line = self.regulars if known and (parent is None or parent in self.regulars) else self.newcomers
+        line = self.protected if known and (parent is None or parent in self.protected) else self.probation
         self.place(key, line, line.index(parent) + 1 if parent in line else 0)
         self.limit()
         gone = []
         while sum(self.sizes.values()) > self.budget:
-            gone.append(self.newcomers[-1])
+            gone.append(self.probation[-1])
             self.let_go(gone[-1])
         return gone
 
@@ -76,17 +76,17 @@ class Obvious:
         return gone
 
     def place(self, key: bytes, line: list[bytes], index: int) -> None:
-        for each in (self.regulars, self.newcomers):
+        for each in (self.protected, self.probation):
             if key in each:
                 each.remove(key)
         line.insert(index, key)
 
     def limit(self) -> None:
-        while sum(self.sizes[key] for key in self.regulars) > PROTECTED_FRACTION * self.budget:
-            self.place(self.regulars[-1], self.newcomers, 0)
+        while sum(self.sizes[key] for key in self.protected) > PROTECTED_FRACTION * self.budget:
+            self.place(self.protected[-1], self.probation, 0)
 
     def let_go(self, key: bytes) -> None:
-        for line in (self.regulars, self.newcomers):
+        for line in (self.protected, self.probation):
             if key in line:
                 line.remove(key)
         self.remember(key, self.sizes.pop(key))
@@ -99,7 +99,7 @@ class Obvious:
 
 STEPS = st.lists(
     st.one_of(
-        st.tuples(st.just("ask"), PROMPTS, st.integers(1, 9)),
+        st.tuples(st.just("access"), PROMPTS, st.integers(1, 9)),
         st.tuples(st.just("offer"), PROMPTS, st.integers(1, BUDGET + 1)),
         st.tuples(st.just("remove"), PROMPTS, st.just(0)),
     ),
@@ -109,11 +109,11 @@ STEPS = st.lists(
 
 @given(STEPS)
 def test_the_policy_matches_the_reference_and_keeps_its_invariants(steps: list[tuple[str, str, int]]) -> None:
-    policy, obvious = EvictionPolicy(BUDGET), Obvious(BUDGET)
+    policy, obvious = EvictionPolicy(BUDGET), ReferencePolicy(BUDGET)
     for what, prompt, size in steps:
         keys = blocks(prompt)
-        if what == "ask":
-            assert ask(policy, keys, size) == ask(obvious, keys, size)
+        if what == "access":
+            assert access(policy, keys, size) == access(obvious, keys, size)
         elif what == "offer":
             assert policy.admit(keys[-1], size, before(keys[-1])) == obvious.admit(keys[-1], size, before(keys[-1]))
         else:
@@ -134,47 +134,47 @@ def one_offs(count: int, length: int) -> Iterator[list[bytes]]:
 def test_no_scan_flushes_what_was_used_again(hot: list[str], length: int) -> None:
     policy = EvictionPolicy(BUDGET * 2)
     for prompt in (*hot, *hot):
-        ask(policy, blocks(prompt))
+        access(policy, blocks(prompt))
     for keys in one_offs(2 * GHOST_BUDGET_FACTOR * BUDGET // length, length):
-        ask(policy, keys)
+        access(policy, keys)
     assert all(key in policy for prompt in hot for key in blocks(prompt))
 
 
 def test_a_rare_block_is_protected_from_its_second_use() -> None:
     policy = EvictionPolicy(BUDGET)
     first, *scan = one_offs(30, 5)
-    ask(policy, first)
+    access(policy, first)
     for keys in scan:
-        ask(policy, keys)
-    assert ask(policy, first) == 0
+        access(policy, keys)
+    assert access(policy, first) == 0
     for keys in one_offs(30, 6):
-        ask(policy, [b"other " + key for key in keys])
-    assert ask(policy, first) == len(first)
+        access(policy, [b"other " + key for key in keys])
+    assert access(policy, first) == len(first)
 
 
 def test_the_hot_set_can_change() -> None:
     policy = EvictionPolicy(BUDGET)
     old, new = one_offs(2, 15)
     for _ in range(9):
-        ask(policy, old)
+        access(policy, old)
     for _ in range(3):
-        hits = ask(policy, new)
+        hits = access(policy, new)
     assert hits == len(new)
 
 
 def test_a_part_of_a_chain_holds_all_before_it() -> None:
     policy = EvictionPolicy(BUDGET)
     chain, *scan = one_offs(30, 8)
-    ask(policy, chain)
+    access(policy, chain)
     policy.use(chain[-1:])
     for keys in scan:
-        ask(policy, keys)
-    assert ask(policy, chain) == len(chain)
+        access(policy, keys)
+    assert access(policy, chain) == len(chain)
 
 
 @pytest.mark.parametrize(("size", "parent"), [(BUDGET + 1, None), (1, b"unknown")])
 def test_a_rejected_block_evicts_nothing(size: int, parent: bytes | None) -> None:
     policy = EvictionPolicy(BUDGET)
-    ask(policy, blocks("aaaa"), 5)
+    access(policy, blocks("aaaa"), 5)
     assert policy.admit(b"new", size, parent) == [b"new"]
     assert len(policy) == 4

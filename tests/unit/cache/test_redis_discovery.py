@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import datetime
-import ipaddress
 import re
 import ssl
-import time
-from asyncio import Server, StreamReader, StreamWriter, open_unix_connection, start_server, start_unix_server
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from asyncio import StreamReader, StreamWriter, open_unix_connection, start_server, start_unix_server
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -21,12 +18,12 @@ from paceline.redis_client.client import RedisClient
 from paceline.redis_client.discovery import check_version, discover, warnings
 from paceline.types.errors import InvalidRequest
 
-from tests.redis_servers import reaching, serving
-from tests.waiting import bounded, longer_and_longer
+from tests.redis_servers import redis_client, redis_server
+from tests.socket_servers import listening, self_signed
+from tests.waiting import bounded
 
 KEY = b"k" * 32
-RECORD_PREFIX = seal(KEY, [bytes(2_000_000)])
-Serve = Callable[[StreamReader, StreamWriter], Awaitable[None]]
+RECORD = seal(KEY, [bytes(2_000_000)])
 GOOD = {"redis_version": "7.2.4", "maxmemory": "1000000", "maxmemory_policy": "allkeys-lfu"}
 
 
@@ -34,12 +31,12 @@ GOOD = {"redis_version": "7.2.4", "maxmemory": "1000000", "maxmemory_policy": "a
     "url", ["", "http://there", "redis://there:port", "redis://there:99999", "redis://there?colour=red", "rediss:there"]
 )
 async def test_a_wrong_url_is_logged_and_leaves_misses(url: str, caplog: pytest.LogCaptureFixture) -> None:
-    shards = RedisClient(url)
-    assert not await shards.start()
+    client = RedisClient(url)
+    assert not await client.start()
     assert "expected redis://USER:PASSWORD@HOST:PORT" in caplog.text
-    assert await RedisStore(shards).fetch([KEY]) == [None]
-    assert not await RedisStore(shards).keep(KEY, RECORD_PREFIX, None)
-    await shards.close()
+    assert await RedisStore(client).fetch([KEY]) == [None]
+    assert not await RedisStore(client).put(KEY, RECORD, None)
+    await client.close()
 
 
 def test_a_password_is_never_shown() -> None:
@@ -90,51 +87,51 @@ def test_a_server_without_a_password_is_logged() -> None:
 
 @pytest.mark.e2e
 async def test_a_missing_server_is_logged_and_a_miss(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
-    async with reaching(f"unix://{tmp_path}/nothing") as shards:
+    async with redis_client(f"unix://{tmp_path}/nothing") as client:
         assert "continuing without Redis" in caplog.text
-        assert await RedisIndex(shards).find([KEY]) == [None]
+        assert await RedisIndex(client).find([KEY]) == [None]
 
 
 @pytest.mark.e2e
-async def test_a_server_with_a_password_says_so(caplog: pytest.LogCaptureFixture) -> None:
-    async with serving("--requirepass", "secret") as server:
-        async with reaching(server.url) as shards:
+async def test_authentication_failures_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async with redis_server("--requirepass", "secret") as server:
+        async with redis_client(server.url) as client:
             assert "expected user and password in its URL" in caplog.text
-            assert not await RedisStore(shards).keep(KEY, RECORD_PREFIX, None)
-        async with reaching(server.url.replace("://", "://:wrong@")) as shards:
+            assert not await RedisStore(client).put(KEY, RECORD, None)
+        async with redis_client(server.url.replace("://", "://:wrong@")) as client:
             assert "expected user and password in its URL, got 'invalid username" in caplog.text
-        async with reaching(server.url.replace("://", "://:secret@")) as shards:
-            assert await RedisStore(shards).keep(KEY, RECORD_PREFIX, None)
+        async with redis_client(server.url.replace("://", "://:secret@")) as client:
+            assert await RedisStore(client).put(KEY, RECORD, None)
 
 
 @pytest.mark.e2e
-async def test_a_user_needs_no_more_rights_than_for_keys_of_ours(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_user_needs_permissions_only_for_our_keys(caplog: pytest.LogCaptureFixture) -> None:
     rights = ["on", ">pass", "~pl*", "+get", "+set", "+exists", "+unlink"]
     async with (
-        serving("--user", "cacher", *rights) as server,
-        reaching(server.url.replace("://", "://cacher:pass@")) as shards,
+        redis_server("--user", "cacher", *rights) as server,
+        redis_client(server.url.replace("://", "://cacher:pass@")) as client,
     ):
         assert "cannot read the server's configuration" in caplog.text
-        assert await RedisStore(shards).keep(KEY, RECORD_PREFIX, None)
-        assert await RedisStore(shards).match_prefix([KEY]) == 1
+        assert await RedisStore(client).put(KEY, RECORD, None)
+        assert await RedisStore(client).match_prefix([KEY]) == 1
 
 
 @pytest.mark.e2e
 async def test_values_go_over_tls(tmp_path: Path) -> None:
     certificate = self_signed(tmp_path)
-    async with serving() as server, tls_before(server.url, certificate) as port:
+    async with redis_server() as server, tls_proxy(server.url, certificate) as port:
         url = f"rediss://127.0.0.1:{port}?ssl_ca_certs={certificate}"
-        async with reaching(url) as shards:
-            store = RedisStore(shards)
-            assert await store.keep(KEY, RECORD_PREFIX, None)
+        async with redis_client(url) as client:
+            store = RedisStore(client)
+            assert await store.put(KEY, RECORD, None)
             assert await store.match_prefix([KEY]) == 1
-            assert await store.fetch([KEY, b"?" * 32]) == [b"".join(RECORD_PREFIX), None]
-        async with reaching(f"rediss://127.0.0.1:{port}") as strangers:
-            assert not await RedisStore(strangers).keep(KEY, RECORD_PREFIX, None)
+            assert await store.fetch([KEY, b"?" * 32]) == [b"".join(RECORD), None]
+        async with redis_client(f"rediss://127.0.0.1:{port}") as untrusting:
+            assert not await RedisStore(untrusting).put(KEY, RECORD, None)
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "reply",
     [
         b"HTTP/1.1 400 Bad Request\r\n",
         b"$x\r\n",
@@ -144,53 +141,51 @@ async def test_values_go_over_tls(tmp_path: Path) -> None:
         b"$3\r\nabcde",
     ],
 )
-async def test_something_else_than_redis_is_a_miss(answer: bytes, tmp_path: Path) -> None:
-    async with answering(tmp_path / "s", answer) as url, reaching(url) as shards:
-        assert await bounded(RedisStore(shards).fetch([KEY])) == [None]
-        assert shards.counts.failed == 1
+async def test_a_malformed_reply_is_a_miss(reply: bytes, tmp_path: Path) -> None:
+    async with fake_server(tmp_path / "s", reply) as url, redis_client(url) as client:
+        assert await bounded(RedisStore(client).fetch([KEY])) == [None]
+        assert client.counts.failed == 1
 
 
 async def test_a_peer_that_is_not_redis_is_a_miss(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async with answering(tmp_path / "s", b"HTTP/1.1 400 Bad Request\r\n", always=True) as url, reaching(url) as shards:
-        assert await bounded(RedisStore(shards).fetch([KEY])) == [None]
+    async with (
+        fake_server(tmp_path / "s", b"HTTP/1.1 400 Bad Request\r\n", always=True) as url,
+        redis_client(url) as client,
+    ):
+        assert await bounded(RedisStore(client).fetch([KEY])) == [None]
         assert "continuing without Redis" in caplog.text
 
 
 async def test_the_rest_of_a_late_reply_is_discarded(tmp_path: Path) -> None:
-    """A connection on which half an answer came is closed: whoever asks next would get the other half."""
-    async with answering(tmp_path / "s", b"$6\r\nabc") as url, reaching(url, budget_s=0.1) as shards:
-        assert await bounded(RedisStore(shards).fetch([KEY])) == [None]
-        assert shards.counts.failed == 1
-        assert not any(shard._idle for shard in shards._shards.values())
+    """A connection with a partial reply is closed, or the next command would read the rest."""
+    async with fake_server(tmp_path / "s", b"$6\r\nabc") as url, redis_client(url, budget_s=0.1) as client:
+        assert await bounded(RedisStore(client).fetch([KEY])) == [None]
+        assert client.counts.failed == 1
+        assert not any(shard._idle for shard in client._shards.values())
 
 
-async def test_a_silent_server_does_not_block_discovery(tmp_path: Path) -> None:
-    async with answering(tmp_path / "a", b"", always=True) as silent, answering(tmp_path / "b", b"") as other:
-        addresses = [Address.parse(silent), Address.parse(other)]
-        for seconds in longer_and_longer():
-            with suppress(OSError):
-                view = await asyncio.to_thread(discover, addresses, time.monotonic() + seconds)
-                assert view.server == addresses[1]
-                return
-    pytest.fail("nobody was asked")
+async def test_discovery_of_a_silent_server_times_out(tmp_path: Path) -> None:
+    async with fake_server(tmp_path / "s", b"", always=True) as url:
+        with pytest.raises(TimeoutError):
+            await bounded(discover(Address.parse(url), 0.05))
 
 
 @asynccontextmanager
-async def answering(path: Path, answer: bytes, *, always: bool = False) -> AsyncIterator[str]:
-    """The URL of something that says OK to everything but GET, and to that, or always, something else."""
+async def fake_server(path: Path, reply: bytes, *, always: bool = False) -> AsyncIterator[str]:
+    """Yield the URL of a server that sends ``reply`` to GET, or to everything if ``always``, and otherwise OK."""
 
     async def serve(reader: StreamReader, writer: StreamWriter) -> None:
         while data := await reader.read(1 << 20):
             for verb in re.findall(rb"\*\d+\r\n\$\d+\r\n(\w+)", data):
-                writer.write(answer if always or verb == b"GET" else b"+OK\r\n")
+                writer.write(reply if always or verb == b"GET" else b"+OK\r\n")
 
-    async with listening(serve, lambda each: start_unix_server(each, path)):
+    async with listening(serve, lambda handler: start_unix_server(handler, path)):
         yield f"unix://{path}"
 
 
 @asynccontextmanager
-async def tls_before(url: str, certificate: Path) -> AsyncIterator[int]:
-    """The port of a TLS server that passes on what it gets to the socket of a URL."""
+async def tls_proxy(url: str, certificate: Path) -> AsyncIterator[int]:
+    """Yield the port of a TLS proxy for the Unix socket in ``url``."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certificate)
 
@@ -201,54 +196,8 @@ async def tls_before(url: str, certificate: Path) -> AsyncIterator[int]:
         writer.close()
 
     async def serve(reader: StreamReader, writer: StreamWriter) -> None:
-        there, back = await open_unix_connection(url.removeprefix("unix://"))
-        await asyncio.gather(copy(there, writer), copy(reader, back))
+        upstream_reader, upstream_writer = await open_unix_connection(url.removeprefix("unix://"))
+        await asyncio.gather(copy(upstream_reader, writer), copy(reader, upstream_writer))
 
-    async with listening(serve, lambda each: start_server(each, "127.0.0.1", 0, ssl=context)) as server:
+    async with listening(serve, lambda handler: start_server(handler, "127.0.0.1", 0, ssl=context)) as server:
         yield server.sockets[0].getsockname()[1]
-
-
-@asynccontextmanager
-async def listening(serve: Serve, start: Callable[[Serve], Awaitable[Server]]) -> AsyncIterator[Server]:
-    """A server whose connections are at an end when it is."""
-    served = []
-
-    async def one(reader: StreamReader, writer: StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        served.append(task)
-        with suppress(OSError):
-            await serve(reader, writer)
-        writer.close()
-        with suppress(OSError):
-            await writer.wait_closed()
-
-    async with await start(one) as server:
-        yield server
-        await bounded(asyncio.gather(*served))
-
-
-def self_signed(folder: Path) -> Path:
-    """A file with a key and a certificate for 127.0.0.1."""
-    x509 = pytest.importorskip("cryptography.x509")
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "test")])
-    now = datetime.datetime.now(datetime.UTC)
-    address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(days=1))
-        .not_valid_after(now + datetime.timedelta(days=1))
-        .add_extension(address, critical=False)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .sign(key, hashes.SHA256())
-    )
-    private = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    path = folder / "server.pem"
-    path.write_bytes(private + certificate.public_bytes(serialization.Encoding.PEM))
-    return path

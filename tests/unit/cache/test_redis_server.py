@@ -10,7 +10,7 @@ import pytest
 from paceline.redis_client.local_server import LocalRedisServer, find_program
 from paceline.types.errors import Unavailable
 
-from tests.redis_servers import program, reaching, serving, tell
+from tests.redis_servers import program, redis_client, redis_server, run_command
 from tests.waiting import bounded, until
 
 pytestmark = pytest.mark.e2e
@@ -28,11 +28,11 @@ asyncio.run(main())
 """
 
 
-async def test_it_has_a_limit_and_no_file() -> None:
-    async with serving(max_bytes=10_000_000) as own, reaching(own.url) as shards:
-        assert await tell(shards, "CONFIG", "GET", "maxmemory") == [b"maxmemory", b"10000000"]
-        assert await tell(shards, "CONFIG", "GET", "save") == [b"save", b""]
-        folder = Path(own.url.removeprefix("unix://")).parent
+async def test_it_limits_memory_and_persists_nothing() -> None:
+    async with redis_server(max_bytes=10_000_000) as server, redis_client(server.url) as client:
+        assert await run_command(client, "CONFIG", "GET", "maxmemory") == [b"maxmemory", b"10000000"]
+        assert await run_command(client, "CONFIG", "GET", "save") == [b"save", b""]
+        folder = Path(server.url.removeprefix("unix://")).parent
         assert folder.stat().st_mode & 0o077 == 0
     assert not folder.exists()
 
@@ -56,7 +56,7 @@ async def test_nothing_is_left_when_its_owner_is_killed() -> None:
     await until(unreachable)
 
 
-async def test_a_server_that_does_not_start_says_why() -> None:
+async def test_a_failed_start_reports_the_log() -> None:
     program()
     with pytest.raises(Unavailable, match="no-such-option"):
         await LocalRedisServer.start(max_bytes=1 << 24, options=("--no-such-option", "1"))

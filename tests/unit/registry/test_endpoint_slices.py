@@ -25,8 +25,8 @@ def slice_of(name: str, side: str = "verifier", /, **hosts: Object) -> Object:
 
 
 @dataclass
-class Watching:
-    """A source that is read, and whose pauses take no time."""
+class Watcher:
+    """Reads the worker lists, skipping the backoff pauses."""
 
     api: KubeApi
     lists: list[str] = field(default_factory=lambda: [""])
@@ -45,10 +45,10 @@ class Watching:
 
 
 @pytest.fixture
-async def it(tmp_path: Path) -> AsyncIterator[Watching]:
+async def watcher(tmp_path: Path) -> AsyncIterator[Watcher]:
     async with kube_api(tmp_path) as api:
         api.put("endpointslices", slice_of("v", a=READY, b=LOADING))
-        watching = Watching(api)
+        watching = Watcher(api)
         reading = asyncio.create_task(watching.read())
         await watching.sees("verifier a:1")
         await until(lambda: len(api.asked) == 2)
@@ -57,58 +57,58 @@ async def it(tmp_path: Path) -> AsyncIterator[Watching]:
         await asyncio.gather(reading, return_exceptions=True)
 
 
-async def test_pods_join_drain_and_go(it: Watching) -> None:
-    it.api.put("endpointslices", slice_of("empty"))
-    it.api.put("endpointslices", slice_of("r", "router", r=READY))
-    it.api.put("endpointslices", slice_of("d", "draft", **{"fd00::1": {}}))
-    it.api.put("endpointslices", slice_of("v", a=TERMINATING, b=READY))
-    await it.sees("draft [fd00::1]:1, verifier a:1 drains, verifier b:1")
-    it.api.delete("endpointslices", "v")
-    await it.sees("draft [fd00::1]:1")
+async def test_pods_join_drain_and_go(watcher: Watcher) -> None:
+    watcher.api.put("endpointslices", slice_of("empty"))
+    watcher.api.put("endpointslices", slice_of("r", "router", r=READY))
+    watcher.api.put("endpointslices", slice_of("d", "draft", **{"fd00::1": {}}))
+    watcher.api.put("endpointslices", slice_of("v", a=TERMINATING, b=READY))
+    await watcher.sees("draft [fd00::1]:1, verifier a:1 drains, verifier b:1")
+    watcher.api.delete("endpointslices", "v")
+    await watcher.sees("draft [fd00::1]:1")
 
 
-async def test_a_slice_may_be_large(it: Watching) -> None:
-    it.api.put("endpointslices", slice_of("v", b=READY, **{f"{n:01000}": LOADING for n in range(999)}))
-    await it.sees("verifier b:1")
+async def test_a_slice_may_be_large(watcher: Watcher) -> None:
+    watcher.api.put("endpointslices", slice_of("v", b=READY, **{f"{n:01000}": LOADING for n in range(999)}))
+    await watcher.sees("verifier b:1")
 
 
-async def test_a_lost_watch_goes_on_where_it_was(it: Watching) -> None:
-    it.api.put("endpointslices", slice_of("v", b=READY))
-    await it.sees("verifier b:1")
-    it.api.cut_watches()
-    it.api.put("endpointslices", slice_of("v", c=READY))
-    await it.sees("verifier c:1")
-    assert it.api.asked == ["list endpointslices", "watch endpointslices 1", "watch endpointslices 2"]
+async def test_a_lost_watch_resumes_from_its_version(watcher: Watcher) -> None:
+    watcher.api.put("endpointslices", slice_of("v", b=READY))
+    await watcher.sees("verifier b:1")
+    watcher.api.cut_watches()
+    watcher.api.put("endpointslices", slice_of("v", c=READY))
+    await watcher.sees("verifier c:1")
+    assert watcher.api.asked == ["list endpointslices", "watch endpointslices 1", "watch endpointslices 2"]
 
 
-async def test_after_410_all_is_listed_anew_and_what_went_meanwhile_is_gone(it: Watching) -> None:
-    it.api.cut_watches()
-    it.api.delete("endpointslices", "v")
-    it.api.put("endpointslices", slice_of("w", c=READY))
-    it.api.compact()
-    await it.sees("verifier c:1")
-    assert it.api.asked.count("list endpointslices") == 2
+async def test_410_triggers_a_new_list(watcher: Watcher) -> None:
+    watcher.api.cut_watches()
+    watcher.api.delete("endpointslices", "v")
+    watcher.api.put("endpointslices", slice_of("w", c=READY))
+    watcher.api.compact()
+    await watcher.sees("verifier c:1")
+    assert watcher.api.asked.count("list endpointslices") == 2
 
 
-async def test_while_the_server_is_away_for_a_minute_the_last_list_stands(it: Watching) -> None:
-    it.api.away = True
-    it.api.put("endpointslices", slice_of("v", b=READY))
-    await until(lambda: it.paused_s > 60)
-    assert set(it.lists[1:]) == {"verifier a:1"}
-    it.api.away = False
-    await it.sees("verifier b:1")
+async def test_the_last_list_stays_during_an_outage(watcher: Watcher) -> None:
+    watcher.api.away = True
+    watcher.api.put("endpointslices", slice_of("v", b=READY))
+    await until(lambda: watcher.paused_s > 60)
+    assert set(watcher.lists[1:]) == {"verifier a:1"}
+    watcher.api.away = False
+    await watcher.sees("verifier b:1")
 
 
 async def test_a_missing_role_is_logged_once_and_needs_no_restart(
-    it: Watching, caplog: pytest.LogCaptureFixture
+    watcher: Watcher, caplog: pytest.LogCaptureFixture
 ) -> None:
-    it.api.denied = {"endpointslices"}
-    it.api.cut_watches()
-    it.api.put("endpointslices", slice_of("v", b=READY))
-    await until(lambda: it.paused_s > 10)
+    watcher.api.denied = {"endpointslices"}
+    watcher.api.cut_watches()
+    watcher.api.put("endpointslices", slice_of("v", b=READY))
+    await until(lambda: watcher.paused_s > 10)
     assert caplog.text.count('cannot list resource "endpointslices"; the pod\'s ServiceAccount needs a Role') == 1
-    it.api.denied = set()
-    await it.sees("verifier b:1")
+    watcher.api.denied = set()
+    await watcher.sees("verifier b:1")
 
 
 def deployment(seen: int, pods: int, updated: int) -> Object:
@@ -117,16 +117,16 @@ def deployment(seen: int, pods: int, updated: int) -> Object:
 
 
 @pytest.mark.parametrize("rolling", [deployment(1, 2, 2), deployment(2, 3, 2)], ids=["not seen", "an old pod"])
-async def test_old_pods_that_are_available_are_no_complete_rollout(it: Watching, rolling: Object) -> None:
-    it.api.put("deployments", rolling)
+async def test_available_old_pods_do_not_complete_a_rollout(watcher: Watcher, rolling: Object) -> None:
+    watcher.api.put("deployments", rolling)
     waiting = asyncio.create_task(rollout.wait("a=b", FOREVER_S))
-    await until(lambda: "list deployments" in it.api.asked)
-    it.api.put("deployments", deployment(2, 2, 2))
+    await until(lambda: "list deployments" in watcher.api.asked)
+    watcher.api.put("deployments", deployment(2, 2, 2))
     await bounded(waiting)
-    assert it.api.asked.count("list deployments") > 1
+    assert watcher.api.asked.count("list deployments") > 1
 
 
-async def test_a_rollout_that_never_ends_keeps_no_router_away(it: Watching, capsys: pytest.CaptureFixture[str]) -> None:
-    it.api.put("deployments", deployment(2, 3, 1))
+async def test_a_stuck_rollout_does_not_block_the_router(watcher: Watcher, capsys: pytest.CaptureFixture[str]) -> None:
+    watcher.api.put("deployments", deployment(2, 3, 1))
     await rollout.wait("a=b", 0.05)
     assert "not complete after 0.05 s; continuing" in capsys.readouterr().err

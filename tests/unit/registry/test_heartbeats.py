@@ -1,4 +1,4 @@
-"""Workers found through a real Redis, and what a router makes of it."""
+"""Worker discovery through a real Redis, and its use by a router."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paceline.runtime.trust import OPEN, Trust
 from paceline.telemetry.series import Book
 from paceline.types.workers import Member, Side
 
-from tests.redis_servers import reaching, serving, tell
+from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.draft.draft_service_kit import served
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier
@@ -24,66 +24,66 @@ from tests.waiting import FOREVER_S, until
 ONE = Member(Side.DRAFT, "pod:7")
 
 
-async def lists(roster: HeartbeatRegistry, *members: Member) -> None:
+async def until_listed(registry: HeartbeatRegistry, *members: Member) -> None:
     async def listed() -> bool:
-        return await roster.read() == frozenset(members)
+        return await registry.read() == frozenset(members)
 
     await until(listed, str(members))
 
 
 async def test_heartbeats_report_joining_draining_and_exit() -> None:
-    async with serving() as server, reaching(server.url) as shards, served(NgramDrafter()) as worker:
+    async with redis_server() as server, redis_client(server.url) as client, served(NgramDrafter()) as worker:
         config = DraftConfig(advertise_host="pod", registry=RedisRegistry(redis=server.url))
-        roster = HeartbeatRegistry(shards, "default", OPEN)
-        beating = asyncio.create_task(announce(config, OPEN, Side.DRAFT, worker.service, 7))
-        await lists(roster, ONE)
+        registry = HeartbeatRegistry(client, "default", OPEN)
+        heartbeat = asyncio.create_task(announce(config, OPEN, Side.DRAFT, worker.service, 7))
+        await until_listed(registry, ONE)
         assert [left async for left in worker.service.drain()] == [0]
-        await lists(roster, Member(Side.DRAFT, "pod:7", draining=True))
-        beating.cancel()
-        await asyncio.gather(beating, return_exceptions=True)
-        await lists(roster)
+        await until_listed(registry, Member(Side.DRAFT, "pod:7", draining=True))
+        heartbeat.cancel()
+        await asyncio.gather(heartbeat, return_exceptions=True)
+        await until_listed(registry)
 
 
 async def test_a_dead_workers_entry_expires() -> None:
-    async with serving() as server, reaching(server.url) as shards:
-        roster = HeartbeatRegistry(shards, "a", OPEN)
-        await roster.put(ONE, {}, ttl_s=0.01)
-        await lists(roster)
-        assert await tell(shards, "DBSIZE") == 0
+    async with redis_server() as server, redis_client(server.url) as client:
+        registry = HeartbeatRegistry(client, "a", OPEN)
+        await registry.put(ONE, {}, ttl_s=0.01)
+        await until_listed(registry)
+        assert await run_command(client, "DBSIZE") == 0
 
 
 async def test_unsigned_entries_and_those_of_other_clusters_are_ignored(caplog: pytest.LogCaptureFixture) -> None:
     trust = Trust("the-token-of-a-cluster")
-    async with serving() as server, reaching(server.url) as shards:
-        await HeartbeatRegistry(shards, "a", OPEN).put(Member(Side.DRAFT, "thief:1"), {}, FOREVER_S)
-        await HeartbeatRegistry(shards, "b", trust).put(Member(Side.DRAFT, "neighbour:1"), {}, FOREVER_S)
-        roster = HeartbeatRegistry(shards, "a", trust)
-        await roster.put(Member(Side.DRAFT, "newer:1"), {"side": "prefill"}, FOREVER_S)
-        await roster.put(ONE, {}, FOREVER_S)
-        assert await roster.read() == frozenset({ONE})
+    async with redis_server() as server, redis_client(server.url) as client:
+        await HeartbeatRegistry(client, "a", OPEN).put(Member(Side.DRAFT, "thief:1"), {}, FOREVER_S)
+        await HeartbeatRegistry(client, "b", trust).put(Member(Side.DRAFT, "neighbour:1"), {}, FOREVER_S)
+        registry = HeartbeatRegistry(client, "a", trust)
+        await registry.put(Member(Side.DRAFT, "newer:1"), {"side": "prefill"}, FOREVER_S)
+        await registry.put(ONE, {}, FOREVER_S)
+        assert await registry.read() == frozenset({ONE})
     assert "isn't signed with this cluster's token" in caplog.text
 
 
-async def test_a_redis_that_is_gone_is_no_empty_list() -> None:
-    async with serving() as server, reaching(server.url) as shards:
+async def test_a_redis_outage_is_not_an_empty_list() -> None:
+    async with redis_server() as server, redis_client(server.url) as client:
         server.kill_now()
         await server.ended()
-        assert await HeartbeatRegistry(shards, "a", OPEN).read() is None
+        assert await HeartbeatRegistry(client, "a", OPEN).read() is None
 
 
-async def test_a_router_pairs_with_who_joins_and_forgets_only_who_is_neither_listed_nor_reached() -> None:
+async def test_a_router_uses_new_workers_and_removes_only_unlisted_unreachable_ones() -> None:
     draft = ScriptedDraft()
     async with (
-        serving() as server,
-        reaching(server.url) as shards,
+        redis_server() as server,
+        redis_client(server.url) as client,
         cluster([ScriptedVerifier()], registry=RouterRegistry(redis=server.url)) as router,
     ):
-        metrics, roster = RouterMetrics(Book(), "none"), HeartbeatRegistry(shards, "default", OPEN)
+        metrics, registry = RouterMetrics(Book(), "none"), HeartbeatRegistry(client, "default", OPEN)
         metrics.watch(router)
         for address in (await draft.start(), "127.0.0.1:1"):
-            await roster.put(Member(Side.DRAFT, address), {}, FOREVER_S)
+            await registry.put(Member(Side.DRAFT, address), {}, FOREVER_S)
         await until(lambda: sorted(each.up for each in router.snapshot().workers) == [False, True, True])
-        await tell(shards, "FLUSHALL")
+        await run_command(client, "FLUSHALL")
         await until(lambda: len(router.snapshot().workers) == 2)
         await collect(router, ask())
         await until(lambda: draft.opened)

@@ -89,7 +89,7 @@ async def supervisor(tmp_path: Path) -> AsyncIterator[Supervisor]:
     assert all(child.pid is None for child in supervisor.children.values())
 
 
-async def test_children_get_ready_side_by_side(supervisor: Supervisor, specs: Specs) -> None:
+async def test_children_start_concurrently(supervisor: Supervisor, specs: Specs) -> None:
     first, second = await supervisor.start(specs("a"), specs("b"))
     assert (first.service, first.address) == ("draft", "127.0.0.1:4242")
     assert [child.pid for child in supervisor.children.values()] == [first.pid, second.pid]
@@ -99,16 +99,16 @@ async def test_children_get_ready_side_by_side(supervisor: Supervisor, specs: Sp
 async def test_the_last_child_starts_once_the_others_hold_their_ports(
     supervisor: Supervisor, specs: Specs, note: Path
 ) -> None:
-    told: list[Mapping[str, str]] = []
+    received: list[Mapping[str, str]] = []
 
     def last(addresses: Mapping[str, str]) -> ProcessSpec:
-        told.append(dict(addresses))
+        received.append(dict(addresses))
         assert supervisor.children["a"].ready is None, "it has loaded already"
         note.touch()  # what the others wait for
         return specs("last")
 
     ready = await supervisor.start(specs("a", "loading"), specs("b"), last=last)
-    assert told == [{"a": "127.0.0.1:4242", "b": "127.0.0.1:4242"}]
+    assert received == [{"a": "127.0.0.1:4242", "b": "127.0.0.1:4242"}]
     assert [each.pid for each in ready] == [supervisor.children[name].pid for name in ("a", "b", "last")]
 
 
@@ -121,39 +121,37 @@ async def test_a_child_that_dies_before_it_holds_its_port_fails_the_start(superv
 async def test_a_start_that_is_cancelled_lets_its_children_end_in_order(
     supervisor: Supervisor, specs: Specs, note: Path
 ) -> None:
-    asked = asyncio.Event()
+    requested = asyncio.Event()
 
     def last(addresses: Mapping[str, str]) -> ProcessSpec:
-        asked.set()
+        requested.set()
         return specs("router", "loading")
 
     starting = asyncio.create_task(supervisor.start(specs("draft-0", "loading", stage=1), last=last))
-    await bounded(asked.wait())
-    await bounded(supervisor.children["router"].placed())
+    await bounded(requested.wait())
+    await bounded(supervisor.children["router"].wait_for_address())
     starting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await starting
     assert _words(note) == ["router", "draft-0"]
 
 
-async def test_a_child_that_never_gets_ready_fails_at_the_deadline_with_its_last_words(
-    supervisor: Supervisor, specs: Specs
-) -> None:
+async def test_a_start_timeout_reports_the_log_tail(supervisor: Supervisor, specs: Specs) -> None:
     for timeout_s in longer_and_longer():
-        with pytest.raises(StartFailed, match=f"mute: .* no ready line within {timeout_s:g} s; .*") as caught:
+        with pytest.raises(StartFailed, match=f"mute: .* not ready within {timeout_s:g} s; .*") as caught:
             await supervisor.start(specs("mute", "mute", timeout_s=timeout_s))
         assert caught.value.returncode is None
         assert supervisor.children["mute"].pid is None
         if str(caught.value).endswith("mute.log\nstill loading"):
             return
-    pytest.fail("its last words are missing")
+    pytest.fail("the log tail is missing")
 
 
 @pytest.mark.parametrize(("mode", "returncode", "words"), [("early", 1, "nonsense"), ("bad-config", 2, "port: exp")])
-async def test_a_child_that_dies_early_tells_why(
+async def test_an_early_exit_reports_its_cause(
     supervisor: Supervisor, specs: Specs, mode: str, returncode: int, words: str
 ) -> None:
-    with pytest.raises(StartFailed, match=f"got exit code {returncode}; .*\n.*{words}") as caught:
+    with pytest.raises(StartFailed, match=f"failed to start: exit code {returncode}; .*\n.*{words}") as caught:
         await supervisor.start(specs(mode, mode))
     assert caught.value.returncode == returncode
 
@@ -180,7 +178,7 @@ async def test_a_killed_child_comes_back_on_its_port(supervisor: Supervisor, spe
 async def test_a_killed_child_stays_down_when_it_may_not_restart(supervisor: Supervisor, specs: Specs) -> None:
     await supervisor.start(specs("draft-0"))
     await supervisor.children["draft-0"].kill()
-    with pytest.raises(Unavailable, match=r"draft-0: expected it ready within \d+ s, got failed"):
+    with pytest.raises(Unavailable, match=r"draft-0: expected state ready within \d+ s, got failed"):
         await supervisor.children["draft-0"].until(ChildState.READY, PATIENCE_S)
 
 
@@ -195,7 +193,7 @@ async def test_restarts_are_bounded(tmp_path: Path, specs: Specs) -> None:
     await supervisor.stop()
 
 
-async def test_a_start_that_may_be_tried_again_is(tmp_path: Path, specs: Specs, note: Path) -> None:
+async def test_a_retryable_start_failure_is_retried(tmp_path: Path, specs: Specs, note: Path) -> None:
     seen: list[tuple[str, ChildState, str]] = []
     supervisor = Supervisor(tmp_path, observe=lambda *change: seen.append(change))
     await supervisor.start(specs("router", "busy", restart=Restart(backoff_s=0.01)))
@@ -236,7 +234,7 @@ async def test_a_child_that_ignores_sigterm_is_killed_after_the_grace(tmp_path: 
     assert not psutil.pid_exists(ready.pid)
 
 
-async def test_stopping_interrupts_a_restart_under_way(tmp_path: Path, specs: Specs) -> None:
+async def test_stopping_interrupts_a_restart(tmp_path: Path, specs: Specs) -> None:
     supervisor = Supervisor(tmp_path)
     await supervisor.start(specs("draft-0", restart=Restart(backoff_s=FOREVER_S, backoff_max_s=FOREVER_S)))
     await supervisor.children["draft-0"].kill()
@@ -244,7 +242,7 @@ async def test_stopping_interrupts_a_restart_under_way(tmp_path: Path, specs: Sp
 
 
 @pytest.mark.parametrize("hard", [False, True])
-async def test_what_a_child_started_goes_with_it(tmp_path: Path, specs: Specs, note: Path, hard: bool) -> None:
+async def test_descendants_are_killed_with_the_child(tmp_path: Path, specs: Specs, note: Path, hard: bool) -> None:
     supervisor = Supervisor(tmp_path, grace_s=0.5)
     await supervisor.start(specs("parent", "grandchild"))
     grandchild = int(_words(note)[0])
@@ -290,5 +288,5 @@ async def test_the_event_loop_stays_free_while_a_child_loads(supervisor: Supervi
     for _ in range(10):
         await asyncio.sleep(0.005)
     assert not starting.done()
-    await asyncio.to_thread(note.touch)  # which only a loop that is free gets to
+    await asyncio.to_thread(note.touch)  # reached only if the loop is not blocked
     await bounded(starting)

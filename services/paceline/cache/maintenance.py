@@ -38,12 +38,12 @@ class FolderUsage:
         self.oldest = frame.since if self.oldest is None else min(self.oldest, frame.since)
 
 
-def entries(path: Path, show: ProgressCallback = _no_progress) -> Iterator[tuple[RecordLocation, Frame]]:
+def entries(path: Path, progress: ProgressCallback = _no_progress) -> Iterator[tuple[RecordLocation, Frame]]:
     """Scan the folder, then return an iterator over its live records, oldest segment first.
 
     Raises InvalidRequest if ``path`` is not a segment folder, or OSError if it cannot be read.
     """
-    folder = _open_scanned(path, show)
+    folder = _open_scanned(path, progress)
 
     def iterate() -> Iterator[tuple[RecordLocation, Frame]]:
         try:
@@ -54,13 +54,13 @@ def entries(path: Path, show: ProgressCallback = _no_progress) -> Iterator[tuple
     return iterate()
 
 
-def verify(path: Path, show: ProgressCallback = _no_progress) -> Iterator[tuple[RecordLocation, Frame, bool]]:
+def verify(path: Path, progress: ProgressCallback = _no_progress) -> Iterator[tuple[RecordLocation, Frame, bool]]:
     """Yield every record with whether it is intact, dropping corrupt ones. Raises like ``entries``."""
-    folder = _open_scanned(path, show)
+    folder = _open_scanned(path, progress)
     try:
         total = len(folder.places)
         for number, (location, frame) in enumerate(folder.frames()):
-            show("reading", number, total)
+            progress("reading", number, total)
             record = folder.read(frame.key, location)
             if record is None:
                 continue  # evicted since the scan
@@ -75,19 +75,23 @@ def verify(path: Path, show: ProgressCallback = _no_progress) -> Iterator[tuple[
         folder.close()
 
 
-def collect(
-    path: Path, *, budget_bytes: int = UNLIMITED_BYTES, ttl_s: float = math.inf, show: ProgressCallback = _no_progress
+def collect_garbage(
+    path: Path,
+    *,
+    budget_bytes: int = UNLIMITED_BYTES,
+    ttl_s: float = math.inf,
+    progress: ProgressCallback = _no_progress,
 ) -> tuple[FolderUsage, FolderUsage]:
     """Remove whole segments that are expired or over the budget, and return the usage before and after.
 
     Raises like ``entries``, and InvalidRequest if the budget is too small for the folder's segment size.
     """
-    folder = _open_scanned(path, show)
+    folder = _open_scanned(path, progress)
     before = _usage(folder)
     min_budget_bytes = MIN_SEGMENTS * folder.segment_bytes
     if budget_bytes < min_budget_bytes:
         raise InvalidRequest("budget_bytes", expected=f"{min_budget_bytes} or more for this folder", got=budget_bytes)
-    folder = _open_scanned(path, show, budget_bytes, ttl_s)
+    folder = _open_scanned(path, progress, budget_bytes, ttl_s)
     folder.look()  # evicts, now that the records' ages are known
     return before, _usage(folder)
 
@@ -104,7 +108,7 @@ def _usage(folder: Folder) -> FolderUsage:
 
 
 def _open_scanned(
-    path: Path, show: ProgressCallback, budget_bytes: int = UNLIMITED_BYTES, ttl_s: float = math.inf
+    path: Path, progress: ProgressCallback, budget_bytes: int = UNLIMITED_BYTES, ttl_s: float = math.inf
 ) -> Folder:
     if not (path / ABOUT_FILE).exists():
         hint = f"it contains no {ABOUT_FILE}"
@@ -112,6 +116,6 @@ def _open_scanned(
     folder = Folder(path, budget_bytes=budget_bytes, ttl_s=ttl_s)
     more, total = folder.look(), folder.unseen + 1
     while more:
-        show("finding", total - folder.unseen, total)
+        progress("finding", total - folder.unseen, total)
         more = folder.look()
     return folder

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from paceline.cache import upkeep
+from paceline.cache import maintenance
 from paceline.cache.blocks import make_key, seal
 from paceline.cache.folder import SUFFIX, Folder
 from paceline.types.errors import InvalidRequest
@@ -18,7 +18,7 @@ KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(40)]
 
 @pytest.fixture
 def path(tmp_path: Path) -> Iterator[Path]:
-    """A folder with a record for each key, which somebody still writes to."""
+    """A folder with a record for each key, still open for writing."""
     folder = Folder(tmp_path, budget_bytes=BUDGET, clock=lambda: time.time() - 100)
     for key in KEYS:
         assert folder.append(key, seal(key, [b"state of ", key]))
@@ -27,26 +27,26 @@ def path(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_entries_come_in_the_order_of_writing(path: Path) -> None:
-    assert [frame.key for _, frame in upkeep.entries(path)] == KEYS
+    assert [frame.key for _, frame in maintenance.entries(path)] == KEYS
 
 
 def test_damaged_records_are_found_and_dropped(path: Path) -> None:
     segment = min(path.glob(f"*{SUFFIX}"))
     segment.write_bytes(segment.read_bytes().replace(b"state of " + KEYS[3], b"stale of " + KEYS[3]))
-    assert [whole for *_, whole in upkeep.verify(path)].index(False) == 3
-    assert [whole for *_, whole in upkeep.verify(path)] == [True] * 39
+    assert [intact for *_, intact in maintenance.verify(path)].index(False) == 3
+    assert [intact for *_, intact in maintenance.verify(path)] == [True] * 39
 
 
 def test_what_is_over_the_budget_or_expired_is_collected(path: Path) -> None:
-    before, after = upkeep.collect(path, budget_bytes=BUDGET // 8)
+    before, after = maintenance.collect_garbage(path, budget_bytes=BUDGET // 8)
     assert before.records == 40
     assert 0 < after.records < 40
     assert after.size < BUDGET // 8
-    assert upkeep.collect(path, budget_bytes=BUDGET, ttl_s=1000) == (after, after)
-    assert upkeep.collect(path, budget_bytes=BUDGET, ttl_s=50)[1].records == 0
+    assert maintenance.collect_garbage(path, budget_bytes=BUDGET, ttl_s=1000) == (after, after)
+    assert maintenance.collect_garbage(path, budget_bytes=BUDGET, ttl_s=50)[1].records == 0
 
 
 def test_no_folder_is_made_by_looking_for_one(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="expected a folder of cache segments"):
-        list(upkeep.entries(tmp_path / "typo"))
+        list(maintenance.entries(tmp_path / "typo"))
     assert not list(tmp_path.iterdir())
