@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import (
-    DraftResult,
-    DraftTask,
-    Proposal,
-    Resync,
-)
+from paceline.types.messages import DraftResult, DraftTask, Proposal, Resync
 from paceline.types.wire.common import (
     check_protocol,
     from_distributions,

@@ -5,9 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from paceline.types.features import FeatureChunk, FeatureWant, Feed
-from paceline.types.wire.common import (
-    require,
-)
+from paceline.types.wire.common import require
 from paceline.v1 import draft_pb2, verifier_pb2
 
 _chunk_values = attrgetter(*FeatureChunk.__match_args__)  # in constructor order

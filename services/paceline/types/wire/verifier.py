@@ -6,15 +6,7 @@ from collections.abc import Iterable
 from operator import attrgetter
 
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import (
-    Proposal,
-    Resync,
-    StepReport,
-    TokenSource,
-    Verdict,
-    VerifyResult,
-    VerifyTask,
-)
+from paceline.types.messages import Proposal, Resync, StepReport, TokenSource, Verdict, VerifyResult, VerifyTask
 from paceline.types.wire.common import (
     check_protocol,
     from_distributions,
