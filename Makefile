@@ -84,7 +84,7 @@ lowest: ## Run the unit tests with the oldest dependency versions that pyproject
 	.venv-lowest/bin/python -m tools.lowest_versions > .venv-lowest/floors.txt
 	.venv-lowest/bin/python -m pip install --progress-bar off -q -c .venv-lowest/floors.txt -e '.[all,eval]' $(TESTERS)
 	.venv-lowest/bin/python -m pytest $(PARALLEL) -m 'not e2e and not chaos and not model' tests/unit tests/sim tests/theorems
-	.venv-lowest/bin/python -m pytest tests/unit/router/test_ingress_host.py
+	.venv-lowest/bin/python -m pytest tests/unit/router/test_host_process.py
 
 e2e: install ## Run the tests that start real processes
 	$(BIN)/paceline models fetch demo

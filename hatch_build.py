@@ -80,7 +80,7 @@ def compiled(root: Path, folder: Path, compiler: str) -> list[Path]:
     wanted = [each for each in variants.VARIANTS if each.machine == platform.machine()]
 
     def build(variant: Any) -> Path:
-        target: Path = folder / variant.name / variant.carried.name
+        target: Path = folder / variant.name / variant.bundled.name
         target.parent.mkdir()
         variant.build(found, target, _run)
         return target

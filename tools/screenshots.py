@@ -29,7 +29,7 @@ def main() -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
         light = _submit(browser, url, "light", SONG, tokens=110, compare=True)
-        light.locator(".verdict", has_text="times as fast").wait_for()
+        light.locator(".outcome", has_text="times as fast").wait_for()
         _hover_draft_token(light).screenshot(path=FOLDER / "page-light.png")
         dark = _submit(browser, url, "dark", STEPS, tokens=600, compare=False)
         dark.locator("#map path").wait_for(state="attached")
@@ -44,7 +44,7 @@ def _submit(browser: Any, url: str, scheme: str, prompt: str, *, tokens: int, co
     page.goto(url)
     page.get_by_text("Options").click()
     page.get_by_label("Temperature").fill("0")
-    page.get_by_label("Most tokens").fill(str(tokens))
+    page.get_by_label("Max tokens").fill(str(tokens))
     page.keyboard.press("Escape")
     page.get_by_label("Compare with speculation off").set_checked(compare)
     page.get_by_label("Message").fill(prompt)

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
-from paceline.cache.folder import MAX_SEGMENT_BYTES, MIN_SEGMENTS, SEGMENTS, SUFFIX
+from paceline.cache.segment_folder import MAX_SEGMENT_BYTES, MIN_SEGMENTS, SEGMENTS_PER_FOLDER, SUFFIX
 
 from bench.cache.segments_work import RECORD_BYTES
 from bench.lib.arguments import base_parser
@@ -31,7 +31,7 @@ from bench.serving.start import held
 
 MEMORY_BAR_MB = 300
 SPARE = 1.25  # of the budget, beside what is written: nothing has to go before it is collected
-LEAST_BUDGET = SEGMENTS * MAX_SEGMENT_BYTES  # so that segments are as large as those of terabytes
+LEAST_BUDGET = SEGMENTS_PER_FOLDER * MAX_SEGMENT_BYTES  # so that segments are as large as those of terabytes
 
 
 def main() -> int:

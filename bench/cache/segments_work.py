@@ -17,8 +17,8 @@ import time
 from pathlib import Path
 
 from paceline.cache.blocks import CorruptRecordError, Record, seal, unseal
-from paceline.cache.folder import Folder
-from paceline.cache.segments import Segments
+from paceline.cache.disk_store import DiskStore
+from paceline.cache.segment_folder import SegmentFolder
 
 RECORD_BYTES = 4 << 20
 AT_ONCE = 8
@@ -42,17 +42,17 @@ def tell(**facts: float) -> None:
     print(json.dumps(facts), flush=True)
 
 
-def opened(path: Path, budget_bytes: int) -> tuple[Folder, Segments]:
+def opened(path: Path, budget_bytes: int) -> tuple[SegmentFolder, DiskStore]:
     """A folder as a store that waits for whatever this machine's disk takes."""
-    folder = Folder(path, budget_bytes=budget_bytes)
-    return folder, Segments([folder], limit_s=PATIENCE_S)
+    folder = SegmentFolder(path, budget_bytes=budget_bytes)
+    return folder, DiskStore([folder], timeout_s=PATIENCE_S)
 
 
 async def write(path: Path, budget_bytes: int) -> None:
     """Until somebody kills this process."""
     _, store = opened(path, budget_bytes)
     number, began = 0, time.process_time()
-    while await store.keep(make_key(number), record_of(number), None):
+    while await store.put(make_key(number), record_of(number), None):
         number += 1
         tell(kept=number, cpu=time.process_time() - began)
 
@@ -61,8 +61,8 @@ async def recover(path: Path, budget_bytes: int, less_bytes: int, count: int) ->
     """After that."""
     folder, store = opened(path, budget_bytes)
     start = time.perf_counter()
-    await store.look()
-    tell(seconds=time.perf_counter() - start, found=len(folder.places))
+    await store.scan()
+    tell(seconds=time.perf_counter() - start, found=len(folder.locations))
 
     start, began = time.perf_counter(), time.process_time()
     tell(whole=await whole(store, count), seconds=time.perf_counter() - start, cpu=time.process_time() - began)
@@ -70,13 +70,13 @@ async def recover(path: Path, budget_bytes: int, less_bytes: int, count: int) ->
 
     folder, store = opened(path, less_bytes)
     start = time.perf_counter()
-    await store.look()
-    left = sum(make_key(number) in folder.places for number in range(count))
+    await store.scan()
+    left = sum(make_key(number) in folder.locations for number in range(count))
     tell(seconds=time.perf_counter() - start, left=left, whole=await whole(store, count))
     await store.close()
 
 
-async def whole(store: Segments, count: int) -> int:
+async def whole(store: DiskStore, count: int) -> int:
     """How many of the first records come back as they were."""
     out = 0
     for first in range(0, count, AT_ONCE):

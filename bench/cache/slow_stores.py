@@ -14,13 +14,13 @@ from functools import partial
 from pathlib import Path
 
 from paceline.cache.blocks import Buffer, Record
-from paceline.cache.folder import Folder
+from paceline.cache.disk_store import DiskStore
 from paceline.cache.memory import MemoryTier
 from paceline.cache.redis_store import RedisStore
-from paceline.cache.segments import Segments
+from paceline.cache.segment_folder import SegmentFolder
 from paceline.cache.store import Store
 from paceline.cache.tiers import TieredCache, WritePolicy
-from paceline.engine.loader.loading import EngineSpec, LoadedEngine, load_engine
+from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec
@@ -60,11 +60,11 @@ class Slow:
         await asyncio.sleep(self.byte_s * sum(len(record) for record in records if record is not None))
         return records
 
-    async def keep(self, key: bytes, record: Record, parent: bytes | None) -> bool:
-        return await self._store.keep(key, record, parent)
+    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
+        return await self._store.put(key, record, parent)
 
-    async def drop(self, keys: Sequence[bytes]) -> None:
-        await self._store.drop(keys)
+    async def delete(self, keys: Sequence[bytes]) -> None:
+        await self._store.delete(keys)
 
     def state(self) -> CacheTier:
         return self._store.state()
@@ -134,7 +134,7 @@ async def measured(
     alone = await thread.run(lambda: Alone(thread, load_engine(spec)))
     stores: dict[str, Store] = {
         "redis": RedisStore(RedisClient(url)),
-        "folder": Segments([Folder(Path(folder), budget_bytes=BUDGET_BYTES)]),
+        "folder": DiskStore([SegmentFolder(Path(folder), budget_bytes=BUDGET_BYTES)]),
     }
     slow = {name: Slow(store) for name, store in stores.items()}
     below = {f"slow {name}": TieredCache(MemoryTier(1), {name: store}) for name, store in slow.items()}
@@ -160,7 +160,7 @@ async def measured(
 
 async def written(alone: Alone, prompt: Sequence[int], stores: Mapping[str, Store]) -> None:
     """Have a prompt in all stores."""
-    tiers = TieredCache(MemoryTier(BUDGET_BYTES), stores, write=WritePolicy.THROUGH, waiting_bytes=BUDGET_BYTES)
+    tiers = TieredCache(MemoryTier(BUDGET_BYTES), stores, write=WritePolicy.THROUGH, max_queued_bytes=BUDGET_BYTES)
     writing = asyncio.create_task(tiers.run())
     await alone.ask(prompt, tiers)
     counts, kept = [tier.counts for tier in tiers.tiers], tiers.memory.counts.kept

@@ -127,7 +127,7 @@ def plain(shards: RedisClient) -> Move:
         record = (os.urandom(size),)
         began = time.perf_counter()
         if writes:
-            assert all(await asyncio.gather(*(store.keep(KEY, record, None) for _ in range(count))))
+            assert all(await asyncio.gather(*(store.put(KEY, record, None) for _ in range(count))))
         else:
             for _ in range(count // CONNECTIONS):
                 assert None not in await store.fetch([KEY] * CONNECTIONS)
@@ -143,11 +143,11 @@ def sealed(shards: RedisClient) -> Move:
     async def move(writes: bool, size: int, count: int) -> float:
         pages = [os.urandom(size // PAGES) for _ in range(PAGES)]
         if not writes:
-            await store.keep(KEY, seal(KEY, pages), None)
+            await store.put(KEY, seal(KEY, pages), None)
         began = time.perf_counter()
         for _ in range(count // CONNECTIONS):
             if writes:
-                assert all(await asyncio.gather(*(store.keep(KEY, seal(KEY, pages), None) for _ in range(CONNECTIONS))))
+                assert all(await asyncio.gather(*(store.put(KEY, seal(KEY, pages), None) for _ in range(CONNECTIONS))))
             else:
                 for record in await store.fetch([KEY] * CONNECTIONS):
                     assert record is not None
@@ -173,8 +173,8 @@ async def lookups(shards: RedisClient) -> bool:
     """What it costs to find out how much of a prefix there is, and where its blocks lie."""
     keys = [os.urandom(32) for _ in range(BLOCKS)]
     store, index = RedisStore(shards), RedisIndex(shards)
-    await asyncio.gather(*(store.keep(key, seal(key, [b"state"]), None) for key in keys))
-    await index.note({key: RecordLocation(1, 2, 3, 4) for key in keys})
+    await asyncio.gather(*(store.put(key, seal(key, [b"state"]), None) for key in keys))
+    await index.publish({key: RecordLocation(1, 2, 3, 4) for key in keys})
     met = True
     for what, look in {"longest prefix": store.match_prefix, "places": index.find}.items():
         trips = shards.counts.round_trips

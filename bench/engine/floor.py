@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import Kernels
-from paceline.engine.layers.linear import NativeLinear, packing_works
+from paceline.engine.backends.torch.linear import packing_works
 from torch import Tensor, nn
 
 _COPIED_BYTES = 128 << 20  # more than any cache holds
@@ -65,11 +66,11 @@ class KernelProducts:
         dtype = self._kernels.dtype
         inputs = {layer.in_features: torch.randn(rows, layer.in_features).to(dtype) for layer in self._layers}
         outputs = {layer.out_features: torch.empty(rows, layer.out_features, dtype=dtype) for layer in self._layers}
-        calls = [(inputs[layer.in_features], layer.arguments(), outputs[layer.out_features]) for layer in self._layers]
+        calls = [(inputs[layer.in_features], layer.arguments, outputs[layer.out_features]) for layer in self._layers]
 
         def multiply() -> None:
             for taken, linear, out in calls:
-                self._kernels.product(taken, linear, None, out)
+                self._kernels.matmul(taken, linear, None, out)
 
         return multiply
 

@@ -23,13 +23,15 @@ from functools import partial
 from typing import Any
 
 import torch
+from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import kernels
 from paceline.engine.interface import Slice, StepPlan
-from paceline.engine.layers.linear import NativeLinear
 from paceline.engine.layers.quantisation import GROUP, quantise
-from paceline.engine.loader import models
-from paceline.engine.loader.loading import EngineSpec, load_engine, load_model
-from paceline.engine.torch_engine import TorchEngine, TorchOptions
+from paceline.engine.loader import resolver
+from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.prepare import TorchOptions
+from paceline.engine.torch_engine import TorchEngine
 from paceline.text.codec import TextCodec
 from paceline.types.params import SamplingParams
 from torch import Tensor, nn
@@ -113,7 +115,7 @@ def as_if(weight: Tensor, *, bits: int, moved: int) -> Tensor:
 
 def changed(arguments: Namespace, *, head_bits: int, moved: int) -> TorchEngine:
     """An engine over weights that were changed to what int4 makes of them, with another head or other groups."""
-    model = load_model(models.fetch(arguments.model), dtype=torch.bfloat16)
+    model = load_model(resolver.fetch(arguments.model), dtype=torch.bfloat16)
     head = model.get_output_embeddings()
     with torch.no_grad():
         for module in model.modules():
@@ -226,7 +228,7 @@ def _torch_int4(shape: Product) -> Callable[[Tensor], Tensor]:
 
 
 def _shapes(arguments: Namespace) -> Iterator[Product]:
-    yield from products_of(load_model(models.fetch(arguments.model), dtype=torch.bfloat16))
+    yield from products_of(load_model(resolver.fetch(arguments.model), dtype=torch.bfloat16))
 
 
 def measure(arguments: Namespace) -> bool:

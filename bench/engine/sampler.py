@@ -12,8 +12,8 @@ from argparse import Namespace
 from functools import partial
 
 import torch
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Engine, Slice, StepPlan
-from paceline.engine.loader.loading import EngineSpec, load_engine
 from paceline.engine.torch_engine import TorchEngine
 from paceline.sampling.sampler import Row
 from paceline.text.codec import TextCodec

@@ -24,10 +24,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.interface import Slice, StepPlan
-from paceline.engine.loader import models
-from paceline.engine.loader.loading import EngineSpec, load_engine, load_model
+from paceline.engine.loader import resolver
+from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.params import SamplingParams
 
@@ -71,7 +72,7 @@ def step_of(engine: TorchEngine, shape: Shape) -> tuple[Callable[[], object], in
     scratch = engine.scratch(shape.sessions * room)
     slices = []
     for number in range(shape.sessions):
-        scratch.session(str(number), shape.context, shape.tokens)
+        scratch.add_session(str(number), shape.context, shape.tokens)
         tokens = tuple(5 + i for i in range(shape.tokens))
         slices.append(Slice(str(number), shape.context, tokens, shape.tokens, GREEDY, 1))
     plan = StepPlan(0, tuple(slices))
@@ -85,7 +86,7 @@ class Bench:
     def __init__(self, arguments: Namespace) -> None:
         torch.set_num_threads(arguments.threads)
         self.arguments, self.repeats = arguments, max(arguments.repeats, LEAST_REPEATS)
-        self.model = load_model(models.fetch(arguments.model), dtype=DTYPE).eval()
+        self.model = load_model(resolver.fetch(arguments.model), dtype=DTYPE).eval()
         self.products = products_of(self.model)
         self.roofline = Roofline(self.products, DTYPE.itemsize, arguments.threads)
         self.copy = Copy()

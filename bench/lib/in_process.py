@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Engine
-from paceline.engine.loader.loading import EngineSpec, load_engine
 from paceline.runtime.compute import ComputeThread
 
 from bench.lib.reference import Reference

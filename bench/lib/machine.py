@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 from paceline.engine.backends.cpu import native
-from paceline.engine.backends.cpu.machine import processor
+from paceline.engine.hardware import processor
 
 TORCH = "torch"
 ROOT = Path(__file__).parents[2]
@@ -46,20 +46,20 @@ def kernels() -> str:
 @contextmanager
 def forced_kernels(kernels: str) -> Iterator[None]:
     """What loads an engine in the block finds no kernels but those of a variant, or ``TORCH``'s, which are none."""
-    before = os.environ.get(native.SWITCH)
-    os.environ[native.SWITCH] = kernels
+    before = os.environ.get(native.KERNELS_ENV)
+    os.environ[native.KERNELS_ENV] = kernels
     try:
         yield
     finally:
-        os.environ.pop(native.SWITCH)
+        os.environ.pop(native.KERNELS_ENV)
         if before is not None:
-            os.environ[native.SWITCH] = before
+            os.environ[native.KERNELS_ENV] = before
 
 
 def has_bf16_dots() -> bool:
     """Whether the kernels have dot products of bfloat16 here, which some bars go by."""
     found = native.kernels(torch.bfloat16, torch.device("cpu"))
-    return found is not None and found.multiplies_pairs
+    return found is not None and found.uses_bf16_dot
 
 
 def slug(text: str) -> str:

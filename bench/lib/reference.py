@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from paceline.engine.loader.models import resolve
+from paceline.engine.loader.resolver import resolve
 from transformers import AutoModelForCausalLM
 
 _DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}

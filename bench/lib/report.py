@@ -16,7 +16,7 @@ from contextlib import contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TextIO
 
-from paceline.engine.backends.cpu.machine import processor
+from paceline.engine.hardware import processor
 
 from bench import catalogue
 from bench.lib import machine

@@ -101,7 +101,7 @@ def by_queue(queued: float, busy: float) -> Scaler:
     def decide(look: Observation, prefilling: float) -> Iterator[Decision]:
         assert look.activity is not None
         yield verifiers.decide(look, look.activity.waiting + prefilling)
-        yield drafts.decide(look, look.activity.draft_s / look.activity.seconds)
+        yield drafts.decide(look, look.activity.draft_s / look.activity.duration_s)
 
     return decide
 
@@ -118,7 +118,7 @@ def dynamo(places: int) -> Scaler:
         pool, seen = look.pools[Side.VERIFIER], look.activity
         if seen is not None and pool.ready == pool.desired:  # else `scaling_in_progress`
             used = seen.running / pool.ready / places
-            queued = (seen.waiting + prefilling) * ratio(seen.prompt_tokens, seen.ended) / pool.ready / CONTEXT
+            queued = (seen.waiting + prefilling) * ratio(seen.prompt_tokens, seen.finished) / pool.ready / CONTEXT
             step = 1 if used > 0.4 or queued >= 0.1 else -1 if used < 0.1 else 0
             yield Decision(Reason.LOAD, "", (Side.VERIFIER, min(MOST, max(1, pool.desired + step))))
 
@@ -141,9 +141,9 @@ class Result(NamedTuple):
 
 def run(name: str, cases: list[Scenario], make: Callable[[], Scaler] | None = None, **changes: object) -> Result:
     ran = [simulate(case.model_copy(update=changes), scaler=make() if make else None) for case in cases]
-    unexplained = sum(not each.why for out in ran for _, each in out.decisions)
+    unexplained = sum(not each.message for out in ran for _, each in out.decisions)
     return Result(
-        name, [out.figures()["attainment_%"] for out in ran], fmean(out.gpu_hours for out in ran), unexplained
+        name, [out.summary()["attainment_%"] for out in ran], fmean(out.gpu_hours for out in ran), unexplained
     )
 
 

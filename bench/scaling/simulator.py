@@ -21,7 +21,7 @@ import numpy as np
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline.scaling.planning.settings import Profile
-from paceline.scaling.simulator.measuring import TimedAnswer, measure, timed_answer
+from paceline.scaling.simulator.profiling import TimedCompletion, measure, time_completion
 from paceline.scaling.simulator.scenario import Scenario
 from paceline.scaling.simulator.simulation import simulate
 from paceline.scaling.simulator.workload import Arrivals
@@ -61,19 +61,21 @@ async def near(name: str) -> bool:
             began = time.monotonic()
             answers = await answered(client, prompts[30:][: max(10, 2 * load)], load, drafter)
             speed, between_ms = simulated(profile, [each.prompt_tokens for each in answers], load)
-            real_speed = TOKENS * len(answers) / (max(each.moments[-1] for each in answers) - began)
-            real_ms = statistics.median(1e3 * (each.moments[-1] - each.moments[0]) / (TOKENS - 1) for each in answers)
+            real_speed = TOKENS * len(answers) / (max(each.round_times[-1] for each in answers) - began)
+            real_ms = statistics.median(
+                1e3 * (each.round_times[-1] - each.round_times[0]) / (TOKENS - 1) for each in answers
+            )
             met &= within(f"{load} at once, tokens/s", speed, real_speed, bar)
             met &= within(f"{load} at once, median ms between tokens", between_ms, real_ms, bar)
     return met
 
 
-async def answered(client: AsyncClient, prompts: Sequence[str], load: int, drafter: str) -> list[TimedAnswer]:
+async def answered(client: AsyncClient, prompts: Sequence[str], load: int, drafter: str) -> list[TimedCompletion]:
     places = asyncio.Semaphore(load)
 
-    async def one(prompt: str) -> TimedAnswer:
+    async def one(prompt: str) -> TimedCompletion:
         async with places:
-            return await timed_answer(client, prompt, TOKENS, Speculation("fixed", K, drafter))
+            return await time_completion(client, prompt, TOKENS, Speculation("fixed", K, drafter))
 
     return list(await asyncio.gather(*map(one, prompts)))
 
@@ -83,20 +85,20 @@ def simulated(profile: Profile, prompts: Sequence[int], load: int) -> tuple[floa
     count, sized = len(prompts), profile.model_copy(update={"max_sessions": load, "step_tokens": 256})
     asked, found = Arrivals(np.zeros(count), np.array(prompts), np.full(count, TOKENS), np.ones(count), 1.0), []
     for seed in range(10):
-        scenario = Scenario(profile=sized, verifiers=1, fixed_k=True, patience_s=3600, seed=seed)
+        scenario = Scenario(profile=sized, verifiers=1, fixed_k=True, queue_timeout_s=3600, seed=seed)
         seen = simulate(scenario, arrivals=asked).latencies
-        last_s = (seen.first_token + seen.between_tokens * (TOKENS - 1)).max()
-        found.append((count * TOKENS / last_s, 1e3 * np.median(seen.between_tokens)))
+        last_s = (seen.ttft_s + seen.itl_s * (TOKENS - 1)).max()
+        found.append((count * TOKENS / last_s, 1e3 * np.median(seen.itl_s)))
     speed, between_ms = np.mean(found, 0)
     return speed, between_ms
 
 
 def large() -> bool:
     def run(times: int, *, fluid: bool) -> tuple[dict[str, float], float]:
-        workload = {"rate": 540, "prompt_tokens": 300, "answer_tokens": 400, "duration_s": 600, "scale": times}
+        workload = {"rate": 540, "prompt_tokens": 300, "output_tokens": 400, "duration_s": 600, "scale": times}
         given: dict[str, Any] = {"workload": workload, "profile": {"max_sessions": 256}, "fluid": fluid}
         began = time.monotonic()
-        figures = simulate(Scenario(verifiers=100 * times, drafts=30 * times, **given)).figures()
+        figures = simulate(Scenario(verifiers=100 * times, drafts=30 * times, **given)).summary()
         took_s = time.monotonic() - began
         print(f"{100 * times} verifiers, {figures['sessions']:.0f} sessions, {fluid=}: {took_s:.0f} s")
         return figures, took_s

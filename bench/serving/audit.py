@@ -35,7 +35,7 @@ from paceline.config.common import Telemetry
 from paceline.config.router import AuditConfig, RouterConfig
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.router.auditing import Auditor
+from paceline.router.audit import Auditor
 from paceline.router.router import Router
 from paceline.telemetry.provider import BATCH_SPANS, QUEUE_SPANS, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
@@ -65,7 +65,7 @@ async def log(folder: Path) -> bool:
     Loop(64, observers=(facts.append,)).run(4)
     assert facts[-1].committed is not None
     committed = replace(facts[-1].committed, confidence=(0.9, 0.8, 0.7, 0.6))
-    auditor = Auditor(AuditWriter(AuditConfig(folder=str(folder), on_write_error="block"), {}), dict, blocks=True)
+    auditor = Auditor(AuditWriter(AuditConfig(folder=str(folder), on_write_error="block"), {}), dict, blocking=True)
     numbers, tokens = itertools.count(), 0
 
     async def client() -> None:
@@ -73,12 +73,12 @@ async def log(folder: Path) -> bool:
         while tokens < TOKENS:
             fact = RequestFact(session_id=f"s-{next(numbers):024}", prompt=tuple(range(200)), sampling=SamplingParams())
             told = replace(facts[-1], session_id=fact.session_id, committed=committed)
-            auditor.began(fact, None)
+            auditor.session_started(fact, None)
             for _ in range(80):
                 auditor.round_ended(told)
-                await auditor.recorded(fact.session_id, committed, 60)
+                await auditor.wait_recorded(fact.session_id, committed, 60)
                 tokens += len(committed.verdict.tokens)
-            auditor.ended(fact)
+            auditor.request_ended(fact)
 
     began = time.monotonic()
     await asyncio.gather(*(client() for _ in range(64)))

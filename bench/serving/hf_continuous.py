@@ -13,7 +13,7 @@ from threading import Thread
 from typing import Any
 
 import torch
-from paceline.engine.loader.models import resolve
+from paceline.engine.loader.resolver import resolve
 from transformers import AutoModelForCausalLM, GenerationConfig
 
 

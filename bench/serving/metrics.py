@@ -18,7 +18,7 @@ from dataclasses import replace
 
 import psutil
 from paceline.router.metrics import RouterMetrics
-from paceline.telemetry.series import Book
+from paceline.telemetry.registry import MetricRegistry
 from paceline.types.facts import RoundFact
 from paceline_client import AsyncClient
 
@@ -82,7 +82,7 @@ def core(repeats: int) -> list[float]:
     """CPU seconds of a round for making what is told of it, hearing it, and telling all that was heard once."""
     facts: list[RoundFact] = []
     Loop(SESSIONS, observers=(facts.append,)).run(CYCLES)
-    metrics = RouterMetrics(Book(), "none")
+    metrics = RouterMetrics(MetricRegistry(), "none")
     tell = metrics.pages()["/metrics"]
     spent = []
     for _ in range(repeats):

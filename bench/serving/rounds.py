@@ -32,7 +32,7 @@ from typing import Any, TypeVar
 import grpc
 import httpx
 import psutil
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.rounds.actions import RoundObserver
 from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.rounds import Rounds
@@ -193,7 +193,7 @@ def messages_per_step(http: str) -> float:
 
 def no_slower(trees: dict[str, Path], arguments: Namespace) -> bool:
     """Print how fast both checkouts decode with the same weights, in turn; whether this one is no slower."""
-    asked = ["--model", str(models.fetch(arguments.model)), "--threads", str(arguments.threads)]
+    asked = ["--model", str(resolver.fetch(arguments.model)), "--threads", str(arguments.threads)]
     met = True
     with ExitStack() as clusters:
         addresses = [clusters.enter_context(running(tree, asked))[1]["grpc"] for tree in trees.values()]

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.datasets import CorruptSample, TargetCache
-from paceline.datasets.layout import CHECKS_FILE, INDEX_FILE, MANIFEST_FILE
+from paceline.datasets.layout import CHECKSUM_FILE, INDEX_FILE, MANIFEST_FILE
 from paceline.training.recipe import Recipe
 from paceline.training.samples import SampleSet
 
@@ -39,11 +39,11 @@ def flip(cache: Path, folder: Path, seed: int) -> Flipped:
         seed: of a training's order; the sample is the first it would read.
     """
     samples = SampleSet([cache])
-    [sample_id, *_] = samples.order(seed, 0, Recipe(steps=_STEPS).samples)
+    [sample_id, *_] = samples.order(seed, 0, Recipe(steps=_STEPS).batch_size)
     found = samples.caches[0]
     shard_id = int(found.shard_ids[sample_id])
     folder.mkdir()
-    for name in (MANIFEST_FILE, INDEX_FILE, CHECKS_FILE):
+    for name in (MANIFEST_FILE, INDEX_FILE, CHECKSUM_FILE):
         shutil.copy(cache / name, folder)
     for each, name in enumerate(found.manifest.shards):
         path = found.shard_path(each).resolve()
@@ -79,7 +79,7 @@ def named_samples(folder: Path) -> list[int]:
 def goes_on(planted: Flipped) -> int:
     """How many samples can still be read. Raises RuntimeError if another than the planted one cannot."""
     lost: list[CorruptSample] = []
-    read = sum(1 for _ in TargetCache.open(planted.folder).sound(lost.append))
+    read = sum(1 for _ in TargetCache.open(planted.folder).intact_samples(lost.append))
     if [each.sample_id for each in lost] != [planted.sample_id]:
         raise RuntimeError(f"expected to lose sample {planted.sample_id}, lost {[each.sample_id for each in lost]}")
     return read

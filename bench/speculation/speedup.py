@@ -20,8 +20,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from paceline.cli.prompts import ConversationResult, PromptOptions, read_prompts, run_conversation
+from paceline.drafters.selection import LOOKUPS
 from paceline.local.cluster import LocalCluster
-from paceline.local.spec import LOOKUPS, ClusterSpec
+from paceline.local.spec import ClusterSpec
 from paceline.rounds.figures import AcceptanceStats, mean
 from paceline_client import AsyncClient, Speculation
 

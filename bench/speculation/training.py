@@ -21,12 +21,12 @@ from pathlib import Path
 import torch
 from paceline.datasets import TargetCache
 from paceline.training import setup
-from paceline.training.quick import Quick, prepare
+from paceline.training.distributed import ProcessGroup
+from paceline.training.evaluation import AcceptanceStats
+from paceline.training.quick import QuickSettings, prepare_cache
 from paceline.training.recipe import Recipe
-from paceline.training.replay import Replayed
-from paceline.training.state import LOG, load
+from paceline.training.state import LOG_FILE, load
 from paceline.training.trainer import Trainer
-from paceline.training.workers import ProcessGroup
 from paceline.types.errors import InvalidRequest
 
 from bench.lib import stats
@@ -48,8 +48,8 @@ def say(line: str) -> None:
 def fresh_cache(arguments: Namespace, scratch: Path) -> Path:
     """A small cache of the target's greedy answers to prompts of our own."""
     began = time.monotonic()
-    how = Quick(prompts=arguments.prompts, max_tokens=arguments.tokens)
-    cache = prepare(scratch, arguments.model, arguments.threads, say, how=how)
+    how = QuickSettings(prompts=arguments.prompts, max_tokens=arguments.tokens)
+    cache = prepare_cache(scratch, arguments.model, arguments.threads, say, settings=how)
     found = TargetCache.open(cache)
     tokens = int(found.lengths.sum())
     say(f"captured {len(found)} samples of {tokens:,} tokens from nothing in {time.monotonic() - began:.0f} s")
@@ -67,14 +67,14 @@ class Runs:
 
     def begin(self, name: str) -> Trainer:
         """The run's start, in this process. Raises InvalidRequest if too few samples are held out to say anything."""
-        out = setup.begin(self.recipe, self._at(name))
+        out = setup.start_run(self.recipe, self._at(name))
         if len(out.samples.held_out) < stats.MIN_REPEATS:
             expected = f"a cache of which {stats.MIN_REPEATS} samples are held out"
             raise InvalidRequest("prompts", expected=expected, got=len(out.samples.held_out))
         return out
 
     def resumed(self, name: str) -> Trainer:
-        return setup.resumed(self._at(name))
+        return setup.resume_run(self._at(name))
 
     def folder(self, name: str) -> Path:
         return self.scratch / name
@@ -88,12 +88,12 @@ class Runs:
 
     def losses(self, name: str) -> list[float]:
         """Of every step logged so far."""
-        path = self.folder(name) / LOG
+        path = self.folder(name) / LOG_FILE
         lines = path.read_text().splitlines() if path.exists() else []
         return [json.loads(line)["loss"] for line in lines if line.endswith("}")]
 
-    def _at(self, name: str) -> setup.Surroundings:
-        return setup.Surroundings(self.folder(name), self.caches, torch.device("cpu"), ProcessGroup(), say)
+    def _at(self, name: str) -> setup.RunContext:
+        return setup.RunContext(self.folder(name), self.caches, torch.device("cpu"), ProcessGroup(), say)
 
 
 def pace(runs: Runs) -> float:
@@ -150,7 +150,7 @@ def same_curve(runs: Runs, steps: int, kill: Kill) -> bool:
     return bar(f"losses that differ from the run left alone, {steps} steps, {after} of them resumed", differing, met)
 
 
-def improved(before: Replayed, after: Replayed) -> bool:
+def improved(before: AcceptanceStats, after: AcceptanceStats) -> bool:
     """Whether held-out samples are drafted better than before."""
     pairs = [
         (after.committed[at] / after.rounds[at], before.committed[at] / before.rounds[at])
@@ -163,7 +163,7 @@ def improved(before: Replayed, after: Replayed) -> bool:
     return bar("tau after over before, by sample, above 1", gain, gain.low > 1)
 
 
-def _tau(found: Replayed) -> str:
+def _tau(found: AcceptanceStats) -> str:
     return f"{found.tau:.2f} ({sum(found.rounds)} rounds)"
 
 
@@ -190,7 +190,7 @@ def measure(arguments: Namespace, scratch: Path) -> bool:
     caches = arguments.cache or [fresh_cache(arguments, scratch)]
     recipe = Recipe(model=arguments.model, steps=_PACE_MOST, draft_vocab=arguments.draft_vocab)
     runs = Runs(scratch, caches, recipe, arguments.threads)
-    before = runs.begin("start").measure()
+    before = runs.begin("start").evaluate()
     step_s = pace(runs)
     steps = arguments.steps or max(2 * _PACE_STEPS, round(60 * arguments.minutes / step_s))
     say(f"a step takes {step_s:.3f} s: {steps} steps are about {steps * step_s / 60:.1f} minutes")
@@ -202,7 +202,7 @@ def measure(arguments: Namespace, scratch: Path) -> bool:
     kill = killed(runs, "killed", again, steps // 2)
     subprocess.run([*again, "--resume"], check=True)
     met = same_curve(runs, steps, kill)
-    met &= improved(before, runs.resumed("killed").measure())
+    met &= improved(before, runs.resumed("killed").evaluate())
     return one_bad_byte(runs) and met
 
 

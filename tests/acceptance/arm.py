@@ -24,7 +24,7 @@ def main() -> int:
         replays = []
         for variant in driving.foreign():
             replays.append(driving.driver_emulated(variant).replay())
-            print(f"{variant.name} ({' '.join(variant.flags)}): {replays[-1].told}", flush=True)
+            print(f"{variant.name} ({' '.join(variant.flags)}): {replays[-1].output}", flush=True)
         met = bool(replays) and all(replay.same for replay in replays)
         print(f"bar: no byte differs, in {len(replays)} variants: {'met' if met else 'MISSED'}")
         return 0 if met or not arguments.check else 1

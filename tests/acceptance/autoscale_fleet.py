@@ -26,7 +26,7 @@ from opentelemetry.trace import NoOpTracer
 from paceline.local.child import Child, ChildState, ProcessSpec
 from paceline.redis_client.local_server import LocalRedisServer
 from paceline.registry.kube import connected
-from paceline.scaling.autoscaler.scraping import Pages
+from paceline.scaling.autoscaler.scraping import Scrapes
 from paceline.scaling.autoscaler.service import Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline_client import AsyncClient
@@ -50,7 +50,7 @@ CONFIG = AutoscalerConfig.model_validate({
     "drafts": {"deployment": "draft"},
     "profile": {"step_ms": [(1, 61), (256, 316)], "context_ms": 0, "step_tokens": 256, "max_sessions": PLACES},
     "goals": {
-        "itl_ms": 150, "interval_s": 3, "cooldown_s": 6, "settle_s": 15, "probe_s": 30,
+        "itl_ms": 150, "interval_s": 3, "cooldown_s": 6, "scale_down_window_s": 15, "probe_s": 30,
         "verifiers": {"max": 6, "start_s": 20}, "drafts": {"min": 0, "max": 2, "gpus": 0.25, "start_s": 20},
     },
 })  # fmt: skip
@@ -87,7 +87,7 @@ class Launcher:
         for pool in self.pools:
             self._shrink(pool, 0)
 
-    async def pages(self) -> Pages:
+    async def pages(self) -> Scrapes:
         found: dict[str, dict[str, str | None]] = {}
         async with httpx.AsyncClient(trust_env=False) as web:
             for pool in self.pools:
@@ -136,7 +136,7 @@ async def timeline(launcher: Launcher, scaler: Autoscaler, riders: list[Rider]) 
                 await asyncio.sleep(CONFIG.goals.interval_s)
                 sizes[-1].append(tuple(len(launcher.pools[pool]) for pool in ("verifier", "draft")))
                 ready = " + ".join(str(len(launcher.ready(pool))) for pool in ("verifier", "draft"))
-                print(f"{time.monotonic() - began:4.0f} s, {ready} ready: {await scaler.turn()}", flush=True)
+                print(f"{time.monotonic() - began:4.0f} s, {ready} ready: {await scaler.run_once()}", flush=True)
             asking.cancel()
     return sizes
 
@@ -158,7 +158,9 @@ async def measure() -> bool:
         riders = [Rider(str(n), over_sdk(client, f"Number {n}", {"max_tokens": TOKENS, "seed": n})) for n in range(16)]
         await asyncio.gather(*(rider.learn() for rider in riders))
         kube = await enter(connected())
-        scaler = Autoscaler(CONFIG, kube, launcher.pages, leads=lambda: True, clock=time.monotonic, tracer=NoOpTracer())
+        scaler = Autoscaler(
+            CONFIG, kube, launcher.pages, is_leader=lambda: True, clock=time.monotonic, tracer=NoOpTracer()
+        )
         sizes = await timeline(launcher, scaler, riders)
     ends = Counter(answer.end for rider in riders for answer in rider.answers)
     quiet, loaded, noise, back = (phase[-1][0] for phase in sizes)

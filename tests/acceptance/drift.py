@@ -165,7 +165,7 @@ async def staged() -> AsyncIterator[Stage]:
         stage = Stage(
             folder, (await stack.enter_async_context(await LocalRedisServer.start(max_bytes=1 << 26))).url, stack
         )
-        log = logging.getLogger("paceline.router.guarding")
+        log = logging.getLogger("paceline.router.guardrail_monitor")
         log.setLevel(logging.INFO)
         log.addHandler(stage)
         stack.callback(log.removeHandler, stage)

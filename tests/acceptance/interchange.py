@@ -13,14 +13,14 @@ from pathlib import Path
 import numpy as np
 import torch
 from paceline.datasets import Sample
-from paceline.drafters.hidden import exchange
+from paceline.drafters.hidden import convert
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.training.blocks import SampleBlocks, forward
-from paceline.training.samples import anchors_of
+from paceline.training.samples import anchor_positions
 from torch import Tensor
 
 from bench.lib.arguments import base_parser
@@ -35,15 +35,15 @@ LENGTH = 60
 def main() -> int:
     options = base_parser(__doc__)
     options.add_argument("--drafter", type=Path, help="a trained drafter's folder")
-    options.add_argument("--model", default=models.DEMO, help="its target")
+    options.add_argument("--model", default=resolver.DEMO, help="its target")
     with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as scratch:
         whole = dataclasses.replace(CONFIG, draft_vocab_size=VOCAB)
         drafters: dict[str, HiddenDrafter | EagleDrafter]
         if arguments.drafter:
-            target = models.resolve(arguments.model)
-            drafters = {"trained": exchange.loaded(arguments.drafter, target)}
+            target = resolver.resolve(arguments.model)
+            drafters = {"trained": convert.load_for_export(arguments.drafter, target)}
         else:
-            target = models.LocalModel(write_target(Path(scratch) / "target"), "tiny")
+            target = resolver.LocalModel(write_target(Path(scratch) / "target"), "tiny")
             shapes = {"dspark": CONFIG, "dspark, whole vocabulary": whole, "dflash": dflash()}
             drafters = {name: _of_target(config, target) for name, config in shapes.items()}
             drafters |= interchange_eagle.of_target(target)
@@ -51,7 +51,7 @@ def main() -> int:
     return 0 if all(found) or not arguments.check else 1
 
 
-def _of_target(config: HiddenConfig, target: models.LocalModel) -> HiddenDrafter:
+def _of_target(config: HiddenConfig, target: resolver.LocalModel) -> HiddenDrafter:
     weights = TargetWeights(target.folder)
     like = small_drafter(config)
     drafter = HiddenDrafter(config, like.vocabulary, weights.embedding().float(), weights.head().float())
@@ -60,13 +60,13 @@ def _of_target(config: HiddenConfig, target: models.LocalModel) -> HiddenDrafter
 
 
 @torch.no_grad()
-def _compare(name: str, drafter: HiddenDrafter | EagleDrafter, target: models.LocalModel, folder: Path) -> bool:
+def _compare(name: str, drafter: HiddenDrafter | EagleDrafter, target: resolver.LocalModel, folder: Path) -> bool:
     if isinstance(drafter, EagleDrafter):
         return interchange_eagle.compare(name, drafter, target, folder)
-    exchange.export(drafter, folder, form=exchange.SPECULATORS, verifier=str(target.folder), dtype=torch.float32)
+    convert.export(drafter, folder, form=convert.SPECULATORS, verifier=str(target.folder), dtype=torch.float32)
     sample, blocks = _input(drafter.config)
     ours = _ours(drafter, blocks)
-    theirs = _theirs(drafter.config, folder, sample, len(blocks.places))
+    theirs = _theirs(drafter.config, folder, sample, len(blocks.positions))
     agreed = [agree(name, what, mine, theirs[what]) for what, mine in ours.items()]
     return all(agreed)
 
@@ -82,24 +82,24 @@ def _input(config: HiddenConfig) -> tuple[Sample, SampleBlocks]:
     tokens = draw.integers(0, config.vocab_size, LENGTH).astype(np.int32)
     nothing = np.zeros((LENGTH, 1), np.uint16)
     sample = Sample(0, tokens, np.ones(LENGTH, np.uint8), mask, nothing, nothing)
-    places = torch.from_numpy(anchors_of(sample, None, None))
+    places = torch.from_numpy(anchor_positions(sample, None, None))
     places = places[(places >= 20) & (places < LENGTH - config.block_size)]
     ids = torch.from_numpy(tokens.astype(np.int64))
     after = places[:, None] + torch.arange(config.draft_tokens)
     empty = torch.zeros(0)
     blocks = SampleBlocks(
-        states=wide, anchors=ids[places], places=places, previous=ids[after], labels=ids[after + 1],
-        counted=torch.ones_like(after, dtype=torch.bool), likely=empty, chances=empty,
+        states=wide, anchors=ids[places], positions=places, previous=ids[after], labels=ids[after + 1],
+        loss_mask=torch.ones_like(after, dtype=torch.bool), top_ids=empty, top_probs=empty,
     )  # fmt: skip
     return sample, blocks
 
 
 def _ours(drafter: HiddenDrafter, blocks: SampleBlocks) -> dict[str, Tensor]:
-    hidden = forward(drafter, [dataclasses.replace(blocks, states=blocks.states[: int(blocks.places[-1])])]).flatten(
+    hidden = forward(drafter, [dataclasses.replace(blocks, states=blocks.states[: int(blocks.positions[-1])])]).flatten(
         0, 1
     )
     previous = blocks.previous.flatten()
-    found = {"logits": drafter.biased(drafter.head(hidden), previous)}
+    found = {"logits": drafter.add_markov_bias(drafter.compute_logits(hidden), previous)}
     confidence = drafter.confidence(hidden, previous)
     return found if confidence is None else found | {"confidence": confidence}
 

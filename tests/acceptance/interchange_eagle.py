@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import torch
-from paceline.drafters.hidden import exchange
-from paceline.drafters.hidden.backend import BlockAsk, Piece
-from paceline.drafters.hidden.config import RopeScaling
+from paceline.drafters.hidden import convert
+from paceline.drafters.hidden.backend import BlockRequest, FeatureChunk
+from paceline.drafters.hidden.base_config import RopeScaling
 from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.eagle.config import EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from torch import Tensor
 
 from tests.acceptance.interchange_model import agree, speculators_model
@@ -38,7 +38,7 @@ def shapes() -> dict[str, EagleConfig]:
     }
 
 
-def of_target(target: models.LocalModel) -> Iterator[tuple[str, EagleDrafter]]:
+def of_target(target: resolver.LocalModel) -> Iterator[tuple[str, EagleDrafter]]:
     """Random drafters for a tiny target."""
     embedding = TargetWeights(target.folder).embedding().float()
     for name, config in shapes().items():
@@ -46,9 +46,9 @@ def of_target(target: models.LocalModel) -> Iterator[tuple[str, EagleDrafter]]:
 
 
 @torch.no_grad()
-def compare(name: str, drafter: EagleDrafter, target: models.LocalModel, folder: Path) -> bool:
+def compare(name: str, drafter: EagleDrafter, target: resolver.LocalModel, folder: Path) -> bool:
     """Whether both score each of K drafts after every prefix of a random text alike, the drafts given."""
-    exchange.export(drafter, folder, form=exchange.SPECULATORS, verifier=str(target.folder), dtype=torch.float32)
+    convert.export(drafter, folder, form=convert.SPECULATORS, verifier=str(target.folder), dtype=torch.float32)
     config = drafter.config
     draw = torch.Generator().manual_seed(0)
     states = torch.randn(LENGTH, config.hidden_size * len(config.target_layer_ids), generator=draw)
@@ -64,8 +64,8 @@ def _ours(drafter: EagleDrafter, states: Tensor, tokens: Tensor, count: int) -> 
     features, known = drafter.project(states), tokens.tolist()
     places = range(count)
     assert all(backend.reserve(str(place), LENGTH) for place in places)
-    backend.append([Piece(str(place), 0, features[: place + 1], known) for place in places])
-    drafting = backend.begin([BlockAsk(str(place), known[place + 1], place + 1, known) for place in places])
+    backend.append([FeatureChunk(str(place), 0, features[: place + 1], known) for place in places])
+    drafting = backend.begin([BlockRequest(str(place), known[place + 1], place + 1, known) for place in places])
     return torch.stack(
         [drafting.logits(step, tokens[1 + step : 1 + step + count], places) for step in range(drafting.steps)]
     )

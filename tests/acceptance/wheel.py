@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
@@ -68,7 +68,7 @@ def answered(python: Path, home: Path) -> dict[str, Any]:
     """What wheel_answer.py tells, without a compiler; ``home``: an empty folder for what it caches."""
     empty = home / "empty"
     empty.mkdir()
-    (home / "models").symlink_to(models.cache_root() / "models")
+    (home / "models").symlink_to(resolver.cache_root() / "models")
     environment = {"PATH": str(empty), "HOME": str(home), "PACELINE_HOME": str(home), "CXX": "c++"}
     found: dict[str, Any] = json.loads(run(str(python), "-I", str(PROGRAM), environment=environment))
     found["built"] = [path.name for path in home.glob("kernels-*")]

@@ -9,9 +9,9 @@ import json
 import sys
 
 import paceline
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.interface import Slice, StepPlan
-from paceline.engine.loader.loading import EngineSpec, load_engine
 from paceline.types.params import SamplingParams
 
 PROMPT = tuple(range(1000, 1040))  # some tokens
@@ -43,8 +43,8 @@ def main() -> None:
         "kernels": {
             variant.name: {
                 "identity": variant.identity,
-                "why": loaded[variant.name].why if isinstance(loaded[variant.name], native.Without) else "",
-                "carried": variant.carried.is_file(),
+                "why": loaded[variant.name].why if isinstance(loaded[variant.name], native.FallbackReason) else "",
+                "carried": variant.bundled.is_file(),
             }
             for variant in native.variants()
         },

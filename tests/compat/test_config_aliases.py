@@ -17,7 +17,7 @@ import torch
 import yaml
 from paceline.config.aliases import CONFIG_KEYS, getenv
 from paceline.config.loading import load, parse
-from paceline.engine.cpu import native
+from paceline.engine.backends.cpu import native
 from paceline.local.spec import KINDS, ClusterSpec, Configurations
 from paceline.types.deprecation import PacelineDeprecationWarning
 from paceline.types.errors import InvalidRequest

@@ -15,16 +15,16 @@ from paceline.audit.chain import list_log_files, read_log_lines, verify
 from paceline.audit.reading import find_responses
 from paceline.audit.records import hash_tokens
 from paceline.cache.blocks import unseal
-from paceline.cache.folder import Folder
+from paceline.cache.segment_folder import SegmentFolder
 from paceline.datasets import TargetCache
 from paceline.datasets.folder import load_spec
 from paceline.drafters.hidden import checkpoint, legacy_demo
-from paceline.engine.files import models
+from paceline.engine.loader import models
 from paceline.guardrails.rules import read_rules
 from paceline.router.auth import load_keys
 from paceline.training import state
 from paceline.training.__main__ import main as train
-from paceline.training.capture import answers
+from paceline.training.capture import completions
 from paceline.training.recipe import Recipe
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from safetensors.torch import load_file, save_file
@@ -66,8 +66,8 @@ def keep_old_demo():
 
 
 def open_segments():
-    folder = Folder(SEGMENTS, budget_bytes=1 << 20)
-    while folder.look():
+    folder = SegmentFolder(SEGMENTS, budget_bytes=1 << 20)
+    while folder.scan():
         pass
     return folder
 
@@ -88,7 +88,7 @@ def test_target_cache(commit):
     assert len(cache) == expected(commit)["num_samples"]
     assert cache.has_checksums
     assert list(cache.manifest.target_layer_ids) == load_spec(CACHE)["target_layer_ids"] == [0, 1]
-    responses = answers.load(Path("6cae906/cache.answers.jsonl")).answers
+    responses = completions.load(Path("6cae906/cache.answers.jsonl")).completions
     assert sorted(r.prompt + r.tokens for r in responses) == sorted(tuple(s.input_ids.tolist()) for s in cache)
 
 
@@ -194,7 +194,7 @@ def test_a_version_line_is_neither_a_key_nor_a_complete_file():
     [
         (CACHE / "manifest.json", {"version": 9}, lambda: TargetCache.open(CACHE)),
         (CACHE / "paceline-cache.json", {"version": 9}, lambda: load_spec(CACHE)),
-        (Path("answers.jsonl"), {"paceline_answers": 9}, lambda: answers.AnswerLog(Path("answers.jsonl"), {})),
+        (Path("answers.jsonl"), {"paceline_answers": 9}, lambda: completions.CompletionLog(Path("answers.jsonl"), {})),
         (RUN / "drafter/config.json", {"paceline": {"format": 9}}, lambda: checkpoint.read_config(RUN / "drafter")),
         (RUN / "recipe.json", {"format_version": 9}, lambda: Recipe.load(RUN)),
         (SEGMENTS / "segments.json", {"schema": 9}, open_segments),

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from paceline.engine.backends.cpu.native import SWITCH, Kernels, Without, find
+from paceline.engine.backends.cpu.native import KERNELS_ENV, Kernels, find
+from paceline.engine.backends.interface import FallbackReason
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.layers.projection import Projector
-from paceline.engine.torch_engine import TorchEngine, TorchOptions
+from paceline.engine.prepare import TorchOptions
+from paceline.engine.torch_engine import TorchEngine
 from paceline.types.params import SamplingParams
 
 VOCAB = 301  # odd, as nothing promises otherwise
@@ -85,9 +87,9 @@ def tiny_engine(
     model = tiny_model(config, dtype)
     with pytest.MonkeyPatch.context() as patch:
         if not native or variant:
-            patch.setenv(SWITCH, variant or "torch")
+            patch.setenv(KERNELS_ENV, variant or "torch")
         if not multiplies:
-            patch.setattr(Kernels, "multiplies", False)
+            patch.setattr(Kernels, "preferred_for_matmul", False)
         return TorchEngine(
             model, model_id="tiny", fingerprint="tiny", options=TorchOptions(**options), projectors=projectors
         )
@@ -96,9 +98,9 @@ def tiny_engine(
 def kernels_of(variant: str, dtype: torch.dtype) -> Kernels:
     """The kernels of a variant that this processor runs. Skips the test if there is no compiler to build them with."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(SWITCH, variant)
+        patch.setenv(KERNELS_ENV, variant)
         found = find(dtype, torch.device("cpu"))
-    if isinstance(found, Without) and shutil.which(os.environ.get("CXX", "c++")) is None:
+    if isinstance(found, FallbackReason) and shutil.which(os.environ.get("CXX", "c++")) is None:
         pytest.skip(found.why)
     assert isinstance(found, Kernels), found
     return found

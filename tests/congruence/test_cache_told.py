@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from paceline.cache.blocks import KEY_BYTES, seal
-from paceline.cache.folder import ABOUT_FILE
+from paceline.cache.segment_folder import METADATA_FILE
 from paceline.cache.store import Store
 from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
 from paceline.config.common import EngineConfig
@@ -14,7 +14,7 @@ from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.verifier.assembly import build_cache_tiers
 
 from tests.congruence.small_cluster import small_cluster
-from tests.redis_servers import serving
+from tests.redis_servers import redis_server
 from tests.waiting import PATIENCE_S, until
 
 
@@ -38,7 +38,7 @@ async def test_a_router_tells_what_is_used_and_why_not_all(tmp_path: Path) -> No
 async def test_all_folders_are_used_and_blocks_expire_there_and_in_redis(tmp_path: Path) -> None:
     one, other = tmp_path / "one", tmp_path / "other"
     keys = [bytes([number]) * KEY_BYTES for number in range(1, 5)]
-    async with serving() as server:
+    async with redis_server() as server:
         config = CacheConfig(
             redis=server.url, redis_budget_ms=1e3 * PATIENCE_S, folder=str(one), more_folders=(str(other),), ttl_s=0.5
         )
@@ -47,11 +47,11 @@ async def test_all_folders_are_used_and_blocks_expire_there_and_in_redis(tmp_pat
         try:
             for store in (tier._store for tier in tiers.tiers):
                 for key in keys:
-                    await until(partial(store.keep, key, seal(key, [b"state"]), None), "a block to be kept")
+                    await until(partial(store.put, key, seal(key, [b"state"]), None), "a block to be kept")
                 await until(partial(gone, store, keys), "all blocks to expire")
         finally:
             await tiers.close()
-    assert [(folder / ABOUT_FILE).exists() for folder in (one, other)] == [True, True]
+    assert [(folder / METADATA_FILE).exists() for folder in (one, other)] == [True, True]
 
 
 async def gone(store: Store, keys: list[bytes]) -> bool:

@@ -18,18 +18,18 @@ from paceline.datasets import TargetCache
 from paceline.datasets.journal import journals
 from paceline.datasets.journal import load as load_journal
 from paceline.datasets.verify import verify
-from paceline.engine.loader.loading import load_model
-from paceline.engine.loader.models import fetch
+from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.resolver import fetch
 from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.training.capture.__main__ import main
-from paceline.training.capture.answers import load
+from paceline.training.capture.completions import load
 from paceline.training.capture.conversations import Conversation
 from paceline_client import AsyncClient
 from torch import Tensor
 
 from tests.congruence.small_cluster import connected, small_cluster
-from tests.unit.runtime.main_kit import ended_by, start
+from tests.unit.runtime.main_kit import start, stop_worker
 from tests.waiting import PATIENT_ROUTER, until
 
 PROMPTS: list[dict[str, Any]] = [
@@ -50,12 +50,12 @@ async def test_answers_are_the_services_own(tmp_path: Path, mixture: list[str]) 
     model = "fake:seed=7,eos=0.03"
     capture(tmp_path, model, "--samples", "2", *mixture)
     found = load(tmp_path / "cache.answers.jsonl")
-    answers = {each.place: each for each in found.answers}
+    answers = {each.key: each for each in found.completions}
     top_p = float(str(found.settings["top_p"]))
     asked = {Conversation(tuple(each["turns"]), each.get("system")).digest: each for each in PROMPTS}
     checked = 0
     async with small_cluster(model, model) as (_, client):
-        for digest, choice in {(each.conversation, each.choice) for each in found.answers}:
+        for digest, choice in {(each.conversation, each.choice) for each in found.completions}:
             conversation = asked[digest]
             messages = [{"role": "system", "content": conversation["system"]}] if "system" in conversation else []
             for turn, text in enumerate(conversation["turns"]):
@@ -93,18 +93,18 @@ async def test_a_target_keeps_what_it_serves(tmp_path: Path) -> None:
         await router.close()
         await until(lambda: kept(folder / "000000") == len(texts), "the sessions to be released and written")
     finally:
-        told = await asyncio.to_thread(ended_by, child, signal.SIGTERM)
+        told = await asyncio.to_thread(stop_worker, child, signal.SIGTERM)
     cache = TargetCache.open(folder / "000000")
     assert f"captured 3 sessions ({cache.lengths.sum()} tokens); dropped 0" in told
     prompts = [tuple(text.encode()) for text in texts]
     wanted = {prompt + tuple(each.token_ids[:-1]) for prompt, each in zip(prompts, served, strict=True)}
     assert {tuple(each.input_ids.tolist()) for each in cache} == wanted
-    assert verify(cache).sound
+    assert verify(cache).intact
 
 
 @pytest.mark.model
 def test_hidden_states_are_what_transformers_computes(tmp_path: Path) -> None:
-    capture(tmp_path, "demo@layers=2", "--layers=-1,0,1", "--step-tokens", "48", "--sessions", "2")
+    capture(tmp_path, "demo@layers=2", "--layers=-1,0,1", "--step-tokens", "48", "--concurrency", "2")
     model = load_model(fetch("demo"), dtype=torch.float32, layers=2)
     cache = TargetCache.open(tmp_path / "cache")
     assert cache.manifest.target_layer_ids == (-1, 0, 1)

@@ -10,7 +10,7 @@ from paceline.config.draft import ContinuationConfig, DraftConfig
 from paceline_client import Speculation
 
 from tests.congruence.small_cluster import small_cluster
-from tests.redis_servers import reaching, serving, tell
+from tests.redis_servers import redis_client, redis_server, run_command
 from tests.waiting import PATIENCE_S, until
 
 TARGET, POOR_MODEL = "fake:seed=7,eos=0", "fake:seed=7,eos=0,quality=0.1"
@@ -46,7 +46,7 @@ async def test_an_answer_that_comes_again_takes_few_rounds_and_has_the_same_toke
 @pytest.mark.e2e
 async def test_a_draft_worker_drafts_what_another_one_saw_answered() -> None:
     target, drafting = f"{TARGET},step_ms=5", Speculation("fixed", K, "continuation")
-    async with serving() as server, reaching(server.url) as shards:
+    async with redis_server() as server, redis_client(server.url) as shards:
         draft = DraftConfig(
             engine=None, drafters=("continuation",), default_drafter="continuation",
             continuation=ContinuationConfig(redis=server.url, redis_budget_ms=1e3 * PATIENCE_S),
@@ -55,7 +55,7 @@ async def test_a_draft_worker_drafts_what_another_one_saw_answered() -> None:
             prompts = ([*PROMPT, *b"question ", number] for number in range(48, 120))
 
             async def at_first_sight() -> bool:  # as soon as the machine lets it come within a few rounds
-                prompt, known = next(prompts), await tell(shards, "DBSIZE")
+                prompt, known = next(prompts), await run_command(shards, "DBSIZE")
                 first = await near.generate(prompt, speculation=drafting, **ASKED)
                 await until(lambda: changed(known), "the answer to be told")
                 again = await far.generate(prompt, speculation=drafting, **ASKED)
@@ -63,6 +63,6 @@ async def test_a_draft_worker_drafts_what_another_one_saw_answered() -> None:
                 return again.speculation.rounds <= FEW < first.speculation.rounds / 2
 
             async def changed(known: object) -> bool:
-                return await tell(shards, "DBSIZE") != known
+                return await run_command(shards, "DBSIZE") != known
 
             await until(at_first_sight, "an answer in few rounds")

@@ -108,7 +108,7 @@ def test_among_other_sessions(engine: TorchEngine, reference: Tensor, session: s
 def test_reused_pages_leave_no_trace(engine: TorchEngine, reference: Tensor) -> None:
     engine.free("session")
     assert engine.reserve("poison", 1000)
-    holding = engine._table.holding("poison")  # what a model that overflowed would leave behind
+    holding = engine._table.session_pages("poison")  # what a model that overflowed would leave behind
     for tensor in (*engine._store.keys, *engine._store.values):
         tensor[holding.pages] = torch.nan
     engine.free("poison")
@@ -136,7 +136,7 @@ def test_contexts_up_to_700(native: bool) -> None:
     whole = engine.forward(plan(piece("whole", 0, tokens)))
     prefill(engine, "pieces", 380, tokens)
     for at in (*range(380, 390), *range(508, 516), *range(636, 644)):
-        chunk = tokens[engine._table.holding("pieces").length : at]
+        chunk = tokens[engine._table.session_pages("pieces").length : at]
         if chunk:
             engine.forward(plan(piece("pieces", at - len(chunk), chunk, 0)))
         assert torch.equal(engine.forward(plan(piece("pieces", at, tokens[at : at + 1])))[0], whole[at]), at

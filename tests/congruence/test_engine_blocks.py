@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from paceline.engine.interface import KvRequest
 from paceline.engine.kv_cache.blocks import Blocks
+from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
 from paceline.engine.torch_engine import TorchEngine
@@ -36,24 +36,24 @@ def test_a_session_on_blocks_of_another_engine(name: str) -> None:
     expected = one.forward(plan(piece("s", 0, TOKENS)))
     one.publish("s", TOKENS, LENGTH)
     kept = {}
-    for block, pages, _ in of_one.news("s"):
+    for block, pages, _ in of_one.take_new_blocks("s"):
         for segment, size in of_one.segments.items():
             data = bytearray(size)
             of_one.read(pages, segment, memoryview(data))
-            kept[block.chain, segment] = bytes(data)
+            kept[block.prefix_hash, segment] = bytes(data)
 
     assert admitted(other, "before", TOKENS[: HERE + 1]) == 0  # it ends within a block
     other.forward(plan(piece("before", 0, TOKENS[: HERE + 1])))
     other.publish("before", TOKENS, HERE)
-    chains = of_other.chains("", TOKENS)
-    here = of_other.here(chains)
-    incoming = of_other.expect(chains, here)
-    assert incoming is not None
-    blocks = of_other.of(chains)
+    chains = of_other.page_hashes("", TOKENS)
+    here = of_other.count_resident(chains)
+    pending = of_other.begin_load(chains, here)
+    assert pending is not None
+    blocks = of_other.split(chains)
     for number in range(here, len(blocks)):
         for segment in of_other.segments:
-            of_other.write(incoming, number, segment, memoryview(kept[blocks[number].chain, segment]))
-    of_other.settle(incoming, len(blocks))
+            of_other.write(pending, number, segment, memoryview(kept[blocks[number].prefix_hash, segment]))
+    of_other.finish_load(pending, len(blocks))
 
     assert admitted(other, "s", TOKENS) == WHOLE
     assert torch.equal(other.forward(plan(piece("s", WHOLE, TOKENS[WHOLE:]))), expected[WHOLE:])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from paceline.engine.loader.loading import EngineSpec, load_engine
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.torch_engine import TorchEngine
 from paceline.text.codec import TextCodec
 

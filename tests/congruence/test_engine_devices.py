@@ -24,7 +24,7 @@ def steps(engine: TorchEngine) -> list[Any]:
     prompts = {name: tokens_of(ord(name), 20) for name in "ab"}
     assert all(engine.reserve(name, 64) for name in prompts)
     first = [replace(piece(name, 0, tokens, 1), sampling=SAMPLED) for name, tokens in prompts.items()]
-    first[0] = replace(first[0], scored=prompts["a"][1:], scored_likeliest=2)
+    first[0] = replace(first[0], scored=prompts["a"][1:], prompt_logprobs=2)
     second = [replace(piece("a", 20, (5, 6, 7)), sampling=SAMPLED)]
     second += [replace(piece("b", 20, (5, 7)), sampling=REJECTING, drafts=(DRAFT,))]
     results = [engine.step(plan(*slices)).by_slice() for slices in (first, second)]

@@ -10,7 +10,8 @@ import pytest
 import torch
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.features import HIDDEN_SIZE
-from paceline.engine.interface import Hidden, KvRequest, Slice, StepPlan, WantedStates
+from paceline.engine.interface import HiddenStates, HiddenStatesSpec, Slice, StepPlan
+from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
 from paceline.engine.torch_engine import TorchEngine
@@ -46,7 +47,7 @@ def features(engine: TorchEngine, session: str, projected: Projector, start: int
     return torch.frombuffer(bytearray(data), dtype=engine._dtype).view(end - start, WIDTH)
 
 
-def expected(hidden: Hidden, projected: Projector, columns: list[int]) -> Tensor:
+def expected(hidden: HiddenStates, projected: Projector, columns: list[int]) -> Tensor:
     states = torch.cat([hidden.layers[:, 48 * c : 48 * (c + 1)].float() for c in columns], 1)
     if projected.input_norms:
         parts = states.chunk(len(projected.input_norms), 1)
@@ -65,7 +66,7 @@ def normed(rows: Tensor, norm: Tensor, eps: float) -> Tensor:
 def test_they_are_the_projected_hidden_states_of_their_positions(how: dict[str, Any], dtype: torch.dtype) -> None:
     engine = engine_of(dtype, how)
     assert engine.reserve("a", 70)
-    [hidden] = hidden_of(engine, asking(piece("a", 0, TOKENS), wanted=WantedStates((-1, 0, 1))))
+    [hidden] = hidden_of(engine, asking(piece("a", 0, TOKENS), wanted=HiddenStatesSpec((-1, 0, 1))))
     close: dict[str, Any] = {"rtol": 3e-2, "atol": 5e-2} if dtype == torch.bfloat16 else {"rtol": 1e-5, "atol": 1e-5}
     for projected in (ONE, TWO, BARE, WHOLE, PARTS):
         columns = [1] if projected is ONE else [0, 2]

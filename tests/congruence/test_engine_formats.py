@@ -13,12 +13,13 @@ import pytest
 import torch
 import transformers
 from huggingface_hub import split_torch_state_dict_into_shards
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.loader import model_files, models
+from paceline.engine.loader import model_files, resolver
 from paceline.engine.loader.convert import main
 from paceline.engine.loader.gguf import read_gguf
-from paceline.engine.loader.gguf_settings import ends_of
-from paceline.engine.loader.loading import EngineSpec, load_engine, load_model
+from paceline.engine.loader.gguf_settings import gguf_eos_token_ids
+from paceline.engine.loader.hugging_face import load_model
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import COMMON, VOCAB, configs, tiny_model, tokens_of
@@ -66,7 +67,7 @@ def llama() -> Any:
 def pickle_model(model: Any, folder: Path, size: str) -> None:
     """Write a model's folder as older versions of transformers did, in files of at most this size."""
     model.save_pretrained(folder)
-    (folder / model_files.WHOLE).unlink()
+    (folder / model_files.SAFETENSORS).unlink()
     split = split_torch_state_dict_into_shards(
         model.state_dict(), filename_pattern="pytorch_model{suffix}.bin", max_shard_size=size
     )
@@ -92,21 +93,21 @@ def test_split_models_are_read_whole(llama: Any, tmp_path: Path) -> None:
     write_gguf(tmp_path / "tiny.gguf", llama, "llama", split=5)
     files = sorted(tmp_path.iterdir())
     assert len(files) > 2
-    assert models.parse(str(files[0])).model_id == "tiny"
+    assert resolver.parse(str(files[0])).model_id == "tiny"
     for named in (files[0], files[2]):
-        assert models.gguf_shards(named) == files
+        assert resolver.gguf_shards(named) == files
     found, _ = read_gguf(files, tmp_path)
     torch.testing.assert_close(logits_of(found), logits_of(llama), atol=1e-4, rtol=0)
     (tmp_path / "elsewhere").mkdir()
     link = tmp_path / "elsewhere" / "model.gguf"
     link.symlink_to(files[0])
-    assert models.gguf_shards(link) == files
+    assert resolver.gguf_shards(link) == files
     for some in (files[:1], files[:2], [files[1], files[0], *files[2:]]):
         with pytest.raises(InvalidRequest, match=r"split\.count"):
             read_gguf(some, tmp_path)
     files[1].unlink()
     with pytest.raises(InvalidRequest, match=rf"all {len(files)} files of tiny, got 'no {files[1].name}'"):
-        models.fetch(str(files[0]))
+        resolver.fetch(str(files[0]))
 
 
 def test_a_files_neighbours_and_namesakes_are_no_part_of_it(
@@ -158,8 +159,8 @@ def _with(name: str, like: str, rows: int | None = None) -> Any:
         (_without("blk.1.ffn_up.weight"), r"none for model\.layers\.1\.mlp\.up_proj\.weight"),
         (_without("output_norm.weight"), r"none for model\.norm\.weight"),
         (_without("token_embd.weight"), r"none for .*embed_tokens"),
-        (_with("blk.0.attn_q.bias", "blk.0.attn_norm.weight"), r"knows nothing of, got 'blk\.0\.attn_q\.bias'"),
-        (_with("blk.7.attn_norm.weight", "blk.0.attn_norm.weight"), r"knows nothing of, got 'blk\.7"),
+        (_with("blk.0.attn_q.bias", "blk.0.attn_norm.weight"), r"config.json describes, got 'blk\.0\.attn_q\.bias'"),
+        (_with("blk.7.attn_norm.weight", "blk.0.attn_norm.weight"), r"config.json describes, got 'blk\.7"),
         (
             _with("blk.0.ffn_up.weight", "blk.0.ffn_up.weight", 40),
             r"mlp\.up_proj\.weight of \[40, 48\], not \[80, 48\]",
@@ -243,8 +244,8 @@ def test_text_begins_and_tokens_win_where_llama_cpp_has_it_so(llama: Any, tmp_pa
 def test_the_end_of_a_turn_is_known_by_its_text_if_need_be() -> None:
     given = {"tokenizer.ggml.tokens": ["a", "<s>", "<|eot_id|>", "<|end|>"], "tokenizer.ggml.token_type": [1, 3, 3, 1]}
     given |= {"tokenizer.ggml.eos_token_id": 1}
-    assert ends_of(given) == [1, 2]
-    assert ends_of(given | {"tokenizer.ggml.eot_token_id": 0}) == [0, 1]
+    assert gguf_eos_token_ids(given) == [1, 2]
+    assert gguf_eos_token_ids(given | {"tokenizer.ggml.eot_token_id": 0}) == [0, 1]
 
 
 def test_later_files_have_no_say(llama: Any, tmp_path: Path) -> None:
@@ -293,7 +294,7 @@ def test_damaged_pickles_are_refused_by_name(tmp_path: Path, capsys: pytest.Capt
         assert words in err, err
     torch.save({"a": Path("/")}, folder / "pytorch_model.bin")  # any other object could do anything
     assert main(["pickled", str(folder), str(tmp_path / "other")]) != 0
-    assert "a pickle of tensors alone" in capsys.readouterr().err
+    assert "a pickle of only tensors" in capsys.readouterr().err
 
 
 def test_a_refusal_is_one_line(

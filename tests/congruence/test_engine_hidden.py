@@ -9,23 +9,23 @@ import pytest
 import torch
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.features import HIDDEN_SIZE, LAYERS
-from paceline.engine.interface import Hidden, Slice, StepPlan, WantedStates
+from paceline.engine.interface import HiddenStates, HiddenStatesSpec, Slice, StepPlan
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest, Unsupported
 
 from tests.congruence.engine_tiny import GREEDY, configs, piece, tiny_engine, tiny_model, tokens_of
 
-ALL = WantedStates((-1, 0, 1), last=True)
+ALL = HiddenStatesSpec((-1, 0, 1), last=True)
 HOW: list[dict[str, Any]] = [{"native": True}, {"native": True, "multiplies": False}, {"native": False}]
 TOKENS = tokens_of(3, 150)
 
 
-def asking(*slices: Slice, wanted: WantedStates = ALL) -> StepPlan:
+def asking(*slices: Slice, wanted: HiddenStatesSpec = ALL) -> StepPlan:
     """A step all of whose slices want hidden states."""
     return StepPlan(0, tuple(replace(each, hidden=True) for each in slices), wanted)
 
 
-def hidden_of(engine: TorchEngine, plan: StepPlan) -> list[Hidden]:
+def hidden_of(engine: TorchEngine, plan: StepPlan) -> list[HiddenStates]:
     found = [each.hidden for each in engine.step(plan).by_slice()]
     assert all(each is not None for each in found)
     return [each for each in found if each is not None]
@@ -63,7 +63,7 @@ def test_no_logit_changes_a_bit_for_it(how: dict[str, Any], dtype: torch.dtype) 
     assert engine.reserve("b", 20)
     slices = piece("a", 0, TOKENS), piece("b", 0, TOKENS[:20])
     alone = engine.forward(StepPlan(0, slices))
-    for wanted in (ALL, WantedStates((1,)), WantedStates((-1,))):
+    for wanted in (ALL, HiddenStatesSpec((1,)), HiddenStatesSpec((-1,))):
         assert torch.equal(engine.forward(asking(*slices, wanted=wanted)), alone)
 
 
@@ -91,9 +91,9 @@ def test_layers_that_are_not_there_are_refused_by_name() -> None:
     assert engine.reserve("a", 4)
     for layers in ((), (2,), (-2,), (1, 0), (0, 0)):
         with pytest.raises(InvalidRequest, match=r"layers: expected .* -1 \(the embedding\) and 1"):
-            engine.step(asking(piece("a", 0, TOKENS[:4]), wanted=WantedStates(layers)))
+            engine.step(asking(piece("a", 0, TOKENS[:4]), wanted=HiddenStatesSpec(layers)))
         with pytest.raises(InvalidRequest, match="layers"):
-            FakeEngine().step(asking(piece("a", 0, TOKENS[:4]), wanted=WantedStates((LAYERS,))))
+            FakeEngine().step(asking(piece("a", 0, TOKENS[:4]), wanted=HiddenStatesSpec((LAYERS,))))
     other = tiny_engine(configs()["gpt2"])
     assert other.reserve("a", 4)
     with pytest.raises(Unsupported, match="hidden states of GPT2Model"):
@@ -105,7 +105,7 @@ def test_a_fakes_hidden_states_are_a_function_of_the_last_tokens() -> None:
     assert engine.reserve("a", 20)
     tokens = tuple(b"once upon a time")
     engine.step(StepPlan(0, (Slice("a", 0, tokens[:10], 0, GREEDY, 1),)))
-    step = engine.step(asking(Slice("a", 10, tokens[10:], 1, GREEDY, 1), wanted=WantedStates((0, 2), last=True)))
+    step = engine.step(asking(Slice("a", 10, tokens[10:], 1, GREEDY, 1), wanted=HiddenStatesSpec((0, 2), last=True)))
     [hidden] = [each.hidden for each in step.by_slice()]
     assert hidden is not None
     assert hidden.last is not None

@@ -10,7 +10,8 @@ import pytest
 import torch
 from paceline.engine import isolation
 from paceline.engine.interface import SliceResult, StepPlan
-from paceline.engine.torch_engine import TorchEngine, TorchOptions
+from paceline.engine.prepare import TorchOptions
+from paceline.engine.torch_engine import TorchEngine
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.types.errors import Unsupported
 from paceline.types.params import SamplingParams
@@ -78,7 +79,7 @@ KINDS: dict[str, tuple[Callable[[TorchEngine, pytest.MonkeyPatch], None], dict[s
     "a forward pass that raises": (break_pass, {"tokens": WRONG}),
     "a token the model doesn't have": (leave, {"tokens": (1, 2**31, 3, 4)}),
     "a start beyond what it holds": (leave, {"start": 29}),
-    "options whose arithmetic raises": (leave, {"shaping": (Raising(),) * WIDTH}),
+    "options whose arithmetic raises": (leave, {"logits_processors": (Raising(),) * WIDTH}),
     "a choice that no noise has": (leave, {"choice": 2**70}),
     "a prompt token that can't be scored": (leave, {"samples": 1, "scored": (2**31,)}),
 }
@@ -153,8 +154,8 @@ def test_what_follows_a_wrong_draft_is_of_no_interest() -> None:
     """Rows before one that fails are as good as ever: a draft can't end an answer."""
     engine = tiny_engine(configs()["llama"], kv_tokens=1024)
     assert engine.reserve("a", 8)
-    shaping: Any = (None, Raising(), None)
-    step = plan(replace(piece("a", 0, (1, 2, 3)), shaping=shaping))
+    logits_processors: Any = (None, Raising(), None)
+    step = plan(replace(piece("a", 0, (1, 2, 3)), logits_processors=logits_processors))
     (found,) = isolation.step(engine, step).by_slice()
     whole = results(engine, plan(piece("a", 0, (1, 2, 3))))["a"].samples
     assert found.samples == (whole[0], NO_TOKEN, whole[2])

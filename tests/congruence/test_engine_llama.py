@@ -10,10 +10,11 @@ import pytest
 import torch
 import transformers
 from paceline.engine.layers import attention
-from paceline.engine.loader.loading import load_model
-from paceline.engine.loader.probe import ShapeProbe
+from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.models import llama
-from paceline.engine.torch_engine import TorchEngine, TorchOptions
+from paceline.engine.prepare import TorchOptions
+from paceline.engine.probe import ShapeProbe
+from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import configs, piece, plan, tiny_model, tokens_of
@@ -41,7 +42,7 @@ def load(folder: Path, *, dtype: torch.dtype = torch.bfloat16, layers: int | Non
 def logits_of(model: Any, tokens: tuple[int, ...], keep: list[int]) -> tuple[torch.Tensor, dict[int, dict[str, Any]]]:
     """Logits of the rows to keep, and what the layers asked of attention."""
     probe = ShapeProbe()
-    with attention.attending(probe):
+    with attention.use_attention(probe):
         out = model.eval()(
             input_ids=torch.tensor([tokens]),
             position_ids=torch.arange(len(tokens))[None],

@@ -10,9 +10,9 @@ import torch
 from paceline.config.common import EngineConfig
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.fused import FusedStack
+from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import Kernels
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.layers.linear import NativeLinear
 from paceline.engine.layers.quantisation import quantise
 from paceline.engine.torch_engine import TorchEngine
 from paceline_client import Speculation
@@ -49,7 +49,7 @@ def test_products_are_right_and_rows_do_not_mind_their_number_or_place(bits: int
         assert torch.equal(linear(rows[count:]), out[count:]), count
         assert torch.equal(linear(rows[:count]), out[:count]), count
     residual = noise(61, outputs, seed=3)
-    assert torch.equal(linear.added(rows, residual), residual + out)
+    assert torch.equal(linear.forward_add(rows, residual), residual + out)
 
 
 @pytest.mark.parametrize("bits", [8, 4])
@@ -93,11 +93,11 @@ def test_quantised_layers_run_as_one_stack_too() -> None:
     assert engine.info.numerics["fused_layers"] == "2"
     (stack,) = engine._model.model.layers
     assert type(stack) is FusedStack
-    layer, head = stack._layers[0]._narrow, engine._model.lm_head
+    layer, head = stack._layers[0]._down_proj, engine._model.lm_head
     assert isinstance(layer, NativeLinear)
-    assert (layer.arguments().bits, head.arguments().bits) == (4, 8)
+    assert (layer.arguments.bits, head.arguments.bits) == (4, 8)
     whole = logits(engine)
-    engine._prepared = replace(engine._prepared, whole=None)
+    engine.prepared = replace(engine.prepared, fused_model=None)
     engine._model.model.layers = torch.nn.ModuleList(stack._layers)
     assert torch.equal(logits(engine), whole)
 

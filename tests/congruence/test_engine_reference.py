@@ -12,10 +12,12 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from paceline.engine.assembly import require_agreement
 from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.loader import models, reference
-from paceline.engine.torch_engine import TorchEngine, TorchOptions
+from paceline.engine.loader import reference, resolver
+from paceline.engine.prepare import TorchOptions
+from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
 from safetensors.torch import load_file, save_file
 
@@ -44,8 +46,8 @@ def engine_of(model: Any, weights: str = "") -> TorchEngine:
 @pytest.mark.parametrize("family", sorted(FAMILIES))
 def test_engines_agree_with_transformers(family: str, weights: str) -> None:
     model = tiny_model(FAMILIES[family], torch.bfloat16)
-    expected = reference.logits_of(model)
-    reference.require_agreement(engine_of(model, weights), expected, quantised=bool(weights))
+    expected = reference.compute_logits(model)
+    require_agreement(engine_of(model, weights), expected, quantised=bool(weights))
 
 
 def _zeroed(model: Any) -> None:
@@ -65,11 +67,11 @@ def _turned(model: Any) -> None:
 )
 def test_one_wrong_tensor_is_noticed(change: Callable[[Any], None], weights: str) -> None:
     model = tiny_model(configs()["llama"], torch.bfloat16)
-    expected = reference.logits_of(model)
+    expected = reference.compute_logits(model)
     with torch.no_grad():
         change(model)
     with pytest.raises(InvalidRequest, match="expected the logits transformers computes"):
-        reference.require_agreement(engine_of(model, weights), expected, quantised=bool(weights))
+        require_agreement(engine_of(model, weights), expected, quantised=bool(weights))
 
 
 def test_logits_that_are_kept_spare_the_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,14 +79,14 @@ def test_logits_that_are_kept_spare_the_import(tmp_path: Path, monkeypatch: pyte
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(tmp_path)
     for name, content in fake_tokenizer_files().items():
         (tmp_path / name).write_bytes(content)
-    reference.kept(tmp_path, dtype=torch.bfloat16, layers=1)
+    reference.cached_logits(tmp_path, dtype=torch.bfloat16, layers=1)
     code = (
-        "import sys\nfrom paceline.engine.loader.loading import EngineSpec, load_engine\n"
+        "import sys\nfrom paceline.engine.assembly import EngineSpec, load_engine\n"
         "engine = load_engine(EngineSpec(sys.argv[1] + '@layers=1', kv_tokens=64)).engine\n"
         "print([name for name in sys.modules if name in ('transformers.modeling_utils', 'torch._dynamo')])\n"
         f"assert engine.info.vocab_size == {VOCAB}\n"
     )
-    environment = {**os.environ, native.SWITCH: "torch"}  # which spares building kernels for this home
+    environment = {**os.environ, native.KERNELS_ENV: "torch"}  # which spares building kernels for this home
     done = subprocess.run(
         [sys.executable, "-c", code, str(tmp_path)], env=environment, capture_output=True, text=True, check=True
     )
@@ -94,12 +96,12 @@ def test_logits_that_are_kept_spare_the_import(tmp_path: Path, monkeypatch: pyte
 def test_damaged_logits_are_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(tmp_path)
-    expected = reference.kept(tmp_path, dtype=torch.bfloat16, layers=None)
+    expected = reference.cached_logits(tmp_path, dtype=torch.bfloat16, layers=None)
     (file,) = (tmp_path / "home" / "references").iterdir()
     whole = file.read_bytes()
     for content in (whole, whole[:-50], b"", b"not numpy's"):
         file.write_bytes(content)
-        assert torch.equal(reference.kept(tmp_path, dtype=torch.bfloat16, layers=None), expected)
+        assert torch.equal(reference.cached_logits(tmp_path, dtype=torch.bfloat16, layers=None), expected)
         assert file.read_bytes() == whole
 
 
@@ -110,5 +112,5 @@ def test_a_first_load_refuses_a_damaged_model_in_one_line(tmp_path: Path, monkey
     del tensors["model.norm.weight"]
     save_file(tensors, tmp_path / "model.safetensors", metadata={"format": "pt"})
     with pytest.raises(InvalidRequest, match=r"^.*none for model\.norm\.weight.*$") as told:
-        models.run_reader("reference", tmp_path, [str(tmp_path), "bfloat16", "all", str(tmp_path / "logits.npy")])
+        resolver.run_reader("reference", tmp_path, [str(tmp_path), "bfloat16", "all", str(tmp_path / "logits.npy")])
     assert "\n" not in str(told.value)

@@ -7,7 +7,8 @@ import torch
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant
-from paceline.engine.interface import KvRequest, Slice
+from paceline.engine.interface import Slice
+from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.torch_engine import TorchEngine
 

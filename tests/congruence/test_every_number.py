@@ -14,7 +14,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from paceline.engine.backends.cpu import native
-from paceline.engine.backends.cpu.draw import NativeDraw
+from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.sampling.batch_sampler import draw
 from paceline.sampling.logits_processors import make_logits_processor
 from paceline.sampling.sampler import Row, probabilities, processed_logits, sample
@@ -109,7 +109,7 @@ def _check(all_params: Sequence[SamplingParams]) -> None:
     drawn = sample(logits, plain)
     kernels = native.kernels(torch.float32, torch.device("cpu"))
     if kernels is not None:
-        assert sample(logits, plain, NativeDraw(kernels)).tolist() == drawn.tolist()
+        assert sample(logits, plain, NativeSampler(kernels)).tolist() == drawn.tolist()
     judged = draw(logits, [replace(row, draft=Draft(3)) for row in rows]).tokens
     for row, own, token, scores in zip(rows, drawn.tolist(), judged, logits, strict=True):
         left, params = processed_logits(scores, row), row.params
@@ -154,7 +154,7 @@ def test_kernels_and_torch_draw_the_same_of_any_logits(
         drawn = sample(logits, rows)
         assert bool((logits[range(len(rows)), drawn] > -math.inf).all())
         kernels = native.kernels(dtype, torch.device("cpu"))
-        assert kernels is None or sample(logits, rows, NativeDraw(kernels)).tolist() == drawn.tolist()
+        assert kernels is None or sample(logits, rows, NativeSampler(kernels)).tolist() == drawn.tolist()
 
 
 @pytest.mark.parametrize("others", [{}, {"top_p": 0.9}, {"top_k": 5}, {"min_p": 0.1}, {"repetition_penalty": 1.2}])

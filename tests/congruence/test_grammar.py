@@ -16,9 +16,9 @@ from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.fake.tokenizer import VOCAB_SIZE
-from paceline.engine.grammar import GrammarLimits, Grammars, grammars_of
-from paceline.engine.loader.tokenizer import TOKENIZER
+from paceline.engine.grammar import GrammarLimits, Grammars, make_grammars
 from paceline.sampling.sampler import Row, sample
+from paceline.text.codec import TOKENIZER_FILE
 from paceline.types.messages import (
     Fence,
     Finish,
@@ -75,7 +75,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @cache
 def grammars() -> Grammars:
-    return grammars_of(fake_tokenizer_files(), eos=[EOS], vocab_size=TABLE.vocab_size)
+    return make_grammars(fake_tokenizer_files(), eos=[EOS], vocab_size=TABLE.vocab_size)
 
 
 def sampling_of(grammar: str, options: str) -> SamplingParams:
@@ -230,7 +230,7 @@ def test_a_grammar_that_grows_too_dear_ends_the_answer_at_the_same_token_whateve
     mode: VerificationMode,
 ) -> None:
     limited = Grammars(
-        fake_tokenizer_files()[TOKENIZER], eos=[EOS], vocab_size=VOCAB_SIZE, limits=GrammarLimits(items=60)
+        fake_tokenizer_files()[TOKENIZER_FILE], eos=[EOS], vocab_size=VOCAB_SIZE, limits=GrammarLimits(items=60)
     )
     ambiguous = Grammar(GrammarKind.LARK, 'start: e\ne: e e | e e e | "a" | "b"')
     params = SamplingParams(

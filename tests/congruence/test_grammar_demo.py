@@ -7,8 +7,8 @@ import random
 import re
 
 import pytest
-from paceline.engine.grammar import Grammars, grammars_of
-from paceline.engine.loader.models import resolve
+from paceline.engine.grammar import Grammars, make_grammars
+from paceline.engine.loader.resolver import resolve
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import TextCodec
 from paceline.types.params import Grammar, GrammarKind
@@ -39,7 +39,7 @@ def codec() -> TextCodec:
 
 @pytest.fixture(scope="module")
 def grammars() -> Grammars:
-    return grammars_of(tokenizer_files(resolve("demo").folder), eos=[END], vocab_size=VOCAB)
+    return make_grammars(tokenizer_files(resolve("demo").folder), eos=[END], vocab_size=VOCAB)
 
 
 def written(grammars: Grammars, grammar: Grammar, rng: random.Random) -> list[int]:

@@ -13,7 +13,7 @@ from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import footprint
-from paceline.engine.loader.models import LocalModel
+from paceline.engine.loader.resolver import LocalModel
 from paceline.local.memory import MemoryPlan, plan_memory
 from paceline.local.spec import ClusterSpec
 from paceline.types.errors import InvalidRequest

@@ -74,8 +74,12 @@ def test_matches_torch_with_truncation(
 def test_rows_with_logit_processors_use_the_kernel(sampler: NativeSampler) -> None:
     logits = logits_of(sampler, 3000, 2.0, seed=6)
     params = SamplingParams(temperature=0.8, top_p=0.9, repetition_penalty=1.3)
-    shaping = LogitsProcessor(params, (1, 2, 3, 5, 700, 2999), prompt_len=3, vocab_size=3000, stop_token_ids=())
-    rows = [Row(replace(params, seed=i), i, shaping=shaping.row() if i % 2 else None) for i in range(ROWS)]
+    logits_processor = LogitsProcessor(
+        params, (1, 2, 3, 5, 700, 2999), prompt_len=3, vocab_size=3000, stop_token_ids=()
+    )
+    rows = [
+        Row(replace(params, seed=i), i, logits_processor=logits_processor.row() if i % 2 else None) for i in range(ROWS)
+    ]
     sampled: list[Tensor] = []
 
     def recording(batch: Tensor, batch_rows: Sequence[Row]) -> Tensor:

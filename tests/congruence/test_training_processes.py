@@ -39,7 +39,7 @@ def _run(arguments: list[str], home: Path, world: int) -> None:
 def test_two_processes_learn_what_one_does(tmp_path: Path) -> None:
     recipe_for(tmp_path)
     cache = write_cache(tmp_path / "cache")
-    options = ["--cache", str(cache), "--model", str(tmp_path / "target"), "--steps", "6", "--samples", "4"]
+    options = ["--cache", str(cache), "--model", str(tmp_path / "target"), "--steps", "6", "--batch-size", "4"]
     options += ["--block-size", "3", "--draft-vocab", "24", "--mask-token-id", "63", "--anchors", "8"]
     found = {}
     for world in (1, 2):

@@ -22,7 +22,7 @@ from paceline.config.loading import expand_env, parse
 from paceline.config.router import RouterConfig
 from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.registry import rollout
-from paceline.runtime.command import service_parser
+from paceline.runtime.command import service_command
 from paceline.telemetry.metrics import METRICS
 
 from tests.deploy import helm
@@ -100,10 +100,10 @@ def test_our_own_parsers_take_every_command_line_and_configuration(example: str)
                 case ["paceline", *arguments]:
                     understood(arguments)
                 case ["python", "-m", "paceline.registry.rollout", *arguments]:
-                    rollout.parser().parse_args(arguments)
+                    rollout.cli.make_context("rollout", arguments)
                 case ["python", "-m", module, *arguments]:
                     kind = SERVICES[module.removeprefix("paceline.")]
-                    path = Path(service_parser("", "", kind).parse_args(arguments).config)
+                    path = Path(service_command("", "", kind).run(arguments).config)
                     text = named(objects, "ConfigMap")[name]["data"][path.name]
                     parse(kind, expand_env(yaml.safe_load(text), {each["name"]: "1" for each in container["env"]}))
                     folders = {str(path.parent), *re.findall(r"_file: (\S+)/", text)}

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.router.serve.janitor import MARK, sweep
+from paceline.router.serve.reaper import MARKER_VARIABLE, kill_processes
 
 from tests.waiting import FOREVER_S, PATIENCE_S
 
@@ -30,12 +30,12 @@ def test_the_marked_and_the_writers_go_and_the_readers_stay(tmp_path: Path) -> N
     for each in (folder, other):
         each.mkdir()
         (each / "log").touch()
-    marked = holder(other / "log", "r", {MARK: str(folder)})
+    marked = holder(other / "log", "r", {MARKER_VARIABLE: str(folder)})
     writer = holder(folder / "log", "a", {})
-    host = holder(folder / "log", "a", {MARK: str(folder)})
-    bystanders = [holder(folder / "log", "r", {}), holder(other / "log", "a", {MARK: str(other)})]
+    host = holder(folder / "log", "a", {MARKER_VARIABLE: str(folder)})
+    bystanders = [holder(folder / "log", "r", {}), holder(other / "log", "a", {MARKER_VARIABLE: str(other)})]
     try:
-        sweep(str(folder), host.pid)
+        kill_processes(str(folder), host.pid)
         assert [marked.wait(PATIENCE_S), writer.wait(PATIENCE_S)] == [-9, -9]
         assert [process.poll() for process in (host, *bystanders)] == [None] * 3
     finally:

@@ -38,12 +38,12 @@ async def text_of(place: str) -> str:
 
 
 def sums(text: str) -> Counter[str]:
-    """Samples by name, and by name and last label; those of one name added up."""
+    """Samples by name, and by name and label value; those of one name added up."""
     found: Counter[str] = Counter()
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
             found[sample.name] += sample.value  # type: ignore[assignment]
-            for value in list(sample.labels.values())[-1:]:
+            for value in sample.labels.values():
                 found[f"{sample.name} {value}"] += sample.value  # type: ignore[assignment]
     return found
 
@@ -83,7 +83,9 @@ async def test_metrics_add_up_to_what_answers_said(fake_cluster: Hosted) -> None
     assert more[metrics.VERIFY_ROUNDS.name] == sum(each.verify_rounds for each in told)
     assert more[f"{metrics.REQUESTS.name} length"] == more[f"{metrics.FIRST_TOKEN.name}_count"] == 12
     for service, text in texts.items():
-        assert all(f"# TYPE {metric.name} " in text for metric in metrics.of(service)), service
+        assert all(
+            f"# TYPE {metric.name} " in text for metric in metrics.METRICS.values() if service in metric.services
+        ), service
         checked("check", "metrics", stdin=text)
 
 

@@ -56,7 +56,7 @@ async def test_who_does_not_fit_is_told(fake_cluster: Hosted) -> None:
 
 
 async def refused_over_grpc(client: AsyncClient) -> None:
-    with pytest.raises(OverloadedError, match=f"{MAX_SESSIONS} answers are under way") as refused:
+    with pytest.raises(OverloadedError, match=f"{MAX_SESSIONS} requests are running") as refused:
         await client.generate(PROMPT, max_tokens=1)
     assert refused.value.retry_after_s is not None
     assert 0 < refused.value.retry_after_s <= 60

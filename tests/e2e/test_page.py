@@ -68,11 +68,11 @@ async def test_a_chat_tells_who_wrote_it() -> None:
         speculating, plain = await answered(page, "Ride", texts=2)
         assert speculating == plain
         assert len(plain) == 512, "one letter a token, as many as the page asks for"
-        await page.get_by_text("The same text").wait_for()
+        await page.get_by_text("Identical output").wait_for()
         assert await page.locator(".text").nth(1).locator(".accepted").count() == 0
         await page.locator(".text .accepted").first.hover()
         card = page.locator("#card")
-        assert "Guessed byguess (ngram)Accepted byscripted" in await card.text_content()
+        assert "Drafted byguess (ngram)Accepted byscripted" in await card.text_content()
         await page.keyboard.press("Escape")
         assert float(await page.locator("#tau").text_content()) > 1
         assert await page.locator("#positions li").count() > 1
@@ -83,7 +83,7 @@ async def test_keys_alone_go_from_token_to_token() -> None:
         await page.get_by_label("Message").fill("Ride")
         await page.keyboard.press("Enter")
         await page.locator("[aria-busy=false] .text").wait_for()
-        await page.get_by_role("group", name="Answer").focus()
+        await page.get_by_role("group", name="Response").focus()
         for token, key in ((1, "Home"), (2, "ArrowRight"), (1, "ArrowLeft"), (512, "End")):
             await page.keyboard.press(key)
             assert f"Token{token}Round" in await page.locator("#card").text_content()
@@ -94,7 +94,7 @@ async def test_keys_alone_go_from_token_to_token() -> None:
 async def test_a_killed_draft_worker_is_down_on_the_map_until_it_is_back() -> None:
     drafts = [ScriptedDraft(DraftScript(), f"d-{number}") for number in range(2)]
     async with cluster([ScriptedVerifier()], drafts, reconnect_max_s=0.2) as router, browsing(router) as page:
-        up, down, reserve = (page.locator(f"#map [data-state={state}]") for state in ("up", "down", "reserve"))
+        up, down, reserve = (page.locator(f"#map [data-state={state}]") for state in ("up", "down", "standby"))
         await up.nth(2).wait_for()
         killed = drafts[1].address
         await drafts[1].kill()
@@ -113,11 +113,11 @@ async def test_a_wrong_key_is_told_and_the_right_one_opens_the_page() -> None:
         field = page.get_by_label("API key")
         await field.fill("a-wrong-key")
         await field.press("Enter")
-        await page.get_by_text("The API key is not known. Try another one.").wait_for()
+        await page.get_by_text("The API key is not known. Try another key.").wait_for()
         await field.fill("the-right-key")
         await field.press("Enter")
         await field.wait_for(state="hidden")
         assert await answered(page, "Ride")
-        await page.get_by_role("button", name="Figures").click()
-        await page.get_by_text("The map is for keys of admins.").wait_for()
+        await page.get_by_role("button", name="Statistics").click()
+        await page.get_by_text("The cluster map requires an admin key.").wait_for()
         assert await page.locator("#map li").count() == 0, "workers are named to admins only"

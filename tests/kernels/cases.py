@@ -185,7 +185,7 @@ def _name(function: str, dtype: torch.dtype) -> str:
 
 def _linear(case: Case, weight: Tensor, kind: tuple[int, int], bias: Location | None) -> LinearArguments:
     bits, rounds = kind
-    packed = pack(quantise(weight, bits) if bits else weight, pairs=False, rounds=rounds)
+    packed = pack(quantise(weight, bits) if bits else weight, pairs=False, activation_bits=rounds)
     out = packed.arguments(None)
     out.weights = case.given(packed.weights).address
     out.scales = None if packed.scales is None else case.given(packed.scales).address

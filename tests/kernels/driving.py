@@ -70,7 +70,7 @@ def lacking_to_emulate() -> str:
 def driver_here(variant: Variant) -> Driver:
     """Link the library that the engine would load. Raises Unavailable if the build fails."""
     library = native.load(variant)
-    if isinstance(library, native.Without):
+    if isinstance(library, native.FallbackReason):
         raise Unavailable(library.why)
     path = library._name
     return Driver((str(_built(variant, _compiler(), path, lambda folder: [path])),))

@@ -302,7 +302,7 @@ def schema() -> str:
         for field in group["properties"].values():
             field.pop("default", None)
             field.pop("title", None)
-    for service in (VerifierConfig, DraftConfig, RouterConfig):
+    for service in (VerifierConfig, DraftConfig, RouterConfig, AutoscalerConfig):
         _allow_deprecated_keys(root["$defs"], service)
     return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **root}, indent=1) + "\n"
 

@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 
 import torch  # noqa: F401  # brings the OpenMP runtime
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.types.errors import Unavailable
 
 _SOURCE = Path(__file__).with_name("probe.cpp")
@@ -94,11 +94,11 @@ def _library() -> ctypes.CDLL:
         target = staging / "built"
         target.mkdir()
         compiled, failure = str(staging / "probe.o"), "cannot build the roofline's probe"
-        models.run_tool([compiler, *_COMPILE, "-c", str(_SOURCE), "-o", compiled], failure)
-        models.run_tool([compiler, *_LINK, compiled, "-o", str(target / "probe.so")], failure)
+        resolver.run_tool([compiler, *_COMPILE, "-c", str(_SOURCE), "-o", compiled], failure)
+        resolver.run_tool([compiler, *_LINK, compiled, "-o", str(target / "probe.so")], failure)
         return target
 
-    folder = models.built(models.cache_root() / f"probe-{digest}", build, lambda line: None)
+    folder = resolver.ensure_built(resolver.cache_root() / f"probe-{digest}", build, lambda line: None)
     library = ctypes.CDLL(str(folder / "probe.so"))
     pointer, long, double = ctypes.c_void_p, ctypes.c_long, ctypes.c_double
     for name, result, arguments in (

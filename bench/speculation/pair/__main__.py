@@ -64,7 +64,7 @@ async def run_cases(target: str, arguments: Namespace, header: str, results: Pat
                 try:
                     if bed is None:
                         bed = await stack.enter_async_context(started(target, arguments))
-                    print(f"{' + '.join(Path(each).name for each in bed.cluster.models)}; {bed.cluster.sharing}")
+                    print(f"{' + '.join(Path(each).name for each in bed.cluster.models)}; {bed.cluster.cpu_allocation}")
                     passed[name] = await CASES[target][name](bed)
                     print(f"peak memory since the cluster started, MB: {cluster_peaks(bed.cluster)}")
                 except Exception as error:  # noqa: BLE001  # the other cases still run

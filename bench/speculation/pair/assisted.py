@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 import transformers
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 
 from bench.lib import machine, stats
 from bench.speculation.pair.client import DEFAULT, PLAIN, Answer
@@ -65,7 +65,7 @@ class _Streamer:
 
 @cache
 def _load(name: str, dtype: str) -> Any:
-    return transformers.AutoModelForCausalLM.from_pretrained(models.fetch(name), dtype=getattr(torch, dtype))
+    return transformers.AutoModelForCausalLM.from_pretrained(resolver.fetch(name), dtype=getattr(torch, dtype))
 
 
 def _generate(draft: str | None, prompt: list[int], tokens: int, *, model: str, dtype: str, threads: int) -> Answer:

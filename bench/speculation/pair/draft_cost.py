@@ -9,7 +9,7 @@ from functools import cache
 
 from paceline.config.draft import DraftConfig
 from paceline.drafters.selection import draft_weights
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from safetensors import safe_open
 
 from bench.engine.roofline.probe import Probe, Stream
@@ -36,7 +36,7 @@ def weight_bytes(config: DraftConfig) -> int:
 def _parameters(model: str) -> tuple[int, int]:
     """Of the layers and of the output head, which has the embedding's shape whether tied or not."""
     sizes: dict[str, int] = {}
-    for path in models.fetch(model).glob("*.safetensors"):
+    for path in resolver.fetch(model).glob("*.safetensors"):
         with safe_open(path, "pt") as file:
             sizes |= {name: math.prod(file.get_slice(name).get_shape()) for name in file.keys()}  # noqa: SIM118
     return sum(size for name, size in sizes.items() if ".layers." in name), sizes["model.embed_tokens.weight"]

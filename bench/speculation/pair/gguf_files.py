@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import gguf
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from safetensors.torch import load_file
 
 _FILE = "model.gguf"
@@ -18,11 +18,13 @@ _FILE = "model.gguf"
 
 def converted(model: str, quantisation: str) -> str:
     """The path of a model in ``F16`` or ``Q8_0``."""
-    folder = models.fetch(model)
+    folder = resolver.fetch(model)
     sources = [(str(path.resolve()), path.stat().st_mtime_ns) for path in sorted(folder.glob("*.safetensors"))]
     digest = hashlib.sha256(repr(sources).encode()).hexdigest()[:16]
-    target = models.cache_root() / "models" / f"llama-cpp-{quantisation.lower()}-{digest}"
-    return str(models.built(target, partial(_convert, folder, quantisation), partial(print, file=sys.stderr)) / _FILE)
+    target = resolver.cache_root() / "models" / f"llama-cpp-{quantisation.lower()}-{digest}"
+    return str(
+        resolver.ensure_built(target, partial(_convert, folder, quantisation), partial(print, file=sys.stderr)) / _FILE
+    )
 
 
 def _convert(folder: Path, quantisation: str, staging: Path) -> Path:

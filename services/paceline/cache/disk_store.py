@@ -93,13 +93,13 @@ class DiskStore:
             hints = dict(zip(missing, await self._index.find(missing), strict=True))
             found |= await self._read(hints)
             if stale := [key for key, hint in hints.items() if self._readable_disk(hint) and key not in found]:
-                await self._index.forget(stale)
+                await self._index.retract(stale)
         records = [found.get(key) for key in keys]
         self.counts.misses += records.count(None)
         self.counts.hits += len(records) - records.count(None)
         return records
 
-    async def keep(self, key: bytes, record: Record, parent: bytes | None) -> bool:
+    async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
         """``parent`` is unused: parents are written before their children, and folders preserve that order.
 
         After a timeout the caller may reuse buffers that are still being written. Readers detect that as corruption.
@@ -127,12 +127,12 @@ class DiskStore:
         await self._publish(updates)
         return stored
 
-    async def drop(self, keys: Sequence[bytes]) -> None:
+    async def delete(self, keys: Sequence[bytes]) -> None:
         locations = {key: self._local_location(key) for key in keys}
         jobs = [self._submit_drop(key, location) for key, location in locations.items() if location is not None]
         await self._wait([job for job in jobs if job is not None])
         if self._index is not None:
-            await self._index.forget(keys)
+            await self._index.retract(keys)
 
     async def scan(self) -> None:
         """Index the records of other processes and earlier runs. Records are served as soon as they are found."""
@@ -234,9 +234,9 @@ class DiskStore:
         if self._index is None:
             return
         if added := {key: location for key, location in updates.items() if location is not None}:
-            await self._index.note(added)
+            await self._index.publish(added)
         if removed := [key for key, location in updates.items() if location is None]:
-            await self._index.forget(removed)
+            await self._index.retract(removed)
 
 
 class _IOPool:

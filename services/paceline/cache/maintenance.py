@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paceline.cache.blocks import CorruptRecordError, unseal
-from paceline.cache.folder import ABOUT_FILE, MIN_SEGMENTS, Folder, Frame
+from paceline.cache.segment_file import Frame
+from paceline.cache.segment_folder import METADATA_FILE, MIN_SEGMENTS, SegmentFolder
 from paceline.cache.store import RecordLocation
 from paceline.types.errors import InvalidRequest
 
@@ -35,7 +36,7 @@ class FolderUsage:
         self.records += 1
         self.size += location.length
         self.used += frame.used
-        self.oldest = frame.since if self.oldest is None else min(self.oldest, frame.since)
+        self.oldest = frame.created_at if self.oldest is None else min(self.oldest, frame.created_at)
 
 
 def entries(path: Path, progress: ProgressCallback = _no_progress) -> Iterator[tuple[RecordLocation, Frame]]:
@@ -58,7 +59,7 @@ def verify(path: Path, progress: ProgressCallback = _no_progress) -> Iterator[tu
     """Yield every record with whether it is intact, dropping corrupt ones. Raises like ``entries``."""
     folder = _open_scanned(path, progress)
     try:
-        total = len(folder.places)
+        total = len(folder.locations)
         for number, (location, frame) in enumerate(folder.frames()):
             progress("reading", number, total)
             record = folder.read(frame.key, location)
@@ -92,11 +93,11 @@ def collect_garbage(
     if budget_bytes < min_budget_bytes:
         raise InvalidRequest("budget_bytes", expected=f"{min_budget_bytes} or more for this folder", got=budget_bytes)
     folder = _open_scanned(path, progress, budget_bytes, ttl_s)
-    folder.look()  # evicts, now that the records' ages are known
+    folder.scan()  # evicts, now that the records' ages are known
     return before, _usage(folder)
 
 
-def _usage(folder: Folder) -> FolderUsage:
+def _usage(folder: SegmentFolder) -> FolderUsage:
     """Total a folder's records and close it."""
     usage = FolderUsage()
     try:
@@ -109,13 +110,13 @@ def _usage(folder: Folder) -> FolderUsage:
 
 def _open_scanned(
     path: Path, progress: ProgressCallback, budget_bytes: int = UNLIMITED_BYTES, ttl_s: float = math.inf
-) -> Folder:
-    if not (path / ABOUT_FILE).exists():
-        hint = f"it contains no {ABOUT_FILE}"
+) -> SegmentFolder:
+    if not (path / METADATA_FILE).exists():
+        hint = f"it contains no {METADATA_FILE}"
         raise InvalidRequest("folder", expected="a folder of cache segments", got=str(path), hint=hint)
-    folder = Folder(path, budget_bytes=budget_bytes, ttl_s=ttl_s)
-    more, total = folder.look(), folder.unseen + 1
+    folder = SegmentFolder(path, budget_bytes=budget_bytes, ttl_s=ttl_s)
+    more, total = folder.scan(), folder.num_unscanned_segments + 1
     while more:
-        progress("finding", total - folder.unseen, total)
-        more = folder.look()
+        progress("finding", total - folder.num_unscanned_segments, total)
+        more = folder.scan()
     return folder

@@ -16,9 +16,9 @@ import click
 import grpc
 from paceline_client import AsyncClient, Speculation
 
-from paceline.cache import upkeep
-from paceline.cache.folder import Frame
+from paceline.cache import maintenance
 from paceline.cache.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
+from paceline.cache.segment_file import Frame
 from paceline.cache.store import RecordLocation
 from paceline.cli.drain import RPC_ERROR_HINTS, load_trust, require_address, tls_option, token_option
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
@@ -127,15 +127,15 @@ def _tier_usage(tier: Mapping[str, str]) -> tuple[dict[str, Any], list[str], str
     )
 
 
-def _folder_usage(folder: Path) -> upkeep.FolderUsage:
-    held = upkeep.FolderUsage()
+def _folder_usage(folder: Path) -> maintenance.FolderUsage:
+    held = maintenance.FolderUsage()
     with percent_progress() as show:
-        for place, frame in upkeep.entries(folder, show):
+        for place, frame in maintenance.entries(folder, show):
             held.add(place, frame)
     return held
 
 
-def _folder_lines(held: upkeep.FolderUsage) -> list[str]:
+def _folder_lines(held: maintenance.FolderUsage) -> list[str]:
     lines = [
         f"records    {held.records:,}, {held.used:,} of them read since they were written",
         f"size       {format_bytes(held.size)}",
@@ -181,13 +181,15 @@ async def _describe_cache(address: str, trust: Trust) -> pb.CacheDescription:
 def ls(folder: Path, *, as_json: bool) -> None:
     """List the records in FOLDER, oldest first: key, size in bytes, segment, write time, and whether it was read."""
     with percent_progress() as show:
-        found = upkeep.entries(folder, show)
+        found = maintenance.entries(folder, show)
     for place, frame in found:
         if as_json:
             click.echo(json.dumps(_record_json(place, frame)))
         else:
             used = "used" if frame.used else "-"
-            click.echo(f"{_short_key(frame)} {place.length:>11,} {place.segment} {_format_time(frame.since)} {used}")
+            click.echo(
+                f"{_short_key(frame)} {place.length:>11,} {place.segment} {_format_time(frame.created_at)} {used}"
+            )
 
 
 @command.command("verify")
@@ -198,10 +200,10 @@ def verify(folder: Path, *, as_json: bool) -> None:
     """Check every record in FOLDER, and list and drop the corrupt ones. Exits 1 if there are any."""
     if (folder / MANIFEST_FILE).exists():
         raise BadInput(f"{folder} is a target cache (training data); use `paceline dataset verify`")
-    held = upkeep.FolderUsage()
+    held = maintenance.FolderUsage()
     damaged: list[tuple[RecordLocation, Frame]] = []
     with percent_progress() as show:
-        for place, frame, intact in upkeep.verify(folder, show):
+        for place, frame, intact in maintenance.verify(folder, show):
             held.add(place, frame)
             if not intact:
                 damaged.append((place, frame))
@@ -230,9 +232,9 @@ def gc(folder: Path, *, budget_bytes: int | None, ttl_s: float | None, as_json: 
     """
     if budget_bytes is None and ttl_s is None:
         raise InvalidRequest("--budget-bytes", expected="a size limit, or an age limit with --ttl", got=None)
-    size = upkeep.UNLIMITED_BYTES if budget_bytes is None else budget_bytes
+    size = maintenance.UNLIMITED_BYTES if budget_bytes is None else budget_bytes
     with percent_progress() as show:
-        before, after = upkeep.collect(folder, budget_bytes=size, ttl_s=ttl_s or math.inf, show=show)
+        before, after = maintenance.collect_garbage(folder, budget_bytes=size, ttl_s=ttl_s or math.inf, progress=show)
     if as_json:
         click.echo(json.dumps({"before": dataclasses.asdict(before), "after": dataclasses.asdict(after)}))
         return
@@ -381,7 +383,7 @@ def _record_json(place: RecordLocation, frame: Frame) -> dict[str, Any]:
         "key": frame.key.hex(),
         "size": place.length,
         "segment": place.segment,
-        "since": frame.since,
+        "since": frame.created_at,
         "used": frame.used,
     }
 

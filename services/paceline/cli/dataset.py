@@ -23,7 +23,7 @@ from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model
 from paceline.datasets import TargetCache
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DEEPSPEC_SOURCE, DEEPSPEC_TOKENS, DatasetPlan
-from paceline.datasets.registry import TABLE, Dataset, datasets, entry_of
+from paceline.datasets.registry import DATASET_REGISTRY_KEY, Dataset, describe_folder, parse_registry
 from paceline.datasets.verify import IntegrityReport, verify
 from paceline.datasets.writer import SHARD_BYTES
 from paceline.redis_client.shared_hash import RedisHash
@@ -76,8 +76,8 @@ def verify_(folder: Path, roots: tuple[Path, ...]) -> None:
         task = bar.add_task("", total=int(cache.lengths.sum()) * cache.manifest.shape.token_bytes)
         report = verify(cache, lambda size: bar.advance(task, size))
     _print_report(report)
-    if not report.sound:
-        raise Failure(f"{folder}: {len(report.corrupt)} of {report.samples} samples are corrupt; readers skip them")
+    if not report.intact:
+        raise Failure(f"{folder}: {len(report.corrupt)} of {report.num_samples} samples are corrupt; readers skip them")
 
 
 @command.command(
@@ -163,9 +163,9 @@ def register(folder: Path, *, name: str | None, host: str | None, days: float, u
     every other root. Neither registration nor its expiry changes any file.
     """
     until = time.time() + days * DAY_S
-    entry = entry_of(folder, name or folder.resolve().name, host=host or socket.gethostname(), until=until)
-    table = RedisHash(url, TABLE)
-    _, expired = datasets(table.entries(), time.time())
+    entry = describe_folder(folder, name or folder.resolve().name, host=host or socket.gethostname(), until=until)
+    table = RedisHash(url, DATASET_REGISTRY_KEY)
+    _, expired = parse_registry(table.entries(), time.time())
     persistent = table.put(entry.field, entry.pack())
     table.remove(field for field in expired if field != entry.field)
     click.echo(f"{entry.name}: {len(entry.shards)} shards, {format_bytes(entry.size)} at {entry.host}:{entry.folder}")
@@ -211,7 +211,7 @@ def ls(*, url: str, as_json: bool) -> None:
 
 
 def _registered(url: str) -> Sequence[Dataset]:
-    found, _ = datasets(RedisHash(url, TABLE).entries(), time.time())
+    found, _ = parse_registry(RedisHash(url, DATASET_REGISTRY_KEY).entries(), time.time())
     return found
 
 
@@ -259,8 +259,8 @@ def _print_report(report: IntegrityReport) -> None:
     if len(report.corrupt) > MAX_LISTED:
         click.echo(f"… and {len(report.corrupt) - MAX_LISTED} more")
     for shard in report.shards:
-        click.echo(f"{shard.name}: {shard.what}")
+        click.echo(f"{shard.name}: {shard.reason}")
     checked = (
         "checked" if report.has_checksums else "present; contents not verified, because the cache has no checksums"
     )
-    click.echo(f"{report.samples} samples, {report.size:,} bytes {checked}")
+    click.echo(f"{report.num_samples} samples, {report.num_bytes:,} bytes {checked}")

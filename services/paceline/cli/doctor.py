@@ -23,8 +23,8 @@ import grpc
 
 from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.streaming import stdout_uses_color
-from paceline.engine.loader import models
-from paceline.local.cache import CacheSection, budget_of
+from paceline.engine.loader import resolver
+from paceline.local.cache import CacheSection, default_folder_bytes
 from paceline.redis_client.local_server import find_program
 from paceline.runtime.ports import require_free
 from paceline.types.errors import InvalidRequest, Unavailable
@@ -167,12 +167,13 @@ def _speeds(rates: Mapping[str, Any], load: float, processors: int) -> Iterator[
     yield Check(Severity.OK, "limits", f"{read:.1f} GB/s memory read, {operations:.0f} GFLOP/s peak compute")
     busy = load > processors / 2
     hint = f"stop other programs: load {load:.1f} on {processors} CPUs" if busy else "please report this result"
-    for matmul in rates["products"]:
-        slow = matmul["over"] > SLOW_MATMUL_RATIO
+    for matmul in rates["matmuls"]:
+        ratio = matmul["roofline_ratio"]
+        slow = ratio > SLOW_MATMUL_RATIO
         yield Check(
             Severity.WARN if slow else Severity.OK,
             f"matmul, {matmul['rows']} rows" if matmul["rows"] > 1 else "matmul, 1 row",
-            f"{1000 * matmul['seconds']:.1f} ms for the demo model, {matmul['over']:.2f} × the {matmul['bound']} bound",
+            f"{1000 * matmul['seconds']:.1f} ms for the demo model, {ratio:.2f} × the {matmul['bound']} bound",
             hint if slow else "",
         )
 
@@ -191,8 +192,8 @@ def check_ports() -> Iterator[Check]:
 
 def check_model() -> Iterator[Check]:
     """Check for the demo model and for free disk space."""
-    root = models.cache_root()
-    present = models.demo_folder().is_dir()
+    root = resolver.cache_root()
+    present = resolver.demo_folder().is_dir()
     yield Check(
         Severity.OK if present else Severity.WARN,
         "demo model",
@@ -210,7 +211,7 @@ def check_cache() -> Iterator[Check]:
     """Check the default cache tiers of `paceline up`."""
     found, missing = [], []
     folder = CacheSection().folder
-    for find in (find_program, lambda: f"{budget_of(folder) / 2**30:.1f} GiB in {folder}"):
+    for find in (find_program, lambda: f"{default_folder_bytes(folder) / 2**30:.1f} GiB in {folder}"):
         try:
             found.append(find())
         except (Unavailable, OSError) as error:

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from paceline.cli.errors import handle_cli_errors
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 
 
 @click.group("models")
@@ -27,7 +27,7 @@ def fetch(name: str) -> None:
     """
     start_s = time.monotonic()
     # No spinner: it would draw over the hub client's progress bar.
-    folder = models.fetch(name, lambda line: click.echo(line, err=True))
+    folder = resolver.fetch(name, lambda line: click.echo(line, err=True))
     click.echo(folder)
     if sys.stderr.isatty():
         click.echo(f"{name}: {_mebibytes(folder):.0f} MiB, {time.monotonic() - start_s:.1f} s", err=True)
@@ -37,7 +37,7 @@ def fetch(name: str) -> None:
 @handle_cli_errors
 def list_() -> None:
     """List the models stored on this machine. For the models that a cluster serves, use `paceline status`."""
-    root = models.cache_root() / "models"
+    root = resolver.cache_root() / "models"
     folders = sorted(path for path in root.glob("[!.]*") if path.is_dir())
     for folder in folders:
         click.echo(f"{folder.name}\t{_mebibytes(folder):.0f} MiB\t{folder}")

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from paceline.telemetry import metrics
-from paceline.telemetry.exposition import samples
+from paceline.telemetry.exposition import parse_samples
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class SpeculationStats:
         """Parse the response of ``GET /metrics``."""
         totals = defaultdict[str, float](float)
         drafters = dict[str, defaultdict[str, float]]()
-        for name, labels, value in samples(text):
+        for name, labels, value in parse_samples(text):
             totals[name] += value
             if "drafter" in labels:
                 drafters.setdefault(labels["drafter"], defaultdict(float))[name + labels.get("fate", "")] += value

@@ -132,7 +132,7 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
                 if demo:
                     await compare(cluster.grpc_address, DEMO_PROMPTS, color=color)
                 else:
-                    click.echo(f"{cluster.sharing} (--threads, --set SERVICE.engine.threads)", err=True)
+                    click.echo(f"{cluster.cpu_allocation} (--threads, --set SERVICE.engine.threads)", err=True)
                     click.echo(f"ready after {time.monotonic() - start_s:.1f} s; press Ctrl-C to stop\n", err=True)
                     await _welcome(cluster, keys=bool(router.api_keys_file), measure=measure)
                     raise Unavailable(await cluster.failed())

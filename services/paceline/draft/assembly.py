@@ -159,7 +159,7 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
     # Importing torch takes seconds, and lookup-only workers do not need it.
     from paceline.drafters.model import ModelDrafter  # noqa: PLC0415
     from paceline.engine.assembly import EngineSpec, load_engine  # noqa: PLC0415
-    from paceline.engine.grammar import grammars_of  # noqa: PLC0415
+    from paceline.engine.grammar import make_grammars  # noqa: PLC0415
 
     spec = EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes)
     loaded = load_engine(replace(spec, preferred_weights=draft_weights(config)), progress)
@@ -176,7 +176,7 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
         vocabulary=wire.to_vocabulary(text.vocabulary_digest(loaded.tokenizer_files)),
         eos_token_ids=info.eos_token_ids,
     )
-    grammars = grammars_of(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
+    grammars = make_grammars(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
     return OfferedDrafter(ModelDrafter(loaded.engine, grammars=grammars), model, info.kv_tokens)
 
 
@@ -189,7 +189,7 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
     from paceline.drafters.hidden.checkpoint import WEIGHTS, read_config  # noqa: PLC0415
     from paceline.drafters.hidden.loading import load_drafter  # noqa: PLC0415
     from paceline.engine.backends.registry import select_backend  # noqa: PLC0415
-    from paceline.engine.loader import models  # noqa: PLC0415
+    from paceline.engine.loader import resolver  # noqa: PLC0415
 
     folder = Path(os.path.expanduser(settings.checkpoint))
     checkpoint = read_config(folder)
@@ -212,7 +212,7 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
         progress(f"{WARNING}{choice.warning}")
     int8 = config.auto_weights and dtype == torch.bfloat16
     loaded = load_drafter(
-        folder, models.resolve(target, progress), choice, tokens=settings.context_tokens, dtype=dtype, int8=int8
+        folder, resolver.resolve(target, progress), choice, tokens=settings.context_tokens, dtype=dtype, int8=int8
     )
     drafter = loaded.drafter
     progress(f"drafter {name}: {folder} for {target}, up to {checkpoint.draft_tokens} tokens, backend {loaded.backend}")

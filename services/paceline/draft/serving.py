@@ -16,7 +16,7 @@ from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.ports import Reservation
 from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
-from paceline.telemetry.provider import both, setup
+from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import DraftSpans
 from paceline.types.workers import Side
 
@@ -48,7 +48,7 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         describe(config, offered, incarnation),
         threads={entry.drafter.name: thread for entry in offered if entry.has_engine},
         background_tasks=background_tasks_of(offered),
-        observe=spans if metrics is None else both(spans, metrics.run_ended),
+        observe=spans if metrics is None else combine_observers(spans, metrics.run_ended),
     )
     trust = load_worker_trust(config)
     server = create_worker_server(reservation, trust, Side.DRAFT, SERVICE_NAME, add_to(service))

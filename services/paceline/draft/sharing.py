@@ -21,7 +21,7 @@ from typing import NamedTuple
 from paceline.cache.blocks import CorruptRecordError, seal, unseal
 from paceline.cache.continuations import Continuation, ContinuationScope
 from paceline.redis_client.client import RedisClient
-from paceline.redis_client.keyspace import CONTINUATION_PREFIX, SmallValueStore
+from paceline.redis_client.keyspace import CONTINUATION_PREFIX, Keyspace
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 
 log = logging.getLogger(__name__)
@@ -63,7 +63,7 @@ class RedisHistory:
     def __init__(self, url: str, *, budget_s: float, ttl_s: float) -> None:
         self.counts = SharingCounts()
         self._shards = RedisClient(url, budget_s=budget_s)
-        self._store = SmallValueStore(self._shards, CONTINUATION_PREFIX, ttl_s=ttl_s)
+        self._store = Keyspace(self._shards, CONTINUATION_PREFIX, ttl_s=ttl_s)
         self._queue: deque[_PublishJob | _FetchJob] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wakeup = asyncio.Event()
@@ -112,7 +112,7 @@ class RedisHistory:
     async def _publish(self, job: _PublishJob) -> None:
         record = job.completion.pack()
         keys = map(job.owner.make_key, job.completion.contexts)
-        self.counts.published += await self._store.keep({key: seal(key, [record]) for key in keys})
+        self.counts.published += await self._store.put({key: seal(key, [record]) for key in keys})
 
     async def _fetch(self, job: _FetchJob) -> None:
         keys = list(map(job.owner.make_key, job.contexts))

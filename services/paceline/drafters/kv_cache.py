@@ -7,7 +7,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from paceline.drafters.interface import DraftSession
-from paceline.engine.interface import Engine, KvRequest
+from paceline.engine.interface import Engine
+from paceline.engine.kv_cache.pages import KvRequest
 
 RESERVE_TOKENS = 64  # reservations grow by multiples of this
 

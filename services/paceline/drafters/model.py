@@ -44,7 +44,7 @@ MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the p
 class _State:
     session: DraftSession
     length: DraftLength
-    shaping: LogitsProcessor | None = None  # state at the last request's ``base_len``
+    logits_processor: LogitsProcessor | None = None  # state at the last request's ``base_len``
     error: Exception | None = None  # once set, the session gets no more drafts under this lease
 
 
@@ -67,11 +67,11 @@ class _Run:
 
     @property
     def needs_full_sampler(self) -> bool:
-        return self.state.shaping is not None or self.sequence.sampling.rejects
+        return self.state.logits_processor is not None or self.sequence.sampling.rejects
 
     def next_slice(self, rows: int) -> Slice:
         sequence = self.sequence
-        shaping = self.state.shaping
+        logits_processor = self.state.logits_processor
         samples = self.active and rows >= len(sequence.pending)
         return Slice(
             session_id=sequence.session_id,
@@ -81,7 +81,7 @@ class _Run:
             sampling=sequence.sampling,
             prompt_len=sequence.prompt_len,
             choice=sequence.choice,
-            shaping=(shaping.row(self.drafts),) if shaping and samples else (),
+            logits_processors=(logits_processor.row(self.drafts),) if logits_processor and samples else (),
             proposes=sequence.sampling.rejects,
             confidence=samples and not sequence.sampling.rejects,
         )
@@ -116,9 +116,9 @@ class _Run:
 
         Skipped in rejection mode, where every draft needs its distribution.
         """
-        shaping = self.state.shaping
-        if shaping is not None and self.active and not self.sequence.sampling.rejects:
-            for token in shaping.forced(self.drafts)[: self.max_tokens - len(self.drafts)]:
+        logits_processor = self.state.logits_processor
+        if logits_processor is not None and self.active and not self.sequence.sampling.rejects:
+            for token in logits_processor.forced(self.drafts)[: self.max_tokens - len(self.drafts)]:
                 self.append(token, 1.0)
 
     def proposal(self, drafter: str, model_id: str) -> Proposal:
@@ -247,7 +247,7 @@ class ModelDrafter:
             self._prefill_queue[request.session_id] = state
             if request.prices.token_s:
                 return None
-        state.shaping = self._shaping.at(state.session, state.shaping, request.base_len)
+        state.logits_processor = self._shaping.at(state.session, state.logits_processor, request.base_len)
         run.append_forced()
         return run
 

@@ -15,11 +15,11 @@ from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, KvBudget, format_bytes
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import models, reference
+from paceline.engine.loader import reference, resolver
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.engine.loader.weights import refusing
+from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models import llama
 from paceline.runtime.process import WARNING
 from paceline.types.errors import InvalidRequest, Unsupported
@@ -57,7 +57,7 @@ class LoadedEngine:
 
 
 def load_engine(
-    spec: EngineSpec, progress: models.Progress | None = None, projectors: Sequence[Projector] = ()
+    spec: EngineSpec, progress: resolver.Progress | None = None, projectors: Sequence[Projector] = ()
 ) -> LoadedEngine:
     """Load an engine that keeps context features for ``projectors``.
 
@@ -73,13 +73,13 @@ def load_engine(
             options, kv_tokens=spec.kv_tokens or MAX_TOKENS, model_id=spec.model_id or spec.model, projectors=projectors
         )
         return LoadedEngine(engine, fake.fake_tokenizer_files())
-    local = models.resolve(spec.model, progress)
+    local = resolver.resolve(spec.model, progress)
     report(f"loading {local.model_id} from {local.folder}")
     return LoadedEngine(_load_preferred(spec, local, report, projectors), tokenizer_files(local.folder, local.sampling))
 
 
 def _load_preferred(
-    spec: EngineSpec, local: models.LocalModel, report: models.Progress, projectors: Sequence[Projector]
+    spec: EngineSpec, local: resolver.LocalModel, report: resolver.Progress, projectors: Sequence[Projector]
 ) -> Engine:
     if spec.preferred_weights and not spec.weights:
         quantised = replace(spec, weights=spec.preferred_weights, model_id=spec.model_id or local.model_id)
@@ -91,7 +91,7 @@ def _load_preferred(
 
 
 def _load_torch(
-    spec: EngineSpec, local: models.LocalModel, report: models.Progress, projectors: Sequence[Projector]
+    spec: EngineSpec, local: resolver.LocalModel, report: resolver.Progress, projectors: Sequence[Projector]
 ) -> Engine:
     # Slow imports that a fake engine does not need.
     from paceline.engine.prepare import TorchOptions  # noqa: PLC0415
@@ -147,7 +147,7 @@ def _load(folder: Path, *, dtype: torch.dtype, layers: int | None) -> tuple[Any,
     config = llama.config_of(folder)
     if config is None:
         model = load_model(folder, dtype=dtype, layers=layers)
-        with refusing(folder):
+        with as_invalid_request(folder):
             return model, reference.compute_logits(model)
     expected = reference.cached_logits(folder, dtype=dtype, layers=layers)  # first, as it may load another copy
     return llama.load(folder, config, dtype=dtype, layers=layers), expected

@@ -94,7 +94,7 @@ class Layout:
         slots: list[int] = []
         logit_rows: list[int] = []
         for piece in plan.slices:
-            pages = table.holding(piece.session_id).pages
+            pages = table.session_pages(piece.session_id).pages
             logit_rows += [len(slots) + row for row in piece.logit_rows]
             slots += [pages[pos // PAGE] * PAGE + pos % PAGE for pos in range(piece.start, piece.end)]
         padding = [0] * (-len(tokens) % self.row_tile)
@@ -117,7 +117,7 @@ class Layout:
                 count = min(self.query_tile, len(piece.tokens) - offset)
                 tiles.append([row + offset, count, piece.start + offset, len(pages)])
             row += len(piece.tokens)
-            pages += table.holding(piece.session_id).pages[: -(-piece.end // PAGE)]
+            pages += table.session_pages(piece.session_id).pages[: -(-piece.end // PAGE)]
             pages += [0] * (-len(pages) % RAGGED_PAGES)
         return Ragged(self._tensor(tiles), self._tensor(pages))
 
@@ -133,7 +133,7 @@ class Layout:
                 position = piece.start + offset
                 by_blocks[padded_blocks(position + count)].append((index, row + offset, position, count))
             row += len(piece.tokens)
-        page_lists = [table.holding(piece.session_id).pages for piece in plan.slices]
+        page_lists = [table.session_pages(piece.session_id).pages for piece in plan.slices]
         for blocks, tiles in by_blocks.items():
             per_bucket = max(1, self.max_blocks // blocks)
             for first in range(0, len(tiles), per_bucket):

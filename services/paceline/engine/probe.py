@@ -17,7 +17,7 @@ from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore, LayerShape
 from paceline.engine.layers.attention import use_attention
-from paceline.engine.loader.weights import refusing
+from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models.taps import decoder_layers
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import SamplingParams
@@ -123,7 +123,7 @@ def trace_model(model: Any, device: torch.device) -> ModelTrace:
             layers[index] = LayerTrace(positions, inputs.clone(), embeddings, output.clone())
 
     probe = ShapeProbe()
-    with ExitStack() as hooks, refusing(type(model).__name__), use_attention(probe):
+    with ExitStack() as hooks, as_invalid_request(type(model).__name__), use_attention(probe):
         for index, layer in enumerate(decoder_layers(model)):
             hooks.enter_context(layer.register_forward_hook(partial(record, index), with_kwargs=True))
         model.get_decoder()(input_ids=(7 + 31 * rows) % config.vocab_size, position_ids=positions, use_cache=False)
@@ -174,7 +174,7 @@ class Scratch:
         """Add a session with space for ``new_tokens``. Returns its history, shortened to fit the model's context."""
         history = min(history, self.context - new_tokens)
         assert self.table.reserve(session_id, history + new_tokens) is not None
-        self.table.holding(session_id).length = history
+        self.table.session_pages(session_id).length = history
         return history
 
 

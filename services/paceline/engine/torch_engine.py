@@ -18,19 +18,19 @@ from torch import Tensor
 
 from paceline.engine import numerics, probe, timing
 from paceline.engine.batch import Batch
-from paceline.engine.interface import DraftStepper, EngineInfo, FeatureRows, Hidden, KvRequest, StepPlan, StepResult
+from paceline.engine.interface import DraftStepper, EngineInfo, FeatureRows, HiddenStates, StepPlan, StepResult
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.host_memory import available_bytes
-from paceline.engine.kv_cache.pages import BlockTable, context_exceeded
-from paceline.engine.kv_cache.prefix import salt_of
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceeded
+from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.layers.attention import use_attention
 from paceline.engine.layers.projection import Projection, Projector
 from paceline.engine.models.taps import StateRecorder, Taps
-from paceline.engine.outcome import draw
 from paceline.engine.prepare import TorchOptions, prepare
+from paceline.engine.step_output import draw
 from paceline.sampling.sampler import Row, sample
 from paceline.types.errors import InvalidRequest
 
@@ -135,7 +135,7 @@ class TorchEngine:
         return self._store.nbytes
 
     @property
-    def kv_held(self) -> int:
+    def num_used_kv_tokens(self) -> int:
         return self._table.held_tokens
 
     def reserve(self, session_id: str, max_len: int) -> bool:
@@ -148,13 +148,13 @@ class TorchEngine:
         """Raises InvalidRequest as ``reserve`` does."""
         if request.max_len > self.info.context_length:
             raise context_exceeded(request.max_len, self.info.context_length)
-        return self._store.admit(request, salt_of(self.info.numerics_class, request.tenant, page=PAGE))
+        return self._store.admit(request, make_salt(self.info.numerics_class, request.tenant, page=PAGE))
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
         self._table.publish(session_id, tokens, length)
 
-    def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None:
-        del over  # finished and preempted sessions are freed alike
+    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None:
+        del finished  # finished and preempted sessions are freed alike
         self._table.free(session_id, keep=keep)
 
     def check_integrity(self) -> None:
@@ -173,8 +173,8 @@ class TorchEngine:
     def step(self, plan: StepPlan) -> StepResult:
         """Also raises what ``Taps.require`` does if the plan asks for hidden states."""
         started = time.perf_counter()
-        if plan.wanted is not None:
-            self._taps.require(plan.wanted.layers, "layers")
+        if plan.hidden_spec is not None:
+            self._taps.require(plan.hidden_spec.layers, "layers")
         logits, hidden = self._run(plan, self._table, self._store)
         result = draw(plan, logits, self._backend.sampler)
         return replace(result, duration_s=time.perf_counter() - started, hidden=hidden)
@@ -217,7 +217,7 @@ class TorchEngine:
     def _forward(self, plan: StepPlan, table: BlockTable, store: KVStore) -> Tensor:
         return self._run(plan, table, store)[0]
 
-    def _run(self, plan: StepPlan, table: BlockTable, store: KVStore) -> tuple[Tensor, tuple[Hidden | None, ...]]:
+    def _run(self, plan: StepPlan, table: BlockTable, store: KVStore) -> tuple[Tensor, tuple[HiddenStates | None, ...]]:
         """Return the logits and the requested hidden states."""
         fused = self.prepared.fused_model
         if fused is None:  # torch runs large operations, so it needs the threads itself
@@ -225,20 +225,22 @@ class TorchEngine:
         return fused.hold_threads(partial(self._run_model, plan, table, store))
 
     @torch.inference_mode()
-    def _run_model(self, plan: StepPlan, table: BlockTable, store: KVStore) -> tuple[Tensor, tuple[Hidden | None, ...]]:
+    def _run_model(
+        self, plan: StepPlan, table: BlockTable, store: KVStore
+    ) -> tuple[Tensor, tuple[HiddenStates | None, ...]]:
         table.begin(plan)
         store.zero_new_pages()
         batch = self._layout.lay_out(plan, table)
-        hidden: tuple[Hidden | None, ...] = ()
+        hidden: tuple[HiddenStates | None, ...] = ()
         with use_attention(self._backend.attention(batch, store)):
-            if plan.wanted is None and not self._feature_layers:
+            if plan.hidden_spec is None and not self._feature_layers:
                 logits = self._logits(batch)
             else:
-                layers = self._feature_layers.union(plan.wanted.layers if plan.wanted else ())
+                layers = self._feature_layers.union(plan.hidden_spec.layers if plan.hidden_spec else ())
                 with self._taps.recording(layers) as recorder:
                     logits = self._logits(batch, recorder)
                 self._store_features(recorder, batch, store)
-                hidden = recorder.split(plan.wanted, plan.slices) if plan.wanted else ()
+                hidden = recorder.split(plan.hidden_spec, plan.slices) if plan.hidden_spec else ()
         table.commit(plan)
         return logits, hidden
 

@@ -14,7 +14,7 @@ from typing import cast
 from paceline.config.common import EngineConfig
 from paceline.engine.kv_cache.capacity import DEVICE_FRACTION, HOST_FRACTION, MIN_TOKENS, format_bytes
 from paceline.engine.loader.footprint import footprint
-from paceline.engine.loader.models import LocalModel
+from paceline.engine.loader.resolver import LocalModel
 from paceline.local.cache import OWN, CacheSection
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.types.errors import InvalidRequest

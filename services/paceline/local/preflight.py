@@ -6,25 +6,25 @@ import time
 from collections.abc import Iterable, Mapping
 
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import fingerprint, token_table
 from paceline.types.errors import InvalidRequest
 from paceline.types.vocabulary import VocabularyDigest
 
 
-def fetch_models(names: Iterable[str], progress: models.Progress) -> dict[str, models.LocalModel]:
+def fetch_models(names: Iterable[str], progress: resolver.Progress) -> dict[str, resolver.LocalModel]:
     """The models on disk, by name. Fake models have no files and are left out."""
     fetched = {}
     for name in names:
         if name.partition(":")[0] != "fake":
             started_at = time.monotonic()
-            fetched[name] = models.resolve(name, progress)
+            fetched[name] = resolver.resolve(name, progress)
             progress(f"model {name}: on disk after {time.monotonic() - started_at:.1f} s")
     return fetched
 
 
-def check_draft_model(draft: str, target: str, fetched: Mapping[str, models.LocalModel]) -> None:
+def check_draft_model(draft: str, target: str, fetched: Mapping[str, resolver.LocalModel]) -> None:
     """Raise InvalidRequest if a router would not pair the two models."""
     draft_files, target_files = (
         tokenizer_files(fetched[name].folder) if name in fetched else fake_tokenizer_files() for name in (draft, target)

@@ -60,7 +60,7 @@ class Shard:
 
     def __init__(self, address: Address, budget_s: float, max_pause_s: float) -> None:
         self.address = address
-        self.breaker = Breaker(patience_s=budget_s, first_pause_s=FIRST_PAUSE_S, max_pause_s=max_pause_s)
+        self.breaker = Breaker(probe_timeout_s=budget_s, first_pause_s=FIRST_PAUSE_S, max_pause_s=max_pause_s)
         self.pipeline_slots = asyncio.Semaphore(MAX_PIPELINES)
         self.last_reply_at = -math.inf
         self._idle: list[BulkConnection] = []  # at most one per thread
@@ -234,7 +234,7 @@ class RedisClient:
         except OSError as error:
             self._on_failure(shard, started_at, error)
             return []
-        shard.breaker.answered()
+        shard.breaker.record_success()
         for index, reply in enumerate(replies):
             if isinstance(reply, ResponseError):
                 self._on_error_reply(shard, reply)
@@ -246,7 +246,7 @@ class RedisClient:
         self._warn("%s: %s: %s", self._purpose, shard.address, str(error) or "timed out")
         # If other calls got replies meanwhile, the server is only overloaded: leave the breaker closed.
         if shard.last_reply_at < started_at and shard.breaker.state is not BreakerState.OPEN:
-            shard.breaker.fail(time.monotonic())
+            shard.breaker.trip(time.monotonic())
         if isinstance(self._redis, RedisCluster):
             self._start_discovery(failed_node=str(shard.address))
 

@@ -113,7 +113,7 @@ async def announce(config: WorkerConfig, trust: Trust, side: Side, service: Work
     async with open_registry(config.registry, trust) as registry:
         try:
             while True:
-                member = Member(side, address, draining=service.leaving.is_set())
+                member = Member(side, address, draining=service.draining.is_set())
                 await registry.put(member, details | {"sessions": service.sessions})
                 await asyncio.sleep(INTERVAL_S)
         finally:

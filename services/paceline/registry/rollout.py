@@ -9,8 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+import click
+
 from paceline.registry.kube import Kube, KubeError, Object, connected
 from paceline.runtime import command
+from paceline.runtime.arguments import Command
 
 POLL_S = 1.0
 
@@ -44,18 +47,16 @@ async def wait(selector: str, timeout_s: float) -> None:
         command.log_line("rollout", f"{str(error) or f'not complete after {timeout_s:g} s'}; continuing")
 
 
-def parser() -> command.Parser:
-    result = command.Parser(
-        prog="python -m paceline.registry.rollout", description="Wait until workers are rolled out."
-    )
-    result.add_argument("--selector", required=True, help="label selector of the workers' Deployments")
-    result.add_argument("--timeout", type=float, default=600.0, metavar="SECONDS", help="stop waiting after this long")
-    return result
+@click.command("python -m paceline.registry.rollout", cls=Command)
+@click.option("--selector", required=True, help="Label selector of the workers' Deployments.")
+@click.option("--timeout", default=600.0, metavar="SECONDS", help="Stop waiting after this long.")
+def cli(selector: str, timeout: float) -> None:
+    """Wait until the workers are rolled out."""
+    asyncio.run(wait(selector, timeout))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    options = parser().parse_args(arguments)
-    asyncio.run(wait(options.selector, options.timeout))
+    cli.run(arguments)
 
 
 if __name__ == "__main__":

@@ -528,7 +528,7 @@ class Rounds:
         if call.side is Side.DRAFT:
             worker = self.workers.draft_workers.get(call.address)
             if worker is not None and maybe_opened:
-                worker.breaker.fail(now)
+                worker.breaker.trip(now)
             self._schedule_placement(session, Side.DRAFT, now + self._backoff_s(session.draft_retries))
             session.draft_retries += 1
             return
@@ -699,7 +699,7 @@ class Rounds:
     def on_drafts(self, address: str, results: Sequence[DraftResult], now: float) -> None:
         worker = self.workers.draft_workers.get(address)
         if worker is not None:
-            worker.breaker.heard(now)
+            worker.breaker.record_message(now)
         for result in results:
             self._handle_isolated(self._on_draft, result, now)
         self._dispatch(now)
@@ -714,7 +714,7 @@ class Rounds:
         elapsed_s = session.pending_draft.finish(now)
         worker = self.workers.draft_workers.get(lease.worker)
         if worker is not None and session.pending_draft.on_time:
-            worker.breaker.answered()
+            worker.breaker.record_success()
         waited = session.phase is Phase.DRAFTING
         if waited:
             assert session.verifier is not None, "a session drafts only while a verifier holds it"
@@ -924,7 +924,7 @@ class Rounds:
         self.cohorts[session.verifier.worker].draft_s.add(now - session.began_at)
         self._finish_drafting(session, EMPTY_PROPOSAL, now)
         worker = self.workers.draft_workers.get(session.draft.worker) if session.draft is not None else None
-        if worker is None or not worker.breaker.missed(session.pending_draft.started_at, now):
+        if worker is None or not worker.breaker.record_timeout(session.pending_draft.started_at, now):
             return
         if self.workers.has_other_draft_worker(worker.address, session.model, session.spec.drafter):
             for session_id in sorted(worker.sessions):

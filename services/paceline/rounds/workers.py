@@ -90,7 +90,7 @@ class Workers:
         breaker = (
             known.breaker
             if known
-            else Breaker(patience_s=deadline_s, first_pause_s=2 * deadline_s, max_pause_s=self._breaker_max_s)
+            else Breaker(probe_timeout_s=deadline_s, first_pause_s=2 * deadline_s, max_pause_s=self._breaker_max_s)
         )
         self.draft_workers[address] = KnownDraftWorker(address, info, router_id, breaker=breaker)
 
@@ -104,7 +104,7 @@ class Workers:
             return frozenset()
         worker.up = False
         if isinstance(worker, KnownDraftWorker) and not worker.draining:
-            worker.breaker.fail(now)
+            worker.breaker.trip(now)
         lost = frozenset(worker.sessions)
         worker.sessions.clear()
         return lost

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Sequence
 
 from paceline.redis_client.client import RedisClient
-from paceline.redis_client.keyspace import PLACEMENT_PREFIX, SmallValueStore
+from paceline.redis_client.keyspace import PLACEMENT_PREFIX, Keyspace
 from paceline.rounds.affinity import HASH_BLOCK_TOKENS, prefix_hashes
 
 BUDGET_S = 0.05
@@ -25,7 +25,7 @@ class AffinityIndex:
 
     def __init__(self, url: str, *, budget_s: float = BUDGET_S) -> None:
         self._redis = RedisClient(url, budget_s=budget_s)
-        self._store = SmallValueStore(self._redis, PLACEMENT_PREFIX, ttl_s=TTL_S)
+        self._store = Keyspace(self._redis, PLACEMENT_PREFIX, ttl_s=TTL_S)
         self._writes: set[asyncio.Task[bool]] = set()
 
     async def start(self) -> None:
@@ -42,7 +42,7 @@ class AffinityIndex:
         """Record in the background that a verifier received this prompt."""
         entries = dict.fromkeys(_indexed_prefixes(tenant, prompt), (address.encode(),))
         if entries and len(self._writes) < MAX_PENDING_WRITES:
-            write = asyncio.create_task(self._store.keep(entries))
+            write = asyncio.create_task(self._store.put(entries))
             self._writes.add(write)
             write.add_done_callback(self._writes.discard)
 

@@ -68,7 +68,7 @@ def admin_app(
         return Json({"status": "ok"})
 
     async def readyz(request: Request) -> ASGIApp:
-        leaving = service.leaving.is_set()
+        leaving = service.draining.is_set()
         return Json({"status": "leaving" if leaving else "ok"}, status_code=503 if leaving else 200)
 
     async def drain(request: Request) -> ASGIApp:

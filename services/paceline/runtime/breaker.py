@@ -1,6 +1,6 @@
 """A circuit breaker with exponential backoff for unresponsive peers.
 
-closed ── a miss (see ``missed``), connection lost ──▶ open ── pause over ──▶ half-open: one probe
+closed ── requests time out, or connection lost ───▶ open ── pause over ──▶ half-open: one probe
    ▲                                                    ▲                        │
    └───────────────── timely response ──────────────────┼────────────────────────┤
                                                         └──────── missed ────────┘
@@ -26,15 +26,15 @@ class Breaker:
     """Tracks one peer. Times are seconds on the caller's clock.
 
     Args:
-        patience_s: Default timeout of a probe.
+        probe_timeout_s: Default timeout of a probe.
         first_pause_s: Initial time in the open state; doubles with each consecutive failure.
         max_pause_s: Upper bound on that time.
     """
 
-    def __init__(self, *, patience_s: float, first_pause_s: float, max_pause_s: float) -> None:
+    def __init__(self, *, probe_timeout_s: float, first_pause_s: float, max_pause_s: float) -> None:
         self.state = BreakerState.CLOSED
         self.opened = 0  # number of times opened, for metrics
-        self._probe_timeout_s = patience_s
+        self._probe_timeout_s = probe_timeout_s
         self._first_pause_s = first_pause_s
         self._max_pause_s = max_pause_s
         self._failures = 0
@@ -63,20 +63,20 @@ class Breaker:
             self._probe_deadline = now + (timeout_s or self._probe_timeout_s)
             return True
         if now > self._probe_deadline:
-            self.fail(now)
+            self.trip(now)
         return False
 
-    def heard(self, now: float) -> None:
+    def record_message(self, now: float) -> None:
         """Record any message from the peer, timely or late."""
         self._last_heard_at = now
 
-    def answered(self) -> None:
+    def record_success(self) -> None:
         """Record a timely response and close the breaker."""
         self.state = BreakerState.CLOSED
         self._probe_caller = None
         self._failures = self._misses = 0
 
-    def missed(self, sent_at: float, now: float) -> bool:
+    def record_timeout(self, sent_at: float, now: float) -> bool:
         """Record that the request sent at ``sent_at`` timed out; return True if that opens the breaker.
 
         A peer that has been silent since then is considered lost. One that still responds gets ``MISS_LIMIT`` misses.
@@ -85,7 +85,7 @@ class Breaker:
         if not self.closed:
             return False  # the request predates the opening
         if self._last_heard_at < sent_at or self._misses >= MISS_LIMIT:
-            self.fail(now)
+            self.trip(now)
             return True
         return False
 
@@ -94,7 +94,7 @@ class Breaker:
         if self._probe_caller == caller:
             self._probe_caller = None
 
-    def fail(self, now: float) -> None:
+    def trip(self, now: float) -> None:
         """Open the breaker."""
         self.state = BreakerState.OPEN
         self._probe_caller = None

@@ -179,7 +179,7 @@ class Runner(Protocol):
 class WorkerService(ABC):
     """Base gRPC service around a core, with the RPCs common to all workers.
 
-    ``failed`` is set when a runner or housekeeping ends unexpectedly; the process should then exit. ``leaving`` is set
+    ``failed`` is set when a runner or housekeeping ends unexpectedly; the process should then exit. ``draining`` is set
     by the first ``drain``.
 
     Args:
@@ -201,7 +201,7 @@ class WorkerService(ABC):
         housekeeping_s: float = HOUSEKEEPING_S,
     ) -> None:
         self.failed = asyncio.Event()
-        self.leaving = asyncio.Event()
+        self.draining = asyncio.Event()
         self.incarnation = core.incarnation
         self._name = name
         self._core = core
@@ -231,8 +231,8 @@ class WorkerService(ABC):
 
         Draining is irreversible. Yields the session count whenever it changes, ending with 0, when it is safe to stop.
         """
-        if not self.leaving.is_set():
-            self.leaving.set()
+        if not self.draining.is_set():
+            self.draining.set()
             self._leave()
             self._log.info("draining; sessions left: %d", self._core.sessions)
         num_sessions = self._core.sessions
@@ -285,7 +285,7 @@ class WorkerService(ABC):
 
     def _require_not_draining(self) -> None:
         """Raise Overloaded if draining. Do not await between this check and opening a session."""
-        if self.leaving.is_set():
+        if self.draining.is_set():
             raise Overloaded(f"{self._name} is draining and accepts no new sessions", retry_after_s=RETRY_ELSEWHERE_S)
 
     @abstractmethod
@@ -452,7 +452,7 @@ async def _wait_for_shutdown(service: WorkerService, signals: asyncio.Semaphore,
 
 async def _report_draining(service: WorkerService, servers: Sequence[WorkerServer]) -> None:
     """Report NOT_SERVING to health checks once draining starts, whatever triggered it."""
-    await service.leaving.wait()
+    await service.draining.wait()
     for server in servers:
         await server.set_serving(False)
 

@@ -36,7 +36,7 @@ class Row:
     params: SamplingParams
     position: int  # output position of the token to draw; 0 is the first generated token
     choice: int = 0
-    shaping: RowLogitsProcessor | None = None  # None leaves the logits unchanged
+    logits_processor: RowLogitsProcessor | None = None  # None leaves the logits unchanged
     draft: messages.Draft | None = None  # to verify by rejection sampling or relaxed acceptance
     proposes: bool = False  # sample a draft token for rejection mode
 
@@ -67,7 +67,7 @@ def sample(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None = None)
     out = torch.empty(len(rows), dtype=torch.int64)
     if not rows:
         return out
-    if any(row.shaping is not None for row in rows):
+    if any(row.logits_processor is not None for row in rows):
         return _sample_processed(logits, rows, fast)
     if fast is not None:
         return fast(logits, rows)
@@ -89,7 +89,7 @@ def sample(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None = None)
 
 def processed_logits(logits: Tensor, row: Row) -> Tensor:
     """Apply the row's logits processor to logits [V]. The result is float32, all -inf if every token is masked."""
-    return logits.to(torch.float32) if row.shaping is None else row.shaping.apply(logits)
+    return logits.to(torch.float32) if row.logits_processor is None else row.logits_processor.apply(logits)
 
 
 def process_rows(logits: Tensor, rows: Sequence[Row], indices: Sequence[int]) -> tuple[list[int], Tensor, list[Row]]:
@@ -105,7 +105,7 @@ def process_rows(logits: Tensor, rows: Sequence[Row], indices: Sequence[int]) ->
     live_logits = torch.stack([processed_logits(logits[i], rows[i]) for i in indices])
     live_indices = torch.nonzero(live_logits.amax(dim=1) > -math.inf).squeeze(1).tolist()
     found = [indices[i] for i in live_indices]
-    return found, live_logits[live_indices], [replace(rows[i], shaping=None) for i in found]
+    return found, live_logits[live_indices], [replace(rows[i], logits_processor=None) for i in found]
 
 
 def probabilities(logits: Tensor, params: SamplingParams) -> Tensor:
@@ -147,11 +147,11 @@ def make_noise(rows: Sequence[Row], device: torch.device | str, stream: int = ST
 
 def _sample_processed(logits: Tensor, rows: Sequence[Row], fast: FastSampler | None) -> Tensor:
     out = torch.full((len(rows),), NO_TOKEN)
-    plain = [i for i, row in enumerate(rows) if row.shaping is None]
+    plain = [i for i, row in enumerate(rows) if row.logits_processor is None]
     if plain:
         out[plain] = sample(logits[plain], [rows[i] for i in plain], fast)
     live_indices, live_logits, live_rows = process_rows(
-        logits, rows, [i for i, row in enumerate(rows) if row.shaping is not None]
+        logits, rows, [i for i, row in enumerate(rows) if row.logits_processor is not None]
     )
     if live_indices:
         out[live_indices] = sample(live_logits, live_rows, fast)

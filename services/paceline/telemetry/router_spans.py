@@ -110,7 +110,7 @@ class OtelRouterSpans:
             handle.worker_context = Trace(handle.context.traceparent[:53] + "00")
         return handle
 
-    def place(self, handle: OtelRequestSpan, session_id: str, sampling: SamplingParams) -> None:
+    def bind_session(self, handle: OtelRequestSpan, session_id: str, sampling: SamplingParams) -> None:
         if self._tracing.enabled:
             handle.session_id = session_id
             self._handles[session_id] = handle
@@ -150,11 +150,11 @@ class OtelRouterSpans:
                     span.set_attribute(names.COMMITTED_IDS, fact.committed.verdict.tokens)
             span.end(end_ns)
 
-    def note_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
+    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
         if session_id in self._handles:
             self._handles[session_id].calls = calls
 
-    def note_ruling(self, session_id: str, message: str, guardrails: str) -> None:
+    def record_decision(self, session_id: str, message: str, guardrails: str) -> None:
         if not self._tracing.enabled:
             return
         parent = Context()

@@ -10,7 +10,7 @@ from typing import Any
 import click
 import torch
 
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.runtime.arguments import Command, ListOption
 from paceline.runtime.command import EXIT_INTERRUPTED, Progress, report_error
 from paceline.runtime.process import handled_signals
@@ -87,14 +87,14 @@ def command(
     group = ProcessGroup.join(torch.device(device))
     progress = TrainingProgress(quiet=not group.is_leader)
     try:
-        recipe = None if resume else Recipe(model=model or models.DEMO, **fields)
+        recipe = None if resume else Recipe(model=model or resolver.DEMO, **fields)
         if quick:
             if caches or group.world_size > 1:
                 raise InvalidRequest("quick", expected="a single process and no --cache", got=list(map(str, caches)))
             caches = [out / quick_run.CACHE_FOLDER]
             # Once training has begun, the capture is complete. Repeating it would fail under another numerics class.
             if not (resume and (out / STATE_FILE).is_file()):
-                quick_run.prepare_cache(out, model or models.DEMO, threads, progress.log)
+                quick_run.prepare_cache(out, model or resolver.DEMO, threads, progress.log)
         if not caches:
             raise InvalidRequest("cache", expected="at least one", got=None, hint="or pass --quick to capture one")
         context = setup.RunContext(out, caches, torch.device(device), group, progress.log)

@@ -64,7 +64,7 @@ def forward(drafter: HiddenDrafter, batch: Sequence[SampleBlocks]) -> Tensor:
     device = drafter.fc.weight.device
     lengths = [len(blocks.states) for blocks in batch]
     projected = drafter.project(torch.cat([blocks.states for blocks in batch]).to(device, drafter.lm_head.dtype))
-    keys, values = drafter.context(projected, torch.cat([torch.arange(length) for length in lengths]).to(device))
+    keys, values = drafter.context_kv(projected, torch.cat([torch.arange(length) for length in lengths]).to(device))
     block_size = drafter.config.block_size
     anchor_positions = [blocks.positions.to(device) for blocks in batch]
     context_slices = _consecutive_slices(lengths)
@@ -78,7 +78,7 @@ def forward(drafter: HiddenDrafter, batch: Sequence[SampleBlocks]) -> Tensor:
         return torch.cat(outputs)
 
     anchors = torch.cat([blocks.anchors for blocks in batch]).to(device)
-    return drafter.rows(anchors, torch.cat(anchor_positions), attend)
+    return drafter.forward(anchors, torch.cat(anchor_positions), attend)
 
 
 def _consecutive_slices(lengths: Sequence[int]) -> list[slice]:

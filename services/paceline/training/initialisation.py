@@ -17,8 +17,8 @@ from paceline.drafters.hidden.config import DSPARK, HiddenConfig, rope_theta
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.loader.models import LocalModel
-from paceline.engine.numerics import fingerprint
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.resolver import LocalModel
 from paceline.training.recipe import DrafterShape
 from paceline.types.errors import InvalidRequest, Unsupported
 
@@ -107,7 +107,7 @@ def _init_from_target(drafter: HiddenDrafter, weights: TargetWeights, copied: Se
 
 
 def _copy_weight(parameter: Tensor, weights: TargetWeights, name: str) -> None:
-    source = weights.named(name)
+    source = weights.find_tensor(name)
     if source is None or source.shape != parameter.shape:
         got = None if source is None else list(source.shape)
         raise InvalidRequest("init_layers", expected=f"{name} {list(parameter.shape)} in the target", got=got)

@@ -15,8 +15,8 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import models
-from paceline.engine.numerics import fingerprint
+from paceline.engine.loader import resolver
+from paceline.engine.loader.identity import fingerprint
 from paceline.runtime.command import Progress
 from paceline.training.distributed import ProcessGroup
 from paceline.training.initialisation import config_for, init_drafter
@@ -44,7 +44,7 @@ def start_run(recipe: Recipe, context: RunContext) -> Trainer:
     out = context.out
     if (out / DRAFTER_FOLDER).exists():
         raise InvalidRequest("out", expected="an empty folder", got=str(out), hint="pass --resume to continue that run")
-    target = models.resolve(recipe.model, context.log)
+    target = resolver.resolve(recipe.model, context.log)
     samples = SampleSet(context.caches)
     for stale in out.glob("targets*"):  # left over from a run whose drafter folder was deleted
         stale.unlink()
@@ -68,14 +68,14 @@ def resume_run(context: RunContext, model: str | None = None) -> Trainer:
     model = model or recipe.model
     folder = context.out / DRAFTER_FOLDER
     trained_on = checkpoint.read_config(folder).target_fingerprint
-    target = legacy_demo.find(model, trained_on) or models.resolve(model, context.log)
+    target = legacy_demo.find(model, trained_on) or resolver.resolve(model, context.log)
     trainer = _build_trainer(context, recipe, _load_drafter(folder, target), SampleSet(context.caches), target)
     trainer.resume()
     context.log(f"resuming after step {trainer.step}")
     return trainer
 
 
-def _new_drafter(recipe: Recipe, samples: SampleSet, target: models.LocalModel, log: Progress) -> HiddenDrafter:
+def _new_drafter(recipe: Recipe, samples: SampleSet, target: resolver.LocalModel, log: Progress) -> HiddenDrafter:
     """Create a drafter whose vocabulary is the most frequent tokens of the training samples."""
     config = config_for(target, recipe, samples.manifest.target_layer_ids, recipe.mask_token_id)
     log(f"counting the tokens of {len(samples.training)} samples")
@@ -100,14 +100,14 @@ def _count_completion_tokens(samples: SampleSet, indices: Sequence[int], vocab_s
     return torch.from_numpy(counts)
 
 
-def _load_drafter(folder: Path, target: models.LocalModel) -> HiddenDrafter:
+def _load_drafter(folder: Path, target: resolver.LocalModel) -> HiddenDrafter:
     drafter = checkpoint.load(folder, target, dtype=torch.float32).requires_grad_(True)
     for name in ("embed_tokens", "lm_head"):  # frozen, and rounded as in a new drafter
         setattr(drafter, name, getattr(drafter, name).to(torch.bfloat16))
     return drafter
 
 
-def _check_caches(samples: SampleSet, drafter: HiddenDrafter, target: models.LocalModel) -> None:
+def _check_caches(samples: SampleSet, drafter: HiddenDrafter, target: resolver.LocalModel) -> None:
     """Raise InvalidRequest unless the caches hold the layers that the drafter reads, captured from its target."""
     needed = (list(drafter.config.target_layer_ids), drafter.config.hidden_size)
     captured = (list(samples.manifest.target_layer_ids), samples.manifest.hidden_size)
@@ -130,7 +130,7 @@ def _check_caches(samples: SampleSet, drafter: HiddenDrafter, target: models.Loc
 
 
 def _build_trainer(
-    context: RunContext, recipe: Recipe, drafter: HiddenDrafter, samples: SampleSet, target: models.LocalModel
+    context: RunContext, recipe: Recipe, drafter: HiddenDrafter, samples: SampleSet, target: resolver.LocalModel
 ) -> Trainer:
     drafter.to(context.device)
     dtype = compute_dtype(context.device)

@@ -6,18 +6,18 @@ import math
 import os
 from pathlib import Path
 
-from paceline.cache.folder import Folder
+from paceline.cache.disk_store import DiskStore
 from paceline.cache.memory import MemoryTier
 from paceline.cache.redis_store import RedisIndex, RedisStore
-from paceline.cache.segments import Segments
+from paceline.cache.segment_folder import SegmentFolder
 from paceline.cache.store import Store
 from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.drafters.hidden.loading import read_projector
-from paceline.engine.grammar import Grammars, grammars_of
+from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
+from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.interface import EngineInfo
 from paceline.engine.layers.projection import Projector
-from paceline.engine.loader.loading import EngineSpec, LoadedEngine, load_engine
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.command import Progress
 from paceline.runtime.server import MAX_MESSAGE_BYTES
@@ -98,15 +98,17 @@ def build_cache_tiers(config: CacheConfig) -> TieredCache | None:
         index = RedisIndex(shards, ttl_s=config.ttl_s)
     paths = [Path(os.path.expanduser(name)) for name in (config.folder, *config.more_folders) if name]
     if paths:
-        folders = [Folder(path, budget_bytes=config.folder_bytes, ttl_s=config.ttl_s or math.inf) for path in paths]
-        stores["folder"] = Segments(folders, index=index)
+        folders = [
+            SegmentFolder(path, budget_bytes=config.folder_bytes, ttl_s=config.ttl_s or math.inf) for path in paths
+        ]
+        stores["folder"] = DiskStore(folders, index=index)
     memory = MemoryTier(config.memory_bytes, quota=lambda tenant: config.tenant_bytes)
     return TieredCache(memory, stores, write=WritePolicy(config.write))
 
 
 def build_grammar_compiler(loaded: LoadedEngine) -> Grammars:
     info = loaded.engine.info
-    return grammars_of(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
+    return make_grammars(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
 
 
 def describe(verifier: Verifier, loaded: LoadedEngine) -> pb.VerifierDescription:

@@ -21,13 +21,13 @@ from paceline.engine.interface import (
     Engine,
     EngineInfo,
     FeatureRows,
-    Hidden,
-    KvRequest,
+    HiddenStates,
+    HiddenStatesSpec,
     StepPlan,
     StepResult,
-    WantedStates,
 )
 from paceline.engine.kv_cache.blocks import Blocks
+from paceline.engine.kv_cache.pages import KvRequest
 
 ALL_TENANTS = "*"
 Bf16Array = NDArray[np.uint16]
@@ -139,7 +139,7 @@ class CapturingEngine:
         self._engine = engine
         self._policy = policy
         self._store = store
-        self._wanted = WantedStates(layers, last=True)
+        self._wanted = HiddenStatesSpec(layers, last=True)
         self._memory_bytes = memory_bytes
         self._records: dict[str, _Record] = {}
         self.held_bytes = 0  # total size of the records
@@ -155,8 +155,8 @@ class CapturingEngine:
         return self._engine.blocks
 
     @property
-    def kv_held(self) -> int:
-        return self._engine.kv_held
+    def num_used_kv_tokens(self) -> int:
+        return self._engine.num_used_kv_tokens
 
     def reserve(self, session_id: str, max_len: int) -> bool:
         return self._engine.reserve(session_id, max_len)
@@ -178,26 +178,26 @@ class CapturingEngine:
                 record.num_committed = length
         self._engine.publish(session_id, tokens, length)
 
-    def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None:
+    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None:
         """Store the committed positions of a finished session, unless it failed."""
         with self._lock:
             record = self._records.pop(session_id, None)
             if record is not None:
                 self.held_bytes -= record.num_bytes
-                if over:
+                if finished:
                     self._finish(record, keep)
-        self._engine.free(session_id, keep=keep, over=over)
+        self._engine.free(session_id, keep=keep, finished=finished)
 
     def step(self, plan: StepPlan) -> StepResult:
         with self._lock:
             captured = [piece.session_id in self._records for piece in plan.slices]
         if not any(captured):
             return self._engine.step(plan)
-        assert plan.wanted is None, "the plan already requests hidden states"
+        assert plan.hidden_spec is None, "the plan already requests hidden states"
         slices = [
             replace(piece, hidden=True) if wants else piece for piece, wants in zip(plan.slices, captured, strict=True)
         ]
-        result = self._engine.step(replace(plan, slices=tuple(slices), wanted=self._wanted))
+        result = self._engine.step(replace(plan, slices=tuple(slices), hidden_spec=self._wanted))
         for piece, hidden in zip(plan.slices, result.hidden, strict=True):
             if hidden is not None:
                 self._record_states(piece.session_id, piece.start, piece.prompt_len, hidden)
@@ -223,7 +223,7 @@ class CapturingEngine:
         else:
             self.counts.out_of_memory += 1
 
-    def _record_states(self, session_id: str, start: int, prompt_len: int, hidden: Hidden) -> None:
+    def _record_states(self, session_id: str, start: int, prompt_len: int, hidden: HiddenStates) -> None:
         assert hidden.last is not None
         layers = bf16_bits(hidden.layers).copy()
         last = bf16_bits(hidden.last).copy()

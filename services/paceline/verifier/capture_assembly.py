@@ -8,8 +8,7 @@ from pathlib import Path
 from paceline.config.verifier import VerifierConfig
 from paceline.datasets import CacheSpec
 from paceline.drafters.hidden.config import default_layer_ids
-from paceline.engine.interface import Engine
-from paceline.engine.models.taps import require_layers
+from paceline.engine.interface import Engine, require_layers
 from paceline.types.errors import InvalidRequest
 from paceline.verifier.capture import CapturePolicy, CapturingEngine
 from paceline.verifier.capture_store import CacheRotation, CaptureStore
@@ -52,7 +51,7 @@ def build_capture(config: VerifierConfig, engine: Engine) -> Capture | None:
         target_model_name_or_path=config.engine.model,
         chat_template=info.model_id,
         max_length=info.context_length,
-        more={
+        extra={
             "paceline_capture": {
                 "fingerprint": info.fingerprint,
                 "numerics_class": info.numerics_class,

@@ -25,7 +25,7 @@ from paceline.cache.blocks import HEADER_BYTES, make_key, make_layout_digest, se
 from paceline.cache.tiers import ChainedKey, Payloads, PrefixMatch, TieredCache
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.blocks import KV, Block, Blocks, FullBlock
-from paceline.engine.kv_cache.pages import Incoming
+from paceline.engine.kv_cache.pages import PendingPrefix
 from paceline.runtime.compute import ComputeThread
 from paceline.types.messages import SessionOpen
 from paceline.verifier.verifier import Verifier
@@ -79,7 +79,7 @@ class KvConnector:
         task = asyncio.current_task()
         assert task is not None
         try:
-            await self._load_prefix(opening.tenant, self._blocks.chains(opening.tenant, opening.tokens), task)
+            await self._load_prefix(opening.tenant, self._blocks.page_hashes(opening.tenant, opening.tokens), task)
         except Exception:  # the session computes the missing blocks
             log.exception("session %s: failed to load KV blocks", opening.session_id)
         finally:
@@ -90,21 +90,21 @@ class KvConnector:
 
     async def _load_prefix(self, tenant: str, page_hashes: list[bytes], task: asyncio.Task[None]) -> None:
         """Load the blocks that the engine lacks, as far as that is faster than computing them."""
-        blocks = self._blocks.of(page_hashes)
-        num_local = self._blocks.here(page_hashes)
-        other_load = self._loads_by_block.get(blocks[num_local].chain) if num_local < len(blocks) else None
+        blocks = self._blocks.split(page_hashes)
+        num_local = self._blocks.count_resident(page_hashes)
+        other_load = self._loads_by_block.get(blocks[num_local].prefix_hash) if num_local < len(blocks) else None
         if other_load is not None:
             await asyncio.wait([other_load], timeout=self._prefill_s(len(blocks) - num_local))
-            num_local = self._blocks.here(page_hashes)
-        self._tiers.used(self._keys(blocks[:num_local]), tenant)
+            num_local = self._blocks.count_resident(page_hashes)
+        self._tiers.record_engine_hit(self._keys(blocks[:num_local]), tenant)
         if num_local == len(blocks):
             return
-        first_missing = blocks[num_local].chain
+        first_missing = blocks[num_local].prefix_hash
         self._loads_by_block.setdefault(first_missing, task)
         try:
             keys = self._keys(blocks[num_local:])
             num_bytes = len(keys) * sum(self._blocks.segments.values())
-            found = await self._tiers.find(keys, size=num_bytes, computing_s=self._prefill_s(len(keys)))
+            found = await self._tiers.find(keys, size=num_bytes, recompute_s=self._prefill_s(len(keys)))
             if found is not None:
                 await self._load_blocks(tenant, page_hashes, num_local, found)
         finally:
@@ -116,8 +116,8 @@ class KvConnector:
 
     async def _load_blocks(self, tenant: str, page_hashes: list[bytes], num_local: int, found: PrefixMatch) -> None:
         """Append ``found`` to the local blocks in the prefix cache. Each write overlaps with the next read."""
-        incoming = self._blocks.expect(page_hashes[: (num_local + len(found.links)) * self._blocks.pages], num_local)
-        if incoming is None:
+        pending = self._blocks.begin_load(page_hashes[: (num_local + len(found.links)) * self._blocks.pages], num_local)
+        if pending is None:
             return
         num_read = num_written = num_local
         write: asyncio.Future[None] | None = None
@@ -130,27 +130,27 @@ class KvConnector:
                     for index, payloads in enumerate(blocks, num_written):
                         pairs = zip(self._blocks.segments, payloads, strict=True)
                         if missing := [segment for segment, payload in pairs if payload is None]:
-                            self._blocks.came_without(incoming, index, missing)
-                    write = self._thread.start(partial(self._write_blocks, incoming, num_written, blocks))
+                            self._blocks.mark_missing(pending, index, missing)
+                    write = self._thread.start(partial(self._write_blocks, pending, num_written, blocks))
                     num_read += len(blocks)
             if write is not None:
                 await write
             num_written = num_read
         finally:
-            self._blocks.settle(incoming, num_written)
+            self._blocks.finish_load(pending, num_written)
 
-    def _write_blocks(self, incoming: Incoming, first_index: int, blocks: list[Payloads]) -> None:
+    def _write_blocks(self, pending: PendingPrefix, first_index: int, blocks: list[Payloads]) -> None:
         for index, payloads in enumerate(blocks, first_index):
             for segment, payload in zip(self._blocks.segments, payloads, strict=True):
                 if payload is not None:
-                    self._blocks.write(incoming, index, segment, payload)
+                    self._blocks.write(pending, index, segment, payload)
 
     def save_new_blocks(self, plan: StepPlan) -> None:
         """Save the blocks that a step filled. Call it before launching the next step, so that the copy runs first."""
         try:
             for piece in plan.slices:
                 tenant = self._verifier.tenant(piece.session_id)
-                new_blocks = self._blocks.news(piece.session_id)
+                new_blocks = self._blocks.take_new_blocks(piece.session_id)
                 if new_blocks and tenant is not None:
                     copy = self._thread.start(partial(self._copy_blocks, new_blocks))
                     copy.add_done_callback(partial(self._store_records, tenant))
@@ -162,7 +162,9 @@ class KvConnector:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for tenant, tokens in self._verifier.tenants_and_tokens() if self._tiers.tiers else ():
-                    await self._tiers.write_out(self._keys(self._blocks.of(self._blocks.chains(tenant, tokens))))
+                    await self._tiers.write_out(
+                        self._keys(self._blocks.split(self._blocks.page_hashes(tenant, tokens)))
+                    )
 
     def _copy_blocks(self, blocks: list[FullBlock]) -> list[tuple[ChainedKey, memoryview]]:
         """Serialise blocks into cache records. Runs in the engine's thread."""
@@ -183,16 +185,16 @@ class KvConnector:
             log.error("failed to copy KV blocks", exc_info=copy.exception())
             return
         for key, record in copy.result():
-            self._tiers.keep(key, record, tenant)
+            self._tiers.put(key, record, tenant)
 
     def _keys(self, blocks: Iterable[Block]) -> list[ChainedKey]:
         """Return the cache keys of each block's KV data, its parent and its context features."""
         feature_segments = [segment for segment in self._blocks.segments if segment != KV]
         return [
             ChainedKey(
-                make_key(block.chain, self._layout),
-                None if block.before is None else make_key(block.before, self._layout),
-                tuple(make_key(block.chain, self._layout, segment) for segment in feature_segments),
+                make_key(block.prefix_hash, self._layout),
+                None if block.parent_hash is None else make_key(block.parent_hash, self._layout),
+                tuple(make_key(block.prefix_hash, self._layout, segment) for segment in feature_segments),
             )
             for block in blocks
         ]

@@ -45,7 +45,7 @@ class VerifierMetrics:
     def text(self) -> str:
         """Render the current values in the Prometheus text format."""
         verifier = self._verifier
-        kv_held = verifier.kv_held
+        kv_held = verifier.num_used_kv_tokens
         self._sessions.set(verifier.sessions)
         self._waiting.set(verifier.num_waiting_rounds)
         self._kv_held.set(kv_held)

@@ -141,7 +141,7 @@ class Heartbeats:
 
     def beat(self) -> None:
         """Send a heartbeat on every stream, even an unused one: routers assign no sessions to a silent verifier."""
-        kv_held = self._verifier.kv_held
+        kv_held = self._verifier.num_used_kv_tokens
         for stream in self._streams:
             session_ids = self._verifier.pending_session_ids(stream.router_id)
             stream.send(pb.VerifyBatchResult(heartbeat=pb.Heartbeat(session_ids=session_ids, kv_held=kv_held)))

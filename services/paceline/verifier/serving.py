@@ -13,7 +13,7 @@ from paceline.runtime.compute import ComputeThread
 from paceline.runtime.ports import Reservation
 from paceline.runtime.worker import create_worker_server, load_worker_trust, serve_until_stopped
 from paceline.telemetry import metering
-from paceline.telemetry.provider import both, setup
+from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import VerifierSpans
 from paceline.types.workers import Side
 from paceline.verifier.assembly import build_cache_tiers, build_grammar_compiler, build_verifier, describe, load
@@ -52,7 +52,7 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
         compiler=build_grammar_compiler(loaded),
         connect=partial(trust.channel, side=Side.DRAFT),
         tiers=tiers,
-        observe=spans if metrics is None else both(spans, metrics.record_step),
+        observe=spans if metrics is None else combine_observers(spans, metrics.record_step),
     )
     server = create_worker_server(port, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Protocol
 
-from paceline.engine.interface import EngineInfo, KvRequest, Slice, SliceResult
+from paceline.engine.interface import EngineInfo, Slice, SliceResult
+from paceline.engine.kv_cache.pages import KvRequest
 from paceline.sampling.acceptance import agree
 from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
 from paceline.sampling.sampler import NO_TOKEN
@@ -147,7 +148,7 @@ class VerifierSession:
     """The verifier's state for one lease of a session.
 
     Invariants: ``num_computed_tokens`` is 0 without KV pages, and below ``len(ledger.tokens)`` until the output ends,
-    because the last token is the next round's input. ``output`` and ``shaping`` reflect ``ledger.tokens``.
+    because the last token is the next round's input. ``output`` and ``logits_processor`` reflect ``ledger.tokens``.
     ``prompt_logprobs``, unless None, covers ``tokens[1 : num_computed_tokens + 1]``.
     """
 
@@ -155,6 +156,7 @@ class VerifierSession:
         "arrival_index",
         "last_active_s",
         "ledger",
+        "logits_processor",
         "num_cached_tokens",
         "num_computed_tokens",
         "num_preempted_tokens",
@@ -162,7 +164,6 @@ class VerifierSession:
         "prompt_logprobs",
         "round",
         "running",
-        "shaping",
     )
 
     def __init__(
@@ -172,11 +173,11 @@ class VerifierSession:
         *,
         arrival_index: int,
         now: float,
-        shaping: LogitsProcessor | None = None,
+        logits_processor: LogitsProcessor | None = None,
     ) -> None:
         self.ledger = SessionLedger(opening)
         self.output = output
-        self.shaping = shaping
+        self.logits_processor = logits_processor
         self.arrival_index = arrival_index
         self.running = False  # whether it holds KV pages
         self.num_computed_tokens = 0
@@ -210,16 +211,16 @@ class VerifierSession:
         num_known = sum(1 for _ in takewhile(lambda token: token < vocab_size, proposal.tokens[:max_drafts]))
         if not self.ledger.opening.sampling.rejects:
             drafts = proposal.tokens[:num_known]
-            num_allowed = num_known if self.shaping is None else self.shaping.num_valid_tokens(drafts)
+            num_allowed = num_known if self.logits_processor is None else self.logits_processor.num_valid_tokens(drafts)
             return tuple(Draft(token) for token in drafts[:num_allowed])
         pairs = zip(proposal.tokens, proposal.distributions, strict=bool(proposal.distributions))
         return tuple(Draft(token, q) for token, q in pairs)[: min(num_known + 1, max_drafts)]
 
     def grammar_drafts(self, *, max_drafts: int) -> tuple[Draft, ...]:
         """Return the tokens that the grammar forces next, as drafts for a round that has none."""
-        if self.shaping is None:
+        if self.logits_processor is None:
             return ()
-        tokens = self.shaping.forced(())[: max(0, min(max_drafts, self.output.remaining - 1))]
+        tokens = self.logits_processor.forced(())[: max(0, min(max_drafts, self.output.remaining - 1))]
         if not self.ledger.opening.sampling.rejects:
             return tuple(Draft(token) for token in tokens)
         return tuple(Draft(token, SparseDistribution((token,), (1.0,))) for token in tokens)
@@ -241,10 +242,12 @@ class VerifierSession:
             sampling=opening.sampling,
             prompt_len=opening.prompt_len,
             choice=opening.choice,
-            shaping=self.shaping.rows(draft_ids) if self.shaping and allocation.is_sampled else (),
+            logits_processors=self.logits_processor.rows(draft_ids)
+            if self.logits_processor and allocation.is_sampled
+            else (),
             logprobs=opening.sampling.logprobs,
             scored=self._prompt_logprob_targets(allocation.num_scheduled_tokens),
-            scored_likeliest=opening.sampling.prompt_logprobs or 0,
+            prompt_logprobs=opening.sampling.prompt_logprobs or 0,
             drafts=drafts if engine_judges_drafts else (),
         )
 
@@ -301,8 +304,8 @@ class VerifierSession:
         num_kept = num_committed - 1 if verdict.finish is None else min(num_committed, agreement.accepted)
         self.num_computed_tokens = len(self.ledger.tokens) + num_kept
         self.ledger.commit(pending.fence, verdict)
-        if self.shaping is not None:
-            self.shaping.commit(verdict.tokens)
+        if self.logits_processor is not None:
+            self.logits_processor.commit(verdict.tokens)
         return verdict
 
     def trace_part(self, pending: PendingRound, allocation: TokenAllocation, verdict: Verdict | None) -> StepPart:
@@ -351,9 +354,9 @@ class KvAllocator(Protocol):
     def admit(self, request: KvRequest) -> int | None: ...
     def reserve(self, session_id: str, max_len: int) -> bool: ...
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None: ...
-    def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None: ...
+    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None: ...
     @property
-    def kv_held(self) -> int: ...
+    def num_used_kv_tokens(self) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -445,7 +448,7 @@ class SessionTable:
             eos=self._info.eos_token_ids,
             detokenizer=self._detokenizer,
         )
-        shaping = make_logits_processor(
+        logits_processor = make_logits_processor(
             opening.sampling,
             opening.tokens,
             prompt_len=opening.prompt_len,
@@ -457,7 +460,9 @@ class SessionTable:
         self._num_opened += 1
         if existing is not None:
             self._free(existing, finished=False)
-        session = VerifierSession(opening, output, arrival_index=arrival_index, now=now, shaping=shaping)
+        session = VerifierSession(
+            opening, output, arrival_index=arrival_index, now=now, logits_processor=logits_processor
+        )
         self._sessions[opening.session_id] = session
         return existing
 
@@ -479,7 +484,7 @@ class SessionTable:
     def unpin(self, *, failed: bool = False) -> None:
         self._pinned = frozenset()
         for session_id, finished in self._deferred_frees.items():
-            self._kv.free(session_id, keep=not failed, over=finished)
+            self._kv.free(session_id, keep=not failed, finished=finished)
         self._deferred_frees.clear()
 
     def reserve_or_preempt(self, session_ids: Sequence[str], now: float) -> None:
@@ -503,7 +508,7 @@ class SessionTable:
                 max_len=len(session.ledger.tokens),
                 tenant=session.ledger.opening.tenant,
                 share=self._limits.share_prefixes and session.prompt_logprobs is None,
-                spare=headroom if running else 0,
+                headroom=headroom if running else 0,
             )
             num_cached_tokens = self._kv.admit(request)
             if num_cached_tokens is not None:
@@ -561,7 +566,7 @@ class SessionTable:
         if session.session_id in self._pinned:
             self._deferred_frees[session.session_id] = finished
         else:
-            self._kv.free(session.session_id, keep=keep, over=finished)
+            self._kv.free(session.session_id, keep=keep, finished=finished)
 
     def _validate(self, opening: SessionOpen, grammar: GrammarState | None) -> None:
         info = self._info

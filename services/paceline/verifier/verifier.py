@@ -103,9 +103,9 @@ class Verifier:
         return len(self._table)
 
     @property
-    def kv_held(self) -> int:
+    def num_used_kv_tokens(self) -> int:
         """The number of KV cache positions allocated to sessions."""
-        return self._kv.kv_held
+        return self._kv.num_used_kv_tokens
 
     @property
     def num_waiting_rounds(self) -> int:

@@ -25,7 +25,7 @@ from pathlib import Path
 import httpx
 from paceline.engine.fake.engine import NAME as FAKE
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.engine.loader.models import resolve
+from paceline.engine.loader.resolver import resolve
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run

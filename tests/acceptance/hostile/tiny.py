@@ -11,8 +11,9 @@ import torch
 import transformers
 from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.loader import models
-from paceline.training.fresh import DrafterShape, config_for, fresh
+from paceline.engine.loader import resolver
+from paceline.training.initialisation import config_for, init_drafter
+from paceline.training.recipe import DrafterShape
 
 _LAYERS = (-1, 0, 1)
 _SHAPE = {
@@ -29,7 +30,7 @@ _SHAPE = {
 def make(folder: Path) -> tuple[Path, Path]:
     """Write the model and a drafter for it, untrained both; their folders."""
     model, drafter = folder / "tiny", folder / "tiny-dspark"
-    demo = models.fetch(models.DEMO)
+    demo = resolver.fetch(resolver.DEMO)
     config: Any = transformers.AutoConfig.from_pretrained(str(demo))
     config.update(_SHAPE)
     torch.manual_seed(0)
@@ -38,9 +39,9 @@ def make(folder: Path) -> tuple[Path, Path]:
     for path in demo.iterdir():
         if path.suffix != ".safetensors" and not (model / path.name).exists():
             shutil.copy(path, model)
-    target = models.resolve(str(model))
+    target = resolver.resolve(str(model))
     shape = DrafterShape(layers=1, draft_vocab=4096, markov_rank=16)
     asked = config_for(target, shape, _LAYERS, mask_token_id=0)
     vocabulary = DraftVocabulary(torch.arange(asked.draft_vocab_size), asked.vocab_size)
-    checkpoint.save(drafter, fresh(asked, vocabulary, target, copied=None, seed=0))
+    checkpoint.save(drafter, init_drafter(asked, vocabulary, target, copied=None, seed=0))
     return model, drafter

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from paceline.engine.backends.cpu.machine import processor
+from paceline.engine.hardware import processor
 
 from bench.lib import machine
 from bench.lib.arguments import base_parser, parser

@@ -11,7 +11,7 @@ from paceline.datasets.verify import verify
 from paceline.training import setup
 
 from bench.speculation.flipped import flip, goes_on
-from tests.unit.training.training_kit import losses, recipe_for, surroundings, write_cache
+from tests.unit.training.training_kit import losses, recipe_for, run_context, write_cache
 
 
 def test_the_others_are_read_and_trained_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,12 +23,12 @@ def test_the_others_are_read_and_trained_on(tmp_path: Path, monkeypatch: pytest.
         (planted.sample_id, planted.shard, "target_hidden_states")
     ]
     assert goes_on(planted) == planted.samples - 1 == len(TargetCache.open(cache)) - 1
-    assert verify(TargetCache.open(cache)).sound
+    assert verify(TargetCache.open(cache)).intact
     said: list[str] = []
-    at = dataclasses.replace(surroundings(tmp_path), say=said.append)
-    trainer = setup.begin(recipe_for(tmp_path, steps=planted.steps), at)
+    at = dataclasses.replace(run_context(tmp_path), log=said.append)
+    trainer = setup.start_run(recipe_for(tmp_path, steps=planted.steps), at)
     assert len(losses(trainer)) == planted.steps
-    [line] = [line for line in said if line.startswith("left out")]
+    [line] = [line for line in said if line.startswith("skipped")]
     assert f"sample {planted.sample_id} in {planted.shard}: target_hidden_states" in line
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from paceline.cache import maintenance
 from paceline.cache.blocks import make_key, seal
-from paceline.cache.folder import SUFFIX, Folder
+from paceline.cache.segment_folder import SUFFIX, SegmentFolder
 from paceline.types.errors import InvalidRequest
 
 BUDGET = 1 << 20
@@ -19,7 +19,7 @@ KEYS = [make_key(bytes([number]) * 32, b"layout") for number in range(40)]
 @pytest.fixture
 def path(tmp_path: Path) -> Iterator[Path]:
     """A folder with a record for each key, still open for writing."""
-    folder = Folder(tmp_path, budget_bytes=BUDGET, clock=lambda: time.time() - 100)
+    folder = SegmentFolder(tmp_path, budget_bytes=BUDGET, clock=lambda: time.time() - 100)
     for key in KEYS:
         assert folder.append(key, seal(key, [b"state of ", key]))
     yield tmp_path

@@ -39,10 +39,10 @@ class FakeIndex:
     async def find(self, keys: Sequence[bytes]) -> list[RecordLocation | None]:
         return [self.locations.get(key) for key in keys]
 
-    async def note(self, locations: dict[bytes, RecordLocation]) -> None:
+    async def publish(self, locations: dict[bytes, RecordLocation]) -> None:
         self.locations |= locations
 
-    async def forget(self, keys: Sequence[bytes]) -> None:
+    async def retract(self, keys: Sequence[bytes]) -> None:
         for key in keys:
             self.locations.pop(key, None)
 
@@ -76,7 +76,7 @@ async def test_records_in_all_folders_survive_a_restart(tmp_path: Path) -> None:
     paths = [tmp_path / "fast", tmp_path / "large"]
     before = store(*paths)
     for key, record in zip(KEYS[:4], RECORDS, strict=False):
-        assert await before.keep(key, record, None)
+        assert await before.put(key, record, None)
     assert await before.match_prefix(KEYS) == 4
     assert await fetch_payloads(before) == [*PAYLOADS[:4], None]
     assert (before.counts.stored, before.counts.hits, before.counts.misses) == (4, 4, 1)
@@ -94,8 +94,8 @@ async def test_the_index_shares_records_between_processes_immediately(tmp_path: 
     index = FakeIndex()
     one, other = store(tmp_path, index=index), store(tmp_path, index=index)
     await other.scan()
-    await one.keep(KEYS[0], RECORDS[0], None)
-    await other.keep(KEYS[1], RECORDS[1], KEYS[0])
+    await one.put(KEYS[0], RECORDS[0], None)
+    await other.put(KEYS[1], RECORDS[1], KEYS[0])
     assert [await one.match_prefix(KEYS), await other.match_prefix(KEYS)] == [2, 2]
     assert await fetch_payloads(one) == await fetch_payloads(other) == [*PAYLOADS[:2], None, None, None]
 
@@ -119,7 +119,7 @@ async def test_without_an_index_a_periodic_scan_finds_other_records(tmp_path: Pa
     clock = Clock()
     one, other = store(tmp_path), store(tmp_path, clock=clock)
     await other.scan()
-    await one.keep(KEYS[0], RECORDS[0], None)
+    await one.put(KEYS[0], RECORDS[0], None)
 
     async def found() -> bool:
         clock.now += SCAN_INTERVAL_S
@@ -132,13 +132,13 @@ async def test_without_an_index_a_periodic_scan_finds_other_records(tmp_path: Pa
 
 async def test_a_corrupt_record_is_detected_and_dropped(tmp_path: Path) -> None:
     tier = store(tmp_path)
-    await tier.keep(KEYS[0], RECORDS[0], None)
+    await tier.put(KEYS[0], RECORDS[0], None)
     corrupt(tmp_path)
     with pytest.raises(CorruptRecordError):
         await fetch_payloads(tier)
-    await tier.drop(KEYS[:1])
+    await tier.delete(KEYS[:1])
     assert await tier.match_prefix(KEYS) == 0
-    assert await tier.keep(KEYS[0], RECORDS[0], None)
+    assert await tier.put(KEYS[0], RECORDS[0], None)
     assert (await fetch_payloads(tier))[0] == PAYLOADS[0]
     await tier.close()
 
@@ -148,8 +148,8 @@ async def test_a_failing_folder_is_logged_once_and_backs_off(tmp_path: Path, cap
     clock = Clock()
     tier = store(tmp_path, clock=clock)
     with caplog.at_level(logging.WARNING):
-        assert not await tier.keep(KEYS[0], RECORDS[0], None)
-        assert not await tier.keep(KEYS[0], RECORDS[0], None)
+        assert not await tier.put(KEYS[0], RECORDS[0], None)
+        assert not await tier.put(KEYS[0], RECORDS[0], None)
         assert await fetch_payloads(tier) == [None] * 5
     assert len(caplog.messages) == 1
     assert "expected schema 1, got b'{}'; use another folder or empty this one" in caplog.text
@@ -158,7 +158,7 @@ async def test_a_failing_folder_is_logged_once_and_backs_off(tmp_path: Path, cap
 
     (tmp_path / METADATA_FILE).unlink()
     clock.now += BACKOFF_S
-    assert await tier.keep(KEYS[0], RECORDS[0], None)
+    assert await tier.put(KEYS[0], RECORDS[0], None)
     await tier.close()
 
 
@@ -167,10 +167,10 @@ async def test_a_full_write_queue_rejects_immediately(tmp_path: Path) -> None:
     await tier.scan()
     with (tmp_path / METADATA_FILE).open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)  # blocks the first write
-        first = asyncio.create_task(tier.keep(KEYS[0], RECORDS[0], None))
+        first = asyncio.create_task(tier.put(KEYS[0], RECORDS[0], None))
         await asyncio.sleep(0)
-        assert not await bounded(tier.keep(KEYS[1], RECORDS[1], None))
+        assert not await bounded(tier.put(KEYS[1], RECORDS[1], None))
         assert tier.counts.rejected == 1
     await bounded(first)
-    assert not await tier.keep(KEYS[2], (bytes(BUDGET),), None), "larger than a segment"
+    assert not await tier.put(KEYS[2], (bytes(BUDGET),), None), "larger than a segment"
     await tier.close()

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from click.testing import CliRunner, Result
 from paceline.cache.blocks import make_key, seal
-from paceline.cache.folder import SUFFIX, Folder
+from paceline.cache.segment_folder import SUFFIX, SegmentFolder
 from paceline.cli.main import paceline
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
@@ -29,12 +29,12 @@ def run(*arguments: object) -> Result:
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     """With a record for each key, the first of which was read."""
-    folder = Folder(tmp_path / "kept", budget_bytes=BUDGET)
+    folder = SegmentFolder(tmp_path / "kept", budget_bytes=BUDGET)
     for key in KEYS:
         assert folder.append(key, seal(key, [b"state of ", key]))
     place, _ = next(folder.frames())
     assert folder.read(KEYS[0], place)
-    folder.look()
+    folder.scan()
     folder.close()
     return folder.path
 

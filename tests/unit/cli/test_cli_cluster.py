@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import yaml
-from paceline.drafters.selection import default_drafter, drafter_names
+from paceline.drafters.selection import LOOKUPS, default_drafter, drafter_names
 from paceline.local.child import NEVER, ChildState, Restart, StartFailed
 from paceline.local.cluster import ClusterSpec, LocalCluster, LocalWorkers
-from paceline.local.spec import LOOKUPS, SHIPPED, Configurations
+from paceline.local.spec import SHIPPED, Configurations
 from paceline.runtime.process import ReadyLine
 from paceline.runtime.trust import VARIABLE, Trust
 from paceline.types.errors import InvalidRequest, NotFound, Unavailable
@@ -131,7 +131,7 @@ async def test_a_cluster_fails_with_its_router_or_its_last_target(tmp_path: Path
         failed = asyncio.create_task(cluster.failed())
         await cluster.kill(victim)
         if fatal:
-            assert (await bounded(failed)).startswith(f"{victim}: expected it to stay up")
+            assert (await bounded(failed)).startswith(f"{victim}: exited and will not be restarted")
             return
         await until(lambda: cluster.processes[victim].state is ChildState.FAILED, f"{victim} to be given up")
         await asyncio.sleep(POLL_S)  # whoever waits for a change has looked since
@@ -174,7 +174,7 @@ async def test_a_taken_port_is_told_before_anything_starts(tmp_path: Path) -> No
         with pytest.raises(InvalidRequest, match=f"http_port: expected a free port, got '127.0.0.1:{port}'"):
             await cluster.start()
     assert cluster.processes == {}
-    with pytest.raises(Unavailable, match="expected it to be started"):
+    with pytest.raises(Unavailable, match="not started"):
         _ = cluster.grpc_address
 
 

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
 from paceline.datasets import TargetCache, TargetCacheWriter, seal
-from paceline.datasets.layout import INDEX, SampleShape
+from paceline.datasets.layout import INDEX_RECORD, SampleShape
 from paceline.datasets.plan import DEEPSPEC_SOURCE, DatasetPlan
 
 from tests.unit.training.target_cache_kit import SPEC, sample
@@ -27,7 +27,7 @@ def test_deepspecs_defaults_are_38_terabytes() -> None:
     assert result.exit_code == 0, result.output
     assert "per token  30,726 bytes" in result.output
     assert "size       38 TB in 554 shards of 64 GiB" in result.output
-    assert "tokens     1,237,000,000: DeepSpec's default data, by the “roughly 38 TB” that its README" in result.output
+    assert "tokens     1,237,000,000: DeepSpec's default data, estimated from the “roughly 38 TB”" in result.output
     assert json.loads(run("plan", "--model", "Qwen/Qwen3-4B", "--json").stdout)["tokens_source"] == DEEPSPEC_SOURCE
     assert json.loads(run("plan", "--tokens", "1", "--json").stdout)["tokens_source"] is None
 
@@ -41,9 +41,11 @@ def test_a_plan_is_what_a_cache_takes(tmp_path: Path) -> None:
     planned = DatasetPlan(SPEC.shape, sum(lengths), len(lengths))
     assert (tmp_path / "shard-00000.bin").stat().st_size == planned.data_bytes
     records = ("samples.idx", "samples.crc", "writer-00000.journal")
-    claim = planned.record_bytes // (2 * len(lengths))
-    assert sum((tmp_path / name).stat().st_size for name in records) == planned.record_bytes + claim
-    assert INDEX.itemsize == 56
+    claim = (planned.total_bytes - planned.data_bytes) // (2 * len(lengths))
+    assert (
+        sum((tmp_path / name).stat().st_size for name in records) == (planned.total_bytes - planned.data_bytes) + claim
+    )
+    assert INDEX_RECORD.itemsize == 56
 
 
 def test_sizes_are_read_from_a_folder_or_given(tmp_path: Path) -> None:
@@ -94,7 +96,7 @@ def test_verify_names_what_is_corrupt(tmp_path: Path) -> None:
     assert "sample 1 in shard-00001.bin: target_last_hidden_states: checksum" in result.stdout
     assert "1 of 3 samples are corrupt" in result.stderr
     (tmp_path / "shard-00002.bin").unlink()
-    assert "shard-00002.bin: it is missing" in run("verify", tmp_path).stdout
+    assert "shard-00002.bin: the file is missing" in run("verify", tmp_path).stdout
     assert run("verify", tmp_path / "none").exit_code == 2
 
 

@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
 from paceline.datasets import TargetCacheWriter, seal
 
-from tests.redis_servers import serving
+from tests.redis_servers import redis_server
 from tests.unit.training.target_cache_kit import SPEC, sample
 
 pytestmark = pytest.mark.e2e
@@ -35,7 +35,7 @@ def cache(tmp_path: Path) -> Path:
 
 async def test_shards_on_many_machines_are_found_by_one_name(cache: Path) -> None:
     other = cache.with_name("other")
-    async with serving() as server:
+    async with redis_server() as server:
         for folder, host in ((other, "node-2"), (cache, "node-1"), (cache, "node-1")):
             done = run(server.url, "register", folder, "--name", "corpus", "--host", host)
             assert done.exit_code == 0, done.output
@@ -58,7 +58,7 @@ async def test_shards_on_many_machines_are_found_by_one_name(cache: Path) -> Non
 
 
 async def test_a_name_is_forgotten_when_its_time_is_over(cache: Path) -> None:
-    async with serving() as server:
+    async with redis_server() as server:
         assert run(server.url, "register", cache, "--name", "old", "--days", "1e-9").exit_code == 0
         assert run(server.url, "ls").stdout == ""
         assert run(server.url, "register", cache).exit_code == 0
@@ -66,7 +66,7 @@ async def test_a_name_is_forgotten_when_its_time_is_over(cache: Path) -> None:
 
 
 async def test_what_is_wrong_is_told(cache: Path, tmp_path: Path) -> None:
-    async with serving() as server:
+    async with redis_server() as server:
         missing = run(server.url, "find", "nothing")
         assert missing.exit_code == 2
         assert (

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from paceline.cli import doctor
 from paceline.cli.doctor import Check, Severity
 from paceline.cli.main import COMMANDS, paceline
-from paceline.engine.loader.models import demo_folder
+from paceline.engine.loader.resolver import demo_folder
 
 from tests.waiting import PATIENCE_S, bounded
 
@@ -124,9 +124,9 @@ TOLD: dict[str, Any] = {
     "variants": {"avx2": "portable", "scalar": "portable"}, "kernels": "avx2", "numerics": "portable", "without": None,
     "rates": {
         "read_bytes_s": 2e10, "operations_s": 1.5e11,
-        "products": [
-            {"rows": 1, "seconds": 0.014, "over": 1.07, "bound": "memory"},
-            {"rows": 64, "seconds": 0.3, "over": 2.5, "bound": "arithmetic"},
+        "matmuls": [
+            {"rows": 1, "seconds": 0.014, "roofline_ratio": 1.07, "bound": "memory"},
+            {"rows": 64, "seconds": 0.3, "roofline_ratio": 2.5, "bound": "arithmetic"},
         ],
     },
 }  # fmt: skip

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 from paceline.cli.errors import Failure, handle_cli_errors, require
 from paceline.cli.main import paceline
-from paceline.engine.loader.models import built
+from paceline.engine.loader.resolver import ensure_built
 from paceline.types.errors import Unavailable
 
 from tests.unit.cli.cli_scripted import Scripted
@@ -62,17 +62,19 @@ def test_a_home_that_cannot_be_written_to(tmp_path: Path) -> None:
     file.touch()
     result = CliRunner(env={"PACELINE_HOME": str(file)}).invoke(paceline, ["models", "fetch", "demo"])
     assert result.exit_code == 1
-    assert "name a folder that can be written to in PACELINE_HOME" in result.stderr
+    assert "set PACELINE_HOME to a writable folder" in result.stderr
 
 
 def test_a_full_disk_is_what_is_told_of_whoever_failed_over_it(tmp_path: Path) -> None:
     def build(staging: Path) -> Path:
         raise Unavailable(f"a tool in {staging} ended with code 1")
 
-    with pytest.raises(Unavailable, match="the disk is full; free some room, or name a folder on another disk"):
-        built(tmp_path / "model", build, print, free_bytes=lambda folder: 0)
+    with pytest.raises(
+        Unavailable, match="the disk is full; free some space, or set PACELINE_HOME to a folder on another disk"
+    ):
+        ensure_built(tmp_path / "model", build, print, free_bytes=lambda folder: 0)
     with pytest.raises(Unavailable, match="a tool in"):
-        built(tmp_path / "model", build, print, free_bytes=lambda folder: 1 << 40)
+        ensure_built(tmp_path / "model", build, print, free_bytes=lambda folder: 1 << 40)
 
 
 @pytest.mark.parametrize("host", ["http_host", "grpc_host"])

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
-from paceline.cache.folder import Folder
+from paceline.cache.segment_folder import SegmentFolder
 from paceline.cli.main import paceline
 from paceline.cli.status import STATUS_PATH
 from paceline.telemetry import metrics
@@ -111,7 +111,7 @@ def test_people_get_a_line_per_model_and_a_row_per_counter(web: str) -> None:
 def test_caches_are_told_of_as_far_as_they_are_reached(
     web: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = Folder(tmp_path, budget_bytes=1 << 20)
+    folder = SegmentFolder(tmp_path, budget_bytes=1 << 20)
     assert folder.append(b"k" * 32, (b"record",))
     folder.close()
     monkeypatch.setitem(

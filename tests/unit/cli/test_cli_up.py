@@ -119,7 +119,7 @@ async def test_a_dead_router_ends_up(tmp_path: Path, capsys: pytest.CaptureFixtu
     parent = psutil.Process()
     await until(lambda: READY.search(capsys.readouterr().out), "the ready line")
     next(child for child in parent.children() if "router" in child.cmdline()).kill()
-    with pytest.raises(Unavailable, match="router: expected it to stay up"):
+    with pytest.raises(Unavailable, match="router: exited and will not be restarted"):
         await running
     assert parent.children() == []
 

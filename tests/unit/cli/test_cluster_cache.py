@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 import yaml
-from paceline.local.cache import MOST_BYTES, budget_of
+from paceline.local.cache import MAX_FOLDER_BYTES, default_folder_bytes
 from paceline.local.child import ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalWorkers
 from paceline.local.spec import Configurations
 
-from tests.redis_servers import program, reaching, serving, tell
+from tests.redis_servers import program, redis_client, redis_server, run_command
 from tests.unit.cli.cli_scripted import service_commands
 from tests.waiting import PATIENCE_S, until
 
@@ -50,10 +50,9 @@ def warnings(events: Events) -> list[str]:
 
 async def life(url: str) -> str:
     """Which run of a server answers; empty if none does."""
-    async with reaching(url) as shards:
-        told = await tell(shards, "INFO", "server")
-        lines = told.decode().splitlines() if isinstance(told, bytes) else []
-        return next((line for line in lines if line.startswith("run_id:")), "")
+    async with redis_client(url) as shards:
+        told = await run_command(shards, "INFO", "server")
+        return str(told["run_id"]) if told else ""
 
 
 @pytest.mark.e2e
@@ -67,8 +66,8 @@ async def test_a_cluster_has_a_server_of_its_own_which_comes_back_and_goes_with_
         assert (kept["folder"], kept["folder_bytes"]) == (str(tmp_path / "kept"), 100_000_000)
         await until(lambda: ("cache", ChildState.READY, url) in events, "the server")
         first = await life(url)
-        async with reaching(url) as shards:
-            await tell(shards, "SHUTDOWN", "NOSAVE")
+        async with redis_client(url) as shards:
+            await run_command(shards, "SHUTDOWN", "NOSAVE")
 
         async def another() -> bool:
             return await life(url) not in {"", first}
@@ -101,7 +100,7 @@ def nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("cache", "given", "words"),
     [
-        ("own", nowhere, "cache: prefixes and answers are kept in no server: expected redis-server 6.2 or later, or "),
+        ("own", nowhere, "cache: continuing without Redis: expected redis-server 6.2 or later, or "),
         ("localhost:6379", nothing, "cache: expected redis://USER:PASSWORD@HOST:PORT, "),
         ("redis://:secret@127.0.0.1:1", nothing, "cache: 127.0.0.1:1: "),
     ],
@@ -126,7 +125,7 @@ async def test_a_server_that_is_none_is_told_once_and_the_cluster_starts(
 @pytest.mark.e2e
 async def test_a_server_that_wants_a_password_says_so(tmp_path: Path) -> None:
     events: Events = []
-    async with serving("--requirepass", "open-sesame") as server, workers_of(tmp_path, server.url, events=events):
+    async with redis_server("--requirepass", "open-sesame") as server, workers_of(tmp_path, server.url, events=events):
         await until(lambda: warnings(events), "a warning")
     (warning,) = warnings(events)
     assert "expected user and password in its URL" in warning
@@ -138,11 +137,11 @@ async def test_a_folder_that_can_not_be_one_is_told_and_not_used(tmp_path: Path)
     async with workers_of(tmp_path, "none", f"cache.folder={tmp_path / 'kept'}", events=events):
         assert configured(tmp_path, "verifier-0")["cache"]["folder"] == ""
     (warning,) = warnings(events)
-    assert warning.startswith(f"cache: prefixes are kept in no folder: {tmp_path / 'kept'}: expected a folder")
+    assert warning.startswith(f"cache: continuing without a cache folder: {tmp_path / 'kept'}: expected a folder")
 
 
 def test_a_folder_leaves_most_of_the_disk_to_others(tmp_path: Path) -> None:
-    assert 0 < budget_of(str(tmp_path / "not" / "there")) <= MOST_BYTES
+    assert 0 < default_folder_bytes(str(tmp_path / "not" / "there")) <= MAX_FOLDER_BYTES
     assert not (tmp_path / "not").exists()
 
 

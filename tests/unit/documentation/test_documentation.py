@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import re
 import shlex
-from argparse import ArgumentParser
 from pathlib import Path
 
 import click
@@ -20,10 +19,10 @@ from tests.unit.documentation.pages import PAGES, README, ROOT, blocks, rows
 from tools.docs import generated
 
 DOCS = ROOT / "docs"
-ELSEWHERE: dict[tuple[str, ...], ArgumentParser] = {  # commands that are processes of their own
-    ("train",): train_command._parser(),
-    ("drafter",): drafter_command._parser(),
-    ("dataset", "capture"): capture_command._parser(),
+ELSEWHERE: dict[tuple[str, ...], click.Command] = {  # commands that are processes of their own
+    ("train",): train_command.command,
+    ("drafter",): drafter_command.command,
+    ("dataset", "capture"): capture_command.command,
 }
 TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 PROCESSORS = ("amd-epyc-25-17-1", "amd-epyc-25-1-1")  # in the order of the columns
@@ -82,8 +81,10 @@ def understood(arguments: list[str]) -> None:
         found = command.get_command(click.Context(command), names[-1])
         assert found is not None, names
         command = found
-    if parser := ELSEWHERE.get(tuple(names)):
-        parser.parse_args(arguments)
+    if program := ELSEWHERE.get(tuple(names)):
+        if isinstance(program, click.Group):
+            program = program.commands[arguments.pop(0)]
+        program.make_context(program.name, arguments)
         return
     known = {option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)}
     given = {argument.partition("=")[0] for argument in arguments if argument.startswith("--")}

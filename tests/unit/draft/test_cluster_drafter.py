@@ -28,12 +28,12 @@ def silent(line: str) -> None:
 
 
 def test_thread_counts_are_reported(folder: Path) -> None:
-    shared = Configurations(ClusterSpec(drafter_checkpoint=folder, verifiers=2, drafts=1, threads=3)).sharing()
+    shared = Configurations(ClusterSpec(drafter_checkpoint=folder, verifiers=2, drafts=1, threads=3)).cpu_allocation()
     assert shared.endswith(" CPUs, shared: 2 verifier × 3 threads, 1 draft × 3 threads")
     settings = ("verifier.engine.threads=1", "draft.hidden.threads=2")
-    split = Configurations(ClusterSpec(drafter_checkpoint=folder, settings=settings)).sharing()
+    split = Configurations(ClusterSpec(drafter_checkpoint=folder, settings=settings)).cpu_allocation()
     assert split.endswith(" CPUs, shared: 1 verifier × 1 thread, 1 draft × 2 threads")
-    assert Configurations(ClusterSpec(drafts=0, threads=1)).sharing().endswith("shared: 1 verifier × 1 thread")
+    assert Configurations(ClusterSpec(drafts=0, threads=1)).cpu_allocation().endswith("shared: 1 verifier × 1 thread")
 
 
 def test_both_sides_are_configured_and_no_draft_model_is_loaded_unless_named(folder: Path) -> None:

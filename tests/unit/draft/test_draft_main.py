@@ -26,7 +26,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 
 from tests.unit.draft.draft_kit import opening
-from tests.unit.runtime.main_kit import ended, ended_by, start, taken_port
+from tests.unit.runtime.main_kit import start, stop_worker, taken_port, wait_for_exit
 from tests.waiting import FOREVER_S, PATIENCE_S, until, until_gone
 
 
@@ -106,7 +106,7 @@ def test_a_worker_serves_until_it_is_signalled(number: signal.Signals) -> None:
             return await stub.Describe(common.DescribeRequest(), timeout=PATIENCE_S)
 
     assert asyncio.run(describe()).incarnation == ready.incarnation
-    assert "drafter ngram: suffixes of 2 to 5 tokens" in ended_by(child, number)
+    assert "drafter ngram: suffixes of 2 to 5 tokens" in stop_worker(child, number)
 
 
 @pytest.mark.parametrize("end", ["its last session has gone", "its grace is over", "a second signal comes"])
@@ -135,14 +135,14 @@ def test_a_worker_that_has_sessions_stops_when(end: str) -> None:
                 child.send_signal(signal.SIGTERM)
 
     asyncio.run(stop())
-    assert "draining; sessions left: 1" in ended(child)
+    assert "draining; sessions left: 1" in wait_for_exit(child)
 
 
 def test_an_admin_port_is_announced_and_answers() -> None:
     child, ready = start("draft", "drafters=[ngram]", "admin_port=0")
     assert f"admin_port={ready.admin.rpartition(':')[2]}" in ready.ports
     assert httpx.get(f"http://{ready.admin}/readyz", timeout=PATIENCE_S, trust_env=False).status_code == 200
-    ended_by(child, signal.SIGTERM)
+    stop_worker(child, signal.SIGTERM)
 
 
 def test_a_worker_does_not_outlive_its_parent(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ def test_releasing_a_session_ends_its_prefill():
     step(worker)
     worker.release("s", 1)
     step(worker)
-    assert (engine.rows, engine.kv_held, worker.has_work("auto")) == (16, 0, False)
+    assert (engine.rows, engine.num_used_kv_tokens, worker.has_work("auto")) == (16, 0, False)
 
 
 def test_only_a_fixed_k_waits_for_a_running_prefill():

@@ -12,7 +12,7 @@ from paceline.cache.continuations import Continuation, ContinuationScope, make_c
 from paceline.draft.sharing import MAX_QUEUED_JOBS, MAX_SHARED_TOKENS, RedisHistory
 from paceline.redis_client import keyspace
 
-from tests.redis_servers import reaching, serving
+from tests.redis_servers import redis_client, redis_server
 from tests.waiting import FOREVER_S, PATIENCE_S, until
 
 PROMPT = range(1, 101)
@@ -43,7 +43,7 @@ async def fetched(shared: RedisHistory, owner: ContinuationScope, contexts: tupl
 
 @pytest.mark.e2e
 async def test_a_completion_is_found_by_prompt_or_prefix_within_its_tenant() -> None:
-    async with serving() as server, sharing(server.url) as one, sharing(server.url) as other:
+    async with redis_server() as server, sharing(server.url) as one, sharing(server.url) as other:
         one.publish(ANN, ANSWER)
         await until(lambda: one.counts.published)
         assert await fetched(other, ANN, ANSWER.contexts) == [ANSWER]
@@ -55,16 +55,16 @@ async def test_a_completion_is_found_by_prompt_or_prefix_within_its_tenant() -> 
 
 @pytest.mark.e2e
 async def test_a_corrupt_record_is_a_miss() -> None:
-    async with serving() as server, sharing(server.url) as shared, reaching(server.url) as shards:
+    async with redis_server() as server, sharing(server.url) as shared, redis_client(server.url) as shards:
         first, *others = map(ANN.make_key, ANSWER.contexts)
         shared.publish(ANN, ANSWER)
         await until(lambda: shared.counts.published)
-        answers = keyspace.SmallValueStore(shards, keyspace.CONTINUATION_PREFIX)
+        answers = keyspace.Keyspace(shards, keyspace.CONTINUATION_PREFIX)
         (whole,) = await answers.find([first])
         assert whole is not None
-        assert await answers.keep({first: (bytes(whole[:-1]) + b"?",)})
+        assert await answers.put({first: (bytes(whole[:-1]) + b"?",)})
         assert await fetched(shared, ANN, ANSWER.contexts) == [ANSWER]  # by a beginning
-        assert await answers.keep(dict.fromkeys(others, (whole,)))
+        assert await answers.put(dict.fromkeys(others, (whole,)))
         assert await fetched(shared, ANN, ANSWER.contexts) == []
 
 

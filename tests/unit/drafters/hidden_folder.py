@@ -12,8 +12,7 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine import numerics
-from paceline.engine.loader import models
+from paceline.engine.loader import identity, resolver
 
 from tests.unit.drafters import eagle_kit, hidden_kit
 
@@ -39,7 +38,7 @@ def demo_eagle(folder: Path, *, layers: tuple[int, ...] = (-1, 0, 1), name: str 
 
 def _target_setup(name: str, layers: tuple[int, ...]) -> tuple[TargetWeights, DraftVocabulary, dict[str, Any]]:
     """Return the target's weights, a draft vocabulary and matching config fields. Also seeds torch."""
-    target = models.resolve(name)
+    target = resolver.resolve(name)
     weights = TargetWeights(target.folder)
     vocab, hidden = weights.embedding().shape
     shape = {
@@ -48,7 +47,7 @@ def _target_setup(name: str, layers: tuple[int, ...]) -> tuple[TargetWeights, Dr
         "draft_vocab_size": vocab // 6,
         "target_layer_ids": layers,
         "target_model": name,
-        "target_fingerprint": numerics.fingerprint(target.folder, target.layers),
+        "target_fingerprint": identity.fingerprint(target.folder, target.layers),
     }
     torch.manual_seed(5)
     return weights, DraftVocabulary(torch.arange(0, 6 * (vocab // 6), 6), vocab), shape

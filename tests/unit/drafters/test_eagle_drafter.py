@@ -13,11 +13,12 @@ from paceline.drafters.hidden import checkpoint
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.eagle.config import EagleConfig
+from paceline.drafters.hidden.eagle.kernels import use_kernels
 from paceline.drafters.hidden.eagle.network import EagleDrafter
-from paceline.drafters.hidden.eagle.products import put_on_kernels
 from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.shaping import DraftShaping
+from paceline.engine.backends.registry import select_backend
 from paceline.engine.layers.projection import Projection
 from paceline.sampling.sampler import Row, sample
 from paceline.types.messages import SessionOpen
@@ -215,7 +216,7 @@ def test_native_matmuls_give_the_same_drafts() -> None:
     proposals = []
     for native in (False, True):
         network = small_eagle().to(torch.bfloat16)
-        if native and put_on_kernels(network) is None:
+        if native and use_kernels(network, select_backend(network.dtype, torch.device("cpu")).backend) is None:
             pytest.skip("no native matmul kernels on this machine")
         drafter = make_drafter(network)
         for name in "ab":
@@ -241,5 +242,5 @@ def test_the_projector_matches_the_networks_projection(tmp_path: Path, change: d
         return linear
 
     states = torch.randn(7, 3 * HIDDEN)
-    features = Projection(projector, make, None, states)(states)
+    features = Projection(projector, make, states)(states)
     torch.testing.assert_close(features, network.project(states))

@@ -17,8 +17,8 @@ from paceline.drafters.hidden.eagle.config import DEFAULT_DRAFT_TOKENS, EagleCon
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import rope_cos_sin
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.loader.models import LocalModel
-from paceline.engine.numerics import fingerprint
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.resolver import LocalModel
 from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file
 from transformers import LlamaConfig

@@ -14,8 +14,8 @@ from paceline.drafters.hidden.__main__ import main
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
-from paceline.engine.loader.models import LocalModel
-from paceline.engine.numerics import fingerprint
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.resolver import LocalModel
 from paceline.types.errors import InvalidRequest, Unsupported
 from safetensors.torch import load_file, save_file
 

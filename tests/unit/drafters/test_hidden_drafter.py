@@ -9,7 +9,7 @@ import pytest
 import torch
 from paceline.draft.lanes import DrafterBatch, run_batch
 from paceline.drafters.hidden.attention import ContextCache
-from paceline.drafters.hidden.backend import BlockAsk, DrafterBackend, Drafting, Piece
+from paceline.drafters.hidden.backend import BlockRequest, DrafterBackend, Drafting, FeatureChunk
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.draft_sampler import DraftInProgress, DraftSampler
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
@@ -18,6 +18,7 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
 from paceline.drafters.shaping import DraftShaping
+from paceline.engine.backends.registry import select_backend
 from paceline.sampling.sampler import Row, sample
 from paceline.types.messages import Proposal, SessionOpen
 from paceline.types.params import SamplingParams, VerificationMode
@@ -43,13 +44,13 @@ def bf16_network(config: HiddenConfig = CONFIG) -> HiddenDrafter:
 
 
 def backends(network: HiddenDrafter, tokens: int = 512) -> list[DrafterBackend]:
-    kernels = kernels_for(network)
+    kernels = kernels_for(network, select_backend(network.dtype, torch.device("cpu")).backend)
     native = [NativeBackend(network, kernels, tokens)] if kernels is not None else []
     return [TorchBackend(network, tokens), *native]
 
 
 def native_or_skip(network: HiddenDrafter, tokens: int = 512) -> NativeBackend:
-    kernels = kernels_for(network)
+    kernels = kernels_for(network, select_backend(network.dtype, torch.device("cpu")).backend)
     if kernels is None:
         pytest.skip("no native matmul kernels on this machine")
     return NativeBackend(network, kernels, tokens)
@@ -75,11 +76,11 @@ def features(start: int, end: int, name: str = "a", states: Tensor = STATES) -> 
 def test_native_kernels_match_the_network_and_are_batch_invariant() -> None:
     network = bf16_network()
     native, plain = native_or_skip(network), TorchBackend(network, 512)
-    requests = [BlockAsk("a", 7, 70), BlockAsk("b", 9, 3), BlockAsk("c", 11, 0)]
+    requests = [BlockRequest("a", 7, 70), BlockRequest("b", 9, 3), BlockRequest("c", 11, 0)]
     for backend in (native, plain):
         assert all(backend.reserve(name, 96) for name in "abc")
-        backend.append([Piece("a", 0, STATES[:50]), Piece("b", 0, STATES[50:53])])
-        backend.append([Piece("a", 50, STATES[50:70])])
+        backend.append([FeatureChunk("a", 0, STATES[:50]), FeatureChunk("b", 0, STATES[50:53])])
+        backend.append([FeatureChunk("a", 50, STATES[50:70])])
     ours, theirs = native.block(requests), plain.block(requests)
     assert ours.shape == (K, 3, HIDDEN)
     error = (ours.float() - theirs.float()).square().mean().sqrt() / theirs.float().square().mean().sqrt()
@@ -96,10 +97,15 @@ def test_native_kernels_match_the_network_and_are_batch_invariant() -> None:
 def test_int8_weights_change_the_logits_by_rounding_only() -> None:
     network = bf16_network()
     logits = []
-    for backend in (native_or_skip(network), NativeBackend(network, kernels_for(network), 512, int8=True)):
+    for backend in (
+        native_or_skip(network),
+        NativeBackend(
+            network, kernels_for(network, select_backend(network.dtype, torch.device("cpu")).backend), 512, int8=True
+        ),
+    ):
         assert backend.reserve("a", 96)
-        backend.append([Piece("a", 0, STATES[:50])])
-        logits.append(backend.base(backend.block([BlockAsk("a", 7, 50)])).float())
+        backend.append([FeatureChunk("a", 0, STATES[:50])])
+        logits.append(backend.base(backend.block([BlockRequest("a", 7, 50)])).float())
     full, quantised = logits
     assert 0 < (quantised - full).norm() / full.norm() < 0.05
 
@@ -109,14 +115,14 @@ def test_chunked_contexts_are_bitwise_equal_to_unchunked_ones() -> None:
     native = native_or_skip(network)
     assert native.reserve("whole", 96)
     assert native.reserve("grown", 96)
-    native.append([Piece("whole", 0, STATES[:80])])
+    native.append([FeatureChunk("whole", 0, STATES[:80])])
     at = 0
     for count in (17, 1, 3, 40, 1, 18):
         if at:
-            native.block([BlockAsk("grown", 5, at)])  # the next features overwrite its rows
-        native.append([Piece("grown", at, STATES[at : at + count])])
+            native.block([BlockRequest("grown", 5, at)])  # the next features overwrite its rows
+        native.append([FeatureChunk("grown", at, STATES[at : at + count])])
         at += count
-    assert torch.equal(native.block([BlockAsk("grown", 5, 80)]), native.block([BlockAsk("whole", 5, 80)]))
+    assert torch.equal(native.block([BlockRequest("grown", 5, 80)]), native.block([BlockRequest("whole", 5, 80)]))
 
 
 @pytest.mark.parametrize("config", [CONFIG, dflash(), dflash(sample_from_anchor=True)])
@@ -298,7 +304,7 @@ def test_a_failing_session_does_not_affect_the_others(broken: str, monkeypatch: 
         drafter.feed([features(0, 29, name)])
     whole, begin = drafter.propose(requests), backend.begin
 
-    def breaking(batch_requests: Sequence[BlockAsk]) -> Drafting:
+    def breaking(batch_requests: Sequence[BlockRequest]) -> Drafting:
         if broken == "the drafter" or any(request.session_id == "bad" for request in batch_requests):
             raise IndexError("a bad index")
         return begin(batch_requests)
@@ -321,7 +327,7 @@ def test_the_fused_pass_matches_the_general_sampler(config):
     cases = [("a", 70, GREEDY), ("b", 14, SamplingParams(temperature=1.5, top_k=20, seed=2**35))]
     for name, length, _ in cases:
         assert native.reserve(name, 96)
-        native.append([Piece(name, 0, STATES[:length])])
+        native.append([FeatureChunk(name, 0, STATES[:length])])
     fused, general = (
         [
             DraftInProgress(session(name, sampling=sampling), length + 1, config.draft_tokens, frozenset(), None)
@@ -329,7 +335,7 @@ def test_the_fused_pass_matches_the_general_sampler(config):
         ]
         for _ in range(2)
     )
-    blocks = native.begin([BlockAsk(name, TOKENS[length], length) for name, length, _ in cases])
+    blocks = native.begin([BlockRequest(name, TOKENS[length], length) for name, length, _ in cases])
     expected = DraftSampler(network.target_ids, VOCAB).sample_drafts(blocks, general)
     assert native.fused.draft(fused) == [pytest.approx(item, abs=0.01) for item in expected]
     assert [item.drafts for item in fused] == [item.drafts for item in general]

@@ -13,7 +13,7 @@ from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.interface import DraftRequest, Features
 from paceline.drafters.shaping import DraftShaping
-from paceline.engine import outcome
+from paceline.engine import step_output
 from paceline.engine.interface import Slice, StepPlan
 from paceline.sampling.batch_sampler import draw
 from paceline.sampling.logits_processors import make_logits_processor
@@ -115,8 +115,8 @@ def _scored(logits: Tensor, rows: list[Row]) -> object:
 
 def _a_step(logits: Tensor, rows: list[Row]) -> object:
     """Sample as an engine step does, with prompt logprobs."""
-    piece = Slice("s", 0, (1, 2, 3), 1, TRUNCATED, 3, logprobs=2, scored=(2, 3), scored_likeliest=4)
-    return outcome.draw(StepPlan(1, (piece,)), logits[:3])
+    piece = Slice("s", 0, (1, 2, 3), 1, TRUNCATED, 3, logprobs=2, scored=(2, 3), prompt_logprobs=4)
+    return step_output.draw(StepPlan(1, (piece,)), logits[:3])
 
 
 @pytest.mark.parametrize("compute", [_drawn, _sampled, _distributions, _scored, _a_step])

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files, parse_options
 from paceline.engine.fake.tokenizer import IM_END, IM_START, VOCAB_SIZE
 from paceline.engine.interface import Engine, Slice, StepPlan
-from paceline.engine.loader.loading import EngineSpec, load_engine
 from paceline.text.codec import TextCodec
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams

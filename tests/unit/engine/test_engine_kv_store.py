@@ -29,10 +29,10 @@ def test_new_pages_are_zeroed_and_page_zero_is_never_allocated() -> None:
     table.free("a")
     assert store.reserve("b", 2 * PAGE)
     assert store.keys[0].any()  # zeroing is deferred to the engine's thread
-    store.clear()
+    store.zero_new_pages()
     assert not store.keys[0].any()
     store.keys[0][1:] = 1
-    store.clear()
+    store.zero_new_pages()
     assert store.keys[0][1:].all()  # pages are zeroed only once
     assert not store.reserve("c", 1)
 
@@ -41,30 +41,30 @@ def test_shared_pages_keep_what_they_hold_and_evicted_ones_are_zeroed() -> None:
     table, store = store_of(3)
     tokens = tuple(range(PAGE + 1))
     assert store.admit(KvRequest("a", tokens, max_len=2 * PAGE), SALT) == 0
-    store.clear()
+    store.zero_new_pages()
     plan = StepPlan(0, (Slice("a", 0, tokens, samples=0, sampling=SamplingParams(), prompt_len=1),))
     table.begin(plan)
     store.keys[0][1:] = 1  # as if the step had written everywhere
     table.commit(plan)
     table.publish("a", tokens, len(tokens))
     assert store.admit(KvRequest("b", tokens, max_len=2 * PAGE), SALT) == PAGE
-    store.clear()
+    store.zero_new_pages()
     first, second = table.session_pages("b").pages
     assert store.keys[0][first].all()
     assert not store.keys[0][second].any()
     table.free("a")
     table.free("b")
     assert store.reserve("c", 3 * PAGE)
-    store.clear()
+    store.zero_new_pages()
     assert not store.keys[0].any()
 
 
 def test_pages_are_not_zeroed_if_attention_skips_unused_slots() -> None:
     table = BlockTable(2 * PAGE)
-    store = KVStore([LayerShape(1, 4, 4)], table, dtype=torch.float32, device=torch.device("cpu"), masked=False)
+    store = KVStore([LayerShape(1, 4, 4)], table, dtype=torch.float32, device=torch.device("cpu"), zero_on_reuse=False)
     store.keys[0][1:] = torch.inf
     assert store.reserve("a", 2 * PAGE)
-    store.clear()
+    store.zero_new_pages()
     assert store.keys[0][1:].isinf().all()
 
 
@@ -92,7 +92,7 @@ def test_the_budget_is_allocated_at_once_and_holds_in_bytes() -> None:
     for number in range(50):
         tokens = (number % 7,) * 40
         assert store.admit(KvRequest(str(number), tokens, max_len=41), SALT) is not None
-        store.clear()
+        store.zero_new_pages()
         plan = StepPlan(
             0, (Slice(str(number), table.session_pages(str(number)).length, tokens[-8:], 0, SamplingParams(), 1),)
         )
@@ -116,6 +116,6 @@ def test_memory_is_committed_lazily() -> None:
     assert store.nbytes > 1 << 28
     assert psutil.Process().memory_info().rss - before < store.nbytes / 10
     assert store.reserve("a", PAGE)
-    store.clear()
+    store.zero_new_pages()
     assert psutil.Process().memory_info().rss - before < store.nbytes / 10
     assert not store.keys[1][: 4 * PAGE].any()

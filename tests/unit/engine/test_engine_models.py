@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
-from paceline.engine import numerics
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import resolver
-from paceline.engine.loader.loading import EngineSpec, load_engine, load_model
+from paceline.engine.loader import identity, resolver
+from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.model_files import read_eos_token_ids
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.runtime.process import WARNING
@@ -181,14 +181,14 @@ def test_loading_warns_once_where_it_is_slow(
 ) -> None:
     if not kernels and native.kernels(torch.float32, torch.device("cpu")) is None:
         pytest.skip("no kernels on this machine")
-    monkeypatch.setenv(native.SWITCH, kernels)
+    monkeypatch.setenv(native.KERNELS_ENV, kernels)
     lines: list[str] = []
     load_engine(EngineSpec(str(folder), dtype="float32", kv_tokens=512), lines.append)
     warned = [line for line in lines if line.startswith(WARNING)]
     assert len(warned) == warnings
     for line in warned:
         assert "several times slower" in line
-        assert line.endswith("PACELINE_KERNELS=torch switches them off; unset PACELINE_KERNELS")
+        assert line.endswith("PACELINE_KERNELS=torch disables the CPU kernels; unset PACELINE_KERNELS")
 
 
 def test_quantisation_changes_the_model_identity(folder: Path, home: Path) -> None:
@@ -201,8 +201,8 @@ def test_quantisation_changes_the_model_identity(folder: Path, home: Path) -> No
     assert infos[2].numerics["quantisation"].endswith("per 32 inputs, head int8 with a scale per output")
     named = EngineSpec(f"{folder}@layers=1", kv_tokens=512, weights="int8", model_id="mine")
     assert load_engine(named).engine.info.model_id == "mine"
-    fingerprints = {numerics.fingerprint(folder, layers, None) for layers in (None, 1)}
-    fingerprints |= {numerics.fingerprint(folder, layers, scheme_of("int8")) for layers in (None, 1)}
+    fingerprints = {identity.fingerprint(folder, layers, None) for layers in (None, 1)}
+    fingerprints |= {identity.fingerprint(folder, layers, scheme_of("int8")) for layers in (None, 1)}
     assert len(fingerprints) == 4
 
 
@@ -211,7 +211,7 @@ def test_local_models_load_with_an_unwritable_cache(
 ) -> None:
     (tmp_path / "file").write_text("")
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "file" / "home"))
-    monkeypatch.setenv(native.SWITCH, "torch")
+    monkeypatch.setenv(native.KERNELS_ENV, "torch")
     assert load_engine(EngineSpec(str(folder), kv_tokens=512)).engine.info.model_id == "tiny-model"
     with pytest.raises(Unavailable, match="set PACELINE_HOME"):
         resolver.fetch("demo")
@@ -268,7 +268,7 @@ def _renamed(old: str, new: str) -> Damage:
         ),
         (lambda t: t.update({"model.norm.weight": torch.ones(40)}), r"norm\.weight of \[40\], not \[48\]"),
         (lambda t: t.update({"norm.weight": torch.ones(48)}), r"model\.norm\.weight once, .*'norm\.weight'"),
-        (lambda t: t["model.norm.weight"].fill_(torch.nan), "weights that tell tokens apart"),
+        (lambda t: t["model.norm.weight"].fill_(torch.nan), "weights that give finite, varying logits"),
         (lambda t: t.update({"model.norm.weight": torch.ones(48).to(torch.int8)}), r"norm\.weight in I8"),
     ],
 )
@@ -354,24 +354,24 @@ def test_eos_ids_are_merged_from_both_config_files(
 
 def test_fingerprints_follow_content_whatever_its_date(folder: Path, home: Path) -> None:
     weights = folder / "model.safetensors"
-    first, status = numerics.fingerprint(folder), weights.stat()
+    first, status = identity.fingerprint(folder), weights.stat()
     changed = bytearray(weights.read_bytes())
     changed[-1] ^= 1
     weights.write_bytes(changed)
     os.utime(weights, ns=(status.st_atime_ns, status.st_mtime_ns))  # copying and unpacking preserve timestamps
-    assert numerics.fingerprint(folder) != first
+    assert identity.fingerprint(folder) != first
 
 
 def test_fingerprints_ignore_the_path_and_library_version(folder: Path, tmp_path: Path, home: Path) -> None:
-    first = numerics.fingerprint(folder)
-    assert numerics.fingerprint(folder) == first  # from the cache
+    first = identity.fingerprint(folder)
+    assert identity.fingerprint(folder) == first  # from the cache
     assert len(list((home / "fingerprints").iterdir())) == 1
     config = json.loads((folder / "config.json").read_text())
     moved = folder.rename(tmp_path / "moved")
     (moved / "config.json").write_text(json.dumps({**config, "transformers_version": "9"}))
-    assert numerics.fingerprint(moved) == first
+    assert identity.fingerprint(moved) == first
     (moved / "config.json").write_text(json.dumps({**config, "rms_norm_eps": 1e-3}))
-    assert numerics.fingerprint(moved) != first
+    assert identity.fingerprint(moved) != first
 
 
 def test_tokenizer_files_are_all_that_text_depends_on(tmp_path: Path) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 import torch
+from paceline.engine.backends.torch.linear import TiledLinear, packing_works
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
-from paceline.engine.layers.linear import TiledLinear, packing_works
-from paceline.engine.loader.probe import Scratch, check_invariance
+from paceline.engine.probe import Scratch, check_invariance
 from paceline.types.errors import Unsupported
 from torch import Tensor
 
@@ -28,7 +28,7 @@ def test_logits_that_depend_on_the_batch_are_noticed() -> None:
         return engine._forward(plan, table, store) * (1 + plan.rows * 2**-20)
 
     check_invariance(honest, scratch(), row_tile=16, vocab_size=VOCAB)
-    with pytest.raises(Unsupported, match="bits depend on the batch"):
+    with pytest.raises(Unsupported, match="logits that depend on the batch"):
         check_invariance(by_rows, scratch(), row_tile=16, vocab_size=VOCAB)
 
 

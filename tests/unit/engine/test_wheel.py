@@ -54,7 +54,7 @@ def test_a_wheel_carries_every_variant_of_its_machine_where_the_engine_looks(tmp
     compiler.write_text("#!/bin/sh\nwhile [ $# -gt 1 ]; do shift; done\necho compiled >$1\n")  # the target comes last
     compiler.chmod(0o755)
     built = compiled(ROOT, tmp_path, str(compiler))
-    expected = [each.carried for each in variants.VARIANTS if each.machine == platform.machine()]
+    expected = [each.bundled for each in variants.VARIANTS if each.machine == platform.machine()]
     assert [path.name for path in built] == [path.name for path in expected]
     assert all(path.read_text() == "compiled\n" for path in built)
     assert {path.parent for path in expected} <= {ROOT / "services" / hatch_build.CARRIED}

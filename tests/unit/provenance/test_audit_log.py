@@ -17,7 +17,7 @@ import pytest
 from paceline.audit.chain import ChainHead, list_log_files, verify
 from paceline.audit.writer import DAY_S, MAX_PENDING, AuditWriter, clean_up
 from paceline.config.router import AuditConfig
-from paceline.router.auditing import Auditor
+from paceline.router.audit import Auditor
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
 from paceline.types.facts import RequestFact
 from paceline.types.messages import NO_TRACE
@@ -125,23 +125,23 @@ async def test_files_are_rotated_packed_and_removed_but_never_one_that_is_open(t
     assert (list(list_log_files(tmp_path)), findings(tmp_path)) == (names[3:], [])
 
 
-def session_on(writer: AuditWriter, *, blocks: bool = False) -> Auditor:
-    auditor = Auditor(writer, dict, blocks=blocks)
-    auditor.began(RequestFact(session_id="s", sampling=SamplingParams()), None)
+def session_on(writer: AuditWriter, *, blocking: bool = False) -> Auditor:
+    auditor = Auditor(writer, dict, blocking=blocking)
+    auditor.session_started(RequestFact(session_id="s", sampling=SamplingParams()), None)
     auditor.round_ended(ROUND)
     return auditor
 
 
 async def test_with_block_a_token_waits_until_a_full_disk_has_room(tmp_path: Path) -> None:
     (disk := Disk()).room = 100
-    auditor = session_on(writer_of(tmp_path, disk, on_write_error="block"), blocks=True)
-    waiting = asyncio.create_task(auditor.recorded("s", completed(), FOREVER_S))
+    auditor = session_on(writer_of(tmp_path, disk, on_write_error="block"), blocking=True)
+    waiting = asyncio.create_task(auditor.wait_recorded("s", completed(), FOREVER_S))
     await until(lambda: disk.refusals > 1)
     with pytest.raises(DeadlineExceeded):
-        await auditor.recorded("s", completed(), 0.01)
+        await auditor.wait_recorded("s", completed(), 0.01)
     auditor.writer.append([{}] * MAX_PENDING)
     with pytest.raises(Unavailable):
-        auditor.began(RequestFact(session_id="next"), None)
+        auditor.session_started(RequestFact(session_id="next"), None)
     assert not waiting.done()
     disk.room = 1 << 40
     assert await bounded(waiting) == completed()
@@ -153,12 +153,12 @@ async def test_with_degrade_it_is_marked_and_what_is_dropped_is_said(tmp_path: P
     (disk := Disk()).turning.clear()
     auditor = session_on(writer := writer_of(tmp_path, disk, wait_ms=1))
     marked = replace(completed(), unaudited=True)
-    assert await auditor.recorded("s", completed(), FOREVER_S) == marked
+    assert await auditor.wait_recorded("s", completed(), FOREVER_S) == marked
     writer.append([{}] * MAX_PENDING)
     auditor.round_ended(ROUND)
     disk.turning.set()
     await until(lambda: writer.done == writer.appended)
-    assert await auditor.recorded("s", completed(), FOREVER_S) == marked
+    assert await auditor.wait_recorded("s", completed(), FOREVER_S) == marked
     await writer.close()
     assert [(file.findings, file.dropped) for file in verify(tmp_path, tmp_path / "anchors")] == [([], 1)]
 

@@ -14,7 +14,7 @@ from paceline.audit.records import hash_tokens, sampling_options
 from paceline.cli.provenance.replay import _request_arguments, replay
 from paceline.config.loading import load
 from paceline.config.router import RouterConfig
-from paceline.router.auditing import public
+from paceline.router.audit import redacted_config
 from paceline.types import wire
 from paceline.types.errors import NotFound
 from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
@@ -68,7 +68,7 @@ async def test_log_and_traces_keep_no_more_than_the_tenants_policy_allows(tmp_pa
             await it.client.generate("PROMPT", speculation=Speculation(drafter="QUOTED"))
         async for event in it.router.generate(ask(2, tenant="default")):
             if isinstance(event, Started):
-                it.router.note_calls(event.session_id, [ToolCall("c", "TOOL", "ARGUMENTS")])
+                it.router.record_tool_calls(event.session_id, [ToolCall("c", "TOOL", "ARGUMENTS")])
         again = await run(f"replay r --folder {tmp_path} --address {it.address}")
     allowed = {"hashes": "TOOL", "ids": "TOOL QUOTED", "text": "TOOL QUOTED PROMPT ARGUMENTS"}
     log = b"".join(line for path in list_log_files(tmp_path).values() for line in read_log_lines(path)).decode()
@@ -137,4 +137,4 @@ async def test_failures_are_kept_within_bounds_and_can_be_asked_again(tmp_path: 
 def test_no_password_is_in_the_configuration_that_is_kept() -> None:
     secrets = ["registry.redis=unix:///s?password=SECRET", "affinity_redis=redis://:SECRET@x"]
     secrets += ["telemetry={otlp_endpoint: 'https://a:SECRET@x', otlp_headers: {a: SECRET}}"]
-    assert "SECRET" not in json.dumps(public(load(RouterConfig, None, secrets)))
+    assert "SECRET" not in json.dumps(redacted_config(load(RouterConfig, None, secrets)))

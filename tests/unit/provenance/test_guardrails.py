@@ -20,7 +20,7 @@ from paceline.guardrails.rules import RuleBook
 from paceline.rounds.steering import Restriction, Scope
 from paceline.router.metrics import RouterMetrics
 from paceline.telemetry import names
-from paceline.telemetry.series import Book
+from paceline.telemetry.registry import MetricRegistry
 from paceline_client import Generation, Speculation
 
 from tests.deploy.helm import DEPLOY
@@ -200,8 +200,8 @@ async def test_a_decision_is_told_everywhere_and_found_again_in_recorded_traffic
             await answered(it)
             await answered(it)
             await until(lambda: len(alerts) == 2)
-            (metrics := RouterMetrics(Book(), "none")).watch(it.router)
-            assert 'decisions_total{rule="floor",event="fired"} 1' in metrics.pages()["/metrics"]()
+            (metrics := RouterMetrics(MetricRegistry(), "none")).watch(it.router)
+            assert 'decisions_total{event="fired",rule="floor"} 1' in metrics.pages()["/metrics"]()
     words, label = "floor fired for guess: acceptance is 0, its limit 0.1; alert", alerts[1]["guardrails"]
     assert alerts[1]["text"] == it.collector.named(names.GUARDRAIL)[-1].span.events[0].name == words
     traced = [each.attributes for each in it.collector.named(names.GENERATE)]

@@ -14,10 +14,10 @@ from aiohttp import test_utils, web
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from paceline.audit.reading import find_responses
 from paceline.config.common import Telemetry
-from paceline.router.context import baggage_of
+from paceline.router.headers import parse_baggage
 from paceline.runtime.certificates import Certificates
 from paceline.telemetry import names
-from paceline.telemetry.provider import extract, sampled, setup
+from paceline.telemetry.provider import extract, is_sampled, setup
 from paceline.telemetry.router_spans import TAIL_ROUNDS, OtelRouterSpans
 from paceline.types.errors import Unavailable
 from paceline.types.facts import Pairing
@@ -94,7 +94,7 @@ async def traced(trouble: str = "", rounds: int = 2, **settings: Any) -> tuple[C
         )
         request = replace(REQUEST, resume=Resume((), (), 0, "", 0, "s") if trouble == "resumed" else None)
         handle = spans.start_request(replace(request, trace=CALLER) if "level" in settings else request)
-        spans.place(handle, "s", SamplingParams())
+        spans.bind_session(handle, "s", SamplingParams())
         for number in range(1, rounds + 1):
             told = fact(handle.trace(), number=number)
             assert told.committed is not None
@@ -104,7 +104,7 @@ async def traced(trouble: str = "", rounds: int = 2, **settings: Any) -> tuple[C
         spans.end_request(handle, Unavailable() if trouble == "failed" else completed(), drifted=trouble == "drift")
         await asyncio.to_thread(tracing.shutdown, PATIENCE_S)
     assert all(each.span.trace_id.hex() in handle.trace().traceparent for each in collector.spans)
-    return collector, sampled(extract(handle.trace()))
+    return collector, is_sampled(extract(handle.trace()))
 
 
 @pytest.mark.parametrize(("level", "count"), [(False, 0), ("request", 1), ("round", 3), ("step", 3)])
@@ -152,5 +152,5 @@ async def test_otlp_over_https_with_headers_and_what_it_refuses_is_counted(
 
 
 def test_baggage_is_read_as_far_as_it_is_well_formed() -> None:
-    assert baggage_of({"baggage": f"a=1%2C2;p=q, b = x ,,=,c,d={'x' * 257},é=1"}) == {"a": "1,2", "b": "x"}
-    assert len(baggage_of({"baggage": ",".join(f"{n}=1" for n in range(1000))})) == 64
+    assert parse_baggage({"baggage": f"a=1%2C2;p=q, b = x ,,=,c,d={'x' * 257},é=1"}) == {"a": "1,2", "b": "x"}
+    assert len(parse_baggage({"baggage": ",".join(f"{n}=1" for n in range(1000))})) == 64

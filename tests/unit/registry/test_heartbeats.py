@@ -12,7 +12,7 @@ from paceline.drafters.ngram import NgramDrafter
 from paceline.registry.heartbeats import HeartbeatRegistry, announce
 from paceline.router.metrics import RouterMetrics
 from paceline.runtime.trust import OPEN, Trust
-from paceline.telemetry.series import Book
+from paceline.telemetry.registry import MetricRegistry
 from paceline.types.workers import Member, Side
 
 from tests.redis_servers import redis_client, redis_server, run_command
@@ -78,7 +78,7 @@ async def test_a_router_uses_new_workers_and_removes_only_unlisted_unreachable_o
         redis_client(server.url) as client,
         cluster([ScriptedVerifier()], registry=RouterRegistry(redis=server.url)) as router,
     ):
-        metrics, registry = RouterMetrics(Book(), "none"), HeartbeatRegistry(client, "default", OPEN)
+        metrics, registry = RouterMetrics(MetricRegistry(), "none"), HeartbeatRegistry(client, "default", OPEN)
         metrics.watch(router)
         for address in (await draft.start(), "127.0.0.1:1"):
             await registry.put(Member(Side.DRAFT, address), {}, FOREVER_S)

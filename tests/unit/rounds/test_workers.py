@@ -110,7 +110,7 @@ def test_a_draft_worker_with_an_open_breaker_is_chosen_last() -> None:
     workers.draft_worker_up("d0", draft("ngram"), "r")
     workers.draft_worker_up("d1", draft("ngram"), "r")
     workers.draft_workers["d1"].sessions |= {"x", "y"}
-    workers.draft_workers["d0"].breaker.fail(0.0)
+    workers.draft_workers["d0"].breaker.trip(0.0)
     found = workers.select_drafter(target(), "")
     assert found is not None
     assert found[0].address == "d1"

@@ -17,7 +17,10 @@ LONG = (97, 98, 99, 100) * 150
 
 
 async def test_the_longest_prefix_is_found_only_by_its_tenant() -> None:
-    async with redis_servers.serving() as server, aclosing(AffinityIndex(server.url, budget_s=PATIENCE_S)) as index:
+    async with (
+        redis_servers.redis_server() as server,
+        aclosing(AffinityIndex(server.url, budget_s=PATIENCE_S)) as index,
+    ):
         await index.start()
         index.record("a", LONG, "far:1")
         await until(lambda: index.lookup("a", LONG))
@@ -29,7 +32,7 @@ async def test_the_longest_prefix_is_found_only_by_its_tenant() -> None:
 async def test_a_router_reads_and_writes_the_index() -> None:
     first, second, tenants = ScriptedVerifier(), ScriptedVerifier(), map(str, count())
     async with (
-        redis_servers.serving() as server,
+        redis_servers.redis_server() as server,
         aclosing(AffinityIndex(server.url, budget_s=PATIENCE_S)) as other,
         cluster([first, second], affinity_redis=server.url) as router,
     ):

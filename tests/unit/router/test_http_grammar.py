@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
-from paceline.engine.grammar import grammars_of
+from paceline.engine.grammar import make_grammars
 from paceline.router.http.requests import parse_chat, parse_completion
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import MAX_GRAMMAR_CHARS, Grammar, GrammarKind
@@ -92,7 +92,7 @@ def test_choice_grammar_matches_exactly_its_strings() -> None:
     texts = ['a"b', "x\\y", "new\nline", "\t\x01\x7f\x85", "é😀", "{}[]|/", "a", "ab"]
     grammar = parse_chat(CHAT | {"structured_outputs": {"choice": texts}}).sampling.grammar
     assert grammar is not None
-    grammars = grammars_of(fake_tokenizer_files(), eos=[IM_END], vocab_size=VOCAB_SIZE)
+    grammars = make_grammars(fake_tokenizer_files(), eos=[IM_END], vocab_size=VOCAB_SIZE)
     for text in texts:
         state = grammars.state(grammar, tuple(text.encode()))
         assert state.num_valid_tokens((IM_END,)) == 1

@@ -10,7 +10,7 @@ from html.parser import HTMLParser
 import httpx
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.auth import Keys, Names
+from paceline.router.auth import AllowedHosts, Keys
 from paceline.router.http.app import http_app
 from paceline.router.http.page.serving import Page
 
@@ -26,7 +26,7 @@ NAMESPACE = "http://www.w3.org/2000/svg"  # an XML namespace, which is never fet
 @pytest.fixture
 async def http() -> AsyncIterator[httpx.AsyncClient]:
     """A client of a loopback router that requires API keys."""
-    app = http_app(ScriptedRouter(), Keys({}), Names(RouterConfig()))
+    app = http_app(ScriptedRouter(), Keys({}), AllowedHosts(RouterConfig()))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=app), base_url="http://localhost") as client:
         yield client
 

@@ -45,7 +45,9 @@ def test_debt_is_waited_off_and_idling_earns_at_most_one_minute() -> None:
 
 async def test_http_charges_prompt_and_output_and_reports_the_remainder() -> None:
     async with cluster([ScriptedVerifier()]) as router:
-        transport = httpx.ASGITransport(http_app(router, keys(10, 12), pages={"/metrics": str}, scraper="scraper"))
+        transport = httpx.ASGITransport(
+            http_app(router, keys(10, 12), pages={"/metrics": str}, metrics_token="scraper")
+        )
         async with httpx.AsyncClient(transport=transport, base_url="http://it", headers=KEY) as web:
             responses = [await web.post("/v1/completions", json={"prompt": "abc", "max_tokens": 5}) for _ in range(3)]
             web.headers["authorization"] = "Bearer scraper"

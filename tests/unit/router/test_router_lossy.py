@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from paceline.router.grpc.wire import to_response
-from paceline.router.http.metrics import Models, record
+from paceline.router.http.metrics import ContributingModels, record
 from paceline.types.messages import Finish, FinishReason, RoundStats, TokenSource, Verdict
 from paceline.types.requests import Committed, Completed, Started
 
@@ -21,4 +21,4 @@ def test_a_response_is_lossy_if_any_round_was(rounds: list[bool]) -> None:
         assert to_response(event).tokens.lossy == lossy
     completed = Completed(Finish(FinishReason.LENGTH), 1, len(rounds), stats)
     assert to_response(completed).completed.lossy == any(rounds)
-    assert record(STARTED, completed, Models())["lossy"] == any(rounds)
+    assert record(STARTED, completed, ContributingModels())["lossy"] == any(rounds)

@@ -34,7 +34,7 @@ async def test_drain_returns_after_the_last_session_ends() -> None:
     async with administered(Trust(TOKEN)) as (worker, http):
         assert (await http.get("/readyz")).status_code == 200
         drain = asyncio.create_task(http.post("/admin/drain", headers=MEMBER))
-        await until(worker.service.leaving.is_set, "the worker to be leaving")
+        await until(worker.service.draining.is_set, "the worker to be leaving")
         ready, healthy = await http.get("/readyz"), await http.get("/healthz")
         assert (ready.status_code, ready.json(), healthy.status_code) == (503, {"status": "leaving"}, 200)
         assert not drain.done()
@@ -63,7 +63,7 @@ async def test_invalid_drain_timeout_is_rejected(timeout: str) -> None:
     async with administered(Trust(TOKEN)) as (worker, http):
         answer = await http.post("/admin/drain", params={"timeout": timeout}, headers=MEMBER)
         assert (answer.status_code, answer.json()["error"]["param"]) == (400, "timeout")
-        assert not worker.service.leaving.is_set()
+        assert not worker.service.draining.is_set()
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ async def test_invalid_drain_timeout_is_rejected(timeout: str) -> None:
 async def test_drain_requires_the_cluster_token(trust: Trust, headers: dict[str, str]) -> None:
     async with administered(trust) as (worker, http):
         assert (await http.post("/admin/drain", headers=headers)).status_code == 401
-        assert not worker.service.leaving.is_set()
+        assert not worker.service.draining.is_set()
         assert (await http.get("/readyz")).status_code == 200
 
 

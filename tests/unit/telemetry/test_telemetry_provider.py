@@ -59,7 +59,7 @@ def serve(tracing: Tracing, rounds: int) -> None:
     """Record the spans of one request."""
     router, verifier = OtelRouterSpans(tracing), VerifierSpans(tracing)
     handle = router.start_request(REQUEST)
-    router.place(handle, "s", SamplingParams(seed=7))
+    router.bind_session(handle, "s", SamplingParams(seed=7))
     for number in range(rounds):
         round_fact = fact(handle.trace(), number=number)
         verifier.verify_step(step(part(round_fact.trace)))

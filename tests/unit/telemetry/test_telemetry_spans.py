@@ -50,7 +50,7 @@ class Cluster:
     def begin(self, request: Request = REQUEST) -> RequestSpan:
         """A request that has a session."""
         handle = self.router.start_request(request)
-        self.router.place(handle, "s", SamplingParams(0.7, top_k=40, top_p=0.9, seed=7))
+        self.router.bind_session(handle, "s", SamplingParams(0.7, top_k=40, top_p=0.9, seed=7))
         return handle
 
     def tell(self, told: RoundFact) -> None:
@@ -219,9 +219,9 @@ async def test_tools_their_calls_and_results_are_in_the_trace() -> None:
         cluster = Cluster(collector)
         messages = (("tool", ToolResult("earlier", "c-0")), ("user", "hi"), result, result)
         handle = cluster.begin(dataclasses.replace(REQUEST, messages=messages, tools=tools, content="text"))
-        cluster.router.note_calls("s", [ToolCall("c-2", "f", '{"a": "é"}')] * 20)
+        cluster.router.record_tool_calls("s", [ToolCall("c-2", "f", '{"a": "é"}')] * 20)
         cluster.router.end_request(handle, completed())
-        cluster.router.note_calls("s", [])
+        cluster.router.record_tool_calls("s", [])
         await cluster.flush()
     told = {
         name: json.loads(str(value))
@@ -287,7 +287,7 @@ async def test_the_session_and_a_drawn_seed_are_on_the_request(seed: int, shown:
     async with collecting() as collector:
         cluster = Cluster(collector)
         handle = cluster.router.start_request(dataclasses.replace(REQUEST, sampling=SamplingRequest()))
-        cluster.router.place(handle, "s-1", SamplingParams(seed=seed))
+        cluster.router.bind_session(handle, "s-1", SamplingParams(seed=seed))
         cluster.router.end_request(handle, RuntimeError("over"))
         await cluster.flush()
     attributes = collector.one(names.GENERATE).attributes

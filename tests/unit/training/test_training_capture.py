@@ -14,7 +14,7 @@ from paceline.datasets.verify import verify
 from paceline.engine.bits import bf16_bits
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.tokenizer import IM_END
-from paceline.engine.interface import Slice, StepPlan, StepResult, WantedStates
+from paceline.engine.interface import HiddenStatesSpec, Slice, StepPlan, StepResult
 from paceline.training.capture.__main__ import main
 from paceline.training.capture.completions import CapturedCompletion, CompletionLog, load
 from paceline.training.capture.conversations import Conversation, read_conversations
@@ -61,7 +61,7 @@ def test_cache_holds_the_tokens_and_hidden_states(prompts: Path, tmp_path: Path)
     completions = load(tmp_path / "cache.answers.jsonl").completions
     assert len(completions) == TURNS
     cache = TargetCache.open(tmp_path / "cache")
-    assert verify(cache).sound
+    assert verify(cache).intact
     assert len(deepspec_read(tmp_path / "cache")) == len(cache) == len(PROMPTS), "one sample for each conversation"
     engine = FakeEngine(FakeOptions(seed=3, eos=0.05))
     by_tokens = {(*item.prompt, *item.tokens): item for item in completions if item.last}
@@ -80,7 +80,7 @@ def in_one_step(engine: FakeEngine, sample: Sample) -> Sample:
     tokens = tuple(sample.input_ids.tolist())
     assert engine.reserve("all", len(tokens))
     chunk = Slice("all", 0, tokens, 0, SamplingParams(), 1, hidden=True)
-    [hidden] = engine.step(StepPlan(0, (chunk,), WantedStates((1,), last=True))).hidden
+    [hidden] = engine.step(StepPlan(0, (chunk,), HiddenStatesSpec((1,), last=True))).hidden
     engine.free("all")
     assert hidden is not None
     assert hidden.last is not None
@@ -272,7 +272,7 @@ def test_invalid_layers_and_small_kv_cache_are_refused(
     assert capture(prompts, tmp_path / "cache", "--kv-tokens", "32") == 2
     assert "kv_tokens" in capsys.readouterr().err
     assert capture(prompts, tmp_path / "cache", "--layers", "0,9") == 2
-    assert "layers: expected different layers" in capsys.readouterr().err
+    assert "layers: expected distinct layers" in capsys.readouterr().err
 
 
 def test_seeds_differ_by_conversation_and_turn() -> None:

@@ -11,8 +11,8 @@ import pytest
 import torch
 from paceline.drafters.hidden import checkpoint
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import models
-from paceline.engine.numerics import fingerprint
+from paceline.engine.loader import resolver
+from paceline.engine.loader.identity import fingerprint
 from paceline.training import setup
 from paceline.training.recipe import Recipe
 from paceline.training.samples import SampleSet, anchor_positions
@@ -38,7 +38,7 @@ def test_run_learns_and_its_drafter_loads(tmp_path: Path) -> None:
     assert after.tau > 3.5  # the maximum is 4, and counting is easy
     assert 1.0 <= after.tau_sampled <= 4.0
     assert all(0.8 < item <= 1.0 for item in after.per_position)
-    drafter = checkpoint.load(context.out / DRAFTER_FOLDER, models.resolve(recipe.model))
+    drafter = checkpoint.load(context.out / DRAFTER_FOLDER, resolver.resolve(recipe.model))
     assert drafter.config == trainer.drafter.config
     assert drafter.config.target_layer_ids == (0, 2)
 

@@ -24,7 +24,7 @@ def write_cache(
     rng = np.random.default_rng(seed)
     table = np.random.default_rng(7).normal(size=(VOCAB, len(LAYER_IDS) * HIDDEN + HIDDEN)).astype(np.float32)
     more = {"paceline_answers": {"model": "tiny", "fingerprint": fingerprint}} if fingerprint else {}
-    with TargetCacheWriter(folder, CacheSpec(layer_ids, HIDDEN, "tiny", more=more)) as writer:
+    with TargetCacheWriter(folder, CacheSpec(layer_ids, HIDDEN, "tiny", extra=more)) as writer:
         for key in range(samples):
             length = int(rng.integers(14, 30))
             tokens = (int(rng.integers(0, 20)) + np.arange(length)) % 20

@@ -15,7 +15,7 @@ from paceline.config.verifier import CaptureConfig, VerifierConfig
 from paceline.datasets import Sample, TargetCache, TargetCacheWriter
 from paceline.datasets.verify import verify
 from paceline.engine.bits import bf16_bits
-from paceline.engine.interface import Slice, StepPlan, WantedStates
+from paceline.engine.interface import HiddenStatesSpec, Slice, StepPlan
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
 from paceline.verifier.capture import CapturePolicy
@@ -32,7 +32,7 @@ def in_one_step(found: Sample) -> Sample:
     tokens, fake = tuple(found.input_ids.tolist()), engine()
     assert fake.reserve("all", len(tokens))
     piece = Slice("all", 0, tokens, 0, SamplingParams(), 1, hidden=True)
-    [hidden] = fake.step(StepPlan(0, (piece,), WantedStates(LAYERS, last=True))).hidden
+    [hidden] = fake.step(StepPlan(0, (piece,), HiddenStatesSpec(LAYERS, last=True))).hidden
     assert hidden is not None
     assert hidden.last is not None
     return replace(found, hidden=bf16_bits(hidden.layers), last_hidden=bf16_bits(hidden.last))
@@ -164,7 +164,7 @@ def test_the_oldest_cache_is_deleted_when_the_folder_is_full(tmp_path: Path) -> 
     assert [path.name for path in caches][-1] == "000019" or len(caches) < 9
     assert int(caches[0].name) > 0
     for path in caches:
-        assert verify(TargetCache.open(path)).sound
+        assert verify(TargetCache.open(path)).intact
     assert same(replace(TargetCache.open(caches[-1])[0], key=0), sample(0, 40))
 
 

@@ -10,7 +10,7 @@ import grpc
 import pytest
 import torch
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
-from paceline.engine.grammar import grammars_of
+from paceline.engine.grammar import make_grammars
 from paceline.runtime.server import WorkerServer
 from paceline.text.codec import TextCodec
 from paceline.types import wire
@@ -139,7 +139,7 @@ async def test_over_grpc_a_bad_grammar_is_an_error_by_name_and_a_good_one_holds(
     eos = engine.info.eos_token_ids
     detokenizer = TextCodec(files).detokenizer
     verifier = Verifier(engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=detokenizer)
-    compiler = grammars_of(files, eos=eos, vocab_size=engine.info.vocab_size)
+    compiler = make_grammars(files, eos=eos, vocab_size=engine.info.vocab_size)
     service = VerifierService(verifier, engine, pb.VerifierDescription(), files, compiler=compiler)
     server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))
     port = await server.start()

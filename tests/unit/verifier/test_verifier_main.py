@@ -18,7 +18,7 @@ from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier.__main__ import main
 from paceline.verifier.assembly import build_verifier, describe, load
 
-from tests.unit.runtime.main_kit import ended_by, start, taken_port
+from tests.unit.runtime.main_kit import start, stop_worker, taken_port
 from tests.waiting import PATIENCE_S
 
 
@@ -87,4 +87,4 @@ def test_a_verifier_serves_until_it_is_signalled(number: signal.Signals) -> None
     assert described.incarnation == ready.incarnation
     data = b"".join(chunk.data for chunk in chunks if chunk.name == text.TOKENIZER_FILE)
     assert text.fingerprint({text.TOKENIZER_FILE: data}) == described.model.tokenizer_fingerprint
-    assert "fake: 65536 KV tokens, 256 tokens per step" in ended_by(child, number)
+    assert "fake: 65536 KV tokens, 256 tokens per step" in stop_worker(child, number)

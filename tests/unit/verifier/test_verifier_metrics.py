@@ -21,19 +21,19 @@ def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     run_step(verifier, engine)
     metrics.record_step(StepRun(StepReport(1, 1, 3, 20_000, 0, 2, 7), "m", 0, 1, ()))
     metrics.record_step(StepRun(StepReport(2, 3, 4, 0, 0, 3, 9), "m", 0, 1, (), error="it broke"))
-    tiers.memory.keep(b"key", (b"12345",), None)
+    tiers.memory.put(b"key", (b"12345",), None)
     tiers.memory.fetch([b"key", b"another"])
     told = dict(line.rsplit(" ", 1) for line in metrics.text().splitlines() if line[0] != "#")
     found = {name: float(value) for name, value in told.items()}
     assert (found["paceline_sessions"], found["paceline_rounds_waiting"]) == (2, 0)
     held, free = (found[f'paceline_kv_tokens{{state="{state}"}}'] for state in ("held", "free"))
-    assert held == verifier.kv_held > 0
+    assert held == verifier.num_used_kv_tokens > 0
     assert held + free == verifier.info.kv_tokens
     assert found["paceline_step_seconds_count"] == 2
     assert (found["paceline_step_rows_total"], found["paceline_step_sessions_total"]) == (7, 4)
     assert (found["paceline_preemptions_total"], found["paceline_recomputed_tokens_total"]) == (3, 9)
     assert found["paceline_failed_steps_total"] == 1
     records = {
-        name: found[f'paceline_cache_records_total{{tier="memory",event="{name}"}}'] for name in ("hits", "misses")
+        name: found[f'paceline_cache_records_total{{event="{name}",tier="memory"}}'] for name in ("hits", "misses")
     }
     assert (records, found["paceline_cache_bytes"]) == ({"hits": 1, "misses": 1}, 5)

@@ -43,7 +43,7 @@ def session_of(verifier: Verifier, name: str = "bad") -> VerifierSession:
 
 def break_grammar(verifier: Verifier, how: type[BaseException]) -> None:
     grammar = Broken(how)
-    session_of(verifier).shaping = LogitsProcessor(
+    session_of(verifier).logits_processor = LogitsProcessor(
         SamplingParams(), (1,), prompt_len=1, vocab_size=12, stop_token_ids=(), grammar=grammar
     )
 

@@ -25,7 +25,7 @@ from paceline.verifier.kv_connector import KvConnector
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 
-from tests.unit.cache.test_cache_tiers import Shelf
+from tests.unit.cache.test_cache_tiers import DictStore
 from tests.unit.verifier.verifier_kit import opening, task
 from tests.waiting import PATIENCE_S, until
 
@@ -76,14 +76,14 @@ class Node:
         return plan
 
 
-class Late(Shelf):
+class Late(DictStore):
     """Finds nothing at the first question, for it has yet to look for its servers, as Redis."""
 
     async def match_prefix(self, keys: Sequence[bytes]) -> int:
-        return await super().match_prefix(keys) if self.asked else await super().match_prefix([])
+        return await super().match_prefix(keys) if self.num_lookups else await super().match_prefix([])
 
 
-class Gate(Shelf):
+class Gate(DictStore):
     """Answers while it is open."""
 
     def __init__(self) -> None:
@@ -214,10 +214,10 @@ async def test_a_process_that_takes_over_goes_on_from_what_the_killed_one_had_wr
         _, tokens = await first.answer(opening(tokens=PROMPT))
         await until(lambda: len(shelf.records) == len(PROMPT) // BLOCK, "all to be written")
     writing.cancel()
-    shelf.asked = 0  # as every new process finds it
+    shelf.num_lookups = 0  # as every new process finds it
     after = TieredCache(MemoryTier(1 << 20), {"shelf": shelf})
     writing = asyncio.create_task(after.run())
-    await until(lambda: shelf.asked, "the process to have started")
+    await until(lambda: shelf.num_lookups, "the process to have started")
     with node(after) as second:
         resumed = replace(opening(tokens=PROMPT), tokens=(*PROMPT, *tokens))
         assert (await second.answer(resumed))[0] == len(PROMPT) // BLOCK * BLOCK
@@ -229,7 +229,7 @@ async def test_a_cache_that_breaks_costs_neither_request_nor_step() -> None:
         def used(self, links: Sequence[ChainedKey], owner: str) -> None:
             raise RuntimeError("a bug")
 
-        def keep(self, link: ChainedKey, record: Buffer, owner: str) -> None:
+        def put(self, link: ChainedKey, record: Buffer, owner: str) -> None:
             raise RuntimeError("another bug")
 
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
@@ -242,8 +242,8 @@ async def test_a_damaged_block_is_computed_again(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
         _, tokens = await first.answer(opening(tokens=PROMPT))
         key = list(tiers.memory.keys())[1]
-        tiers.memory.drop([key])
-        tiers.memory.keep(key, (b"something else",), None)
+        tiers.memory.delete([key])
+        tiers.memory.put(key, (b"something else",), None)
         assert await second.answer(opening(tokens=PROMPT)) == (BLOCK, tokens)
 
 
@@ -278,12 +278,12 @@ async def test_missing_features_are_not_saved(tiers: TieredCache) -> None:
         await first.answer(opening(tokens=PROMPT[: BLOCK + 1]))
         before = set(tiers.memory.keys())
         await other.answer(opening(tokens=PROMPT))
-        blocks = other.engine.blocks.of(other.engine.blocks.chains("", PROMPT))
+        blocks = other.engine.blocks.split(other.engine.blocks.page_hashes("", PROMPT))
         assert len(set(tiers.memory.keys()) - before) == 2 * (len(blocks) - 1), "of what it computed itself"
 
 
 async def test_a_draining_verifier_flushes_unwritten_blocks() -> None:
-    shelf, source = Shelf(), opening(tokens=PROMPT)
+    shelf, source = DictStore(), opening(tokens=PROMPT)
     mine, theirs = (TieredCache(MemoryTier(1 << 20), {"shelf": shelf}) for _ in range(2))
     writing = asyncio.create_task(mine.run())
     with node(mine) as leaving, node(theirs) as staying:

@@ -13,7 +13,7 @@ from paceline.cache.tiers import TieredCache, WritePolicy
 from paceline.engine.fake.engine import FakeOptions
 from paceline.redis_client.keyspace import RECORD_PREFIX
 
-from tests.redis_servers import reaching, serving, tell
+from tests.redis_servers import redis_client, redis_server, run_command
 from tests.unit.verifier.test_verifier_prefixes import BLOCK, PROMPT, node
 from tests.unit.verifier.verifier_kit import opening
 from tests.waiting import until
@@ -26,7 +26,7 @@ BLOCKS = len(PROMPT) // BLOCK
 @asynccontextmanager
 async def tiers_on(url: str) -> AsyncIterator[TieredCache]:
     """A verifier's own, over a Redis that it shares."""
-    async with reaching(url) as shards:
+    async with redis_client(url) as shards:
         tiers = TieredCache(MemoryTier(1 << 20), {"redis": RedisStore(shards)}, write=WritePolicy.THROUGH)
         writing = asyncio.create_task(tiers.run())
         try:
@@ -40,11 +40,11 @@ async def tiers_on(url: str) -> AsyncIterator[TieredCache]:
 async def test_only_verifiers_of_one_model_read_each_others_blocks() -> None:
     source = opening(tokens=PROMPT, tenant="a")
     models = (FakeOptions(), FakeOptions(seed=1), FakeOptions())
-    async with serving() as server, reaching(server.url) as asking:
+    async with redis_server() as server, redis_client(server.url) as asking:
 
         async def kept(count: int) -> None:
             async def are_there() -> bool:
-                names = await tell(asking, "KEYS", f"{RECORD_PREFIX.decode()}*")
+                names = await run_command(asking, "KEYS", f"{RECORD_PREFIX.decode()}*")
                 return isinstance(names, list) and len(names) == count
 
             await until(are_there, f"{count} blocks in Redis")

@@ -181,7 +181,7 @@ async def test_cache_tiers_are_reported() -> None:
         told = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
         assert told == pb.CacheDescription()
     tiers = TieredCache(MemoryTier(100), {})
-    tiers.keep(ChainedKey(b"key", None), b"a record", "ann")
+    tiers.put(ChainedKey(b"key", None), b"a record", "ann")
     async with served(MovingEngine(), tiers=tiers) as target:
         told = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
     assert [tier.name for tier in told.tiers] == ["engine", "memory"]

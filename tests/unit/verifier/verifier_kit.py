@@ -9,10 +9,10 @@ from functools import cache
 from typing import Any
 
 import torch
-from paceline.engine.interface import EngineInfo, FeatureRows, KvRequest, Slice, StepPlan, StepResult
+from paceline.engine.interface import EngineInfo, FeatureRows, Slice, StepPlan, StepResult
 from paceline.engine.kv_cache.blocks import Blocks
-from paceline.engine.kv_cache.pages import BlockTable
-from paceline.engine.kv_cache.prefix import salt_of
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest
+from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.sampling.sampler import Row, sample
 from paceline.text.output_processor import Detokenizer
@@ -82,10 +82,10 @@ class ScriptedEngine:
     @property
     def held(self) -> dict[str, tuple[int, ...]]:
         """What it holds of each session."""
-        return {name: self._read(name, self.table.holding(name).length) for name in self._ids}
+        return {name: self._read(name, self.table.session_pages(name).length) for name in self._ids}
 
     @property
-    def kv_held(self) -> int:
+    def num_used_kv_tokens(self) -> int:
         return self.table.held_tokens
 
     def reserve(self, session_id: str, max_len: int) -> bool:
@@ -94,10 +94,10 @@ class ScriptedEngine:
         return fresh is not None
 
     def admit(self, request: KvRequest) -> int | None:
-        admission = self.table.admit(request, salt_of("class-a", request.tenant, page=PAGE))
+        admission = self.table.admit(request, make_salt("class-a", request.tenant, page=PAGE))
         if admission is None:
             return None
-        self._clear(admission.fresh)
+        self._clear(admission.new_pages)
         self._ids[request.session_id] = None
         assert self._read(request.session_id, admission.reused) == tuple(request.tokens[: admission.reused])
         return admission.reused
@@ -106,7 +106,7 @@ class ScriptedEngine:
         assert self._read(session_id, length) == tuple(tokens[:length])
         self.table.publish(session_id, tokens, length)
 
-    def free(self, session_id: str, *, keep: bool = True, over: bool = True) -> None:
+    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None:
         self._ids.pop(session_id, None)
         self.table.free(session_id, keep=keep)
 
@@ -142,7 +142,7 @@ class ScriptedEngine:
         return ((1, 0.02), (16, 0.02))
 
     def _run(self, piece: Slice) -> tuple[int, ...]:
-        pages = self.table.holding(piece.session_id).pages
+        pages = self.table.session_pages(piece.session_id).pages
         for at, token in enumerate(piece.tokens, piece.start):
             self._slots[pages[at // PAGE] * PAGE + at % PAGE] = token
         held = self._read(piece.session_id, piece.end)
@@ -158,7 +158,7 @@ class ScriptedEngine:
             self._slots[page * PAGE : (page + 1) * PAGE] = [-1] * PAGE
 
     def _read(self, session_id: str, length: int) -> tuple[int, ...]:
-        pages = self.table.holding(session_id).pages
+        pages = self.table.session_pages(session_id).pages
         return tuple(self._slots[pages[at // PAGE] * PAGE + at % PAGE] for at in range(length))
 
 

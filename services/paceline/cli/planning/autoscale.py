@@ -9,8 +9,8 @@ import yaml
 
 from paceline.cli.errors import handle_cli_errors
 from paceline.config.loading import load
-from paceline.scaling.autoscaler.followers import followers
 from paceline.scaling.autoscaler.main import main
+from paceline.scaling.autoscaler.manifests import scaler_manifests
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.types.errors import InvalidRequest
 
@@ -44,7 +44,7 @@ def command(
     trace first.
     """
     if prometheus or print_hpa:
-        objects = list(followers(load(AutoscalerConfig, config, overrides), prometheus or ""))
+        objects = list(scaler_manifests(load(AutoscalerConfig, config, overrides), prometheus or ""))
         if not objects:
             raise InvalidRequest("verifiers.deployment", expected="a Deployment's name", got="")
         click.echo(yaml.safe_dump_all(objects), nl=False)

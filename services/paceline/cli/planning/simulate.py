@@ -20,9 +20,9 @@ from paceline.cli.terminal.progress import percent_progress
 from paceline.cli.terminal.table import table
 from paceline.config.loading import field_help, load
 from paceline.scaling.planning.settings import Profile
-from paceline.scaling.simulator.measuring import measure
-from paceline.scaling.simulator.questions import WhatIf, helm_values
-from paceline.scaling.simulator.simulation import Simulated, simulate
+from paceline.scaling.simulator.profiling import measure
+from paceline.scaling.simulator.simulation import SimulationResult, simulate
+from paceline.scaling.simulator.sweep import Sweep, helm_values
 
 COLUMNS = {
     "attainment_%": "met %",
@@ -39,7 +39,7 @@ COLUMNS = {
 _PATH = click.Path(path_type=Path)
 
 
-@click.command("simulate", epilog=f"\b\nKeys of the scenario file:\n{field_help(WhatIf)}")
+@click.command("simulate", epilog=f"\b\nKeys of the scenario file:\n{field_help(Sweep)}")
 @click.argument("question", required=False, metavar="[QUESTION.yaml]")
 @click.option(
     "--set",
@@ -84,11 +84,11 @@ def command(
     QUESTION.yaml describes the scenario. In a sweep, the cheapest variant that meets the latency targets is chosen.
     Latencies are in milliseconds. Ctrl-C prints the variants that have finished.
     """
-    what_if = load(WhatIf, question, overrides, option="QUESTION")
+    sweep = load(Sweep, question, overrides, option="QUESTION")
     if prompts is not None:
         texts = [turns[0] for domain in read_prompts(prompts).values() for turns in domain]
         click.echo("measuring: 30 completions, sequential and concurrent", err=True)
-        profile = asyncio.run(_measure_profile(address, texts, max(2, what_if.profile.k)))
+        profile = asyncio.run(_measure_profile(address, texts, max(2, sweep.profile.k)))
         click.echo(
             yaml.safe_dump({"profile": profile.model_dump(mode="json", exclude_unset=True)}, default_flow_style=None),
             nl=False,
@@ -96,16 +96,16 @@ def command(
         return
     if plots is not None:
         require("matplotlib", extra="eval")
-    results = _run_variants(what_if, _print_json if as_json else _print_table)
-    chosen = what_if.cheapest(results)
-    shown = chosen or max(results, key=lambda name: results[name].figures()["attainment_%"])
+    results = _run_variants(sweep, _print_json if as_json else _print_table)
+    chosen = sweep.cheapest(results)
+    shown = chosen or max(results, key=lambda name: results[name].summary()["attainment_%"])
     for time_s, decision in results[shown].decisions if explain else ():
         click.echo(f"{time_s:6.0f} s  {decision}", err=as_json)
     for path in (
         importlib.import_module("paceline.scaling.simulator.plots").draw(results, shown, plots) if plots else ()
     ):
         click.echo(f"written: {path}", err=True)
-    click.echo(f"cheapest variant with {what_if.attainment:g} % SLO attainment: {chosen or 'none'}", err=True)
+    click.echo(f"cheapest variant with {sweep.attainment:g} % SLO attainment: {chosen or 'none'}", err=True)
     if values is not None:
         if chosen is None:
             raise Failure(f"{values} was not written; sweep over more workers, or lower `attainment`")
@@ -117,9 +117,11 @@ async def _measure_profile(address: str | None, prompts: list[str], k: int) -> P
         return await measure(client, prompts, k=k)
 
 
-def _run_variants(what_if: WhatIf, report: Callable[[Mapping[str, Simulated]], None]) -> dict[str, Simulated]:
-    variants = dict(what_if.variants())
-    results: dict[str, Simulated] = {}
+def _run_variants(
+    sweep: Sweep, report: Callable[[Mapping[str, SimulationResult]], None]
+) -> dict[str, SimulationResult]:
+    variants = dict(sweep.variants())
+    results: dict[str, SimulationResult] = {}
     try:
         with percent_progress() as show:
 
@@ -134,17 +136,17 @@ def _run_variants(what_if: WhatIf, report: Callable[[Mapping[str, Simulated]], N
     return results
 
 
-def _print_table(results: Mapping[str, Simulated]) -> None:
+def _print_table(results: Mapping[str, SimulationResult]) -> None:
     rows = [["", *COLUMNS.values()]]
     for name, result in results.items():
-        figures = map(result.figures().__getitem__, COLUMNS)
+        figures = map(result.summary().__getitem__, COLUMNS)
         rows.append([name, *("never" if math.isinf(x) else f"{x:.0f}" if x >= 100 else f"{x:.3g}" for x in figures)])
     click.echo(table(rows))
 
 
-def _print_json(results: Mapping[str, Simulated]) -> None:
+def _print_json(results: Mapping[str, SimulationResult]) -> None:
     finite = {
-        name: {key: x if math.isfinite(x) else None for key, x in result.figures().items()}
+        name: {key: x if math.isfinite(x) else None for key, x in result.summary().items()}
         for name, result in results.items()
     }
     click.echo(json.dumps(finite, indent=2))

@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 import torch
 
-from paceline.drafters.hidden import checkpoint, exchange
-from paceline.engine.loader import models
+from paceline.drafters.hidden import checkpoint, convert
+from paceline.engine.loader import resolver
 from paceline.runtime.arguments import Group
 from paceline.runtime.command import report_error
 from paceline.types.errors import PacelineError
@@ -18,7 +18,7 @@ from paceline.types.errors import PacelineError
 _DTYPES = {"bfloat16": torch.bfloat16, "float32": torch.float32}
 _log = partial(click.echo, err=True)
 _model_option = click.option(
-    "--model", default=models.DEMO, help="Target model: demo, a folder, a GGUF file or a Hugging Face id."
+    "--model", default=resolver.DEMO, help="Target model: demo, a folder, a GGUF file or a Hugging Face id."
 )
 _dtype_option = click.option(
     "--dtype", type=click.Choice(list(_DTYPES)), default="bfloat16", help="Data type of the stored weights."
@@ -31,16 +31,16 @@ command = Group("paceline drafter", help="Convert drafters to and from the check
 @click.argument("folder", type=Path)
 @click.argument("out", type=Path)
 @click.option(
-    "--format", "layout", type=click.Choice(exchange.FORMATS), default=exchange.SPECULATORS, help="Format to write."
+    "--format", "layout", type=click.Choice(convert.FORMATS), default=convert.SPECULATORS, help="Format to write."
 )
 @click.option("--verifier", help="Target model name to record in the exported config.  [default: the target's folder]")
 @_model_option
 @_dtype_option
 def export_drafter(folder: Path, out: Path, *, layout: str, verifier: str | None, model: str, dtype: str) -> None:
     """Export the drafter in FOLDER to OUT, for vLLM speculators or DeepSpec."""
-    target = models.resolve(model, _log)
-    drafter = exchange.loaded(folder, target)
-    exchange.export(drafter, out, form=layout, verifier=verifier or str(target.folder), dtype=_DTYPES[dtype])
+    target = resolver.resolve(model, _log)
+    drafter = convert.load_for_export(folder, target)
+    convert.export(drafter, out, form=layout, verifier=verifier or str(target.folder), dtype=_DTYPES[dtype])
     _log(out)
 
 
@@ -52,7 +52,7 @@ def export_drafter(folder: Path, out: Path, *, layout: str, verifier: str | None
 @_dtype_option
 def import_drafter(folder: Path, out: Path, int8: bool, model: str, dtype: str) -> None:
     """Import the speculators, DeepSpec or EAGLE-3 drafter in FOLDER to OUT."""
-    drafter = exchange.imported(folder, models.resolve(model, _log))
+    drafter = convert.import_drafter(folder, resolver.resolve(model, _log))
     checkpoint.save(out, drafter, dtype=_DTYPES[dtype], int8=int8)
     _log(out)
 

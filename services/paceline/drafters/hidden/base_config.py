@@ -59,7 +59,7 @@ class BaseDrafterConfig:
     max_position_embeddings: int = 8192
     target_model: str = ""  # name or folder
     target_architecture: str = ""
-    target_fingerprint: str = ""  # engine.numerics.fingerprint of the target's folder; empty skips the check
+    target_fingerprint: str = ""  # engine.loader.identity.fingerprint of the target's folder; empty skips the check
 
     def __post_init__(self) -> None:
         self._require_positive("hidden_size", "intermediate_size", "vocab_size", "draft_vocab_size")

@@ -25,10 +25,10 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import EMBEDDING_TENSOR, TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.loader import model_files
+from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.model_files import CONFIG, pickled_files
-from paceline.engine.loader.models import LocalModel
-from paceline.engine.loader.weights import Weights, refusing, unpickled
-from paceline.engine.numerics import fingerprint
+from paceline.engine.loader.resolver import LocalModel
+from paceline.engine.loader.weights import Weights, as_invalid_request, load_pickled
 from paceline.types.errors import InvalidRequest, Unsupported
 
 WEIGHTS = "model.safetensors"
@@ -56,7 +56,7 @@ def read_tensors(folder: Path, names: Collection[str] | None = None) -> dict[str
     Raises InvalidRequest for missing or corrupt files, and for duplicate tensors.
     """
     if pickled := pickled_files(folder):
-        stored = {name: tensor for _, tensors in unpickled(pickled) for name, tensor in tensors.items()}
+        stored = {name: tensor for _, tensors in load_pickled(pickled) for name, tensor in tensors.items()}
     else:
         weights = Weights(folder, quantised=True)
         selected = [name for name in weights.shapes if names is None or name.removesuffix(_SCALE_SUFFIX) in names]
@@ -69,7 +69,7 @@ def read_tensors(folder: Path, names: Collection[str] | None = None) -> dict[str
 
 def load(folder: Path, target: LocalModel, *, dtype: torch.dtype = torch.bfloat16) -> HiddenDrafter:
     """Load a DSpark or DFlash drafter. Raises InvalidRequest or Unsupported."""
-    with refusing(folder, "drafter"):
+    with as_invalid_request(folder, "drafter"):
         config = read_config(folder)
         if not isinstance(config, HiddenConfig):
             hint = "only dspark and dflash drafters are supported here"

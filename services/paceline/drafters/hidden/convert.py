@@ -21,9 +21,9 @@ from paceline.drafters.hidden.eagle.config import EagleConfig
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import EMBEDDING_TENSOR, LM_HEAD_TENSOR, TargetWeights
-from paceline.engine.loader.models import LocalModel
-from paceline.engine.loader.weights import refusing
-from paceline.engine.numerics import fingerprint
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.resolver import LocalModel
+from paceline.engine.loader.weights import as_invalid_request
 from paceline.types.errors import InvalidRequest, Unsupported
 
 SPECULATORS = "speculators"
@@ -37,7 +37,7 @@ _ROUNDING_TOLERANCE = 2**-7  # relative to the largest weight; covers storage as
 
 def load_for_export(folder: Path, target: LocalModel) -> HiddenDrafter | EagleDrafter:
     """Load a Paceline checkpoint of any drafter in float32. Raises InvalidRequest or Unsupported."""
-    with refusing(folder, "drafter"):
+    with as_invalid_request(folder, "drafter"):
         return checkpoint.build(checkpoint.read_config(folder), checkpoint.read_tensors(folder), target, torch.float32)
 
 
@@ -68,7 +68,7 @@ def export(
 
 def import_drafter(folder: Path, target: LocalModel) -> HiddenDrafter | EagleDrafter:
     """Load a third-party checkpoint in float32 and bind it to the target. Raises InvalidRequest or Unsupported."""
-    with refusing(folder, "drafter"):
+    with as_invalid_request(folder, "drafter"):
         data = checkpoint.read_config_json(folder)
         config: HiddenConfig | EagleConfig
         if convert_eagle.is_eagle3(data):

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from paceline.drafters.hidden.backend import BlockAsk, DrafterBackend, Piece
+from paceline.drafters.hidden.backend import BlockRequest, DrafterBackend, FeatureChunk
 from paceline.drafters.hidden.draft_sampler import DraftInProgress, DraftSampler
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.fused_pass import MAX_BLOCKS
@@ -127,7 +127,7 @@ class ContextDrafter:
         """Return None if the context does not match the request, the KV cache is full, or drafting would not pay."""
         state = self._states[request.session_id]
         session = state.session
-        complete = state.context_len == request.base_len - 1 and state.context_len >= self._backend.least
+        complete = state.context_len == request.base_len - 1 and state.context_len >= self._backend.min_context_len
         if not complete or not self._reserve(state, state.context_len + self._block_size, pinned):
             return None
         state.shaping = self._shaping.at(session, state.shaping, request.base_len)
@@ -157,7 +157,7 @@ class ContextDrafter:
         if isinstance(self._backend, NativeBackend) and all(map(self._backend.fused.supports, runs)):
             return self._backend.fused.draft(runs)
         requests = [
-            BlockAsk(run.session.session_id, run.previous, run.base_len - 1, run.session.tokens) for run in runs
+            BlockRequest(run.session.session_id, run.previous, run.base_len - 1, run.session.tokens) for run in runs
         ]
         return self._sampler.sample_drafts(self._backend.begin(requests), runs)
 
@@ -181,7 +181,9 @@ class ContextDrafter:
 
     def _append_features(self, chunks: Sequence[Features]) -> None:
         inputs = [
-            Piece(chunk.session_id, chunk.start, self._to_tensor(chunk), self._states[chunk.session_id].session.tokens)
+            FeatureChunk(
+                chunk.session_id, chunk.start, self._to_tensor(chunk), self._states[chunk.session_id].session.tokens
+            )
             for chunk in chunks
         ]
         self._backend.append(inputs)
@@ -221,15 +223,15 @@ class ContextDrafter:
             session_id for session_id in session_ids if self._backend.reserve(session_id, 1 + self._block_size)
         ]
         for session_id in session_ids:
-            self._backend.append([Piece(session_id, 0, features, (0,))])
-        requests = [BlockAsk(session_id, 0, 1, (0, 0)) for session_id in session_ids]
+            self._backend.append([FeatureChunk(session_id, 0, features, (0,))])
+        requests = [BlockRequest(session_id, 0, 1, (0, 0)) for session_id in session_ids]
         batch_sizes = [size for size in _PROFILED_BATCH_SIZES if size <= len(requests)]
         timings = [(size, min(self._time_pass(requests[:size]) for _ in range(3))) for size in batch_sizes]
         for session_id in session_ids:
             self._backend.free(session_id)
         return timings
 
-    def _time_pass(self, requests: Sequence[BlockAsk]) -> float:
+    def _time_pass(self, requests: Sequence[BlockRequest]) -> float:
         started = self._clock()
         drafting = self._backend.begin(requests)
         previous = torch.zeros(len(requests), dtype=torch.long, device=self._device)

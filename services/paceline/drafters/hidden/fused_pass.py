@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paceline.drafters.hidden.speaking import Run
+from paceline.drafters.hidden.draft_sampler import DraftInProgress
 from paceline.engine.backends.interface import BlockModel, BlockWeights
 from paceline.engine.interface import DraftSequence
 
@@ -15,7 +15,7 @@ MAX_BLOCKS = 64  # per pass
 
 
 class FusedPass:
-    """Produces the same drafts as ``Speaker``."""
+    """Produces the same drafts as ``DraftSampler``."""
 
     def __init__(self, model: BlockModel, weights: BlockWeights) -> None:
         self._model = model
@@ -24,11 +24,11 @@ class FusedPass:
         self._target_vocab_size = len(weights.embedding)
         self._has_confidence = weights.confidence is not None
 
-    def supports(self, run: Run) -> bool:
+    def supports(self, run: DraftInProgress) -> bool:
         """Logit processors and rejection sampling need the general sampler."""
         return run.shaping is None and not run.session.sampling.rejects and run.previous < self._target_vocab_size
 
-    def draft(self, runs: Sequence[Run]) -> list[tuple[float, ...]]:
+    def draft(self, runs: Sequence[DraftInProgress]) -> list[tuple[float, ...]]:
         """Fill the runs' drafts, and return their confidences. Raises FloatingPointError on non-finite logits."""
         tokens, estimates = self._model.draft(map(self._block, runs))
         confidences = []
@@ -37,12 +37,12 @@ class FusedPass:
             for token in tokens[column]:
                 if token < 0:
                     raise FloatingPointError("the logits are not finite")
-                if run.wants:
-                    run.take(token)
+                if run.needs_token:
+                    run.add_token(token)
             confidences.append(tuple(estimates[column]) if self._has_confidence else ())
         return confidences
 
-    def _block(self, run: Run) -> DraftSequence:
+    def _block(self, run: DraftInProgress) -> DraftSequence:
         session, tokens = run.session, [run.previous, *self._masks]
         return DraftSequence(
             session.session_id, session.sampling, session.prompt_len, session.choice, run.base_len - 1, tokens

@@ -16,7 +16,6 @@ from paceline.drafters.hidden.backend import DrafterBackend
 from paceline.drafters.hidden.config import HiddenConfig
 from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
-from paceline.drafters.hidden.eagle.checkpoint import build as build_eagle
 from paceline.drafters.hidden.eagle.config import EagleConfig
 from paceline.drafters.hidden.eagle.kernels import use_kernels
 from paceline.drafters.hidden.eagle.network import EagleDrafter
@@ -25,12 +24,12 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.shaping import DraftShaping
 from paceline.engine.backends.registry import BackendChoice
-from paceline.engine.grammar import grammars_of
+from paceline.engine.grammar import make_grammars
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.model_files import GENERATION
-from paceline.engine.loader.models import LocalModel
+from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.engine.loader.weights import refusing
+from paceline.engine.loader.weights import as_invalid_request
 from paceline.types.errors import InvalidRequest
 
 
@@ -43,7 +42,7 @@ class LoadedDrafter:
 
 def read_projector(folder: Path) -> Projector:
     """Read only a checkpoint's projector. Raises InvalidRequest or Unsupported."""
-    with refusing(folder, "drafter"):
+    with as_invalid_request(folder, "drafter"):
         config = checkpoint.read_config(folder)
         return _projector(config, checkpoint.read_tensors(folder, _shapes(config)))
 
@@ -68,12 +67,12 @@ def load_drafter(
         Unsupported: this kind of drafter is not implemented.
         Unavailable: the target's tokenizer cannot be read.
     """
-    with refusing(folder, "drafter"):
+    with as_invalid_request(folder, "drafter"):
         config, tensors = checkpoint.read_config(folder), checkpoint.read_tensors(folder)
         network: HiddenDrafter | EagleDrafter
         backend: DrafterBackend
         if isinstance(config, EagleConfig):
-            network = build_eagle(config, tensors, target, dtype=dtype).to(choice.device)
+            network = checkpoint.build(config, tensors, target, dtype=dtype).to(choice.device)
             kernels = use_kernels(network, choice.backend)
             backend = EagleBackend(network, tokens)
         else:
@@ -83,7 +82,7 @@ def load_drafter(
     files = tokenizer_files(target.folder)
     vocab_size = config.vocab_size
     eos = [token for token in json.loads(files[GENERATION])["eos_token_id"] if token < vocab_size]
-    grammars = grammars_of(files, eos=eos, vocab_size=vocab_size)
+    grammars = make_grammars(files, eos=eos, vocab_size=vocab_size)
     served = ServedNetwork(
         network,
         backend,

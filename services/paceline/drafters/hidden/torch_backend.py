@@ -44,7 +44,7 @@ class TorchBackend:
             cache = self._caches.setdefault(chunk.session_id, ContextCache())
             assert chunk.start == len(cache), (chunk.session_id, chunk.start, len(cache))
             positions = torch.arange(chunk.start, chunk.start + len(chunk.features), device=chunk.features.device)
-            cache.append(*self._network.context(chunk.features, positions))
+            cache.append(*self._network.context_kv(chunk.features, positions))
 
     def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
         return BlockDrafting(self, requests)
@@ -54,13 +54,13 @@ class TorchBackend:
         anchors = torch.tensor([request.anchor for request in requests], device=device)
         positions = torch.tensor([request.position for request in requests], device=device)
         caches = [self._caches.get(request.session_id) or ContextCache() for request in requests]
-        return self._network.block(anchors, positions, caches).transpose(0, 1).contiguous()
+        return self._network.forward_cached(anchors, positions, caches).transpose(0, 1).contiguous()
 
     def base(self, rows: Tensor) -> Tensor:
-        return self._network.head(rows)
+        return self._network.compute_logits(rows)
 
     def biased(self, logits: Tensor, previous: Tensor) -> Tensor:
-        return self._network.biased(logits, previous)
+        return self._network.add_markov_bias(logits, previous)
 
     def confidence(self, rows: Tensor, previous: Tensor) -> Tensor | None:
         logits = self._network.confidence(rows, previous)

@@ -87,4 +87,4 @@ def _projection(projector: Projector) -> Projection:
         linear.weight.copy_(weight)
         return linear
 
-    return Projection(projector, make, None, torch.empty(0, dtype=DTYPE))
+    return Projection(projector, make, torch.empty(0, dtype=DTYPE))

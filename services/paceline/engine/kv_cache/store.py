@@ -14,9 +14,8 @@ import torch
 from torch import Tensor
 
 from paceline.engine.hardware import map_huge_pages
-from paceline.engine.interface import KvRequest
 from paceline.engine.kv_cache.blocks import KV
-from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 
 
@@ -96,7 +95,7 @@ class KVStore:
         admission = self._table.admit(request, salt)
         if admission is None:
             return None
-        self._queue_zeroing(admission.fresh)
+        self._queue_zeroing(admission.new_pages)
         return admission.reused
 
     def zero_new_pages(self) -> None:

@@ -62,7 +62,7 @@ def main(arguments: list[str]) -> int:
     def run() -> None:
         converters[kind](source, target)
         if kind != "tokenizer":  # cache reference logits for the default dtype while transformers is imported
-            reference.kept(target, dtype=torch.bfloat16, layers=None)
+            reference.cached_logits(target, dtype=torch.bfloat16, layers=None)
 
     return resolver.exit_code(run)
 

@@ -8,8 +8,14 @@ from typing import Any
 
 import torch
 
-from paceline.engine.loader.model_files import CONFIG, end_tokens, read_json
-from paceline.engine.loader.weights import Weights, cut_off, empty_model, refusing, require_accounted
+from paceline.engine.loader.model_files import CONFIG, read_eos_token_ids, read_json
+from paceline.engine.loader.weights import (
+    Weights,
+    as_invalid_request,
+    empty_model,
+    is_dropped_layer,
+    require_exact_weights,
+)
 from paceline.types.errors import InvalidRequest, Unsupported
 
 _REDIRECTING_KEYS = ("configuration_files", "transformers_weights")  # they name files that would escape our checks
@@ -30,7 +36,7 @@ def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None) -
         text_config.num_hidden_layers = layers
         if getattr(text_config, "layer_types", None):
             text_config.layer_types = text_config.layer_types[:layers]
-    with refusing(folder):
+    with as_invalid_request(folder):
         empty = empty_model(config, [math.prod(shape) for shape in weights.shapes.values()])
         model, report = type(empty).from_pretrained(
             None,  # given the folder, transformers might find other weights in it
@@ -40,13 +46,15 @@ def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None) -
             output_loading_info=True,
             ignore_mismatched_sizes=True,
         )
-    require_accounted(  # transformers would initialise missing tensors randomly, and ignore extra ones
+    require_exact_weights(  # transformers would initialise missing tensors randomly, and ignore extra ones
         missing=report["missing_keys"],
-        misshapen=report["mismatched_keys"],
-        unexpected=[key for key in report["unexpected_keys"] if not cut_off(key, layers or total_layers, total_layers)],
+        mismatched=report["mismatched_keys"],
+        unexpected=[
+            key for key in report["unexpected_keys"] if not is_dropped_layer(key, layers or total_layers, total_layers)
+        ],
     )
     _check_tensors(model, weights)
-    model.generation_config.eos_token_id = end_tokens(folder)
+    model.generation_config.eos_token_id = read_eos_token_ids(folder)
     return model
 
 
@@ -68,7 +76,7 @@ def _load_config(folder: Path) -> Any:
     for key in _REDIRECTING_KEYS:
         if settings.get(key) is not None:
             raise Unsupported(f"model.{key}", got=settings[key])
-    with refusing(folder):
+    with as_invalid_request(folder):
         config: Any = transformers.AutoConfig.from_pretrained(str(folder), trust_remote_code=False)
     if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         raise Unsupported("model", got=config.model_type, hint="use a causal language model")

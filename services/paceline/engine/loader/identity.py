@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 from paceline.engine.layers.quantisation import Scheme
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
 
 _IGNORED_KEYS = {"transformers_version", "_name_or_path", "_model_name_or_path", "_commit_hash"}
@@ -25,11 +25,11 @@ def fingerprint(folder: Path, layers: int | None = None, scheme: Scheme | None =
     settings = read_json(folder / CONFIG)
     config = json.dumps({key: value for key, value in settings.items() if key not in _IGNORED_KEYS}, sort_keys=True)
     cache_key = hashlib.sha256(json.dumps([[_file_state(path) for path in weights], config]).encode()).hexdigest()
-    cached = models.cache_root() / "fingerprints" / cache_key
+    cached = resolver.cache_root() / "fingerprints" / cache_key
     digest = cached.read_text() if cached.is_file() else ""
     if len(digest) != len(cache_key):
         digest = _hash_files(weights, config)
-        models.keep(cached, digest.encode())
+        resolver.write_cache_file(cached, digest.encode())
     for change in (None if layers is None else f"layers={layers}", scheme):
         if change is not None:
             digest = hashlib.sha256(f"{digest}@{change}".encode()).hexdigest()

@@ -21,10 +21,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
-from paceline.engine.loader.weights import refusing
+from paceline.engine.loader.weights import as_invalid_request
 from paceline.types.errors import InvalidRequest
 
 _NUM_TOKENS = 12
@@ -59,7 +59,7 @@ def cached_logits(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Te
     """
     dtype_name = str(dtype).removeprefix("torch.")
     name = f"{fingerprint(folder, layers)[:32]}-{dtype_name}-{version('transformers')}.npy"
-    path = models.cache_root() / "references" / name
+    path = resolver.cache_root() / "references" / name
     with contextlib.suppress(OSError, ValueError, EOFError):  # missing or damaged
         return torch.from_numpy(np.load(path))
     if "transformers.modeling_utils" in sys.modules:
@@ -68,11 +68,11 @@ def cached_logits(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Te
         with tempfile.TemporaryDirectory() as directory:
             target = Path(directory) / name
             arguments = [str(folder), dtype_name, "all" if layers is None else str(layers), str(target)]
-            models.run_reader("reference", folder, arguments)
+            resolver.run_reader("reference", folder, arguments)
             logits = torch.from_numpy(np.load(target))
     file = io.BytesIO()
     np.save(file, logits.numpy())
-    models.keep(path, file.getvalue())
+    resolver.write_cache_file(path, file.getvalue())
     return logits
 
 
@@ -94,7 +94,7 @@ def _subsample(logits: Tensor) -> Tensor:
 
 
 def _load_and_compute(folder: Path, dtype: torch.dtype, layers: int | None) -> Tensor:
-    with refusing(folder):
+    with as_invalid_request(folder):
         return compute_logits(load_model(folder, dtype=dtype, layers=layers))
 
 
@@ -105,7 +105,7 @@ def main(arguments: list[str]) -> int:
         logits = _load_and_compute(Path(folder), getattr(torch, dtype), None if layers == "all" else int(layers))
         np.save(target, logits.numpy())
 
-    return models.exit_code(write)
+    return resolver.exit_code(write)
 
 
 if __name__ == "__main__":

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from paceline.engine.layers.attention import attention_function
 from paceline.engine.loader.hugging_face import check_truncation
-from paceline.engine.loader.model_files import CONFIG, end_tokens, read_json
-from paceline.engine.loader.weights import Weights, cut_off, require_accounted
+from paceline.engine.loader.model_files import CONFIG, read_eos_token_ids, read_json
+from paceline.engine.loader.weights import Weights, is_dropped_layer, require_exact_weights
 
 _SUPPORTED_VALUES = {  # the first value is the default
     "hidden_act": ("silu",),
@@ -257,7 +257,7 @@ def load(folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int |
         check_truncation(total_layers, layers)
         config = replace(config, num_hidden_layers=layers)
     with torch.device("meta"):  # weights come from the files
-        model = Llama(config, _GenerationConfig(end_tokens(folder)))
+        model = Llama(config, _GenerationConfig(read_eos_token_ids(folder)))
     weights = Weights(folder)
     names = {name: name for name in model.state_dict()}
     if config.tie_word_embeddings and _HEAD not in weights:
@@ -265,13 +265,13 @@ def load(folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int |
         names[_HEAD] = _EMBEDDING
     shapes = {names[name]: tuple(tensor.shape) for name, tensor in model.state_dict().items()}
     found = weights.shapes
-    require_accounted(
+    require_exact_weights(
         missing=[name for name in shapes if name not in weights],
-        misshapen=[(name, found[name], shape) for name, shape in shapes.items() if found.get(name, shape) != shape],
+        mismatched=[(name, found[name], shape) for name, shape in shapes.items() if found.get(name, shape) != shape],
         unexpected=[
             name
             for name in found.keys() - shapes.keys()
-            if not name.endswith(_COMPUTED) and not cut_off(name, config.num_hidden_layers, total_layers)
+            if not name.endswith(_COMPUTED) and not is_dropped_layer(name, config.num_hidden_layers, total_layers)
         ],
     )
     model.load_state_dict({name: weights.tensor(stored).to(dtype) for name, stored in names.items()}, assign=True)

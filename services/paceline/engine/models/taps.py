@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from paceline.engine.interface import Hidden, Slice, WantedStates
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.engine.interface import HiddenStates, HiddenStatesSpec, Slice, require_layers
+from paceline.types.errors import Unsupported
 
 
 class StateRecorder:
@@ -39,15 +39,17 @@ class StateRecorder:
         parts = [self._states[layer] for layer in layers]
         return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
 
-    def split(self, wanted: WantedStates, slices: Collection[Slice]) -> tuple[Hidden | None, ...]:
+    def split(self, wanted: HiddenStatesSpec, slices: Collection[Slice]) -> tuple[HiddenStates | None, ...]:
         """Return each slice's rows, or None for a slice that did not ask for them."""
         states = self.concatenate(wanted.layers)
         last = self._last if wanted.last else None
-        parts: list[Hidden | None] = []
+        parts: list[HiddenStates | None] = []
         start = 0
         for piece in slices:
             end = start + len(piece.tokens)
-            parts.append(Hidden(states[start:end], None if last is None else last[start:end]) if piece.hidden else None)
+            parts.append(
+                HiddenStates(states[start:end], None if last is None else last[start:end]) if piece.hidden else None
+            )
             start = end
         return tuple(parts)
 
@@ -103,13 +105,6 @@ def decoder_layers(model: Any) -> nn.ModuleList:
     """Return the decoder's ``layers``, or an empty list if it stores them differently."""
     layers = getattr(model.get_decoder(), "layers", None)
     return layers if isinstance(layers, nn.ModuleList) else nn.ModuleList()
-
-
-def require_layers(layers: Collection[int], num_layers: int, setting: str) -> None:
-    """Raise InvalidRequest for ``setting`` unless the layers exist, are distinct and ascend."""
-    if not layers or list(layers) != sorted(set(layers)) or min(layers) < -1 or max(layers) >= num_layers:
-        expected = f"distinct layers in ascending order, between -1 (the embedding) and {num_layers - 1}"
-        raise InvalidRequest(setting, expected=expected, got=list(layers))
 
 
 def _states(output: Any) -> Tensor:

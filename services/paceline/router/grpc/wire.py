@@ -14,7 +14,7 @@ from paceline.types.messages import TokenSource as Source
 from paceline.types.messages import Trace
 from paceline.types.params import MAX_BAD_WORD_TOKENS, SpeculationMode, SpeculationParams, VerificationMode
 from paceline.types.requests import Committed, Completed, Event, Model, Request, Resume, SamplingRequest, Started
-from paceline.types.wire import SAMPLING_FIELDS, biases_of, from_grammar, to_finish, to_logprobs
+from paceline.types.wire import SAMPLING_FIELDS, from_grammar, sorted_biases, to_finish, to_logprobs
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import generation_pb2 as generation
 
@@ -119,7 +119,7 @@ def _sampling(message: common.SamplingOptions) -> SamplingRequest:
         **given,
         stop=tuple(message.stop),
         stop_token_ids=tuple(message.stop_token_ids),
-        logit_bias=biases_of(message.logit_bias),
+        logit_bias=sorted_biases(message.logit_bias),
         bad_words=tuple(tuple(word.ids) for word in message.bad_words),
         grammar=from_grammar(message.grammar),
         verification_mode=_verification(message.verification_mode),

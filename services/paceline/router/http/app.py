@@ -19,9 +19,9 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
-from paceline.router.auth import Caller, Keys, Names
+from paceline.router.auth import AllowedHosts, Caller, Keys
 from paceline.router.backend import Backend
-from paceline.router.context import REQUEST_ID_HEADER, baggage_of, checked_id, headers_of, trace_of
+from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
 from paceline.router.http import responses
 from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
 from paceline.router.http.body import BodyReader
@@ -32,8 +32,14 @@ from paceline.router.http.page.serving import Page
 from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, ParsedRequest, parse_chat, parse_completion
 from paceline.router.http.stream import GenerationResponse, OutputBuilder
 from paceline.router.http.tokenizer import TokenizerEndpoints
-from paceline.router.limits import longest_context, most_tellable, require_few, require_tellable
-from paceline.router.rates import HEADERS as RATE_LIMIT_HEADERS
+from paceline.router.rate_limit import HEADERS as RATE_LIMIT_HEADERS
+from paceline.router.validation import (
+    check_count,
+    check_logprob_count,
+    longest_context,
+    max_tokens_with_logprobs,
+    validate_id,
+)
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
 from paceline.runtime.http.errors import Json, error_response
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -48,7 +54,7 @@ log = logging.getLogger(__name__)
 def http_app(
     backend: Backend,
     keys: Keys,
-    names: Names | None = None,
+    names: AllowedHosts | None = None,
     text_pool: TextPool | None = None,
     *,
     max_tokens: int | None = None,
@@ -111,7 +117,7 @@ class _Api:
         self,
         backend: Backend,
         keys: Keys,
-        names: Names | None,
+        names: AllowedHosts | None,
         text_pool: TextPool | None,
         max_tokens: int | None,
         *,
@@ -130,8 +136,8 @@ class _Api:
         self, parse: Callable[[Mapping[str, Any]], ParsedRequest], known_fields: Set[str], request: HttpRequest
     ) -> ASGIApp:
         caller = self._authenticate(request)  # first, so that unauthenticated bodies are never read
-        headers = headers_of(request.headers.items())
-        header_id = checked_id(headers.get(REQUEST_ID_HEADER, ""), REQUEST_ID_HEADER)
+        headers = merge_headers(request.headers.items())
+        header_id = validate_id(headers.get(REQUEST_ID_HEADER, ""), REQUEST_ID_HEADER)
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         try:
             caller.rate.admit()
@@ -151,8 +157,8 @@ class _Api:
             tenant=caller.tenant,
             quota=caller.quota,
             charge=caller.rate.charge,
-            trace=trace_of(headers),
-            baggage=baggage_of(headers),
+            trace=parse_trace_context(headers),
+            baggage=parse_baggage(headers),
         )
         completion = CompletionBuilder(parsed, self._backend.token_reader)
         builder: OutputBuilder = completion
@@ -167,7 +173,7 @@ class _Api:
         """Remove and log unknown fields if the router is configured to. Otherwise the parser rejects them."""
         if self._warn_unknown is None:
             return body
-        require_few("body", len(body))
+        check_count("body", len(body))
         if unknown := [name for name in body if name not in known_fields]:
             self._warn_unknown("ignoring unknown request fields: %s", quoted(unknown))
         return {name: value for name, value in body.items() if name in known_fields}
@@ -182,9 +188,9 @@ class _Api:
             return parsed
         max_tokens = self._max_tokens or longest_context(self._backend.models())
         if sampling.max_tokens is None:
-            max_tokens = min(max_tokens, most_tellable(parsed.num_choices, sampling.logprobs))
+            max_tokens = min(max_tokens, max_tokens_with_logprobs(parsed.num_choices, sampling.logprobs))
             return replace(parsed, sampling=replace(sampling, max_tokens=max_tokens))
-        require_tellable("logprobs", parsed.num_choices * min(sampling.max_tokens, max_tokens), sampling.logprobs)
+        check_logprob_count("logprobs", parsed.num_choices * min(sampling.max_tokens, max_tokens), sampling.logprobs)
         return parsed
 
     def _resolve_tools(self, parsed: ParsedRequest) -> tuple[ParsedRequest, Toolbox | None]:
@@ -269,7 +275,7 @@ class _Api:
     def _authenticate(self, request: HttpRequest) -> Caller:
         if self._names is not None:
             self._names.check(request.headers.get("host", ""))
-        return self._keys.caller_of(headers_of(request.headers.items()))
+        return self._keys.authenticate(merge_headers(request.headers.items()))
 
     def _model_card(self, model: Model) -> dict[str, object]:
         details = {

@@ -9,10 +9,10 @@ from typing import Any
 
 from paceline.router.backend import TokenReader
 from paceline.router.http.logprobs import NO_LOGPROBS, TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
-from paceline.router.http.metrics import Models, record, speculative_decoding, total
+from paceline.router.http.metrics import ContributingModels, record, speculative_decoding, total
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.tools import ToolOutput
-from paceline.router.limits import require_tellable
+from paceline.router.validation import check_logprob_count
 from paceline.runtime.http.errors import error_body
 from paceline.text.tools.formats import JSON
 from paceline.types.messages import FinishReason, TokenLogprobs
@@ -32,7 +32,7 @@ class _Choice:
     index: int
     started: Started
     tools: ToolOutput | None = None  # replaces ``text`` if the request offers tools
-    models: Models = field(default_factory=Models)
+    models: ContributingModels = field(default_factory=ContributingModels)
     text: list[str] = field(default_factory=list)  # one entry per round
     num_output_tokens: int = 0
     pending_token_ids: list[int] = field(default_factory=list)  # not sent yet
@@ -151,8 +151,8 @@ class CompletionBuilder:
         request = self._request
         if not self._is_chat or not self._choices:
             self._num_prompt_tokens += len(started.prompt_tokens)
-        require_tellable("prompt_logprobs", self._num_prompt_tokens, request.sampling.prompt_logprobs)
-        require_tellable("return_token_ids", self._num_prompt_tokens, 0 if request.return_token_ids else None)
+        check_logprob_count("prompt_logprobs", self._num_prompt_tokens, request.sampling.prompt_logprobs)
+        check_logprob_count("return_token_ids", self._num_prompt_tokens, 0 if request.return_token_ids else None)
         choice = self._choices[index] = _Choice(index, started)
         if request.tools is not None and request.tools.functions:
             # The generic JSON format has no special tokens, and a grammar cannot produce any, so its text suffices.

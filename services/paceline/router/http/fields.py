@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from paceline.router.limits import MOST, require_few
+from paceline.router.validation import MAX_ITEMS, check_count
 from paceline.types.errors import Unsupported
 
 NeutralValues = dict[str, Sequence[object]]  # by field name
@@ -91,10 +91,10 @@ def drop_neutral_fields(body: Mapping[str, Any], neutral: NeutralValues, prefix:
         InvalidRequest: the body or one of its values has too many entries.
         Unsupported: an unimplemented field has a value that is not neutral.
     """
-    require_few(prefix.removesuffix(".") or "body", len(body))
+    check_count(prefix.removesuffix(".") or "body", len(body))
     for name, value in body.items():
         if isinstance(value, list | dict) and name != "prompt":  # the context length limits a prompt's tokens
-            require_few(prefix + name, len(value), MOST.get(name))
+            check_count(prefix + name, len(value), MAX_ITEMS.get(name))
     for name, values in neutral.items():
         # Types are compared because 1 == True and 0 == False in Python, but not in JSON.
         if name in body and not any(type(body[name]) is type(value) and body[name] == value for value in values):

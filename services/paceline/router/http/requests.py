@@ -15,11 +15,11 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
-from paceline.router.context import checked_id, role_of
 from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, MESSAGE_NEUTRAL, drop_neutral_fields
 from paceline.router.http.grammar import parse_grammar
 from paceline.router.http.tools import ToolUse, parse_tool_calls, parse_tool_result, parse_tool_use
 from paceline.router.http.validation import StrictBody, parse_text, parse_token_ids, require_shallow, validate
+from paceline.router.validation import normalise_role, validate_id
 from paceline.text.chat import RESERVED_TEMPLATE_KWARGS
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import (
@@ -261,7 +261,7 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
         tokens_as_ids=bool(body.return_tokens_as_token_ids),
         return_token_ids=bool(body.return_token_ids),
         return_prompt_logprobs=body.prompt_logprobs is not None,
-        request_id=checked_id(body.request_id or "", "request_id"),
+        request_id=validate_id(body.request_id or "", "request_id"),
     )
 
 
@@ -339,7 +339,7 @@ def _parse_message(message: Mapping[str, Any], path: str) -> tuple[str, Content]
         text = "" if fields.content is None else _parse_content(fields.content, f"{path}.content")
         return role, parse_tool_calls(text, message["tool_calls"], f"{path}.tool_calls")
     fields = _validate_message(message, path)
-    return role_of(fields.role, f"{path}.role"), _parse_content(fields.content, f"{path}.content")
+    return normalise_role(fields.role, f"{path}.role"), _parse_content(fields.content, f"{path}.content")
 
 
 def _validate_message(message: Mapping[str, Any], path: str, *tool_fields: str) -> _Message:

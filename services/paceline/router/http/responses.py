@@ -13,7 +13,7 @@ from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.fields import NeutralValues, drop_neutral_fields
 from paceline.router.http.requests import ParsedRequest, parse_chat
 from paceline.router.http.validation import StrictBody, validate
-from paceline.router.limits import require_few
+from paceline.router.validation import check_count
 from paceline.runtime.http.errors import error_body
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.requests import Event, ToolCall
@@ -126,7 +126,7 @@ class _Conversation:
             return
         if not isinstance(value, list) or not value:
             raise InvalidRequest("input", expected="a string or a list of items", got=value)
-        require_few("messages", len(value))
+        check_count("messages", len(value))
         for index, item in enumerate(value):
             self._add_item(item, f"input.{index}")
 

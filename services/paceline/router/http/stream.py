@@ -12,9 +12,9 @@ from typing import Any, Protocol
 from starlette.types import Receive, Scope, Send
 
 from paceline.router.backend import Backend
-from paceline.router.context import REQUEST_ID_HEADER
+from paceline.router.headers import REQUEST_ID_HEADER
 from paceline.router.http.choices import ChoiceEvent, generate_choices
-from paceline.router.rates import RateLimit
+from paceline.router.rate_limit import RateLimit
 from paceline.runtime.http.errors import Json, dump, error_response
 from paceline.types.requests import Completed, Event, Request, ToolCall
 
@@ -102,7 +102,7 @@ class GenerationResponse:
         if isinstance(event, Completed):
             session_id, calls = self.builder.tool_calls(index)
             if calls:
-                self.backend.note_calls(session_id, calls)
+                self.backend.record_tool_calls(session_id, calls)
 
     async def _collect(self, events: AsyncIterator[ChoiceEvent]) -> dict[str, Any]:
         async for index, event in events:  # exhaust it: closing it early would count as a cancellation

@@ -14,7 +14,7 @@ from typing import Any
 
 from paceline.router.backend import TokenReader
 from paceline.router.http.validation import parse_text, require_shallow
-from paceline.router.limits import MOST, require_few
+from paceline.router.validation import MAX_ITEMS, check_count
 from paceline.runtime.strict_json import parse_json
 from paceline.text.output_processor import StopMatcher
 from paceline.text.tools.formats import JSON, ToolCallParser
@@ -113,7 +113,7 @@ def _parse_functions(tools: object) -> tuple[Mapping[str, Any], ...]:
         return ()
     if not isinstance(tools, list):
         raise InvalidRequest("tools", expected="a list of tools", got=tools)
-    require_few("tools", len(tools))
+    check_count("tools", len(tools))
     functions = tuple(_parse_function(tool, f"tools.{index}") for index, tool in enumerate(tools))
     names = [tool["function"]["name"] for tool in functions]
     duplicate = next((name for index, name in enumerate(names) if name in names[:index]), None)
@@ -179,7 +179,7 @@ def _parse_tool_choice(choice: object) -> str | None:
 def parse_tool_calls(text: Text, calls: object, field: str) -> ToolCalls:
     if not isinstance(calls, list):
         raise InvalidRequest(field, expected="a list of tool calls", got=calls)
-    require_few(field, len(calls), MOST["tool_calls"])
+    check_count(field, len(calls), MAX_ITEMS["tool_calls"])
     return ToolCalls(text, tuple(_parse_call(call, f"{field}.{index}") for index, call in enumerate(calls)))
 
 

@@ -18,8 +18,8 @@ from paceline.runtime.certificates import Certificates
 from paceline.runtime.ports import host_of
 from paceline.runtime.trust import Trust, metrics_token
 from paceline.telemetry.provider import setup
+from paceline.telemetry.registry import MetricRegistry
 from paceline.telemetry.router_spans import OtelRouterSpans
-from paceline.telemetry.series import Book
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest
 
@@ -53,14 +53,14 @@ def build_replica(config: RouterConfig, grpc_port: int, http_port: int, metrics_
     """Create an unstarted replica with its telemetry. All replicas on the same ports share ``metrics_folder``."""
     tracing = setup(config.telemetry, "router", uuid.uuid4().hex)
     spans = OtelRouterSpans(tracing)
-    metrics = RouterMetrics(Book(metrics_folder), config.vllm_metrics) if config.telemetry.metrics else None
+    metrics = RouterMetrics(MetricRegistry(metrics_folder), config.vllm_metrics) if config.telemetry.metrics else None
 
     async def connect(config: RouterConfig, texts: TextPool) -> Router:
         if metrics is None:
             return await Router.connect(config, spans=spans, texts=texts)
         return metrics.watch(
             await Router.connect(
-                config, spans=spans, texts=texts, on_round=metrics.round_ended, on_request=metrics.answer_ended
+                config, spans=spans, texts=texts, on_round=metrics.round_ended, on_request=metrics.request_ended
             )
         )
 

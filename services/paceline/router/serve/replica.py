@@ -77,10 +77,10 @@ class Replica:
             AllowedHosts(config),
             self._texts,
             max_tokens=config.max_tokens_limit,
-            warn_of_unknown=config.unknown_fields == "warn",
+            ignore_unknown_fields=config.unknown_fields == "warn",
             origins=config.http_origins,
             pages=metrics.pages() if metrics is not None else NO_PAGES,
-            scraper=metrics_token(config),
+            metrics_token=metrics_token(config),
         )
         self._http_port = http_port
         self._http: HttpServer | None = None
@@ -99,7 +99,7 @@ class Replica:
         self._tasks.append(asyncio.create_task(self._grpc.ended(), name="gRPC server"))
         self._tasks.append(asyncio.create_task(self._report_health(), name="health"))
         if self._metrics is not None:
-            self._tasks.append(asyncio.create_task(self._metrics.keep_fresh(), name="metrics"))
+            self._tasks.append(asyncio.create_task(self._metrics.refresh_periodically(), name="metrics"))
         if self._config.api_keys_file:
             self._tasks.append(asyncio.create_task(self._keys.watch_file(self._config), name="keys"))
 

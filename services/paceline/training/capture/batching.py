@@ -6,7 +6,8 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from paceline.engine.interface import Engine, KvRequest, Slice, StepPlan
+from paceline.engine.interface import Engine, Slice, StepPlan
+from paceline.engine.kv_cache.pages import KvRequest
 from paceline.training.capture.dialogue import TurnRequest
 from paceline.types.errors import InvalidRequest
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from paceline.datasets import Sample
 from paceline.engine.bits import bf16_bits
-from paceline.engine.interface import Engine, Slice, StepPlan, WantedStates
+from paceline.engine.interface import Engine, HiddenStatesSpec, Slice, StepPlan
 from paceline.training.capture.completions import CapturedCompletion
 from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
@@ -95,7 +95,7 @@ class HiddenStateExtractor:
 
     def __init__(self, engine: Engine, layers: tuple[int, ...], *, step_tokens: int, max_length: int) -> None:
         self._engine = engine
-        self._requested_states = WantedStates(layers, last=True)
+        self._requested_states = HiddenStatesSpec(layers, last=True)
         self._step_tokens = step_tokens
         self._max_length = max_length
 

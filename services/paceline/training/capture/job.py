@@ -8,8 +8,8 @@ from pathlib import Path
 
 from paceline.datasets import CacheSpec, TargetCacheWriter, seal
 from paceline.drafters.hidden.config import default_layer_ids
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Engine, EngineInfo
-from paceline.engine.loader.loading import EngineSpec, load_engine
 from paceline.runtime.command import Progress
 from paceline.text.codec import TextCodec
 from paceline.training.capture.batching import Batcher
@@ -106,7 +106,7 @@ def _capture_hidden_states(options: CaptureOptions, cache: Path, engine: Engine,
         chat_template=info.model_id,
         max_length=int(stored.settings["max_length"]),
         min_loss_tokens=options.min_loss_tokens,
-        more={"paceline_answers": dict(stored.settings), "paceline_states": {"numerics_class": info.numerics_class}},
+        extra={"paceline_answers": dict(stored.settings), "paceline_states": {"numerics_class": info.numerics_class}},
     )
     extractor = HiddenStateExtractor(engine, layers, step_tokens=options.step_tokens, max_length=spec.max_length)
     sequences = [

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.attention import ContextCache
-from paceline.drafters.hidden.backend import BlockAsk, Drafting, Piece
+from paceline.drafters.hidden.backend import BlockRequest, Drafting, FeatureChunk
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import Attend
 from paceline.engine.kv_cache.pages import BlockTable
@@ -59,7 +59,7 @@ class EagleBackend:
         return self._network.dtype
 
     @property
-    def least(self) -> int:
+    def min_context_len(self) -> int:
         return 1  # the first draft token is predicted from a context feature
 
     def reserve(self, session_id: str, positions: int) -> bool:
@@ -69,7 +69,7 @@ class EagleBackend:
         self._table.free(session_id)
         self._contexts.pop(session_id, None)
 
-    def append(self, pieces: Sequence[Piece]) -> None:
+    def append(self, pieces: Sequence[FeatureChunk]) -> None:
         pending = []
         for piece in pieces:
             context = self._contexts.setdefault(piece.session_id, _Context(piece.features[:0]))
@@ -79,7 +79,7 @@ class EagleBackend:
             pending.append((context, piece.tokens, min(context.length, len(piece.tokens)) - 1))
         self._fill_caches(pending)
 
-    def begin(self, asks: Sequence[BlockAsk]) -> Drafting:
+    def begin(self, asks: Sequence[BlockRequest]) -> Drafting:
         contexts = [self._contexts[ask.session_id] for ask in asks]
         assert all(ask.position == context.length for ask, context in zip(asks, contexts, strict=True)), asks
         self._fill_caches(

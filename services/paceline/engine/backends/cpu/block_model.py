@@ -149,7 +149,7 @@ class NativeBlockModel:
         pages: list[int] = []
         for span in spans:
             end = span.start + span.count
-            own_pages = self._table.holding(span.session_id).pages[: -(-end // PAGE)]
+            own_pages = self._table.session_pages(span.session_id).pages[: -(-end // PAGE)]
             assert len(own_pages) * PAGE >= end, (span, len(own_pages))
             for offset in range(0, span.count, tile):
                 tiles += len(positions) + offset, min(tile, span.count - offset), span.start + offset, len(pages)

@@ -72,7 +72,7 @@ class DraftBuffers:
         num_rows = num_tiles = 0
         pages: list[int] = []
         for index, sequence in enumerate(sequences):
-            holding, sampling = table.holding(sequence.session_id), sequence.sampling
+            holding, sampling = table.session_pages(sequence.session_id), sequence.sampling
             start, count = sequence.start, len(sequence.pending)
             assert start + count <= holding.reserved, sequence  # the kernels check no bounds
             tile = count if blocks else _QUERY_TILE
@@ -125,7 +125,7 @@ class NativeDraftStepper:
         started, buffers = time.perf_counter(), self._buffers
         buffers.fill(sequences, self._table)
         for sequence in sequences:
-            holding = self._table.holding(sequence.session_id)
+            holding = self._table.session_pages(sequence.session_id)
             assert holding.published <= sequence.start <= holding.length, sequence
             assert max(sequence.pending) < self._model.vocab, sequence
             holding.length = sequence.start + len(sequence.pending)

@@ -20,7 +20,7 @@ from paceline.engine.backends.cpu.team import ThreadTeam
 from paceline.engine.backends.cpu.variants import NATIVE, PORTABLE, Variant, runnable
 from paceline.engine.backends.interface import AUTO, FallbackReason
 from paceline.engine.hardware import processor
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.types.errors import InvalidRequest, Unavailable
 
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
@@ -283,15 +283,17 @@ def _build(variant: Variant) -> Path:
         target = staging / "built"
         target.mkdir(mode=0o755)
         variant.build(
-            compiler, target / "kernels.so", lambda command: models.run_tool(list(command), "cannot build the kernels")
+            compiler,
+            target / "kernels.so",
+            lambda command: resolver.run_tool(list(command), "cannot build the kernels"),
         )
         for object_file in target.glob("*.o"):
             object_file.unlink()
         (target / "kernels.so").chmod(0o755)  # regardless of the umask
         return target
 
-    folder = models.cache_root() / f"kernels-{variant.name}-{variant.key}"
-    return models.built(folder, build, lambda line: None) / "kernels.so"
+    folder = resolver.cache_root() / f"kernels-{variant.name}-{variant.key}"
+    return resolver.ensure_built(folder, build, lambda line: None) / "kernels.so"
 
 
 def _writable_by_others(library: Path) -> Path | None:

@@ -13,7 +13,7 @@ from pathlib import PurePath
 from starlette.requests import Request
 from starlette.responses import Response
 
-from paceline.router.auth import Names
+from paceline.router.auth import AllowedHosts
 
 _CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -45,7 +45,7 @@ _HEADERS = {
 class Page:
     """The page's files, by URL path. ``names`` checks the ``Host`` header; None accepts any host."""
 
-    def __init__(self, names: Names | None = None) -> None:
+    def __init__(self, names: AllowedHosts | None = None) -> None:
         self._names = names
         self._files: dict[str, tuple[bytes, dict[str, str]]] = {}  # content and response headers
         for file in (files(__package__) / "files").iterdir():
