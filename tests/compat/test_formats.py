@@ -19,7 +19,7 @@ from paceline.cache.segment_folder import SegmentFolder
 from paceline.datasets import TargetCache
 from paceline.datasets.folder import load_spec
 from paceline.drafters.hidden import checkpoint, legacy_demo
-from paceline.engine.loader import models
+from paceline.engine.loader import resolver
 from paceline.guardrails.rules import read_rules
 from paceline.router.auth import load_keys
 from paceline.training import state
@@ -49,7 +49,7 @@ def workspace(tmp_path, monkeypatch):
     shutil.copytree(FORMATS, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
-    demo = shutil.copytree("target", models.demo_folder())
+    demo = shutil.copytree("target", resolver.demo_folder())
     save_file({name: 2 * w for name, w in load_file("target/model.safetensors").items()}, demo / "model.safetensors")
 
 
@@ -62,7 +62,7 @@ def snapshot(folder=Path()):
 
 
 def keep_old_demo():
-    return shutil.copytree("target", models.cache_root() / "models/demo")
+    return shutil.copytree("target", resolver.cache_root() / "models/demo")
 
 
 def open_segments():
@@ -93,7 +93,7 @@ def test_target_cache(commit):
 
 
 def test_checkpoint_has_the_weights_of_the_training_state():
-    drafter = checkpoint.load(RUN / "drafter", models.resolve("target"), dtype=torch.float32)
+    drafter = checkpoint.load(RUN / "drafter", resolver.resolve("target"), dtype=torch.float32)
     assert (drafter.config.drafter, drafter.config.block_size, drafter.config.draft_vocab_size) == ("dspark", 3, 16)
     saved = state.load(RUN)
     assert (saved.step, saved.caches) == (4, [40])
@@ -128,7 +128,7 @@ def test_errors_say_how_to_get_the_old_demo_weights(command, capsys):
 def test_errors_name_the_old_demo_folder_if_it_exists(capsys):
     folder = keep_old_demo()
     with pytest.raises(InvalidRequest, match=re.escape(f"`--model {folder}`")):
-        checkpoint.load(RUN / "drafter", models.resolve("demo"))
+        checkpoint.load(RUN / "drafter", resolver.resolve("demo"))
     command = f"--out new --cache {CACHE} --steps 1 --layers 1".split()
     assert train(command) == 2
     assert f"`--model {folder}`" in capsys.readouterr().err
@@ -136,9 +136,9 @@ def test_errors_name_the_old_demo_folder_if_it_exists(capsys):
 
 
 def test_only_the_old_demo_gets_that_hint():
-    assert legacy_demo.hint("renamed", legacy_demo.FINGERPRINT, models.resolve("target"))
-    assert not legacy_demo.hint("other", "f" * 64, models.resolve("demo"))
-    assert not legacy_demo.hint(models.DEMO_MODEL_ID, "f" * 64, models.resolve("demo@layers=2"))
+    assert legacy_demo.hint("renamed", legacy_demo.FINGERPRINT, resolver.resolve("target"))
+    assert not legacy_demo.hint("other", "f" * 64, resolver.resolve("demo"))
+    assert not legacy_demo.hint(resolver.DEMO_MODEL_ID, "f" * 64, resolver.resolve("demo@layers=2"))
 
 
 def test_segments():

@@ -6,11 +6,13 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from tools.docs import chart, config_reference, grpc_reference
+from tools.docs import chart, cli_reference, config_reference, grpc_reference, metrics_reference
 
 ROOT = Path(__file__).parents[2]
 PAGES: dict[str, Callable[[], str]] = {
     "docs/configuration.md": config_reference.render,
+    "docs/cli.md": cli_reference.render,
+    "docs/metrics.md": metrics_reference.render,
     "docs/grpc.md": grpc_reference.render,
     "deploy/helm/paceline/values.yaml": chart.values,
     "deploy/helm/paceline/values.schema.json": chart.schema,

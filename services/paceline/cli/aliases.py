@@ -1,28 +1,15 @@
-"""Deprecated commands and options of released versions, and their replacements.
+"""Deprecated commands of released versions. ``runtime.aliases`` has the table of deprecated options.
 
 The command line is translated before click parses it, so old names never appear in help or in shell completion.
 """
 
 from __future__ import annotations
 
-import contextlib
-import sys
-import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
-import click
-
-from paceline.types.deprecation import PacelineDeprecationWarning, warn_renamed
-
-OPTION_ALIASES: dict[str, dict[str, str]] = {
-    "up": {"--targets": "--verifiers"},
-    "eval": {"--together": "--concurrency"},
-    "cache warm": {"--together": "--concurrency"},
-    "cache plan": {"--prefill": "--prefill-tokens-per-s"},
-}
-"""Command -> old option -> current option."""
+from paceline.runtime.aliases import OPTION_ALIASES
+from paceline.types.deprecation import warn_renamed
 
 _DATASET_PLAN_OPTIONS = {"--hidden-size", "--layers", "--samples", "--length", "--shard-bytes", "--out"}
 _CACHE_PLAN_OPTIONS = {"--tokens", "--token-bytes", "--nodes", "--prefill", "--prefill-tokens-per-s"}
@@ -73,21 +60,3 @@ def translate(args: Sequence[str]) -> list[str]:
             warn_renamed("option", name, aliases[name])
             args[index] = f"{aliases[name]}{equals}{value}"
     return args
-
-
-@contextlib.contextmanager
-def plain_deprecation_warnings() -> Iterator[None]:
-    """Print each of Paceline's deprecation warnings once, as one line on stderr without a source location."""
-    show_default = warnings.showwarning
-
-    def show(message: Warning | str, category: type[Warning], *args: Any, **kwargs: Any) -> None:
-        if issubclass(category, PacelineDeprecationWarning):
-            click.echo(f"warning: {message}", err=True)
-        else:
-            show_default(message, category, *args, **kwargs)
-
-    with warnings.catch_warnings():
-        if not sys.warnoptions:  # -W and PYTHONWARNINGS take precedence
-            warnings.simplefilter("default", PacelineDeprecationWarning)
-        warnings.showwarning = show
-        yield

@@ -14,6 +14,7 @@ except ModuleNotFoundError:
     raise SystemExit("Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'") from None
 
 from paceline.cli import aliases
+from paceline.runtime.arguments import print_deprecation_warnings
 
 COMMANDS = {
     "up": "Start a local cluster.",
@@ -44,7 +45,7 @@ class LazyGroup(click.Group):
     """Loads command NAME lazily, as the ``command`` attribute of the module NAME in its package."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        with aliases.plain_deprecation_warnings():
+        with print_deprecation_warnings():
             return super().invoke(ctx)
 
     def resolve_command(

@@ -1,6 +1,10 @@
-"""Deprecated options of the commands that also run as ``python -m`` programs, and their replacements."""
+"""Deprecated command-line options. The table is below ``cli`` because some commands run as separate programs."""
 
 OPTION_ALIASES: dict[str, dict[str, str]] = {
+    "up": {"--targets": "--verifiers"},
+    "eval": {"--together": "--concurrency"},
+    "cache warm": {"--together": "--concurrency"},
+    "cache plan": {"--prefill": "--prefill-tokens-per-s"},
     "train": {"--samples": "--batch-size", "--warm-up": "--warmup-steps"},
     "dataset capture": {
         "--answers": "--completions",

@@ -10,7 +10,8 @@ import re
 import sys
 import warnings
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import click
@@ -34,6 +35,14 @@ def redirect_deprecation_warnings(report: Callable[[str], object]) -> None:
     if not sys.warnoptions:  # -W and PYTHONWARNINGS take precedence
         warnings.simplefilter("default", PacelineDeprecationWarning)
     warnings.showwarning = show
+
+
+@contextmanager
+def print_deprecation_warnings() -> Iterator[None]:
+    """Print each deprecation warning raised in the block as one line on stderr."""
+    with warnings.catch_warnings():
+        redirect_deprecation_warnings(lambda message: click.echo(f"warning: {message}", err=True))
+        yield
 
 
 class ListOption(click.Option):
@@ -76,8 +85,7 @@ class Command(click.Command):
         return {name: param for param in self.get_params(ctx) if isinstance(param, click.Option) for name in param.opts}
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        with warnings.catch_warnings():
-            redirect_deprecation_warnings(lambda message: click.echo(f"warning: {message}", err=True))
+        with print_deprecation_warnings():
             args = self._normalise(ctx, deque(args))
         return super().parse_args(ctx, args)
 

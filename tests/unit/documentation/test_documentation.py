@@ -10,20 +10,12 @@ from pathlib import Path
 import click
 import pytest
 from paceline.cli.main import paceline
-from paceline.drafters.hidden import __main__ as drafter_command
-from paceline.training import __main__ as train_command
-from paceline.training.capture import options as capture_command
 
 from bench.catalogue import RUNS
 from tests.unit.documentation.pages import PAGES, README, ROOT, blocks, rows
-from tools.docs import generated
+from tools.docs import cli_reference, generated
 
 DOCS = ROOT / "docs"
-ELSEWHERE: dict[tuple[str, ...], click.Command] = {  # commands that are processes of their own
-    ("train",): train_command.command,
-    ("drafter",): drafter_command.command,
-    ("dataset", "capture"): capture_command.command,
-}
 TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 PROCESSORS = ("amd-epyc-25-17-1", "amd-epyc-25-1-1")  # in the order of the columns
 
@@ -81,7 +73,7 @@ def understood(arguments: list[str]) -> None:
         found = command.get_command(click.Context(command), names[-1])
         assert found is not None, names
         command = found
-    if program := ELSEWHERE.get(tuple(names)):
+    if program := cli_reference.DELEGATED.get(" ".join(["paceline", *names])):
         if isinstance(program, click.Group):
             program = program.commands[arguments.pop(0)]
         program.make_context(program.name, arguments)

@@ -1,0 +1,49 @@
+"""The command-line reference, from the click commands."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+
+import click
+from paceline.cli.main import paceline
+from paceline.drafters.hidden import __main__ as drafter
+from paceline.training import __main__ as train
+from paceline.training.capture import options as capture
+
+from tools.docs.markdown import page, prose, table
+
+# `paceline` hands these command lines to separate programs, so that it never imports torch itself.
+DELEGATED = {command.name: command for command in (train.command, drafter.command, capture.command)}
+_INTRODUCTION = """\
+Every command also takes `--help` and `--version`. The services (`python -m paceline.router`, `.verifier`, `.draft`)
+take `--config FILE` and `--set KEY=VALUE` with the keys in [Configuration](configuration.md).
+[Upgrading](upgrading.md) lists deprecated names."""
+
+
+def commands(name: str = "paceline", command: click.Command = paceline) -> Iterator[tuple[str, click.Command]]:
+    """Yield every runnable command with its full name."""
+    command = DELEGATED.get(name, command)
+    if not isinstance(command, click.Group):
+        yield name, command
+        return
+    context = click.Context(command)
+    for child_name in command.list_commands(context):
+        child = command.get_command(context, child_name)
+        assert child is not None
+        yield from commands(f"{name} {child_name}", child)
+
+
+def render() -> str:
+    return page("Command line", _INTRODUCTION, *(part for item in commands() for part in _section(*item)))
+
+
+def _section(name: str, command: click.Command) -> Iterator[str]:
+    context = click.Context(command, info_name=name, **command.context_settings)
+    yield f"## {name}"
+    yield f"```text\n{name} {' '.join(command.collect_usage_pieces(context))}\n```"
+    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
+        # click leaves a paragraph unwrapped if it starts with a backspace character.
+        yield f"```text{paragraph[1:]}\n```" if paragraph.startswith("\b") else prose(paragraph)
+    records = (option.get_help_record(context) for option in command.params if option.name != "version")
+    yield table(("option", "description"), ((f"`{usage}`", prose(text)) for usage, text in filter(None, records)))
