@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from itertools import takewhile
 
 from paceline.cache.blocks import Buffer, Record
 from paceline.cache.store import RecordLocation
@@ -27,7 +26,7 @@ class RedisStore:
         self._records = Keyspace(client, RECORD_PREFIX, ttl_s=ttl_s)
 
     async def match_prefix(self, keys: Sequence[bytes]) -> int:
-        return sum(1 for _ in takewhile(bool, await self._records.exists(keys)))
+        return await self._records.count_leading(keys)
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         return list(await asyncio.gather(*map(self._records.read_bulk, keys)))

@@ -134,6 +134,10 @@ class RedisClient:
             await asyncio.shield(self._discovery)
         return bool(self._shards)
 
+    @property
+    def is_cluster(self) -> bool:
+        return isinstance(self._redis, RedisCluster)
+
     def state(self) -> CacheTier:
         if not self._shards:
             self._start_discovery()
@@ -143,7 +147,7 @@ class RedisClient:
     async def execute(self, commands: Sequence[Command]) -> list[Any]:
         """Return redis-py's reply to each small command, or None on failure. Each shard gets one pipeline."""
         indices_by_shard: dict[Shard | None, list[int]] = {}
-        if isinstance(self._redis, RedisCluster):
+        if self.is_cluster:
             for index, command in enumerate(commands):
                 indices_by_shard.setdefault(self._shard_for(command[1]), []).append(index)
         elif commands:
@@ -247,7 +251,7 @@ class RedisClient:
         # If other calls got replies meanwhile, the server is only overloaded: leave the breaker closed.
         if shard.last_reply_at < started_at and shard.breaker.state is not BreakerState.OPEN:
             shard.breaker.trip(time.monotonic())
-        if isinstance(self._redis, RedisCluster):
+        if self.is_cluster:
             self._start_discovery(failed_node=str(shard.address))
 
     def _on_error_reply(self, shard: Shard, error: ResponseError) -> None:

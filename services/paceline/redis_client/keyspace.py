@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from typing import Any
 
 from paceline.redis_client.bulk import Buffer, encode_command
@@ -14,12 +15,14 @@ CONTINUATION_PREFIX = b"pla:"  # completions shared by draft workers (cache.cont
 PLACEMENT_PREFIX = b"plv:"  # verifier placements shared by routers
 KEY_DIGEST_BYTES = 24
 """Keys are truncated to this length: enough to avoid collisions, and short enough for a 128-byte index entry."""
+_EXISTS_BATCH = 32
 
 
 class Keyspace:
     """The keys that share a prefix. Without ``ttl_s``, entries stay until Redis evicts them.
 
-    Every method takes one concurrent round trip per shard. Only the bulk methods are meant for large values.
+    Shards are queried concurrently. Only the bulk methods are meant for large values. redis-py spends about 10 µs on
+    each command, so lookups use multi-key commands, except in a Cluster, where those must stay within one slot.
     """
 
     def __init__(self, client: RedisClient, prefix: bytes, *, ttl_s: float | None = None) -> None:
@@ -28,11 +31,25 @@ class Keyspace:
         self._set_command = "PSETEX" if ttl_s else "SET"
         self._ttl_args = (b"%d" % max(1, round(1e3 * ttl_s)),) if ttl_s else ()
 
-    async def exists(self, keys: Sequence[bytes]) -> list[bool]:
-        return [reply == 1 for reply in await self._execute_per_key("EXISTS", keys)]
+    async def count_leading(self, keys: Sequence[bytes]) -> int:
+        """Return how many keys exist before the first missing one. Takes up to two round trips."""
+        start = 0
+        if len(keys) > _EXISTS_BATCH and not self._client.is_cluster:
+            names = [self._redis_key(key) for key in keys]
+            batches = [names[at : at + _EXISTS_BATCH] for at in range(0, len(names), _EXISTS_BATCH)]
+            counts = await self._client.execute([("EXISTS", *batch) for batch in batches])
+            for batch, count in zip(batches, counts, strict=True):
+                if count != len(batch):
+                    break
+                start += count
+            keys = keys[start : start + _EXISTS_BATCH] if count else ()
+        return start + sum(takewhile(lambda reply: reply == 1, await self._execute_per_key("EXISTS", keys)))
 
     async def find(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values in key order, with None for a miss."""
+        if keys and not self._client.is_cluster:
+            [values] = await self._client.execute([("MGET", *map(self._redis_key, keys))])
+            return values if isinstance(values, list) and len(values) == len(keys) else [None] * len(keys)
         return [reply if isinstance(reply, bytes) else None for reply in await self._execute_per_key("GET", keys)]
 
     async def put(self, values: Mapping[bytes, Sequence[Buffer]]) -> bool:

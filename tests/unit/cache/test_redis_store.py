@@ -63,6 +63,21 @@ async def keys_of(client: RedisClient, prefix: bytes) -> list[str]:
     return [bytes(value).decode() for value in found if isinstance(value, bytes)]
 
 
+async def test_a_long_prefix_ends_at_its_first_missing_block() -> None:
+    keys = [bytes([number]) * 32 for number in range(100)]
+    async with redis_server() as server, redis_client(server.url) as client:
+        store = RedisStore(client)
+        assert await store.match_prefix(keys) == 0
+        for key in keys:
+            assert await store.put(key, record(key, 0), None)
+        assert await store.match_prefix(keys) == 100
+        for missing in (99, 96, 70, 64, 63, 32, 31, 1, 0):  # later blocks remain after each hole
+            await store.delete([keys[missing]])
+            before = client.counts.round_trips
+            assert await store.match_prefix(keys) == missing
+            assert client.counts.round_trips - before <= 2
+
+
 async def test_the_store_matches_a_dictionary() -> None:
     rng = random.Random(1)
     async with redis_server() as server, redis_client(server.url) as client:
@@ -97,7 +112,7 @@ async def test_locations_are_found_without_records_and_are_small() -> None:
         assert result <= 128
 
 
-async def test_a_prefix_of_512_blocks_is_looked_up_in_one_round_trip() -> None:
+async def test_a_prefix_of_512_blocks_is_looked_up_in_two_round_trips_and_located_in_one() -> None:
     keys = [random.Random(seed).randbytes(32) for seed in range(512)]
     async with redis_server() as server, redis_client(server.url) as client:
         store, index = RedisStore(client), RedisIndex(client)
@@ -106,9 +121,9 @@ async def test_a_prefix_of_512_blocks_is_looked_up_in_one_round_trip() -> None:
         await index.publish({key: RecordLocation(1, 2, 3, 4) for key in keys[:300]})
         before = client.counts.round_trips
         assert await store.match_prefix(keys) == 3
-        assert client.counts.round_trips == before + 1
-        assert sum(entry is not None for entry in await index.find(keys)) == 300
         assert client.counts.round_trips == before + 2
+        assert sum(entry is not None for entry in await index.find(keys)) == 300
+        assert client.counts.round_trips == before + 3
 
 
 async def test_entries_expire_after_their_ttl() -> None:
