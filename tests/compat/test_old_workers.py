@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import logging
 import re
-import runpy
+import subprocess
 import sys
 import warnings
 from contextlib import AsyncExitStack
@@ -102,13 +102,13 @@ async def test_a_draft_worker_of_another_protocol_version_is_refused_with_both_n
         await handshake_with_draft_worker(protocol_version="0", sampler_version=SAMPLER_VERSION)
 
 
-def test_old_entry_point_runs_the_verifier(monkeypatch, capsys):
-    monkeypatch.setattr(sys, "argv", ["paceline.target", "--help"])
-    monkeypatch.delitem(sys.modules, "paceline.verifier.__main__", raising=False)  # runpy warns if it is imported
-    with pytest.warns(FutureWarning, match="paceline.target is deprecated") as caught, pytest.raises(SystemExit):
-        runpy.run_module("paceline.target", run_name="__main__")
-    assert len(caught) == 1
-    assert "python -m paceline.verifier" in capsys.readouterr().out
+def test_old_entry_point_runs_the_verifier():
+    done = subprocess.run(
+        [sys.executable, "-m", "paceline.target", "--help"], capture_output=True, text=True, check=True
+    )
+    [warning] = done.stderr.splitlines()
+    assert "paceline.target is deprecated" in warning
+    assert "python -m paceline.verifier" in done.stdout
 
 
 @pytest.mark.parametrize(

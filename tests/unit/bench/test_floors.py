@@ -23,7 +23,7 @@ def test_the_generated_code_runs_with_the_oldest_protobuf_and_grpc() -> None:
         assert numbers(allowed[name]) >= numbers(version), name
 
 
-@pytest.mark.parametrize("wants", ['["numpy"]', '["numpy>=2,<3"]', '["numpy>=2", "numpy>=1"]'])
+@pytest.mark.parametrize("wants", ['["numpy"]', '["numpy<3"]', '["numpy>=2", "numpy>=1"]'])
 def test_a_requirement_without_one_floor_is_refused(wants: str) -> None:
     with pytest.raises(ValueError, match="expected NAME>=VERSION"):
         floors(f'[project]\nname = "p"\ndependencies = {wants}\n[project.optional-dependencies]\nall = ["p[x]"]')

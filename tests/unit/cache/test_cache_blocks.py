@@ -25,9 +25,9 @@ LAYOUT = make_layout_digest("bfloat16", (3, 64), 4)
 KEY = make_key(b"c" * 32, LAYOUT)
 KEY_OF_A_PROMPT = """
 from paceline.cache.blocks import make_key, make_layout_digest
-from paceline.engine.kv_cache.prefix import keys, salt_of
+from paceline.engine.kv_cache.prefix import hash_pages, make_salt
 
-*_, chain = keys(salt_of("class", "tenant", page=16), range(64), page=16)
+*_, chain = hash_pages(make_salt("class", "tenant", page=16), range(64), page=16)
 print(make_key(chain, make_layout_digest("bfloat16", None, ("kernels", (3, 64)), 4), "projector").hex())
 """
 

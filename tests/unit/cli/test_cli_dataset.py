@@ -108,7 +108,7 @@ def test_capture_becomes_the_job(tmp_path: Path) -> None:
         [*command, *options], cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S, check=False
     )
     assert done.returncode == 0, done.stderr
-    assert "cache: 1 samples of" in done.stderr
+    assert "cache: 1 samples with" in done.stderr
     assert len(TargetCache.open(tmp_path / "cache")) == 1
     wrong = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert wrong.returncode == 2
