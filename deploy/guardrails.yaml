@@ -1,4 +1,4 @@
-# For router.guardrails_file; docs/guides/guardrails.md tells every field.
+# An example for router.guardrails_file. docs/guides/guardrails.md describes every field.
 version: 2026-12-25
 rules:
   - {name: drift, signal: drift, limit: 0.1, action: off, reprobe_s: 300}

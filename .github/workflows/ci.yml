@@ -12,6 +12,6 @@ jobs:
         with:
           python-version: "3.11"
       - run: bash .ci/run
-      - name: no breaking change of the wire
+      - name: Check the protos for breaking changes
         if: github.event_name == 'pull_request'
         run: cd proto && ../.venv/bin/buf breaking --against "../.git#branch=origin/${{ github.base_ref }},subdir=proto"

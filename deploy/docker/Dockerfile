@@ -2,10 +2,10 @@
 #   docker build --file deploy/docker/Dockerfile --target verifier --build-arg DEVICE=cuda .
 FROM python:3.11.13-slim-bookworm AS python
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-# Else gRPC logs a line for every handshake that a stranger fails.
+# Otherwise gRPC logs every failed TLS handshake.
 ENV GRPC_VERBOSITY=ERROR
 
-# The wheel carries the kernels of its architecture, so that no other stage needs a compiler.
+# The wheel contains the compiled kernels, so no other stage needs a compiler.
 FROM python:3.11.13-bookworm AS wheel
 WORKDIR /source
 COPY pyproject.toml constraints.txt hatch_build.py README.md LICENSE ./
@@ -25,7 +25,7 @@ USER 10001:10001
 EXPOSE 8000 9000 9002
 ENTRYPOINT ["python", "-m", "paceline.router"]
 
-# Verifiers and draft workers share all layers. PyPI's torch brings CUDA's libraries; the node brings the driver.
+# Verifiers and draft workers share all layers. PyPI's torch includes the CUDA libraries; the node provides the driver.
 FROM base AS worker
 ARG DEVICE=cpu
 RUN if [ "$DEVICE" = cpu ]; then set -- --no-deps --index-url https://download.pytorch.org/whl/cpu; fi \

@@ -1,7 +1,7 @@
-# A whole cluster on one machine, to try it:
+# A trial cluster on one machine:
 #   export PACELINE_CLUSTER_TOKEN=$(openssl rand -hex 20)
 #   docker compose --file deploy/docker/compose.yaml up --build --scale verifier=2
-# On loopback only, and without API keys: the API at :8000 and :9000, Jaeger at :16686, Grafana at :3000.
+# It listens on loopback only and needs no API key. The API is at :8000 and :9000, Jaeger at :16686, Grafana at :3000.
 name: paceline
 
 x-confined: &confined
@@ -41,7 +41,7 @@ services:
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile, target: verifier}
     volumes: ["models:/models"]
     command:
-      - --insecure  # opens its metrics; calls need the token all the same
+      - --insecure  # exposes metrics without a token; RPCs still need the cluster token
       - --set=host=0.0.0.0
       - --set=port=9000
       - --set=admin_host=0.0.0.0

@@ -1,4 +1,4 @@
-# From the checkout's root:
+# Run from the repository root:
 #   REPOSITORY=registry.example.com/paceline docker buildx bake --file deploy/docker/docker-bake.hcl --push
 variable "REPOSITORY" { default = "localhost/paceline" }
 variable "TAG" { default = "0.2.0" }

@@ -1,4 +1,4 @@
-# For compose.yaml, whose DNS names every replica of a service.
+# For compose.yaml. Compose's DNS resolves a service name to all of its replicas.
 global:
   scrape_interval: 10s
 rule_files: [alerts.yaml]

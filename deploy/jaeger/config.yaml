@@ -1,5 +1,5 @@
-# Jaeger 2 for trials, as the chart and the compose file start it. An answer is hundreds of spans, so it keeps fewer
-# traces than Jaeger would.
+# Jaeger 2 for trials, used by the chart and the compose file. One request has hundreds of spans, so max_traces is
+# lower than Jaeger's default.
 service:
   extensions: [jaeger_storage, jaeger_query]
   pipelines:

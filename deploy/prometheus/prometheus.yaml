@@ -1,4 +1,4 @@
-# What to scrape. Addresses are those of `paceline up` with admin ports:
+# Scrapes a local cluster that was started with admin ports:
 #   paceline up --set verifier.admin_port=9101 --set draft.admin_port=9102
 global:
   scrape_interval: 10s
@@ -6,7 +6,7 @@ rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: paceline-router
     static_configs: [{targets: ["127.0.0.1:8000"]}]
-    # With API keys on, a key with `admin: true`:
+    # If API keys are enabled, use a key with `admin: true`:
     # authorization: {credentials_file: /etc/paceline/metrics-key}
   - job_name: paceline-verifier
     static_configs: [{targets: ["127.0.0.1:9101"]}]

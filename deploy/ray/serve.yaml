@@ -1,7 +1,7 @@
-# Routers on a Ray cluster of yours: serve deploy deploy/ray/serve.yaml
-# Each node has paceline[router] installed and these variables set, PACELINE_CLUSTER_TOKEN too.
-# Run Ray with RAY_AUTH_MODE=token: whoever reaches its ports can run code otherwise.
-proxy_location: Disabled  # replicas serve their clients themselves
+# Runs routers on an existing Ray cluster: serve deploy deploy/ray/serve.yaml
+# Each node needs paceline[router], PACELINE_CLUSTER_TOKEN and the environment variables used below.
+# Run Ray with RAY_AUTH_MODE=token. Otherwise anyone who can reach its ports can run code.
+proxy_location: Disabled  # replicas serve clients directly
 applications:
   - name: paceline
     import_path: paceline.router.serve.application:app

@@ -1,5 +1,5 @@
-# Both pools scaled together; draft workers go while they don't pay. `paceline simulate --values` writes such a file,
-# with the profile of your model.
+# Scales both pools together, and removes the draft workers while speculation is not worth their cost.
+# `paceline simulate --values` writes such a file with your model's profile.
 pool:
   scaling: {owner: autoscaler, max: 16}
 drafts:

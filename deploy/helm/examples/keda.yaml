@@ -1,4 +1,4 @@
-# Every pool scaled by KEDA alone, on the sessions it holds.
+# KEDA scales each pool independently, by its number of sessions.
 pool:
   scaling: {owner: keda, max: 16, sessions: 32}
 router:

@@ -1,8 +1,8 @@
-# Llama 70B verified on H100s, drafted for by EAGLE-3 on L4s, without a network: the claim `models` holds the target,
-# and the drafter as `paceline drafter import` wrote it.
+# Llama 70B on H100s with an EAGLE-3 drafter on L4s, offline. The claim `models` holds the target and the drafter
+# written by `paceline drafter import`.
 #
-# This shows the layout; it has not run. A verifier has one GPU and no tensor parallelism yet, and the model's 141 GB of
-# bfloat16 don't fit one H100: until then, select a GPU that holds them, or name a smaller Llama.
+# This example is untested. A verifier has one GPU and no tensor parallelism yet, and the model's 141 GB of
+# bfloat16 do not fit one H100. Select a larger GPU or a smaller Llama.
 pool:
   model: /models/Llama-3.3-70B-Instruct
   drafter: {kind: eagle3, checkpoint: /models/EAGLE3-Llama-3.3-70B}

@@ -1,5 +1,5 @@
 # Qwen3-4B with a DSpark drafter on slices of a GPU (MIG), behind an inference gateway. The first pod fetches the target
-# into the claim `models`, where the drafter lies already.
+# into the claim `models`, which must already contain the drafter.
 pool:
   model: Qwen/Qwen3-4B
   drafter: {kind: dspark, checkpoint: /models/Qwen3-4B-dspark}
@@ -13,7 +13,7 @@ verifiers:
 drafts:
   main: {device: nvidia.com/mig-1g.10gb}
 router:
-  config: {vllm_metrics: within}  # endpoint pickers read vLLM's names
+  config: {vllm_metrics: within}  # endpoint pickers read vLLM's metric names
 blobs: {gib: 512, shared: true}
 monitoring: {enabled: true}
 gateway: {parentRefs: [{name: inference}], endpointPicker: endpoint-picker}

@@ -1,4 +1,4 @@
-# Routers on a Ray cluster that KubeRay runs, one for each node, scaled by Serve.
+# Routers on a KubeRay cluster, one per Ray node, scaled by Ray Serve.
 router:
   mode: rayservice
   scaling: {min: 2, max: 6}

@@ -1,5 +1,5 @@
-# A target for each of two teams behind the same routers; requests name their model. The Secret's api-keys.yaml gives
-# each team its share and rates, and keeps their caches apart. Any key may ask for either model.
+# Two teams with one target model each, behind the same routers; requests name their model. The Secret's api-keys.yaml gives
+# each team its quota and rate limits, and isolates their prefix caches. Any key may use either model.
 existingSecret: paceline-keys
 verifiers:
   main: null
@@ -14,7 +14,7 @@ verifiers:
     models: {tokenSecret: hugging-face}
     resources: {requests: {memory: 32Gi}, limits: {memory: 32Gi}}
 drafts:
-  main: {}  # looks text up, for either
+  main: {}  # lookup drafters, for both models
   qwen:
     device: nvidia.com/gpu
     config: {engine: {model: Qwen/Qwen3-0.6B}}

@@ -1,15 +1,15 @@
 {{/*
-Most of these take a *unit*: pods that are alike.
+Most of these templates take a *unit*, a dict that describes a group of identical pods:
   root       the chart's context
-  name       of its objects
+  name       the name of its Kubernetes objects
   component  router, verifier, draft, …
-  pool       its name among those of the component; empty if there is one
-  values     its own, over the defaults
+  pool       the worker pool's name; empty for other components
+  values     its values, merged over the defaults
 */}}
 
 {{- define "paceline.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-paceline" .Release.Name) (contains "paceline" .Release.Name) -}}
-{{- /* With component and pool, a Service's name has 63 characters at most. */ -}}
+{{- /* A Service name, including component and pool, is limited to 63 characters. */ -}}
 {{- ternary $name (printf "%s-%s" (trunc 28 $name) (sha256sum $name | trunc 8)) (le (len $name) 37) -}}
 {{- end }}
 
@@ -25,7 +25,7 @@ Most of these take a *unit*: pods that are alike.
 {{ .Values.router.tlsServerName | default (printf "%s-router" (include "paceline.name" .)) }}
 {{- end }}
 
-{{/* The units of all workers, without their root, as a JSON list. */}}
+{{/* The units of all worker pools, without `root`, as a JSON list. */}}
 {{- define "paceline.pools" -}}
 {{- $units := list -}}
 {{- range $component, $pools := dict "verifier" .Values.verifiers "draft" .Values.drafts -}}
@@ -44,7 +44,7 @@ Most of these take a *unit*: pods that are alike.
 app.kubernetes.io/part-of=paceline,app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component in (verifier,draft)
 {{- end }}
 
-{{/* Not by app.kubernetes.io/name, which KubeRay sets for its pods. Without a component: all of the release. */}}
+{{/* Omits app.kubernetes.io/name, which KubeRay overrides. Without a component, selects the whole release. */}}
 {{- define "paceline.selector" -}}
 app.kubernetes.io/part-of: paceline
 app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
@@ -56,7 +56,7 @@ paceline/pool: {{ quote . }}
 {{- end }}
 {{- end }}
 
-{{/* Ends within its labels, so that more can follow. */}}
+{{/* Ends inside `labels`, so that the caller can append more. */}}
 {{- define "paceline.metadata" -}}
 metadata:
   name: {{ .name | default (include "paceline.name" .root) }}
@@ -68,7 +68,7 @@ metadata:
     {{- include "paceline.selector" . | nindent 4 }}
 {{- end }}
 
-{{/* What every pod has: the `restricted` standard, and where it runs. */}}
+{{/* Fields common to all pods: the `restricted` Pod Security Standard and scheduling constraints. */}}
 {{- define "paceline.pod" -}}
 enableServiceLinks: false
 securityContext:
@@ -106,7 +106,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* A container of ours. All that are no workers run the router's image. */}}
+{{/* A Paceline container. Everything except the workers runs the router image. */}}
 {{- define "paceline.container" -}}
 {{- $image := .root.Values.image -}}
 {{- $tag := printf "%s%s" ($image.tag | default .root.Chart.AppVersion) (empty .values.device | ternary "" "-cuda") -}}
@@ -115,7 +115,7 @@ image: {{ $image.repository }}/{{ empty .pool | ternary "router" .component }}:{
 {{ include "paceline.confined" . }}
 {{- end }}
 
-{{/* Liveness is patient and readiness is not. A worker's health port opens once its model is loaded. */}}
+{{/* Liveness tolerates several failures; readiness fails at the first. A worker's health port opens once its model is loaded. */}}
 {{- define "paceline.probes" -}}
 startupProbe:
   grpc: {port: 9002, service: liveness}
@@ -145,7 +145,7 @@ lifecycle:
 {{ add .values.preStopSeconds .values.drainSeconds 15 }}
 {{- end }}
 
-{{/* Of the environment, the configuration and the volumes: what routers and workers share. */}}
+{{/* The environment, configuration and volumes common to routers and workers. */}}
 {{- define "paceline.env" -}}
 {{- $redis := .root.Values.redis -}}
 - {name: HOME, value: /tmp}
@@ -192,7 +192,7 @@ telemetry:
 {{- end }}
 {{- end }}
 
-{{/* Whole folders, never a subPath: only so do renewed certificates and keys reach a running pod. */}}
+{{/* Mounts whole folders, because a subPath mount does not receive renewed certificates and keys. */}}
 {{- define "paceline.mounts" -}}
 - {name: tmp, mountPath: /tmp}
 - {name: config, mountPath: /etc/paceline/config, readOnly: true}
@@ -226,7 +226,7 @@ telemetry:
 {{- end }}
 {{- end }}
 
-{{/* A Deployment up to its pods' spec, for a unit with a `config`. */}}
+{{/* A Deployment up to the pod spec, for a unit with a `config`. */}}
 {{- define "paceline.deployment" -}}
 apiVersion: apps/v1
 kind: Deployment
@@ -245,8 +245,8 @@ spec:
       annotations: {{ merge (dict "checksum/config" (toYaml .config | sha256sum)) .values.podAnnotations | toJson }}
 {{- end }}
 
-{{/* What stands beside those pods: their configuration, their budget, and whoever scales them by `metric`. */}}
-{{- define "paceline.beside" -}}
+{{/* A unit's ConfigMap, PodDisruptionBudget, and HPA or KEDA ScaledObject, which scales on `metric`. */}}
+{{- define "paceline.supportingObjects" -}}
 {{- $scaling := .values.scaling -}}
 apiVersion: v1
 kind: ConfigMap
@@ -262,7 +262,7 @@ kind: PodDisruptionBudget
 {{ include "paceline.metadata" . }}
 spec:
   {{- if eq (.values.mode | default "") "rayservice" }}
-  minAvailable: {{ sub $scaling.min .values.disruptions | max 0 }}  # a RayCluster has no scale to count from
+  minAvailable: {{ sub $scaling.min .values.disruptions | max 0 }}  # a RayCluster has no scale subresource
   {{- else }}
   maxUnavailable: {{ .values.disruptions }}
   {{- end }}
@@ -273,7 +273,7 @@ spec:
 {{- fail (printf "%s: scaling.min: expected at most scaling.max, %v; got %v" .name $scaling.max $scaling.min) }}
 {{- end }}
 {{- if and (has $scaling.owner (list "hpa" "keda")) (not $scaling.min) }}
-{{- fail (printf "%s: scaling.min: expected 1 or more, since %s asks the pods; got 0" .name $scaling.owner) }}
+{{- fail (printf "%s: scaling.min: expected 1 or more, since %s reads the pods' metrics; got 0" .name $scaling.owner) }}
 {{- end }}
 {{- if eq $scaling.owner "hpa" }}
 ---
@@ -301,14 +301,14 @@ spec:
   triggers:
     - type: prometheus
       metadata:
-        serverAddress: {{ required "monitoring.prometheusUrl: expected a URL, for KEDA to ask" .root.Values.monitoring.prometheusUrl }}
+        serverAddress: {{ required "monitoring.prometheusUrl: expected the Prometheus URL that KEDA queries" .root.Values.monitoring.prometheusUrl }}
         query: sum({{ .metric }}{namespace="{{ .root.Release.Namespace }}",pod=~"{{ .name }}-[^-]+-[^-]+"})
         threshold: {{ quote $scaling.sessions }}
-        ignoreNullValues: "false"  # missing metrics hold the pool; taken for 0 they would empty it
+        ignoreNullValues: "false"  # keep the pool size when metrics are missing, instead of reading them as 0
 {{- end }}
 {{- end }}
 
-{{/* A ServiceAccount that may do what the unit's `rules` say, in this namespace. */}}
+{{/* A ServiceAccount with the unit's RBAC `rules` in this namespace. */}}
 {{- define "paceline.account" -}}
 apiVersion: v1
 kind: ServiceAccount

@@ -18,7 +18,7 @@ goals:
 {{ include "paceline.telemetry" . }}
 {{- end }}
 
-{{/* It learns of ready pods from DNS, so it needn't see them. */}}
+{{/* The autoscaler discovers ready pods through DNS, so it needs no access to pods. */}}
 {{- define "paceline.autoscaler.rules" -}}
 - apiGroups: [apps]
   resources: [deployments/scale]
@@ -37,7 +37,7 @@ goals:
 {{- end }}
 {{- end }}
 {{- if or (and $pools (not $pools.verifier)) (eq .Values.router.scaling.owner "autoscaler") }}
-{{- fail "scaling.owner: expected the autoscaler to own a pool of verifiers, perhaps one of drafts, and no routers" }}
+{{- fail "scaling.owner: expected the autoscaler to own a pool of verifiers, optionally one of draft workers, and no routers" }}
 {{- end }}
 {{- if $pools }}
 {{- with dict "root" $ "name" (printf "%s-autoscaler" (include "paceline.name" $)) "component" "autoscaler" "values" .Values.autoscaler "pools" $pools }}
@@ -89,7 +89,7 @@ data:
   config.yaml: | {{- nindent 4 $config }}
 ---
 apiVersion: v1
-kind: Service  # by which it finds every router
+kind: Service  # lets the autoscaler discover every router
 {{ include "paceline.metadata" (dict "root" $ "name" (printf "%s-routers" (include "paceline.name" $)) "component" "autoscaler") }}
 spec:
   clusterIP: None

@@ -15,7 +15,7 @@ spec:
   commonName: {{ $name }}
   secretName: {{ $name }}-authority
   duration: 87600h
-  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}  # a new key would part old pods from new ones
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}  # with a new key, old and new pods would not trust each other
   issuerRef: {name: {{ $name }}-self}
 ---
 apiVersion: cert-manager.io/v1
@@ -32,7 +32,7 @@ kind: Certificate
 spec:
   secretName: {{ include "paceline.tlsPrefix" $ }}-{{ . }}
   commonName: {{ . }}.paceline.internal
-  dnsNames: [{{ . }}.paceline.internal]  # its role
+  dnsNames: [{{ . }}.paceline.internal]  # identifies the service's role
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   issuerRef: {{ $.Values.tls.issuerRef | default (dict "name" $name) | toJson }}

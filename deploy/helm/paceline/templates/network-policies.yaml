@@ -1,4 +1,4 @@
-{{- /* Who may call whom. Probes come from the node, which no policy keeps out. */}}
+{{- /* Ingress rules by component. Probes come from the node, which policies never block. */}}
 {{- define "paceline.peer" -}}
 {{ dict "podSelector" (dict "matchLabels" (include "paceline.selector" (dict "root" (first .) "component" (last .)) | fromYaml)) | toJson }}
 {{- end }}

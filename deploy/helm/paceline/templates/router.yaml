@@ -1,11 +1,11 @@
 {{- define "paceline.router.config" -}}
 {{ include "paceline.config" . }}
-http_host: 0.0.0.0  # `kubectl port-forward` comes by loopback
+http_host: 0.0.0.0  # `kubectl port-forward` connects through loopback
 http_port: 8000
 grpc_host: 0.0.0.0
 grpc_port: 9000
 api_keys_file: /etc/paceline/secrets/api-keys.yaml
-start_timeout_s: 86400  # without a verifier it isn't ready; a restart wouldn't bring one
+start_timeout_s: 86400  # stay unready until a verifier is up, since restarting would not help
 {{- if eq .root.Values.registry "kubernetes" }}
 registry: {selector: {{ include "paceline.workers" .root | quote }}}
 {{- end }}
@@ -23,7 +23,7 @@ ingress_tls: {cert_file: /etc/paceline/ingress/tls.crt, key_file: /etc/paceline/
 {{- end }}
 {{- end }}
 
-{{/* A router's pod; ends within its container. */}}
+{{/* A router's pod spec. Ends inside the container, so that the caller can append fields. */}}
 {{- define "paceline.router.pod" -}}
 {{- $grace := include "paceline.grace" . -}}
 {{- range include "paceline.pools" .root | fromJsonArray }}{{ $grace = max $grace (include "paceline.grace" .) }}{{ end -}}
@@ -88,7 +88,7 @@ containers:
 {{- else }}
 {{- $scaling := .values.scaling }}
 {{- if or (ne $scaling.owner "fixed") (not $scaling.min) }}
-{{- fail "router.scaling: expected no other owner, and a min of 1 or more: Serve scales a RayService by what its replicas report" }}
+{{- fail "router.scaling: expected no other owner, and a min of 1 or more: Ray Serve scales a RayService by its replicas' metrics" }}
 {{- end }}
 apiVersion: ray.io/v1
 kind: RayService
@@ -140,7 +140,7 @@ spec:
             annotations: {{ toJson .values.podAnnotations }}
           spec:
             {{- include "paceline.router.pod" . | nindent 12 }}
-                {{- /* Liveness is KubeRay's: a node lives without a replica, too. */}}
+                {{- /* KubeRay sets the liveness probe, because a Ray node without a replica is still healthy. */}}
                 {{- include "paceline.readiness" . | nindent 16 }}
 {{- end }}
 ---
@@ -156,5 +156,5 @@ spec:
 ---
 {{ include "paceline.account" . }}
 ---
-{{ include "paceline.beside" . }}
+{{ include "paceline.supportingObjects" . }}
 {{- end }}

@@ -30,7 +30,7 @@ spec:
   parentRefs: {{ toJson .parentRefs }}
   hostnames: {{ toJson .hostnames }}
   rules:
-    - timeouts: {request: 0s}  # answers are long, and have the router's deadline
+    - timeouts: {request: 0s}  # responses can be long, and the router enforces its own deadline
       backendRefs:
         {{- if .endpointPicker }}
         - {group: inference.networking.k8s.io, kind: InferencePool, name: {{ $router.name }}}

@@ -1,5 +1,5 @@
 {{- if not .Values.existingSecret }}
-{{- /* An upgrade keeps what there is, keys that somebody has added included. */}}
+{{- /* An upgrade keeps the existing data, including keys that an operator added. */}}
 {{- $data := (lookup "v1" "Secret" .Release.Namespace (include "paceline.name" .)).data | default dict }}
 {{- range list "cluster-token" "metrics-token" "api-key" "redis-password" }}
 {{- $data = merge $data (dict . (randAlphaNum 40 | b64enc)) }}

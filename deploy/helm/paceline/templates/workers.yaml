@@ -14,7 +14,7 @@ cache:
   redis: {{ quote $redis }}
   {{- with .root.Values.blobs.gib }}
   folder: /blobs/prefixes
-  folder_bytes: {{ mul . 900 1048576 }}  # room is left for compaction
+  folder_bytes: {{ mul . 900 1048576 }}  # leaves space for compaction
   {{- end }}
 {{- else }}
 {{- $models := list (empty .values.config.engine | ternary "" "model") (empty $drafter.checkpoint | ternary "" $drafter.kind) | compact }}
@@ -29,12 +29,12 @@ hidden: {checkpoint: {{ quote . }}, target: {{ quote $.values.model }}, device: 
 {{- end }}
 {{- end }}
 
-{{/* What a worker's container shares with those that fetch its models. */}}
+{{/* Fields common to a worker's container and the init containers that fetch its models. */}}
 {{- define "paceline.worker.container" -}}
 {{- $models := .values.models -}}
 {{ include "paceline.container" . }}
 env:
-  - name: CPUS  # else it would start a thread for every core of the node
+  - name: CPUS  # otherwise the worker starts a thread for each of the node's cores
     valueFrom: {resourceFieldRef: {resource: requests.cpu}}
   - {name: HF_HOME, value: /models/huggingface}
   {{- if $models.fetch }}
@@ -128,5 +128,5 @@ kind: PersistentVolumeClaim
 spec: {{- include "paceline.worker.claim" $.Values.blobs | nindent 2 }}
 {{- end }}
 ---
-{{ include "paceline.beside" . }}
+{{ include "paceline.supportingObjects" . }}
 {{- end }}
