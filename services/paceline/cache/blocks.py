@@ -66,7 +66,6 @@ def seal_in_place(key: bytes, record: bytearray) -> memoryview:
 
 
 def record_nbytes(record: Record) -> int:
-    """Return the record's size, including the header."""
     return sum(len(part) for part in record)
 
 

@@ -273,8 +273,6 @@ class _IOPool:
 
 
 class _Disk:
-    """A folder and its I/O threads."""
-
     def __init__(self, folder: SegmentFolder, max_queued_write_bytes: int) -> None:
         self.folder = folder
         self.writer = _IOPool(f"writing to {folder.path}", 1, max_queued_write_bytes)

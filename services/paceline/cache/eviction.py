@@ -123,7 +123,6 @@ class EvictionPolicy:
             self._ghost_bytes -= self._ghosts.popitem(last=False)[1]
 
     def _pop_ghost(self, key: bytes) -> bool:
-        """Remove a key from the ghost list and return whether it was there."""
         size = self._ghosts.pop(key, None)
         self._ghost_bytes -= size or 0
         return size is not None

@@ -25,8 +25,6 @@ def _no_progress(activity: str, done: int, total: int) -> None:
 
 @dataclass(slots=True)
 class FolderUsage:
-    """Totals for a folder or a part of it."""
-
     records: int = 0
     size: int = 0  # bytes
     used: int = 0  # records that were read since they were written

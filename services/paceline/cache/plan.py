@@ -35,7 +35,6 @@ class CachePlan:
 
     @property
     def node_bytes(self) -> int:
-        """The size of one node's folder."""
         return -(-self.blocks // self.nodes) * self.block_bytes
 
     @property

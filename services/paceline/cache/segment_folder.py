@@ -57,8 +57,6 @@ class _Segment:
 
 @dataclass(slots=True)
 class _ActiveSegment:
-    """The segment that this process appends to."""
-
     number: int
     fd: int
     created_at: float

@@ -42,8 +42,6 @@ T = TypeVar("T")
 
 
 class WritePolicy(Enum):
-    """When blocks are written to the stores."""
-
     THROUGH = "through"  # as soon as they are computed
     SELECTIVE = "selective"  # on their second use
     BACK = "back"  # on eviction from memory; blocks still in memory are lost at exit
@@ -87,12 +85,10 @@ class LatencyModel:
         self._byte_s: float | None = None
 
     def seconds(self, size: float) -> float:
-        """Estimate the time to read ``size`` bytes."""
         round_trip_s = INITIAL_ROUND_TRIP_S if self._round_trip_s is None else self._round_trip_s
         return round_trip_s + size * (INITIAL_BYTE_S if self._byte_s is None else self._byte_s)
 
     def record_lookup(self, seconds: float) -> None:
-        """Record the duration of a key lookup."""
         self._round_trip_s = _update_estimate(self._round_trip_s, seconds)
 
     def record_fetch(self, size: float, seconds: float) -> None:
@@ -217,7 +213,6 @@ class Tier:
             await self._work.wait()
 
     def mark_written(self, key: bytes) -> None:
-        """Mark a record as written or queued."""
         self._written[key] = None
         if len(self._written) > MAX_TRACKED_KEYS:
             self._written.popitem(last=False)
@@ -384,7 +379,6 @@ class TieredCache:
         return num_in_store
 
     def put(self, link: ChainedKey, record: Buffer, owner: str) -> None:
-        """Store a newly computed block."""
         stored = self.memory.put(link.key, (record,), link.parent, owner=owner)
         if self._write is WritePolicy.THROUGH or (self._write is WritePolicy.BACK and not stored):
             self._write_to_stores(link, record)

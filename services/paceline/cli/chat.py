@@ -46,8 +46,6 @@ def command(*, address: str | None, api_key: str | None, no_color: bool, system:
 
 
 class Chat:
-    """An interactive chat loop and its message history."""
-
     def __init__(self, client: Client, request: GenerateOptions, system: str | None, *, color: bool) -> None:
         self._client = client
         self._request = request

@@ -37,7 +37,6 @@ _C = TypeVar("_C", bound=Callable[..., Any])
 
 
 def _redis_option(command: _C) -> _C:
-    """Add the option that locates the dataset registry."""
     return click.option(
         "--redis",
         "url",
@@ -249,7 +248,6 @@ def _plan_json(planned: DatasetPlan, free: int | None, source: str | None) -> di
 
 
 def _nearest_existing(folder: Path) -> Path:
-    """Return the folder or its nearest existing ancestor."""
     return next(path for path in (folder.absolute(), *folder.absolute().parents) if path.exists())
 
 

@@ -42,8 +42,6 @@ _PIN = re.compile(r"(?P<name>[\w.-]+)==(?P<version>\S+)")
 
 
 class Severity(Enum):
-    """The outcome of a check."""
-
     OK = "ok"
     WARN = "warn"
     FAIL = "fail"
@@ -54,8 +52,6 @@ _COLORS = {Severity.OK: "green", Severity.WARN: "yellow", Severity.FAIL: "red"}
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One line of the report."""
-
     severity: Severity
     name: str
     found: str
@@ -118,7 +114,6 @@ def check_packages() -> Iterator[Check]:
 
 
 def check_engine(module: str = ENGINE) -> Iterator[Check]:
-    """Check the available devices, the CPU kernels and their speed."""
     command = [sys.executable, "-m", module]
     try:
         done = subprocess.run(  # noqa: S603  # a fixed command
@@ -179,7 +174,6 @@ def _speeds(rates: Mapping[str, Any], load: float, processors: int) -> Iterator[
 
 
 def check_ports() -> Iterator[Check]:
-    """Check that the default ports are free."""
     for name, port in PORTS.items():
         try:
             require_free(name, "127.0.0.1", port)
@@ -208,7 +202,6 @@ def check_model() -> Iterator[Check]:
 
 
 def check_cache() -> Iterator[Check]:
-    """Check the default cache tiers of `paceline up`."""
     found, missing = [], []
     folder = CacheSection().folder
     for find in (find_program, lambda: f"{default_folder_bytes(folder) / 2**30:.1f} GiB in {folder}"):

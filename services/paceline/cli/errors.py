@@ -74,7 +74,6 @@ def handle_cli_errors(command: Callable[P, T]) -> Callable[P, T]:
 
 
 def _format_os_error(error: OSError) -> str:
-    """Format an OS error, with a remedy if one is known."""
     where = f"{error.filename}: " if error.filename else ""
     hint = _ERRNO_HINTS.get(error.errno or 0)
     return f"{where}{error.strerror or error}{f'; {hint}' if hint else ''}"

@@ -90,7 +90,6 @@ def paceline() -> None:
 
 
 def main() -> None:
-    """Entry point of the console script."""
     if not os.environ.get("PACELINE_TRACEBACK"):
         sys.excepthook = _report_internal_error
     paceline.main(prog_name="paceline")

@@ -32,8 +32,6 @@ class PromptOptions:
 
 @dataclass(frozen=True, slots=True)
 class ConversationResult:
-    """The output and timing of all turns of one conversation."""
-
     token_ids: tuple[int, ...]
     rounds: tuple[ObservedRound, ...]
     seconds: float

@@ -228,7 +228,6 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
 
 
 def _speculation_lines(stats: Mapping[str, Any]) -> Iterator[str]:
-    """Format the request and acceptance statistics."""
     speed = "" if stats["tokens_per_s"] is None else f"; {stats['tokens_per_s']:.1f} tokens/s"
     yield f"requests: {stats['running']:g} running, {stats['waiting']:g} waiting{speed}"
     if not stats["rounds"]:

@@ -71,7 +71,6 @@ _OPTIONS = (
 
 
 def generation_options(command: F) -> F:
-    """Add the options shared by the commands that generate text."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
@@ -98,8 +97,6 @@ def parse_speculation(text: str, drafter: str) -> Speculation:
 
 @dataclass(frozen=True, slots=True)
 class StreamedOutput:
-    """The text and timing of a streamed completion."""
-
     text: str
     tokens: int
     seconds: float
@@ -113,7 +110,6 @@ class StreamedOutput:
 
 
 def stdout_uses_color(wanted: bool) -> bool:
-    """Return whether to use colour on stdout."""
     return use_color(terminal=sys.stdout.isatty(), wanted=wanted, environ=os.environ)
 
 
@@ -155,7 +151,6 @@ def _write(text: str) -> None:
 
 
 def format_summary(output: StreamedOutput) -> str:
-    """Format the summary line: throughput, TTFT and acceptance."""
     parts = [f"{output.tokens} tokens in {output.seconds:.2f} s", f"{output.tokens_per_second:.1f} tokens/s"]
     if output.first_token_s is not None:
         parts.append(f"TTFT {output.first_token_s:.2f} s")
@@ -174,7 +169,6 @@ def format_summary(output: StreamedOutput) -> str:
 
 
 def print_summary(output: StreamedOutput, *, color: bool) -> None:
-    """Print the colour legend and the summary line to stderr."""
     if color:
         click.echo(legend(), err=True, color=True)
     click.echo(format_summary(output), err=True)

@@ -148,7 +148,6 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
 
 
 async def _welcome(cluster: LocalCluster, *, keys: bool, measure: bool) -> None:
-    """Print usage hints and, if requested, the measured speed-up."""
     model = cluster.router.model_id if cluster.router else ""
     for line in next_steps(cluster.http_url, cluster.grpc_address, model, keys=keys):
         click.echo(line, err=True)
@@ -223,5 +222,4 @@ class _Progress:
             self._console.print(f"warning: {text}", markup=False, soft_wrap=True, style="yellow")
 
     def stop(self) -> None:
-        """Stop the spinner and restore the terminal."""
         self._status.stop()

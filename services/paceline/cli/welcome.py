@@ -57,8 +57,6 @@ async def wait_for_drafters(address: str) -> None:
 
 @dataclass(slots=True)
 class DecodeTiming:
-    """Accumulated decode timing of completions in one speculation mode."""
-
     tokens: int = 0  # excludes each completion's first round, which includes prefill
     seconds: float = 0.0
     rounds: int = 0

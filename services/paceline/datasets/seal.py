@@ -18,8 +18,6 @@ from paceline.types.errors import InvalidRequest
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """The totals of a sealed cache."""
-
     samples: int
     tokens: int
     shards: int

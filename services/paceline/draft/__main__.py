@@ -12,7 +12,6 @@ DESCRIPTION = "A draft worker: proposes tokens for many sessions at once."
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a draft worker until SIGTERM or SIGINT; returns the exit code."""
     return run("draft", DESCRIPTION, DraftConfig, "paceline.draft.serving", arguments)
 
 

@@ -32,8 +32,6 @@ FALLBACK = "lookup"  # `auto` without its model; routers may select it, requests
 
 @dataclass(frozen=True, slots=True)
 class OfferedDrafter:
-    """A loaded drafter and the description of its model."""
-
     drafter: Drafter
     model: common.ModelDescription
     kv_tokens: int = 0
@@ -68,7 +66,6 @@ def assemble(config: DraftConfig, progress: Progress) -> list[OfferedDrafter]:
 
 
 def describe(config: DraftConfig, offered: list[OfferedDrafter], incarnation: str) -> pb.DraftDescription:
-    """Build the response to the Describe RPC."""
     by_name = {name: entry for entry in offered for name in _served_names(entry.drafter)}
     preferred = default_drafter(config)
     return pb.DraftDescription(

@@ -42,8 +42,6 @@ class DrafterBatch:
 
 @dataclass(frozen=True, slots=True)
 class BatchOutcome:
-    """The result of running a batch."""
-
     proposals: tuple[Proposal, ...]  # parallel to the batch's requests
     started_s: float
     ended_s: float

@@ -27,7 +27,6 @@ class DraftMetrics:
         registry.scalar(metrics.BUILD_INFO, "draft", metadata.version("paceline")).set(1)
 
     def run_ended(self, run: DraftRun) -> None:
-        """Record one finished drafter run."""
         duration_s, proposed, failed = self._runs[run.drafter]
         duration_s.observe((run.end_ns - run.start_ns) / 1e9)
         proposed.inc(sum(part.drafted for part in run.parts))
@@ -35,6 +34,5 @@ class DraftMetrics:
             failed.inc()
 
     def text(self) -> str:
-        """Render the current values in the Prometheus text format."""
         self._sessions.set(self._worker.sessions)
         return render("draft", self._registry.totals())

@@ -42,8 +42,6 @@ class DraftStream(RouterStream):
 
 
 class DraftStreams(Streams):
-    """The open result streams of all routers."""
-
     def __init__(self) -> None:
         super().__init__(DraftStream, pb.DraftBatchResult(leaving=True))
 
@@ -96,8 +94,6 @@ class FeatureStream:
 
 
 class FeatureStreams:
-    """The open feature streams of all targets."""
-
     def __init__(self, intake: FeatureIntake) -> None:
         self._intake = intake
         self._open: dict[str, FeatureStream] = {}
@@ -169,7 +165,6 @@ class LaneRunner:
         self._complain = RateLimitedLogger(log)
 
     def wake(self) -> None:
-        """Wake the loop if the lane has work."""
         if self._worker.has_work(self.drafter):
             self._wakeup.set()
 

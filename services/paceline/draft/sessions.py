@@ -24,8 +24,6 @@ US_PER_S = 1e6
 
 @dataclass(slots=True, eq=False)
 class PendingTask:
-    """A draft task that is queued or running."""
-
     leased: LeasedSession
     task: DraftTask
     router_id: str  # the router that sent the task most recently
@@ -50,8 +48,6 @@ class PendingTask:
 
 @dataclass(slots=True)
 class FeatureProgress:
-    """How many of a session's context features have arrived."""
-
     num_positions: int = 0  # contiguous from position 0
     source: str = ""  # the stream that carries them
     requested_position: int = -1  # the position most recently requested from the target
@@ -105,7 +101,6 @@ class LeasedSession:
         return None if fence == self.fence else Resync(ResyncReason.OLD_ROUND, self.num_tokens)
 
     def is_retry(self, fence: Fence) -> bool:
-        """Whether this is a retry of the last admitted round."""
         return fence == self.fence
 
     def append(self, task: DraftTask) -> bool:

@@ -79,7 +79,6 @@ class RedisHistory:
         self._enqueue(_FetchJob(owner, contexts, on_found))
 
     async def run(self) -> None:
-        """Process queued jobs until cancelled."""
         self._loop = asyncio.get_running_loop()
         try:
             await self._shards.start()

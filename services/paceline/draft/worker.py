@@ -79,7 +79,6 @@ class DraftWorker:
 
     @property
     def sessions(self) -> int:
-        """The number of open sessions."""
         return len(self._sessions)
 
     def model_id(self, drafter: str) -> str:
@@ -206,7 +205,6 @@ class DraftWorker:
         return lane.running
 
     def has_work(self, drafter: str) -> bool:
-        """Whether an idle drafter has anything to plan."""
         lane = self._lanes[drafter]
         return lane.running is None and (bool(lane.queue) or lane.has_background_work)
 
@@ -247,7 +245,6 @@ class DraftWorker:
         return results
 
     def check_integrity(self) -> None:
-        """Assert that the sessions, lanes and queues are consistent."""
         for name, lane in self._lanes.items():
             session_ids = {
                 session_id

@@ -146,7 +146,6 @@ class FeatureChoiceDrafter(ChoiceDrafter):
 
 
 def create_auto_drafter(model: Drafter | None, *lookups: LookupDrafter) -> ChoiceDrafter:
-    """Create the ``auto`` drafter that suits the model drafter's type."""
     if isinstance(model, FeatureDrafter):
         return FeatureChoiceDrafter(model, *lookups)
     return ChoiceDrafter(model, *lookups)

@@ -74,7 +74,6 @@ class CompletionIndex:
         return True
 
     def expire(self, before_s: float) -> None:
-        """Erase the completions stored before ``before_s``."""
         while self._entries and self._entries[0].stored_s < before_s:
             self._evict_oldest()
 
@@ -159,5 +158,4 @@ class CompletionIndex:
 
 
 def _roll_hash(slot: int, token: int) -> int:
-    """Advance the rolling n-gram hash by one token."""
     return (slot << _SHIFT ^ token * 0x9E3779B1 >> 13) & _SLOTS - 1

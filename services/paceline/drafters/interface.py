@@ -38,7 +38,6 @@ class DraftSession:
 
     @classmethod
     def opened(cls, opening: SessionOpen, drafter: str) -> DraftSession:
-        """Create a session from its Open message, for the named drafter."""
         return cls(
             session_id=opening.session_id,
             lease_epoch=opening.lease_epoch,
@@ -90,8 +89,6 @@ FEATURE_BYTES = {"bfloat16": 2, "float16": 2, "float32": 4}  # bytes per element
 
 
 class Drafter(Protocol):
-    """Anything that proposes tokens."""
-
     @property
     def name(self) -> str:
         """The name by which sessions select this drafter."""

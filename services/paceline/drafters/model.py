@@ -50,8 +50,6 @@ class _State:
 
 @dataclass(slots=True)
 class _Run:
-    """One draft request in progress."""
-
     state: _State
     sequence: DraftSequence
     computed: list[int]  # see DraftKvCache.prepare

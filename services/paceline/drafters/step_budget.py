@@ -32,7 +32,6 @@ class StepBudget:
         self._scale = 1.0  # current step cost relative to the curve
 
     def observe(self, rows: int, seconds: float) -> None:
-        """Update the estimate from a measured step."""
         expected_s = self._step_times_s[min(rows, len(self._step_times_s)) - 1]
         if expected_s > 0:
             scale = min(MAX_SLOWDOWN * self._scale, max(MIN_SCALE, seconds / expected_s))

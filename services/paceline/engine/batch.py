@@ -79,8 +79,6 @@ class Batch:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """How one engine tiles its steps."""
-
     row_tile: int
     query_tile: int
     max_blocks: int  # (tile, KV block) pairs per bucket, which bounds its memory

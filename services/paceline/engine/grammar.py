@@ -275,7 +275,6 @@ class Grammars:
 
 
 def make_grammars(files: Mapping[str, bytes], *, eos: Sequence[int], vocab_size: int) -> Grammars:
-    """Create a model's grammar compiler from its tokenizer files."""
     return Grammars(files[TOKENIZER_FILE], eos=eos, vocab_size=vocab_size)
 
 

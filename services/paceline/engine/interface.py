@@ -71,8 +71,6 @@ class Slice:
 
 @dataclass(frozen=True, slots=True)
 class HiddenStatesSpec:
-    """Selects the hidden states to return."""
-
     layers: tuple[int, ...]  # ascending; -1 is the embedding's output, i that of decoder layer i
     last: bool = False  # also return the output of the final norm
 
@@ -110,8 +108,6 @@ class StepPlan:
 
 @dataclass(frozen=True, slots=True)
 class Scores:
-    """The requested logprobs of one slice."""
-
     prompt: tuple[TokenLogprobs, ...] = ()
     samples: tuple[TokenLogprobs, ...] = ()
 

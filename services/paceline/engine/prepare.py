@@ -24,8 +24,6 @@ _MAX_GATHER_BYTES = 48 << 20  # bounds the float32 copies of K and V that torch 
 
 @dataclass(frozen=True, slots=True)
 class TorchOptions:
-    """Settings of a ``TorchEngine``."""
-
     kv_tokens: int | KvBudget = 4096  # the KV cache's capacity, or a memory budget for it
     row_tile: int | None = None  # rows per matmul; None lets the backend choose
     query_tile: int = 8  # rows of a session that attention processes together
@@ -37,8 +35,6 @@ class TorchOptions:
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """How a prepared model runs."""
-
     choice: BackendChoice
     shapes: list[LayerShape]
     layout: Layout

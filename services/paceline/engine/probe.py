@@ -91,8 +91,6 @@ class ShapeProbe:
 
 @dataclass(frozen=True, slots=True)
 class LayerTrace:
-    """The inputs and output of one decoder layer."""
-
     positions: Tensor  # int64 [1, N]
     inputs: Tensor
     position_embeddings: tuple[Tensor, Tensor]

@@ -60,8 +60,6 @@ class StartFailed(Unavailable):
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """A restart policy with exponential backoff."""
-
     limit: int = 5  # consecutive restarts; 0 disables them
     backoff_s: float = 0.25  # pause before the first restart; doubles each time
     backoff_max_s: float = 8.0

@@ -44,8 +44,6 @@ _STOP_STAGES = {"router": 0, "draft": 1, "verifier": 2}
 
 @dataclass(frozen=True, slots=True)
 class ProcessInfo:
-    """A snapshot of one process of the cluster."""
-
     service: str
     address: str
     pid: int | None  # None while it is down
@@ -159,7 +157,6 @@ class LocalWorkers:
 
     @property
     def cpu_allocation(self) -> str:
-        """A description of how the workers share the CPUs."""
         return self._configurations.cpu_allocation()
 
     @property
@@ -187,12 +184,10 @@ class LocalWorkers:
 
     @property
     def verifiers(self) -> tuple[str, ...]:
-        """Addresses of the verifiers."""
         return self._addresses("verifier")
 
     @property
     def drafts(self) -> tuple[str, ...]:
-        """Addresses of the draft workers."""
         return self._addresses("draft")
 
     def _addresses(self, kind: str) -> tuple[str, ...]:
@@ -242,7 +237,6 @@ class LocalWorkers:
         self.cluster_token_file = str(path.absolute())
 
     def _create_private_file(self, name: str) -> Path:
-        """Create an empty file that only its owner can read."""
         path = self.log_dir / name
         path.unlink(missing_ok=True)  # left by an earlier run
         path.touch(mode=0o600, exist_ok=False)

@@ -134,12 +134,10 @@ class Configurations:
 
     @property
     def verifier(self) -> VerifierConfig:
-        """The configuration common to all verifiers."""
         return cast(VerifierConfig, self.of("verifier", {}))
 
     @property
     def draft(self) -> DraftConfig:
-        """The configuration common to all draft workers."""
         return cast(DraftConfig, self.of("draft", {}))
 
     def engines(self) -> dict[str, EngineConfig]:
@@ -148,7 +146,6 @@ class Configurations:
         return {"verifier": self.verifier.engine, **({"draft": draft} if draft else {})}
 
     def models(self) -> tuple[str, ...]:
-        """Names of the models the workers load."""
         return tuple(dict.fromkeys(engine.model for engine in self.engines().values()))
 
     def cpu_allocation(self) -> str:
@@ -203,7 +200,6 @@ class Configurations:
         return {"engine.model": model, "engine.threads": threads, **given, **extra}
 
     def _hidden_drafter_settings(self, service: str, threads: int) -> dict[str, Any]:
-        """Return the settings that a hidden-state drafter adds to a worker."""
         given = self._spec.drafter_checkpoint
         chosen = SHIPPED.get(self._spec.model) if given is None else given
         if chosen is None or str(chosen) == NO_MODEL:

@@ -95,7 +95,6 @@ class Cohorts:
             cohort.drafting[session_id] = draft_deadline
 
     def mark_ready(self, session_id: str, now: float) -> None:
-        """Mark a session as no longer waiting for drafts."""
         cohort = self._cohort_of.get(session_id)
         if cohort is not None and cohort.drafting.pop(session_id, None) is not None:
             cohort.ready[session_id] = now
@@ -118,7 +117,6 @@ class Cohorts:
     # Batches ----------------------------------------------------------------------------------------------------
 
     def expired(self, now: float) -> list[str]:
-        """Return the sessions whose draft deadline has passed."""
         cohorts = (*self._cohorts, self._prefills)
         return [session_id for cohort in cohorts for session_id, deadline in cohort.drafting.items() if now >= deadline]
 
@@ -140,7 +138,6 @@ class Cohorts:
         return batches
 
     def next_deadline(self) -> float | None:
-        """Return the earliest draft deadline or dispatch time."""
         times = [deadline for cohort in (*self._cohorts, self._prefills) for deadline in cohort.drafting.values()]
         times += [at for cohort in (*self._cohorts, self._prefills) if (at := self._dispatch_time(cohort)) is not None]
         return min(times, default=None)
@@ -169,7 +166,6 @@ class Cohorts:
 
     @property
     def costs(self) -> StepCosts:
-        """The cost model for the next batch."""
         if self._costs is None:
             network_s = self.network_s.get(0.0)
             batch_size = max(1.0, sum(self.sizes) / self.num_cohorts)
@@ -178,13 +174,11 @@ class Cohorts:
 
     @property
     def draft_deadline_s(self) -> float:
-        """How long a round waits for its drafts."""
         if self._draft_deadline_s is not None:
             return self._draft_deadline_s
         return DEADLINE_STEPS * self.costs.plain.token_s * self.costs.batch_size + DEADLINE_SLACK_S
 
     def observe_step(self, num_sessions: int, num_rows: int, duration_s: float) -> None:
-        """Record a measured verify step."""
         self._costs = None
         if num_sessions > 0 and num_rows > 0:
             self.curve.observe(num_rows, duration_s)

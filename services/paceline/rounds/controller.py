@@ -60,8 +60,6 @@ class StepCosts:
 
 @dataclass(slots=True)
 class DraftedRound:
-    """A round that waited for drafts."""
-
     wait_s: float
     verified: int
     accepted: int
@@ -130,7 +128,6 @@ class SpeculationController:
         return max(1, prices.best_prefix(repeat(self._acceptance.get(0.0), max_tokens))[0])
 
     def observe(self, drafted: DraftedRound, costs: StepCosts) -> None:
-        """Record what a round's drafts gained and cost."""
         extra_s = drafted.wait_s / costs.batch_size + costs.per_request_s(drafted.verified) - costs.plain.token_s
         gain = drafted.accepted - costs.plain.cost(extra_s)
         self._batch_size = costs.batch_size

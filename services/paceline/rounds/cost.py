@@ -47,7 +47,6 @@ class CostCurve:
         self._last: tuple[int, float] | None = None
 
     def observe(self, rows: int, seconds: float) -> None:
-        """Record a measured step."""
         if rows <= 0 or seconds <= 0:
             return
         if not self._rows:

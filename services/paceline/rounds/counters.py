@@ -46,8 +46,6 @@ class RoundCounters:
 
 @dataclass(slots=True)
 class LinkCounters:
-    """Totals for the connection to one worker."""
-
     messages_sent: int = 0
     messages_received: int = 0
     sessions_sent: int = 0  # tasks in the messages sent
@@ -60,8 +58,6 @@ class LinkCounters:
 
 @dataclass(frozen=True, slots=True)
 class WorkerState:
-    """The router's view of one worker."""
-
     address: str
     side: str  # verifier or draft
     up: bool
@@ -90,8 +86,6 @@ class LeaseState:
 
 @dataclass(frozen=True, slots=True)
 class TenantState:
-    """A tenant with requests at the router."""
-
     tenant: str
     weight: int
     under_way: int  # running requests
@@ -112,8 +106,6 @@ class OversightCounters:
 
 @dataclass(frozen=True, slots=True)
 class RouterStats:
-    """A snapshot of one router."""
-
     under_way: int  # running requests
     waiting: int
     tenants: tuple[TenantState, ...]  # the busiest

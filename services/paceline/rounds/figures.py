@@ -8,8 +8,6 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class ObservedRound:
-    """The token counts of one round, as reported to the client."""
-
     drafted: int
     verified: int
     accepted: int

@@ -54,11 +54,9 @@ class Membership:
         return change
 
     def up(self, key: WorkerKey) -> None:
-        """Record that a link has connected."""
         self._up.add(key)
 
     def down(self, key: WorkerKey) -> MembershipChange:
-        """Record that a connected link has disconnected."""
         self._up.remove(key)
         if key in self._listed:
             return MembershipChange()

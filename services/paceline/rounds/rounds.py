@@ -136,7 +136,6 @@ class Rounds:
         self._timer_sequence = 0  # breaks ties, so that timers with equal times fire in creation order
 
     def take_actions(self) -> Actions:
-        """Return and clear the actions accumulated since the last call."""
         actions, self._actions = self._actions, Actions()
         return actions
 
@@ -168,7 +167,6 @@ class Rounds:
             self._place_on_draft_worker(session, now)
 
     def cancel(self, session_id: str, now: float) -> None:
-        """Abort a session and release it on both workers."""
         session = self.sessions.get(session_id)
         if session is not None:
             self.counters.answers_cancelled += 1
@@ -226,14 +224,12 @@ class Rounds:
             self._evacuate(other, now)
 
     def draft_worker_up(self, address: str, info: DraftInfo, router_id: str, now: float) -> None:
-        """Register a new connection to a draft worker."""
         self.draft_worker_down(address, now)
         self.workers.draft_worker_up(address, info, router_id)
         for session in [session for session in self.sessions.values() if session.draft is None]:
             self._place_on_draft_worker(session, now)
 
     def verifier_down(self, address: str, now: float) -> None:
-        """Handle a lost connection to a verifier by failing its sessions over."""
         lost = self.workers.down(Side.VERIFIER, address, now)
         self.counters.verifiers_lost += bool(lost)
         for session_id in sorted(lost):
@@ -836,7 +832,6 @@ class Rounds:
         self._end(session)
 
     def _record_round(self, session: Session, committed: Committed, timing: Timing, now: float) -> None:
-        """Record the round's tokens and latency in the session, the counters and the observers."""
         verify_s = now - session.sent_at
         draft_us, verify_us = int((session.ready_at - session.began_at) * 1e6), int(verify_s * 1e6)
         session.network_us += _network_us(verify_s, timing)
@@ -873,7 +868,6 @@ class Rounds:
         self._notify_observers(fact)
 
     def _update_estimates(self, session: Session, verdict: Verdict, verify_network_s: float) -> None:
-        """Update the network estimate and the speculation controller from a committed round."""
         assert session.verifier is not None, "a session is verified only while a verifier holds it"
         cohorts = self.cohorts[session.verifier.worker]
         cohorts.network_s.add(verify_network_s)

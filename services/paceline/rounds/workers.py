@@ -53,7 +53,6 @@ class KnownVerifier(_KnownWorker[VerifierInfo]):
 
     @property
     def kv_usage(self) -> float:
-        """The fraction of the KV cache in use."""
         return self.kv_held / self.info.kv_tokens if self.info.kv_tokens else 0.0
 
 
@@ -219,7 +218,6 @@ class Workers:
         return self._best_verifier(name).info
 
     def drafters(self, info: VerifierInfo) -> tuple[str, ...]:
-        """Return the names of the drafters currently available for a target."""
         return tuple(sorted({drafter for _, drafter in self._compatible_drafters(info)}))
 
     def unused_drafters(self, address: str, default: str) -> tuple[UnusedDrafter, ...]:

@@ -34,7 +34,6 @@ class _Stopped(BaseException):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a router until SIGTERM or SIGINT and return the exit code."""
     options = command.init_service(
         "router", DESCRIPTION, RouterConfig, arguments, level=logging.WARNING, log_format=_LOG_FORMAT
     )

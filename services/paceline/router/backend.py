@@ -83,7 +83,6 @@ class LazyBackend:
                 backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
 
     async def wait_connected(self, timeout_s: float) -> None:
-        """Return when connected or after the timeout."""
         await asyncio.wait((self._task,), timeout=timeout_s)
 
     @property

@@ -90,8 +90,6 @@ class WorkerAdapter(Protocol[TaskT_contra]):
 
 
 class Listener(Protocol):
-    """Receives the state changes of links."""
-
     def up(self, side: Side, address: str, info: Info, router_id: str) -> None: ...
 
     def draining(self, side: Side, address: str) -> None:

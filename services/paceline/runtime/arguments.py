@@ -39,7 +39,6 @@ def redirect_deprecation_warnings(report: Callable[[str], object]) -> None:
 
 @contextmanager
 def print_deprecation_warnings() -> Iterator[None]:
-    """Print each deprecation warning raised in the block as one line on stderr."""
     with warnings.catch_warnings():
         redirect_deprecation_warnings(lambda message: click.echo(f"warning: {message}", err=True))
         yield

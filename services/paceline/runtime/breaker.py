@@ -95,7 +95,6 @@ class Breaker:
             self._probe_caller = None
 
     def trip(self, now: float) -> None:
-        """Open the breaker."""
         self.state = BreakerState.OPEN
         self._probe_caller = None
         self.opened += 1

@@ -87,7 +87,6 @@ def init_service(
 
 
 def log_deprecation_warnings() -> None:
-    """Log each deprecation warning as one plain line from now on."""
     redirect_deprecation_warnings(logging.getLogger("paceline").warning)
 
 
@@ -98,7 +97,6 @@ def report_error(error: Exception) -> int:
 
 
 def log_line(service: str, line: str) -> None:
-    """Write one line to standard error."""
     sys.stderr.write(f"paceline {service}: {line}\n")
     sys.stderr.flush()
 

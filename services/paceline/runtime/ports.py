@@ -19,7 +19,6 @@ from paceline.types.errors import InvalidRequest
 
 
 def bracketed(host: str) -> str:
-    """Put an IPv6 host in brackets."""
     return f"[{host}]" if ":" in host else host
 
 
@@ -44,7 +43,6 @@ def is_loopback(host: str) -> bool:
 
 
 def is_everywhere(host: str) -> bool:
-    """Whether the host is the wildcard address."""
     return host.strip("[]") in {"0.0.0.0", "::"}  # noqa: S104  # nothing is bound here
 
 

@@ -76,7 +76,6 @@ class ErrorRateLimitFilter(logging.Filter):
 
 
 def _origin(trace: TracebackType | None) -> str:
-    """Return the file and line at which an exception was raised."""
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
     return f"{trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}" if trace else ""

@@ -116,7 +116,6 @@ class WorkerServer:
         return self.port
 
     async def set_serving(self, serving: bool) -> None:
-        """Set the health status of the server and of each service."""
         state = health_pb2.HealthCheckResponse.SERVING if serving else health_pb2.HealthCheckResponse.NOT_SERVING
         for name in ("", *self._names):
             await self._health.set(name, state)

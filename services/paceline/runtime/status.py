@@ -14,8 +14,6 @@ _RETRY_AFTER = re.compile(r"(.*); retry after ([0-9.]+(?:e[+-]?[0-9]+)?) s", re.
 
 
 class Status(NamedTuple):
-    """The status with which an error is reported."""
-
     code: grpc.StatusCode
     http: int
     kind: str  # the `type` of an OpenAI-style error body

@@ -60,8 +60,6 @@ async def reading(
 
 
 class RouterStream(ABC):
-    """The queue of response messages for one router."""
-
     def __init__(self, max_unsent: int = MAX_UNSENT) -> None:
         self.router_id = ""  # set by the first message
         self.failure: Exception | None = None  # set if the stream ended abnormally
@@ -216,11 +214,9 @@ class WorkerService(ABC):
 
     @property
     def sessions(self) -> int:
-        """The number of open sessions."""
         return self._core.sessions
 
     def start(self) -> None:
-        """Start the runners and the housekeeping."""
         work = [runner.run() for runner in self._runners]
         self._tasks = [asyncio.create_task(job) for job in (*work, self._housekeeping())]
         for task in self._tasks:
@@ -378,7 +374,6 @@ def load_worker_trust(config: WorkerConfig) -> Trust:
 def create_worker_server(
     reservation: Reservation, trust: Trust, side: Side, service_name: str, add: Callable[[grpc.aio.Server], None]
 ) -> WorkerServer:
-    """Create a worker's gRPC server on its reserved port."""
     return WorkerServer(
         reservation.host,
         reservation.port,

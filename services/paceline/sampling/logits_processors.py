@@ -45,9 +45,7 @@ class GrammarState(Protocol):
         """Return the run of tokens after ``following`` that are the only choice, excluding stop tokens."""
         ...
 
-    def commit(self, tokens: Sequence[int]) -> None:
-        """Advance past newly committed tokens."""
-        ...
+    def commit(self, tokens: Sequence[int]) -> None: ...
 
 
 @dataclass(slots=True)

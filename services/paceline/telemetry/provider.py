@@ -118,8 +118,6 @@ class Tracing:
 
 
 def combine_observers(first: Callable[[Fact], None], second: Callable[[Fact], None]) -> Callable[[Fact], None]:
-    """Return an observer that calls both."""
-
     def observe(fact: Fact) -> None:
         first(fact)
         second(fact)

@@ -36,8 +36,6 @@ Totals = Mapping[SeriesKey, Sequence[float]]
 
 
 class Scalar:
-    """One series of a counter or a gauge."""
-
     __slots__ = ("_last_total", "_values")
 
     def __init__(self, values: memoryview[float]) -> None:

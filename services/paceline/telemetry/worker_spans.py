@@ -19,7 +19,6 @@ class DraftSpans:
         self._tracing = tracing
 
     def draft_run(self, run: DraftRun) -> None:
-        """Record one span for each traced session in a drafter run."""
         if not self._tracing.enabled:
             return
         for part in run.parts:

@@ -24,8 +24,6 @@ CONTAINER_VALUES = 8
 
 
 class Jobs:
-    """The jobs that the pool can call by name."""
-
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._codecs: dict[int, TextCodec] = {}

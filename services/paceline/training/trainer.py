@@ -121,7 +121,6 @@ class Trainer:
             self.save()
 
     def save(self) -> None:
-        """Write the training state and the drafter checkpoint."""
         current = state.TrainingState(
             step=self.step,
             elapsed_s=self._elapsed_s(),
@@ -133,7 +132,6 @@ class Trainer:
         checkpoint.save(self.out / DRAFTER_FOLDER, self.drafter)
 
     def evaluate(self) -> AcceptanceStats:
-        """Measure acceptance on held-out samples."""
         self.drafter.eval()
         blocks = (self._blocks(index, None, None) for index in self.samples.held_out[:_MAX_EVAL_SAMPLES])
         with self._autocast():
@@ -179,7 +177,6 @@ class Trainer:
         return [parameter.grad for parameter in self._parameters if parameter.grad is not None]
 
     def _local_batch(self) -> list[SampleBlocks]:
-        """Return this process's share of the step's samples."""
         indices = self.samples.order(self.recipe.seed, self.step, self.recipe.batch_size)
         batch = (
             self._blocks(indices[slot], self.recipe.anchors, np.random.default_rng((self.recipe.seed, self.step, slot)))

@@ -87,8 +87,6 @@ class DraftPart:
 
 @dataclass(frozen=True, slots=True)
 class DraftRun:
-    """One run of a drafter and the sessions in it."""
-
     drafter: str
     model_id: str  # the proposer
     start_ns: int  # Unix time
@@ -115,8 +113,6 @@ class StepPart:
 
 @dataclass(frozen=True, slots=True)
 class StepRun:
-    """One step and the rounds in it."""
-
     step: StepReport
     model_id: str
     start_ns: int  # Unix time

@@ -108,8 +108,6 @@ class Fence:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Why generation ended, and what ended it."""
-
     reason: FinishReason
     stop_token_id: int | None = None
     stop_string: str | None = None
@@ -217,7 +215,6 @@ class Proposal:
         assert not self.confidence or len(self.confidence) == len(self.tokens)
 
     def prefix(self, length: int) -> Proposal:
-        """The proposal cut to its first tokens."""
         tokens = self.tokens[:length]
         confidence = self.confidence[:length]
         distributions = self.distributions[:length]
@@ -231,8 +228,6 @@ GRAMMAR = "grammar"  # drafter and proposer name for tokens that a grammar force
 
 @static_frozen_dataclass(frozen=True, slots=True)
 class DraftResult:
-    """A draft worker's response to one task."""
-
     fence: Fence
     outcome: Proposal | Resync
     timing: Timing = Timing()
@@ -279,8 +274,6 @@ class Verdict:
 
 @static_frozen_dataclass(frozen=True, slots=True)
 class VerifyResult:
-    """A verifier's response to one task."""
-
     fence: Fence
     outcome: Verdict | Resync
     timing: Timing = Timing()

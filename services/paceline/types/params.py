@@ -32,16 +32,12 @@ class VerificationMode(IntEnum):
 
 
 class SpeculationMode(Enum):
-    """How the number of draft tokens is chosen."""
-
     AUTO = "auto"
     OFF = "off"
     FIXED = "fixed"
 
 
 class GrammarKind(Enum):
-    """The notation of a grammar."""
-
     JSON_SCHEMA = "json_schema"
     REGEX = "regex"
     LARK = "lark"

@@ -35,8 +35,6 @@ class ToolCalls:
 
 @dataclass(frozen=True, slots=True)
 class ToolResult:
-    """A tool's result message."""
-
     text: Text
     call_id: str
     name: str = ""

@@ -11,8 +11,6 @@ AUTO = "auto"  # the drafter that combines lookups and a model
 
 
 class Side(Enum):
-    """A worker's role in a session."""
-
     VERIFIER = "verifier"
     DRAFT = "draft"
 
@@ -28,8 +26,6 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class VerifierInfo:
-    """A verifier's self-description."""
-
     incarnation: str
     model_id: str
     fingerprint: str
@@ -94,8 +90,6 @@ class UnusedDrafter:
 
 @dataclass(frozen=True, slots=True)
 class DraftInfo:
-    """A draft worker's self-description."""
-
     incarnation: str
     drafters: tuple[DrafterInfo, ...]
     default_drafter: str

@@ -12,7 +12,6 @@ DESCRIPTION = "Run a verifier, which checks batches of draft tokens against the 
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a verifier until SIGTERM or SIGINT, and return the exit code."""
     return run("verifier", DESCRIPTION, VerifierConfig, "paceline.verifier.serving", arguments)
 
 

@@ -112,7 +112,6 @@ def build_grammar_compiler(loaded: LoadedEngine) -> Grammars:
 
 
 def describe(verifier: Verifier, loaded: LoadedEngine) -> pb.VerifierDescription:
-    """Build the response to the Describe RPC."""
     info = verifier.info
     limits = verifier.limits
     return pb.VerifierDescription(

@@ -35,8 +35,6 @@ Bf16Array = NDArray[np.uint16]
 
 @dataclass(frozen=True, slots=True)
 class CapturePolicy:
-    """Selects the sessions to capture."""
-
     tenants: frozenset[str]  # tenants that opted in; ALL_TENANTS matches any
     fraction: float = 1.0  # of their sessions
 
@@ -110,8 +108,6 @@ class _Record:
 
 @dataclass(slots=True)
 class CaptureCounts:
-    """The outcomes of the sessions selected for capture."""
-
     queued: int = 0  # passed to the store
     out_of_memory: int = 0  # dropped: unwritten hidden states filled the memory budget
     incomplete: int = 0  # dropped: some positions were computed without capture

@@ -43,7 +43,6 @@ class VerifierMetrics:
         self._recomputed.advance_to(step.recomputed_tokens)
 
     def text(self) -> str:
-        """Render the current values in the Prometheus text format."""
         verifier = self._verifier
         kv_held = verifier.num_used_kv_tokens
         self._sessions.set(verifier.sessions)

@@ -167,7 +167,6 @@ class FairQueue:
         self._queues.setdefault(router_id, {})[session_id] = None
 
     def remove(self, router_id: str, session_id: str) -> None:
-        """Remove a session if it is queued."""
         queue = self._queues.get(router_id)
         if queue is not None:
             queue.pop(session_id, None)

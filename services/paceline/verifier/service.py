@@ -71,8 +71,6 @@ class VerdictStream(RouterStream):
 
 
 class VerdictStreams(Streams):
-    """The result streams to all connected routers."""
-
     def __init__(self) -> None:
         super().__init__(VerdictStream, pb.VerifyBatchResult(leaving=True))
         self._log_failure = RateLimitedLogger(log)
@@ -151,8 +149,6 @@ class Heartbeats:
 
 
 class CacheTierReporter:
-    """Periodically reports the cache tiers and their errors to routers."""
-
     def __init__(self, streams: VerdictStreams, tiers: TieredCache) -> None:
         self._streams = streams
         self._tiers = tiers

@@ -226,7 +226,6 @@ class VerifierSession:
         return tuple(Draft(token, SparseDistribution((token,), (1.0,))) for token in tokens)
 
     def build_slice(self, allocation: TokenAllocation, vocab_size: int) -> Slice:
-        """Build the session's part of the engine's batch."""
         assert self.round is not None
         opening = self.ledger.opening
         start = self.num_computed_tokens

@@ -48,8 +48,6 @@ from paceline.verifier.sessions import (
 
 
 class RoundOutput(NamedTuple):
-    """What a finished step produced for one round."""
-
     router_id: str
     result: VerifyResult | None  # None if the prefill continues or the session is gone
     part: StepPart
@@ -99,7 +97,6 @@ class Verifier:
 
     @property
     def sessions(self) -> int:
-        """The number of open sessions."""
         return len(self._table)
 
     @property
@@ -250,7 +247,6 @@ class Verifier:
         return outputs
 
     def report(self, plan: StepPlan, duration_s: float) -> StepReport:
-        """Build the statistics that routers receive for a finished step."""
         return StepReport(
             step_id=plan.step_id,
             sessions=len(plan.slices),

@@ -53,7 +53,6 @@ class Evaluation:
         self._model: Model | None = None
 
     def begin(self, model: Model, drafters: Sequence[str]) -> None:
-        """Set the model and the drafters to evaluate."""
         self._model = model
         self.variants = (PLAIN, *drafters)
 

@@ -63,8 +63,6 @@ def _boundary(length: int, starts: Sequence[int], begin: int, done: int, total: 
 
 
 class SourceColorizer:
-    """Converts streamed chunks to coloured text."""
-
     def __init__(self, *, color: bool) -> None:
         self.color = color
         self._waiting: list[TokenSource] = []  # sources of tokens whose text the server has not sent yet
@@ -75,7 +73,6 @@ class SourceColorizer:
         return "".join(_style(text, source) for text, source in self.pieces(chunk))
 
     def pieces(self, chunk: Chunk) -> Iterator[Piece]:
-        """Split a chunk's text by token source."""
         self._waiting += [token.source for token in chunk.tokens]
         if chunk.text:
             yield from split(chunk.text, self._waiting)

@@ -15,8 +15,6 @@ from torch import Tensor
 
 @dataclass(frozen=True, slots=True)
 class FeatureChunk:
-    """Context features for the next positions of a session."""
-
     session_id: str
     start: int
     features: Tensor  # [N, H], projected

@@ -89,7 +89,6 @@ class ContextDrafter:
         self._evicted.discard(session_id)
 
     def length(self, session_id: str) -> int:
-        """Return the number of context positions held for an open session."""
         return self._states[session_id].context_len
 
     def take_evicted(self) -> frozenset[str]:

@@ -60,8 +60,6 @@ def apply_rope(x: Tensor, rope: CosSin) -> Tensor:
 
 
 class DrafterAttention(nn.Module):
-    """The projections and norms of an attention block."""
-
     def __init__(self, config: BaseDrafterConfig, input_size: int) -> None:
         super().__init__()
         self.heads = config.num_attention_heads

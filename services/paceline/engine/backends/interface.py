@@ -26,8 +26,6 @@ AUTO = "auto"  # the default of engine.numerics
 
 @dataclass(frozen=True, slots=True)
 class FallbackReason:
-    """Why a backend cannot be used, and a remedy."""
-
     why: str
     hint: str
 
@@ -152,8 +150,6 @@ class BlockModel(Protocol):
 
 
 class DrafterKernels(Protocol):
-    """Kernels for hidden-state drafters."""
-
     def linear(self, weight: Tensor, bias: Tensor | None) -> Linear:
         """Create a linear layer that accepts any number of rows."""
 

@@ -32,8 +32,6 @@ BACKENDS: dict[str, Callable[[torch.dtype, torch.device, str], Backend | Fallbac
 
 @dataclass(frozen=True, slots=True)
 class BackendChoice:
-    """The selected backend, and why a preferred one was passed over."""
-
     backend: Backend
     fallback: FallbackReason | None
     device: torch.device

@@ -30,7 +30,6 @@ def hash_page(parent: bytes, tokens: Sequence[int]) -> bytes:
 
 
 def hash_pages(salt: bytes, tokens: Sequence[int], *, page: int) -> Iterator[bytes]:
-    """Yield the hash of each full page."""
     page_hash = salt
     for start in range(0, len(tokens) - page + 1, page):
         page_hash = hash_page(page_hash, tokens[start : start + page])
@@ -73,7 +72,6 @@ class PrefixIndex:
             self._hashes[page] = page_hash
 
     def forget(self, page: int) -> None:
-        """Remove a page from the index, if it is there."""
         page_hash = self._hashes.pop(page, None)
         if page_hash is not None:
             del self._pages[page_hash]

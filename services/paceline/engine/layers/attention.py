@@ -14,8 +14,6 @@ NAME = "paceline"  # the key in transformers' AttentionInterface
 
 
 class AttentionBackend(Protocol):
-    """The attention implementation of one forward pass."""
-
     def attend(
         self, layer: int, module: nn.Module, query: Tensor, key: Tensor, value: Tensor, **options: Any
     ) -> Tensor:

@@ -33,8 +33,6 @@ MakeLinear = Callable[[Tensor, Tensor | None], Linear]  # from a weight [out, in
 
 @dataclass(frozen=True, slots=True)
 class LinearOptions:
-    """What an engine requires of its linear layers."""
-
     row_tile: int | None  # as configured; None lets the backend choose
     min_row_tile: int  # as configured, or else the smallest that keeps the model's other operations batch-invariant
     deterministic: bool
@@ -43,8 +41,6 @@ class LinearOptions:
 
 @dataclass(frozen=True, slots=True)
 class Linears:
-    """A backend's linear layer factories for one model."""
-
     name: str  # part of the numerics class
     row_tile: int  # the rows of a step are padded to a multiple of it
     make: MakeLinear  # never quantises
@@ -62,7 +58,6 @@ def linear_weights(module: nn.Module) -> tuple[Tensor, Tensor | None] | None:
 
 
 def inputs_divisible(model: nn.Module, divisor: int) -> bool:
-    """Whether the input width of every linear layer is a multiple of ``divisor``."""
     return all(weight.shape[1] % divisor == 0 for weight, _ in filter(None, map(linear_weights, model.modules())))
 
 

@@ -46,8 +46,6 @@ class Quantised:
 
 @dataclass(frozen=True, slots=True)
 class Scheme:
-    """A quantisation scheme."""
-
     name: str
     bits: int  # of decoder layers
     head_bits: int

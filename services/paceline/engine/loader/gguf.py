@@ -118,7 +118,6 @@ def _dtype(reader: Any) -> torch.dtype:
 
 
 def _names(model: Any, architecture: str) -> Iterator[str]:
-    """Yield the GGUF names of a model's tensors."""
     kinds = {name: kind for kind, name in gguf.MODEL_ARCH_NAMES.items()}
     names = gguf.get_tensor_name_map(kinds[architecture], model.config.num_hidden_layers)
     for name in model.state_dict():

@@ -110,7 +110,6 @@ def resolve(name: str, progress: Progress | None = None) -> LocalModel:
 
 
 def fetch(name: str, progress: Progress | None = None) -> Path:
-    """Resolve a model and return its folder."""
     return resolve(name, progress).folder
 
 

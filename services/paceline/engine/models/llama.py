@@ -46,8 +46,6 @@ _COMPUTED = "rotary_emb.inv_freq"  # old checkpoints store it
 
 @dataclass(frozen=True, slots=True)
 class LlamaConfig:
-    """The fields of config.json."""
-
     vocab_size: int
     hidden_size: int
     intermediate_size: int

@@ -61,8 +61,6 @@ class LayerStack(nn.Module):
 
 
 class Taps:
-    """Access to the hidden states of a prepared model."""
-
     def __init__(self, model: Any, num_layers: int) -> None:
         self._decoder: nn.Module = model.get_decoder()
         self._num_layers = num_layers

@@ -41,7 +41,6 @@ def _append_unique(names: list[str], name: str) -> None:
 
 
 def total(stats: Sequence[RoundStats]) -> RoundStats:
-    """Sum the statistics of several choices."""
     summed = RoundStats()
     for choice in stats:
         summed.rounds += choice.rounds

@@ -76,7 +76,6 @@ def openapi_document() -> dict[str, Any]:
 
 @cache
 def docs_html() -> str:
-    """Render the OpenAPI document as a self-contained HTML page."""
     document = openapi_document()
     parts = [f"<h1>Paceline {escape(document['info']['version'])}</h1>"]
     parts.append('<p>Machine-readable specification: <a href="openapi.json">openapi.json</a></p>')

@@ -42,8 +42,6 @@ Prompt = str | tuple[int, ...]  # text or token ids
 
 @dataclass(frozen=True, slots=True)
 class ParsedRequest:
-    """A validated request body of any generation endpoint."""
-
     model: str
     sampling: SamplingRequest
     speculation: SpeculationParams
@@ -65,7 +63,6 @@ class ParsedRequest:
 
     @property
     def num_choices(self) -> int:
-        """The number of choices over all prompts."""
         return self.n * max(1, len(self.prompts))
 
 

@@ -33,8 +33,6 @@ _CALL_FIELDS = {"id", "type", "function", "index"}  # clients that assemble a st
 
 @dataclass(frozen=True, slots=True)
 class ToolUse:
-    """The tool options of a chat request."""
-
     functions: tuple[Mapping[str, Any], ...] = ()  # in the form that chat templates expect
     forced: bool = False  # the output must be a tool call
     parallel: bool = True  # the output may have several calls

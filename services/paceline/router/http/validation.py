@@ -57,7 +57,6 @@ def parse_token_ids(value: object, field: str) -> tuple[int, ...]:
 
 
 def require_shallow(value: object, field: str) -> None:
-    """Reject a JSON value that is nested deeper than ``MAX_NESTING_DEPTH``."""
     level: Sequence[object] = [value]
     for _ in range(MAX_NESTING_DEPTH):
         level = [child for node in level for child in _children(node)]

@@ -28,7 +28,6 @@ class _MinimalNode(node.Node):  # type: ignore[misc]
 
 @contextlib.contextmanager
 def minimal_head() -> Iterator[None]:
-    """Make ``ray.init`` start a minimal head node within this context."""
     original = node.Node
     node.Node = _MinimalNode
     try:

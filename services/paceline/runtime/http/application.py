@@ -31,7 +31,6 @@ def bearer(request: Request) -> str:
 
 
 def application(*handlers: tuple[str, str, Handler]) -> Starlette:
-    """Build an application from (method, path, handler) routes."""
     app = Starlette(
         routes=[Route(path, _Endpoint(handler), methods=[method]) for method, path, handler in handlers],
         exception_handlers={HTTPException: _no_route},

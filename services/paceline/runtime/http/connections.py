@@ -57,7 +57,6 @@ class ConnectionTracker:
         self._active.add(connection)
 
     def leave(self, connection: Connection) -> None:
-        """Forget a closed connection."""
         self._active.discard(connection)
         self._forget_waiting(connection)
 
@@ -144,7 +143,6 @@ class Connection(H11Protocol):
         self._clear_deadline("read")
 
     def _update_state(self) -> None:
-        """Update the tracker and deadlines from the connection's state."""
         if self.transport.is_closing():
             return
         answering = self.cycle is not None and not self.cycle.response_complete

@@ -115,7 +115,6 @@ class HttpServer:
 
     @property
     def serving(self) -> bool:
-        """Whether the server runs."""
         return self._task is not None and not self._task.done()
 
     async def stop(self) -> None:

@@ -36,7 +36,6 @@ DESCRIPTION = "Autoscale a verifier pool and a draft worker pool together, loggi
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run until SIGTERM or SIGINT, and return the exit code."""
     options = command.init_service("autoscaler", DESCRIPTION, AutoscalerConfig, arguments)
     try:
         asyncio.run(serve(_validated(load(AutoscalerConfig, options.config, options.overrides))))

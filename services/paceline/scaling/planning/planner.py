@@ -95,8 +95,6 @@ class _Pool:
 
 
 class Planner:
-    """Plans the sizes of one verifier pool and one draft pool."""
-
     def __init__(self, profile: Profile, goals: Goals) -> None:
         self._profile = profile
         self._goals = goals

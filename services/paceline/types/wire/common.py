@@ -77,7 +77,6 @@ def enum_member(kind: type[EnumT], value: int, field: str) -> EnumT:
 
 
 def require(condition: bool, field: str, expected: str, got: object) -> None:
-    """Raise InvalidRequest unless the condition holds."""
     if not condition:
         raise InvalidRequest(field, expected=expected, got=got)
 

@@ -128,7 +128,6 @@ def _verdict(message: verifier_pb2.Verdict) -> Verdict:
 
 
 def _verdict_error(message: verifier_pb2.Verdict) -> InvalidRequest:
-    """Build the error that describes a malformed verdict."""
     count = len(message.tokens)
     sources = list(message.sources)
     if len(sources) != count:

@@ -30,8 +30,6 @@ def _array(element: Any, length: int) -> Any:
 
 
 class DraftBuffers:
-    """The inputs, activations and results of a native draft call."""
-
     def __init__(
         self, decoders: Sequence[DecoderArguments], vocab_size: int, dtype: torch.dtype, max_rows: int
     ) -> None:

@@ -123,7 +123,6 @@ class FusedStack(LayerStack):
         return rows[None]
 
     def bind(self, store: KVStore) -> None:
-        """Point the layers at a KV cache."""
         if self._bound is not None and self._bound() is store:
             return
         for layer, decoder in zip(self._layers, self.decoders, strict=True):

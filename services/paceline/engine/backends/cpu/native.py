@@ -306,7 +306,6 @@ def _writable_by_others(library: Path) -> Path | None:
 
 
 def _openmp_runtimes() -> list[Path]:
-    """List the OpenMP runtimes loaded in this process."""
     maps = Path("/proc/self/maps")
     found = {Path(line.split(maxsplit=5)[-1]) for line in (maps.read_text().splitlines() if maps.is_file() else [])}
     return sorted(path for path in found if path.name.startswith(("libgomp", "libomp", "libiomp")))

@@ -31,8 +31,6 @@ _DOTS = _V4 | {"avx512_bf16", "avx512vbmi", "avx512_vnni"}
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """One way to compile the kernels."""
-
     name: str
     numerics: str
     machine: str  # as in platform.machine()
