@@ -20,8 +20,13 @@ secure_channel = grpc.aio.secure_channel
 
 
 async def backoff(delay_s: float, sleep: Sleep, closed: Event | None = None) -> None:
-    """Wait before a retry. To end the wait early, cancel the task; ``closed`` does not interrupt it."""
-    await sleep(delay_s)
+    """Wait before a retry. Setting ``closed`` ends the wait early, unless a custom ``sleep`` is given."""
+    if closed is None or sleep is not DEFAULT_SLEEP:
+        await sleep(delay_s)
+        return
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(delay_s):
+            await closed.wait()
 
 
 async def read(call: Any, is_closed: Callable[[], bool]) -> GenerateResponse | None:
