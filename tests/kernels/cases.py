@@ -130,7 +130,7 @@ def windows(dtype: torch.dtype) -> Case:
     pages = _pages(case, dtype, 2, layers=1, kv_heads=kv_heads, dim=dim)
     for window, whole in ((7, False), (0, True)):
         layer = pages.layer(0, heads)
-        layer.window, layer.whole = window, whole
+        layer.window, layer.non_causal = window, whole
         if whole:
             layer.query_norm, layer.key_norm, layer.eps = norm.address, norm.address, EPS
         turned = (cos.address, sin.address, rotated.address) if whole else (None, None, None)

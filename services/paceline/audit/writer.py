@@ -119,7 +119,7 @@ class AuditWriter:
         self._header = {FORMAT_VERSION_KEY: FORMAT_VERSION, **header}
         self._write = write
         self._folder = Path(config.folder)
-        self._complain = RateLimitedLogger(log)
+        self._warn = RateLimitedLogger(log)
         self._anchors = anchor_folder(self._folder, config.anchors)
         self._pending: list[Record] = []
         self._unreported_drops = 0  # Dropped records that no gap record reports yet.
@@ -218,7 +218,7 @@ class AuditWriter:
         try:
             await asyncio.wrap_future(thread.submit(work, *arguments))
         except Exception as error:  # noqa: BLE001  # An uncaught error would end the task and stop the log for good.
-            self._complain("audit: %r; retrying", error, cause=None if isinstance(error, OSError) else error)
+            self._warn("audit: %r; retrying", error, cause=None if isinstance(error, OSError) else error)
             return False
         return True
 

@@ -136,8 +136,8 @@ class _Block:
     children: dict[bytes, _Block] = field(default_factory=dict)
     last_use: int = 0  # sequence number of the last use
     lru: _LruList | None = None
-    ahead: _Block | None = None
-    behind: _Block | None = None
+    prev: _Block | None = None
+    next: _Block | None = None
 
 
 class _LruList:
@@ -146,27 +146,27 @@ class _LruList:
     def __init__(self) -> None:
         self.size = 0
         self._sentinel = _Block(b"", 0, None)
-        self._sentinel.ahead = self._sentinel.behind = self._sentinel
+        self._sentinel.prev = self._sentinel.next = self._sentinel
 
     @property
     def last(self) -> _Block:
         """The least recently used block. The list must not be empty."""
-        assert self._sentinel.ahead is not None
-        assert self._sentinel.ahead is not self._sentinel
-        return self._sentinel.ahead
+        assert self._sentinel.prev is not None
+        assert self._sentinel.prev is not self._sentinel
+        return self._sentinel.prev
 
     def insert(self, block: _Block, *, behind: _Block | None) -> None:
         """Insert a block after ``behind``, or at the front if that is None."""
-        ahead = behind or self._sentinel
-        after = ahead.behind
+        before = behind or self._sentinel
+        after = before.next
         assert after is not None
-        block.lru, block.ahead, block.behind = self, ahead, after
-        ahead.behind = after.ahead = block
+        block.lru, block.prev, block.next = self, before, after
+        before.next = after.prev = block
         self.size += block.size
 
     def unlink(self, block: _Block) -> None:
-        assert block.ahead is not None
-        assert block.behind is not None
-        block.ahead.behind, block.behind.ahead = block.behind, block.ahead
-        block.lru = block.ahead = block.behind = None
+        assert block.prev is not None
+        assert block.next is not None
+        block.prev.next, block.next.prev = block.next, block.prev
+        block.lru = block.prev = block.next = None
         self.size -= block.size

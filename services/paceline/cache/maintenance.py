@@ -20,7 +20,7 @@ ProgressCallback = Callable[[str, int, int], object]
 
 
 def _no_progress(activity: str, done: int, total: int) -> None:
-    """Do nothing."""
+    pass
 
 
 @dataclass(slots=True)

@@ -96,7 +96,7 @@ def stats(
     tiers = parse_cache_tiers(get_json(http, STATUS_PATH, api_key))
     if tiers is None:
         raise Failure(f"{http}: cache statistics require an admin key; see --api-key")
-    found = [(tier, *_tier_usage(tier)) for tier in tiers if tier["place"]]
+    found = [(tier, *_tier_usage(tier)) for tier in tiers if tier["location"]]
     if as_json:
         click.echo(
             json.dumps(
@@ -106,17 +106,17 @@ def stats(
         return
     click.echo(format_cache_tiers(tiers))
     for tier, _, lines, failure in found:
-        click.echo("\n".join([f"\n{tier['name']:<10} {tier['place']}", *(lines or [f"           {failure}"])]))
+        click.echo("\n".join([f"\n{tier['name']:<10} {tier['location']}", *(lines or [f"           {failure}"])]))
 
 
 def _tier_usage(tier: Mapping[str, str]) -> tuple[dict[str, Any], list[str], str]:
     """Return a tier's usage as JSON fields and as text lines, and an error message if it is unreachable."""
     try:
         if tier["name"] == "folder":
-            held = _folder_usage(Path(tier["place"]))
+            held = _folder_usage(Path(tier["location"]))
             return dataclasses.asdict(held), _folder_lines(held), ""
-        scheme = "unix" if tier["place"].startswith("/") else "redis"
-        used = usage(Address.parse(f"{scheme}://{tier['place']}"), time.monotonic() + REDIS_TIMEOUT_S)
+        scheme = "unix" if tier["location"].startswith("/") else "redis"
+        used = usage(Address.parse(f"{scheme}://{tier['location']}"), time.monotonic() + REDIS_TIMEOUT_S)
     except (PacelineError, OSError) as error:
         return {}, [], str(error) or "timed out"
     limit = f" of {format_bytes(used.max_size)}" if used.max_size else ""
@@ -130,8 +130,8 @@ def _tier_usage(tier: Mapping[str, str]) -> tuple[dict[str, Any], list[str], str
 def _folder_usage(folder: Path) -> maintenance.FolderUsage:
     held = maintenance.FolderUsage()
     with percent_progress() as show:
-        for place, frame in maintenance.entries(folder, show):
-            held.add(place, frame)
+        for location, frame in maintenance.entries(folder, show):
+            held.add(location, frame)
     return held
 
 
@@ -182,13 +182,13 @@ def ls(folder: Path, *, as_json: bool) -> None:
     """List the records in FOLDER, oldest first: key, size in bytes, segment, write time, and whether it was read."""
     with percent_progress() as show:
         found = maintenance.entries(folder, show)
-    for place, frame in found:
+    for location, frame in found:
         if as_json:
-            click.echo(json.dumps(_record_json(place, frame)))
+            click.echo(json.dumps(_record_json(location, frame)))
         else:
             used = "used" if frame.used else "-"
             click.echo(
-                f"{_short_key(frame)} {place.length:>11,} {place.segment} {_format_time(frame.created_at)} {used}"
+                f"{_short_key(frame)} {location.length:>11,} {location.segment} {_format_time(frame.created_at)} {used}"
             )
 
 
@@ -203,16 +203,16 @@ def verify(folder: Path, *, as_json: bool) -> None:
     held = maintenance.FolderUsage()
     damaged: list[tuple[RecordLocation, Frame]] = []
     with percent_progress() as show:
-        for place, frame, intact in maintenance.verify(folder, show):
-            held.add(place, frame)
+        for location, frame, intact in maintenance.verify(folder, show):
+            held.add(location, frame)
             if not intact:
-                damaged.append((place, frame))
+                damaged.append((location, frame))
     if as_json:
-        fields = [_record_json(place, frame) for place, frame in damaged]
+        fields = [_record_json(location, frame) for location, frame in damaged]
         click.echo(json.dumps({"records": held.records, "size": held.size, "damaged": fields}))
     else:
-        for place, frame in damaged:
-            click.echo(f"{_short_key(frame)} in segment {place.segment}, {place.length:,} bytes: corrupt")
+        for location, frame in damaged:
+            click.echo(f"{_short_key(frame)} in segment {location.segment}, {location.length:,} bytes: corrupt")
         click.echo(f"{held.records:,} records, {format_bytes(held.size)} checked")
     if damaged:
         raise Failure(f"{folder}: {len(damaged)} of {held.records} records were corrupt and have been dropped")
@@ -378,11 +378,11 @@ def _token_bytes(model: str) -> int:
     return 2 * size.layers * size.kv_width * _KV_ELEMENT_BYTES
 
 
-def _record_json(place: RecordLocation, frame: Frame) -> dict[str, Any]:
+def _record_json(location: RecordLocation, frame: Frame) -> dict[str, Any]:
     return {
         "key": frame.key.hex(),
-        "size": place.length,
-        "segment": place.segment,
+        "size": location.length,
+        "segment": location.segment,
         "since": frame.created_at,
         "used": frame.used,
     }

@@ -115,7 +115,7 @@ def stdout_uses_color(wanted: bool) -> bool:
 
 def show(stream: Stream, *, color: bool, write: Callable[[str], None] | None = None) -> StreamedOutput:
     """Stream a completion to ``write`` (stdout by default). Ctrl-C cancels it and returns the partial output."""
-    painter = SourceColorizer(color=color)
+    colorizer = SourceColorizer(color=color)
     write = write or _write
     start_s = time.monotonic()
     ttft_s = None
@@ -123,7 +123,7 @@ def show(stream: Stream, *, color: bool, write: Callable[[str], None] | None = N
     try:
         for chunk in stream:
             ttft_s = ttft_s or time.monotonic() - start_s
-            write(painter.paint(chunk))
+            write(colorizer.paint(chunk))
     except KeyboardInterrupt:
         interrupted = True
     except ClientError:

@@ -32,11 +32,11 @@ def load_yaml(text: str, *, secret: bool = False) -> Any:
         raise
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        place = f"line {mark.line + 1}, column {mark.column + 1}" if mark else "syntax error"
+        position = f"line {mark.line + 1}, column {mark.column + 1}" if mark else "syntax error"
         problem = ", ".join(filter(None, (error.context, error.problem)))
         if (space := text.find("\N{NO-BREAK SPACE}")) >= 0:  # invisible, and common in text pasted from a web page
-            place += f" (there is a no-break space on line {len(text[: space + 1].splitlines())})"
-        raise YamlError(place if secret else f"{place}: {problem}") from None
+            position += f" (there is a no-break space on line {len(text[: space + 1].splitlines())})"
+        raise YamlError(position if secret else f"{position}: {problem}") from None
     except RecursionError:
         raise YamlError("it is nested too deeply") from None
     except (yaml.YAMLError, ValueError) as error:  # a control character, or an impossible date

@@ -92,9 +92,9 @@ class Lane:
         return sum(entry.features.count for entry in self.features) >= MIN_FEATURE_BATCH_ROWS
 
     def behind_prefill(self, task: DraftTask) -> bool:
-        """Whether a task would wait for its own session's prefill, as after a cache hit on the target alone.
+        """Whether a task would wait for its own session's prefill, as when only the target had a prefix cache hit.
 
-        The router would count that wait as a loss and stop speculating. A task with a fixed K has no prices, and waits.
+        The router would count that wait as a loss and stop speculating. A task with a fixed K always waits.
         """
         if not task.token_us or self.prefiller is None or self.running is None or self.running.requests:
             return False

@@ -162,7 +162,7 @@ class LaneRunner:
         self._thread = thread
         self._wakeup = asyncio.Event()
         self._num_failures = 0
-        self._complain = RateLimitedLogger(log)
+        self._warn = RateLimitedLogger(log)
 
     def wake(self) -> None:
         if self._worker.has_work(self.drafter):
@@ -200,7 +200,7 @@ class LaneRunner:
             for session_id, cause in outcome.failed.items():
                 # Non-finite logits come from the input or the weights. Anything else is a bug: log its traceback.
                 bug = None if isinstance(cause, FloatingPointError) else cause
-                self._complain("drafter %s failed on session %s: %r", self.drafter, session_id, cause, cause=bug)
+                self._warn("drafter %s failed on session %s: %r", self.drafter, session_id, cause, cause=bug)
         except Exception as caught:
             log.exception("drafter %s failed on a batch of %d sessions", self.drafter, len(batch.requests))
             error = caught
@@ -333,12 +333,12 @@ class DraftService(WorkerService, DraftServiceServicer):
             try:
                 stream.charge(len(message.data))
             except InvalidRequest as error:
-                self._complain("dropped features that exceed a verifier's flow-control credit: %s", error)
+                self._warn("dropped features that exceed a verifier's flow-control credit: %s", error)
                 continue
             try:
                 self._worker.feed(stream.name, from_chunk(message))
             except Exception as error:  # noqa: BLE001  # features are best effort
-                self._complain("dropped a malformed feature chunk from a verifier: %r", error)
+                self._warn("dropped a malformed feature chunk from a verifier: %r", error)
                 self._worker.intake.return_credit(stream.name, len(message.data))
             stream.wake()
             self._wake()
@@ -355,7 +355,7 @@ class DraftService(WorkerService, DraftServiceServicer):
         try:
             result = self._worker.submit(router_id, wire.from_draft_task(message), now)
         except Exception as error:  # noqa: BLE001  # must not affect the other tasks in the batch
-            self._complain("router %s sent a malformed draft task: %r", router_id, error)
+            self._warn("router %s sent a malformed draft task: %r", router_id, error)
             return pb.DraftResult(fence=message.fence, proposal=pb.DraftProposal())
         return wire.to_draft_result(result) if result is not None else None
 
@@ -366,7 +366,7 @@ class DraftService(WorkerService, DraftServiceServicer):
     def _changed(self) -> None:
         self._wake()  # drafters must see opened and closed sessions
 
-    def _gone(self, router_id: str, dropped: int) -> None:
+    def _on_router_gone(self, router_id: str, dropped: int) -> None:
         self._changed()
 
 

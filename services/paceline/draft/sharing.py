@@ -67,7 +67,7 @@ class RedisHistory:
         self._queue: deque[_PublishJob | _FetchJob] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wakeup = asyncio.Event()
-        self._complain = RateLimitedLogger(log)
+        self._warn = RateLimitedLogger(log)
 
     def publish(self, owner: ContinuationScope, completion: Continuation) -> None:
         if len(completion.tokens) <= MAX_SHARED_TOKENS:
@@ -106,7 +106,7 @@ class RedisHistory:
         try:
             await (self._publish(job) if isinstance(job, _PublishJob) else self._fetch(job))
         except Exception as error:  # noqa: BLE001  # sharing is best effort
-            self._complain("failed to share a completion through Redis: %r", error, cause=error)
+            self._warn("failed to share a completion through Redis: %r", error, cause=error)
 
     async def _publish(self, job: _PublishJob) -> None:
         record = job.completion.pack()

@@ -57,12 +57,12 @@ class DraftLength:
         self._shares = [share + _RECOVERY_RATE * (initial - share) for share, initial in shares]
         total = sum(self._shares)
         self._shares = [share / total for share in self._shares]
-        self._outlook = [(share, self._acceptance.probability(level)) for level, share in enumerate(self._shares)]
+        self._level_stats = [(share, self._acceptance.probability(level)) for level, share in enumerate(self._shares)]
 
     def worth_starting(self, max_tokens: int, *, round_s: float = 0.0, token_s: float = 0.0) -> bool:
         """Whether the model is expected to beat the request's alternative, given its time per round and per token."""
         prices = self._request.prices
-        mean = sum(share * probability for share, probability in self._outlook)
+        mean = sum(share * probability for share, probability in self._level_stats)
         gain = -prices.cost(round_s)
         for position in range(max_tokens):
             marginal = self._expected_gain(position, mean**position) - prices.cost(token_s)
@@ -105,6 +105,8 @@ class DraftLength:
         return calibrated if self._rejects else calibrated.prefix(length)
 
     def _expected_gain(self, position: int, survival: float) -> float:
-        """Net gain of a token not drafted yet. One that turns out unlikely is dropped, and costs no verification."""
+        """Expected net gain of the next draft token. A low-confidence token is dropped and costs no verification."""
         cost = self._request.prices.row_cost(position)
-        return sum(share * gain for share, probability in self._outlook if (gain := survival * probability - cost) > 0)
+        return sum(
+            share * gain for share, probability in self._level_stats if (gain := survival * probability - cost) > 0
+        )

@@ -11,7 +11,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.params import SamplingParams
 
 
-class DraftShaping:
+class DraftProcessors:
     """Builds the logit processing state for one drafter's sessions.
 
     Args:
@@ -33,15 +33,14 @@ class DraftShaping:
         """
         return frozenset() if sampling.rejects else sampling.ends(self._eos)
 
-    def at(self, session: DraftSession, shaping: LogitsProcessor | None, base_len: int) -> LogitsProcessor | None:
+    def at(self, session: DraftSession, previous: LogitsProcessor | None, base_len: int) -> LogitsProcessor | None:
         """Return a session's state after ``base_len`` tokens, or None if its options need none.
 
-        Args:
-            shaping: the previous state, which is advanced in place if possible.
+        The ``previous`` state is advanced in place if possible.
         """
-        if shaping is not None and shaping.length <= base_len:
-            shaping.commit(session.tokens[shaping.length : base_len])
-            return shaping
+        if previous is not None and previous.length <= base_len:
+            previous.commit(session.tokens[previous.length : base_len])
+            return previous
         tokens = session.tokens[:base_len]
         return make_logits_processor(
             session.sampling,

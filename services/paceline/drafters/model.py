@@ -22,7 +22,7 @@ from functools import partial
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.drafters.kv_cache import DraftKvCache
 from paceline.drafters.length import DraftLength, LengthPolicy
-from paceline.drafters.shaping import DraftShaping
+from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.step_budget import StepBudget
 from paceline.engine import isolation
 from paceline.engine.grammar import Grammars
@@ -139,7 +139,9 @@ class ModelDrafter:
     def __init__(self, engine: Engine, *, grammars: Grammars | None = None, step_tokens: int = STEP_TOKENS) -> None:
         self._engine = engine
         self._info = engine.info
-        self._shaping = DraftShaping(vocab_size=self._info.vocab_size, eos=self._info.eos_token_ids, grammars=grammars)
+        self._processors = DraftProcessors(
+            vocab_size=self._info.vocab_size, eos=self._info.eos_token_ids, grammars=grammars
+        )
         self._step_budget = StepBudget(engine.cost_curve(), step_tokens)
         self._stepper = engine.draft_stepper(step_tokens) if isinstance(engine, DraftEngine) else None
         self._cache = DraftKvCache(engine)
@@ -148,7 +150,7 @@ class ModelDrafter:
         self._prefill_queue: dict[str, _State] = {}
         self._prefill_budget_s = math.inf
         self._num_steps = 0
-        self._complain = RateLimitedLogger(log)
+        self._warn = RateLimitedLogger(log)
 
     @property
     def model_id(self) -> str:
@@ -228,7 +230,7 @@ class ModelDrafter:
                 name = run.sequence.session_id
                 cause = run.state.error
                 self._cache.discard(name)
-                self._complain("draft model step failed for session %s: %r", name, cause, cause=cause)
+                self._warn("draft model step failed for session %s: %r", name, cause, cause=cause)
 
     def _begin(self, request: DraftRequest, batch: Collection[str]) -> _Run | None:
         """Start a run, or return None if the session gets no drafts in this round."""
@@ -245,7 +247,7 @@ class ModelDrafter:
             self._prefill_queue[request.session_id] = state
             if request.prices.token_s:
                 return None
-        state.logits_processor = self._shaping.at(state.session, state.logits_processor, request.base_len)
+        state.logits_processor = self._processors.at(state.session, state.logits_processor, request.base_len)
         run.append_forced()
         return run
 
@@ -265,7 +267,7 @@ class ModelDrafter:
         sequence = DraftSequence(
             session.session_id, session.sampling, session.prompt_len, session.choice, len(computed), pending
         )
-        return _Run(state, sequence, computed, max_tokens, self._shaping.ends(session.sampling))
+        return _Run(state, sequence, computed, max_tokens, self._processors.ends(session.sampling))
 
     def _draft(self, runs: Sequence[_Run], budget_s: float) -> None:
         if runs and self._stepper is not None and not any(run.needs_full_sampler for run in runs):

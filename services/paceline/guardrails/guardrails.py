@@ -75,8 +75,8 @@ class Guardrails:
         self.label = book.label
         self._monitors = {key: monitor for key, monitor in self._monitors.items() if monitor.rule in book.rules}
         self._trials = [trials[canary] if canary in trials else Trial(canary) for canary in book.canaries]
-        words = f"{self.label}: rules {len(book.rules)}, canaries {len(book.canaries)}"
-        return [GuardrailDecision("guardrails", "loaded", Scope(), words, self.label, book.dry_run)]
+        message = f"{self.label}: rules {len(book.rules)}, canaries {len(book.canaries)}"
+        return [GuardrailDecision("guardrails", "loaded", Scope(), message, self.label, book.dry_run)]
 
     @property
     def steering(self) -> Steering:
@@ -147,15 +147,15 @@ class Guardrails:
         elif before is _State.PROBING:
             yield self._decision(monitor, "recovered", finding.message)
 
-    def _settle(self, trial: Trial, words: str, *, promoted: bool, dry_run: bool) -> GuardrailDecision:
+    def _settle(self, trial: Trial, message: str, *, promoted: bool, dry_run: bool) -> GuardrailDecision:
         if not dry_run:
             trial.split = replace(trial.split, share=float(promoted))
             trial.finished = True
         event = "promoted" if promoted else "rolled_back"
-        return GuardrailDecision("canary", event, Scope(trial.canary.candidate), words, self.label, dry_run)
+        return GuardrailDecision("canary", event, Scope(trial.canary.candidate), message, self.label, dry_run)
 
     def _dry(self, rule: Rule) -> bool:
         return rule.dry_run or self.book.dry_run
 
-    def _decision(self, monitor: _Monitor, event: str, words: str) -> GuardrailDecision:
-        return GuardrailDecision(monitor.rule.name, event, monitor.scope, words, self.label, self._dry(monitor.rule))
+    def _decision(self, monitor: _Monitor, event: str, message: str) -> GuardrailDecision:
+        return GuardrailDecision(monitor.rule.name, event, monitor.scope, message, self.label, self._dry(monitor.rule))

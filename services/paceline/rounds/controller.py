@@ -1,8 +1,8 @@
-"""The router's part of ``auto`` mode: whether a request asks for drafts, and at what prices (see ``pricing``).
+"""The router's part of ``auto`` mode: whether a request speculates, and what its drafts cost (see ``pricing``).
 
 A request speculates while its measured net gain, plus a prior from other requests, is positive. Measurements decay, so
-a request that stopped tries again by itself, and the more an attempt lost, the later. So text that cannot be predicted
-costs the prior and one round at first, and then ``DECAY`` times that per round. An isolated stall is mostly excused.
+a request that stopped speculating retries later, after a delay that grows with its loss. Unpredictable text thus costs
+the prior plus one round at first, then ``DECAY`` times that per round. An isolated stall is only partly charged.
 
 Drafters that report confidences choose the length themselves, token by token. For the others it follows from the
 request's acceptance rate. Decisions depend on past rounds alone, so they cannot change the output.
@@ -23,10 +23,10 @@ PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
 MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
 STALL_LOSS = 1.0  # tokens charged for an isolated stall; below MIN_PRIOR, so that it cannot stop a request
 STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
-MAX_GAIN = 8.0  # tokens; limits how long a good stretch of text excuses a bad one
+MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
 PRICED_POSITIONS = 8
 INITIAL_ACCEPTANCE = 0.6
-BEST_ACCEPTANCE = 0.9  # drafts that pay only above this rate gain less than asking for them costs
+BEST_ACCEPTANCE = 0.9  # drafts that break even only above this rate gain less than requesting them costs
 INITIAL_GAIN = 0.7  # tokens per round
 
 
@@ -48,13 +48,13 @@ class StepCosts:
 
     @cached_property
     def plain(self) -> Prices:
-        """Prices at the speed of plain decoding."""
+        """The time per token without speculation, and the time that each draft token adds."""
         shares = [self.per_request_s(count) for count in range(PRICED_POSITIONS + 1)]
         return Prices(shares[0], tuple(max(0.0, after - before) for before, after in pairwise(shares)))
 
     @cached_property
     def compute_bound(self) -> bool:
-        """Whether a draft token costs nearly a whole token. Asking for drafts would then only delay the batch."""
+        """Whether a draft token costs nearly a whole token. Requesting drafts would then only delay the batch."""
         return not self.plain.best_prefix(repeat(BEST_ACCEPTANCE, PRICED_POSITIONS))[0]
 
 
@@ -78,7 +78,7 @@ class DrafterStats:
         self._prices: tuple[StepCosts | None, Prices] = None, FREE
 
     def prices(self, costs: StepCosts) -> Prices:
-        """Prices at the speed that speculation has reached: the faster it is, the more its time is worth."""
+        """Return prices at the measured speculative speed. At a higher speed, the same delay costs more tokens."""
         if self._prices[0] is not costs:  # once for all requests of a step
             round_s = self.wait_s.get(0.0) / costs.batch_size + costs.per_request_s(self.verified.get(0.0))
             token_s = min(costs.plain.token_s, round_s / (1 + self.accepted.get(0.0)))
@@ -109,11 +109,11 @@ class SpeculationController:
 
     @property
     def speculates(self) -> bool:
-        """Whether the next round asks for drafts."""
+        """Whether the next round requests drafts."""
         return self._gain + self._prior > 0
 
     def update_load(self, batch_size: float) -> None:
-        """Try again once the batch has halved: what lost in a large batch may gain in a small one."""
+        """Retry speculation once the batch size has halved, because smaller batches benefit more from it."""
         if batch_size <= self._batch_size / 2:
             self._gain, self._batch_size = max(self._gain, 0.0), batch_size
 

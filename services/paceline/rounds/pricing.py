@@ -17,7 +17,7 @@ class Prices:
     rows_s: tuple[float, ...] = (0.0,)  # seconds that each successive draft token adds to a step; the last one repeats
 
     def cost(self, seconds: float) -> float:
-        """Tokens that would be committed in this time."""
+        """Convert a duration to the number of tokens that could be committed in it."""
         return seconds / self.token_s if self.token_s else 0.0
 
     def row_cost(self, position: int) -> float:

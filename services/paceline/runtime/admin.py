@@ -68,8 +68,8 @@ def admin_app(
         return Json({"status": "ok"})
 
     async def readyz(request: Request) -> ASGIApp:
-        leaving = service.draining.is_set()
-        return Json({"status": "leaving" if leaving else "ok"}, status_code=503 if leaving else 200)
+        draining = service.draining.is_set()
+        return Json({"status": "leaving" if draining else "ok"}, status_code=503 if draining else 200)
 
     async def drain(request: Request) -> ASGIApp:
         trust.check(bearer(request))

@@ -116,7 +116,7 @@ class Streams:
             stream.send(self._drain_notice)
         return stream
 
-    def leave(self) -> None:
+    def notify_draining(self) -> None:
         """Send the drain notice to all current and future streams."""
         self._draining = True
         for stream in self._open:
@@ -209,7 +209,7 @@ class WorkerService(ABC):
         self._runners = runners
         self._clock = clock
         self._housekeeping_s = housekeeping_s
-        self._complain = RateLimitedLogger(log)
+        self._warn = RateLimitedLogger(log)
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
@@ -229,7 +229,7 @@ class WorkerService(ABC):
         """
         if not self.draining.is_set():
             self.draining.set()
-            self._leave()
+            self._start_draining()
             self._log.info("draining; sessions left: %d", self._core.sessions)
         num_sessions = self._core.sessions
         yield num_sessions
@@ -273,11 +273,11 @@ class WorkerService(ABC):
                     yield message
         finally:
             if self._streams.remove(stream):
-                self._gone(stream.router_id, self._core.drop_router(stream.router_id))
+                self._on_router_gone(stream.router_id, self._core.drop_router(stream.router_id))
 
-    def _leave(self) -> None:
+    def _start_draining(self) -> None:
         """Ask routers to move their sessions."""
-        self._streams.leave()
+        self._streams.notify_draining()
 
     def _require_not_draining(self) -> None:
         """Raise Overloaded if draining. Do not await between this check and opening a session."""
@@ -293,7 +293,7 @@ class WorkerService(ABC):
         """Called after sessions were opened or released."""
 
     @abstractmethod
-    def _gone(self, router_id: str, dropped: int) -> None:
+    def _on_router_gone(self, router_id: str, dropped: int) -> None:
         """Called after a router's last stream ended and ``dropped`` of its sessions were released."""
 
     @abstractmethod
@@ -307,7 +307,7 @@ class WorkerService(ABC):
             try:
                 stream.name(message.router_id)
             except InvalidRequest as error:
-                self._complain("ignoring a message with a missing or mismatched router id: %s", error)
+                self._warn("ignoring a message with a missing or mismatched router id: %s", error)
                 continue
             self._take(message, stream)
             self._wake()

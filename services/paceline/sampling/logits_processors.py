@@ -222,7 +222,7 @@ def make_logits_processor(
     grammar: GrammarState | None = None,
 ) -> LogitsProcessor | None:
     """Return a session's logits processor, or None if it needs none. ``eos`` holds the model's EOS token ids."""
-    if not params.shapes and grammar is None:
+    if not params.modifies_logits and grammar is None:
         return None
     return LogitsProcessor(
         params, tokens, prompt_len=prompt_len, vocab_size=vocab_size, stop_token_ids=params.ends(eos), grammar=grammar

@@ -101,7 +101,10 @@ class Unavailable(PacelineError):
 
 
 class Leaving(Unavailable):
-    """This process is shutting down; the request can be retried elsewhere immediately."""
+    """This process is shutting down; the request can be retried elsewhere immediately.
+
+    The class name is stored in audit records and in the ``error.type`` of spans.
+    """
 
     retry_after_s = 0.0
 

@@ -107,9 +107,9 @@ class SamplingParams:
         _require_real("repetition_penalty", self.repetition_penalty, 0, 10, above=True)
         if self.repetition_penalty < MIN_REPETITION_PENALTY:
             object.__setattr__(self, "repetition_penalty", MIN_REPETITION_PENALTY)
-        self._check_shaping()
+        self._check_logit_options()
 
-    def _check_shaping(self) -> None:
+    def _check_logit_options(self) -> None:
         for field in ("presence_penalty", "frequency_penalty"):
             _require_real(field, getattr(self, field), -2, 2)
         for token, bias in self.logit_bias:
@@ -156,8 +156,8 @@ class SamplingParams:
         return self.temperature == 0
 
     @property
-    def shapes(self) -> bool:
-        """Whether any option other than a grammar modifies logits before temperature; see ``shaping``."""
+    def modifies_logits(self) -> bool:
+        """Whether any option other than a grammar modifies logits before temperature."""
         penalties = self.repetition_penalty != 1 or self.presence_penalty != 0 or self.frequency_penalty != 0
         return penalties or bool(self.logit_bias) or self.min_tokens > 0 or bool(self.bad_words)
 

@@ -388,13 +388,13 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         if self._tiers is not None:
             await self._tiers.close()
 
-    def _leave(self) -> None:
+    def _start_draining(self) -> None:
         """Announce draining only after the sessions' KV blocks are stored where other verifiers can load them."""
         if self._kv_connector is None:
-            super()._leave()
+            super()._start_draining()
             return
         flush = asyncio.create_task(self._kv_connector.flush())
-        flush.add_done_callback(lambda _: self._results.leave())
+        flush.add_done_callback(lambda _: self._results.notify_draining())
         self._tasks.append(flush)
 
     # The generated stubs dictate the RPCs' names and signatures.
@@ -441,7 +441,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         try:
             task = wire.from_verify_task(message)
         except Exception as error:  # noqa: BLE001  # a malformed round must not affect the rest of its batch
-            self._complain("router %s sent a malformed round: %r", router_id, error)
+            self._warn("router %s sent a malformed round: %r", router_id, error)
             return pb.VerifyResult(fence=message.fence, resync=wire.to_resync(Resync(ResyncReason.UNKNOWN_SESSION)))
         result = self._verifier.submit(router_id, task, self._clock())
         return self._results.encode(result) if result is not None else None
@@ -454,7 +454,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
     def _changed(self) -> None:
         pass  # the verifier itself updates the engine's sessions, between steps
 
-    def _gone(self, router_id: str, dropped: int) -> None:
+    def _on_router_gone(self, router_id: str, dropped: int) -> None:
         log.info("router %s disconnected; released %d sessions", router_id, dropped)
 
 

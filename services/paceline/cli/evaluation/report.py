@@ -73,7 +73,7 @@ class Evaluation:
 
     def rounds(self, variant: str, domain: str | None = None) -> list[ObservedRound]:
         """Return a variant's rounds for one domain, or for all."""
-        return [each for result in self._results(variant, domain) for each in result.rounds]
+        return [round_ for result in self._results(variant, domain) for round_ in result.rounds]
 
     def figures(self, variant: str, domain: str | None = None) -> AcceptanceStats:
         return AcceptanceStats(self.rounds(variant, domain))
@@ -97,7 +97,12 @@ class Evaluation:
         Temperatures are fitted on half of the prompts; both errors are measured on the other half.
         """
         fit, rest = (
-            [each for prompt in self.complete[start::2] for each in prompt.results[variant].rounds if each.confidence]
+            [
+                round_
+                for prompt in self.complete[start::2]
+                for round_ in prompt.results[variant].rounds
+                if round_.confidence
+            ]
             for start in (0, 1)
         )
         found = fit_temperatures(fit)
@@ -122,7 +127,7 @@ class Evaluation:
             return None
         curve = CostCurve(points)
         sessions = self.concurrency
-        return mean([curve.seconds(sessions * (1 + each.verified)) / curve.seconds(sessions) for each in rounds])
+        return mean([curve.seconds(sessions * (1 + round_.verified)) / curve.seconds(sessions) for round_ in rounds])
 
     # Text -------------------------------------------------------------------------------------------------------
 
@@ -153,7 +158,7 @@ class Evaluation:
         rows = [["τ (committed per step)", *self.domains, "mean"]]
         for variant in self.drafters:
             found = [self.figures(variant, domain) for domain in self.domains]
-            both = [(each.tau, each.committed_per_step) for each in found]
+            both = [(stats.tau, stats.committed_per_step) for stats in found]
             both.append((mean([tau for tau, _ in both]), mean([step for _, step in both])))
             rows.append([variant, *(f"{_number(tau)} ({_number(step)})" for tau, step in both)])
         return rows
@@ -198,7 +203,7 @@ class Evaluation:
             "ask": dataclasses.asdict(self.options),
             "speculation": self.speculation,
             "together": self.concurrency,
-            "prompts": {domain: sum(each.domain == domain for each in self.complete) for domain in self.domains},
+            "prompts": {domain: sum(prompt.domain == domain for prompt in self.complete) for domain in self.domains},
             "differing_answers": self.differing(),
             "drafters": {variant: self._record(variant) for variant in self.drafters},
         }

@@ -54,11 +54,11 @@ def command(
     if html is not None:
         html.write_text(render.html_page(found), encoding="utf-8", errors="replace")
         click.echo(f"written: {html}", err=True)
-    for answer in found:
+    for response in found:
         if as_json:
-            click.echo(json.dumps(render.to_json(answer)))
+            click.echo(json.dumps(render.to_json(response)))
         elif html is None:
-            render.print_request(answer)
+            render.print_request(response)
 
 
 def _verify(folder: Path, anchors: Path, *, as_json: bool) -> None:
@@ -70,7 +70,7 @@ def _verify(folder: Path, anchors: Path, *, as_json: bool) -> None:
     if not files:
         require_files(folder)
     for file in files:
-        for line in [json.dumps(asdict(file))] if as_json else [f"{file.name}: {each}" for each in file.findings]:
+        for line in [json.dumps(asdict(file))] if as_json else [f"{file.name}: {finding}" for finding in file.findings]:
             click.echo(line)
     totals = (f"{name} {sum(getattr(file, name) for file in files)}" for name in ("records", "unanchored", "dropped"))
     if num_failed := sum(bool(file.findings) for file in files):

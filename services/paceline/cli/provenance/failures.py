@@ -24,13 +24,12 @@ from paceline.cli.terminal.table import table
 def command(*, request_id: str | None, folder: Path, since: str | None, tenant: str | None, as_json: bool) -> None:
     """List failed requests, or show one in detail. Use `paceline replay` to rerun it."""
     if not request_id:
-        render.print_list(
-            (each for each in render.list_requests(folder, since, tenant) if "error" in each.end), as_json=as_json
-        )
+        responses = render.list_requests(folder, since, tenant)
+        render.print_list((response for response in responses if "error" in response.end), as_json=as_json)
         return
-    for answer in find_responses(folder, request_id, tenant):
+    for response in find_responses(folder, request_id, tenant):
         if as_json:
-            click.echo(json.dumps(render.to_json(answer)))
+            click.echo(json.dumps(render.to_json(response)))
         else:
-            click.echo(table([*render.summary_rows(answer), ("tokens", len(answer.tokens()))]))
-            click.echo(f"\n{yaml.safe_dump({'router': answer.router.get('config')}, default_flow_style=None)}")
+            click.echo(table([*render.summary_rows(response), ("tokens", len(response.tokens()))]))
+            click.echo(f"\n{yaml.safe_dump({'router': response.router.get('config')}, default_flow_style=None)}")

@@ -35,8 +35,8 @@ def check(file: str) -> None:
     click.echo(f"{book.label}{', a dry run' * book.dry_run}")
     if book.rules:
         click.echo(table([_COLUMNS, *([getattr(rule, name) for name in _COLUMNS] for rule in book.rules)]))
-    for each in book.canaries:
-        click.echo(f"canary: {each.share:.0%} of sessions use {each.candidate} instead of {each.incumbent}")
+    for canary in book.canaries:
+        click.echo(f"canary: {canary.share:.0%} of sessions use {canary.candidate} instead of {canary.incumbent}")
 
 
 @command.command("test")
@@ -49,29 +49,29 @@ def check(file: str) -> None:
 def test_rules(*, file: str, against: Path, since: str | None) -> None:
     """Print the decisions that FILE would have made. Its actions do not alter the replayed traffic."""
     readings = fired = 0
-    for time_s, rulings in replayed(read_rules(file), against, render.parse_since(since)):
+    for time_s, decisions in replayed(read_rules(file), against, render.parse_since(since)):
         readings += 1
-        for ruling in rulings:
-            fired += ruling.event == "fired"
-            click.echo(f"{render.format_time(time_s)}  {ruling}")
+        for decision in decisions:
+            fired += decision.event == "fired"
+            click.echo(f"{render.format_time(time_s)}  {decision}")
     click.echo(f"rounds and requests: {readings}; rules fired: {fired}")
 
 
 def replayed(book: RuleBook, folder: Path, since: float = 0.0) -> Iterator[tuple[float, list[GuardrailDecision]]]:
-    """Yield the time and rulings of each round and finished request. Each router has its own guardrail state."""
+    """Yield the time and decisions of each round and finished request. Each router has its own guardrail state."""
     routers: dict[str, Guardrails] = defaultdict(Guardrails)
-    for answer, record in read_events(folder, lambda request: request["time"] >= since):
-        guardrails = routers[answer.router.get("router", "")]
+    for response, record in read_events(folder, lambda request: request["time"] >= since):
+        guardrails = routers[response.router.get("router", "")]
         if record["kind"] == "request":
             guardrails.load(book)
         elif record["kind"] in {"round", "end"}:
-            yield record["time"], guardrails.add(_reading(answer, record), record["time"])
+            yield record["time"], guardrails.add(_reading(response, record), record["time"])
 
 
-def _reading(answer: AuditedResponse, record: Record) -> Reading:
-    request = answer.request
-    drafter = record.get("drafter") or answer.pairing.get("drafter", "")
-    scope = Scope(answer.pairing.get("draft_model", ""), request["model"], request["tenant"], request["domain"])
+def _reading(response: AuditedResponse, record: Record) -> Reading:
+    request = response.request
+    drafter = record.get("drafter") or response.pairing.get("drafter", "")
+    scope = Scope(response.pairing.get("draft_model", ""), request["model"], request["tenant"], request["domain"])
     if record["kind"] == "end":
         return Reading(record["session"], scope, drafter, failed=record.get("fault", False))
     drafted, verified, accepted = record.get("drafts", (0, 0, 0))

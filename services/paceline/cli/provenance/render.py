@@ -63,50 +63,56 @@ def parse_since(since: str | None) -> float:
 
 def list_requests(folder: Path, since: str | None, tenant: str | None) -> Iterator[AuditedResponse]:
     """Yield requests, without their rounds, in order of completion, followed by those that never finished."""
-    first = parse_since(since)
+    since_s = parse_since(since)
     running = {}
-    found = read_events(folder, lambda each: each["time"] >= first and tenant in {None, each["tenant"]}, rounds=False)
-    for answer, record in found:
-        running[id(answer)] = answer
+    found = read_events(
+        folder, lambda request: request["time"] >= since_s and tenant in {None, request["tenant"]}, rounds=False
+    )
+    for response, record in found:
+        running[id(response)] = response
         if record["kind"] == "end":
-            yield running.pop(id(answer))
+            yield running.pop(id(response))
     yield from running.values()
 
 
-def print_list(answers: Iterable[AuditedResponse], *, as_json: bool) -> None:
+def print_list(responses: Iterable[AuditedResponse], *, as_json: bool) -> None:
     count = 0
-    for each in answers:
+    for response in responses:
         count += 1
-        who = (each.request[name] for name in ("request_id", "tenant", "model"))
-        line = "  ".join((format_time(each.request["time"]), *who, each.outcome, each.end.get("message", "")))
-        click.echo(json.dumps({"request": each.request, "end": each.end}) if as_json else printable(line.rstrip()))
+        labels = (response.request[name] for name in ("request_id", "tenant", "model"))
+        line = "  ".join(
+            (format_time(response.request["time"]), *labels, response.outcome, response.end.get("message", ""))
+        )
+        click.echo(
+            json.dumps({"request": response.request, "end": response.end}) if as_json else printable(line.rstrip())
+        )
     click.echo(f"requests: {count}", err=True)
 
 
-def to_json(answer: AuditedResponse) -> dict[str, Any]:
-    parts = {name: getattr(answer, name) for name in ("request", "resumes", "end", "decisions", "router")}
-    return parts | {"tokens": list(map(asdict, answer.tokens()))}
+def to_json(response: AuditedResponse) -> dict[str, Any]:
+    parts = {name: getattr(response, name) for name in ("request", "resumes", "end", "decisions", "router")}
+    return parts | {"tokens": list(map(asdict, response.tokens()))}
 
 
-def summary_rows(answer: AuditedResponse) -> list[tuple[str, str]]:
-    request = answer.request
-    tokens = answer.tokens()
+def summary_rows(response: AuditedResponse) -> list[tuple[str, str]]:
+    request = response.request
+    tokens = response.tokens()
     names = ("request_id", "tenant", "model", "choice", "domain", "prompt_version", "config", "guardrails", "trace_id")
-    pairings = dict.fromkeys(" ".join(f"{k}={v[:40]}" for k, v in each.items() if v) for _, each in answer.rounds)
+    pairings = dict.fromkeys(" ".join(f"{k}={v[:40]}" for k, v in pair.items() if v) for _, pair in response.rounds)
     found = [
         *((name.replace("_", " "), request[name]) for name in names),
-        ("time", f"{format_time(request['time'])} UTC, paceline {answer.router.get('version')}"),
-        ("options", " ".join(f"{name}={each}" for name, each in request["options"].items())),
+        ("time", f"{format_time(request['time'])} UTC, paceline {response.router.get('version')}"),
+        ("options", " ".join(f"{name}={value}" for name, value in request["options"].items())),
         ("prompt", request.get("text") or request.get("messages") or request["prompt_hash"]),
         ("kept", request["content"]),
-        *(("paired", each) for each in pairings),
-        *(("resumed", f"{format_time(each['time'])} at token {each['resumed_at']}") for each in answer.resumes),
-        *(("guardrail", f"{each['rule']} {each['event']}: {each['words']}") for each in answer.decisions),
-        *(("call", json.dumps(each)) for each in answer.end.get("calls", ())),
-        ("lossy", any(each.get("lossy") for each, _ in answer.rounds)),
+        *(("paired", pairing) for pairing in pairings),
+        *(("resumed", f"{format_time(resume['time'])} at token {resume['resumed_at']}") for resume in response.resumes),
+        *(("guardrail", f"{item['rule']} {item['event']}: {item['words']}") for item in response.decisions),
+        *(("call", json.dumps(call)) for call in response.end.get("calls", ())),
+        ("lossy", any(record.get("lossy") for record, _ in response.rounds)),
         ("tokens not in this log", tokens[-1].index + 1 - len(tokens) if tokens else 0),
-        ("outcome", f"{answer.outcome} {answer.end.get('message', '')}"),
-        ("output hash", tokens and answer.end.get("answer_hash")),
+        ("outcome", f"{response.outcome} {response.end.get('message', '')}"),
+        ("output hash", tokens and response.end.get("answer_hash")),
     ]
     return [(name, str(value)) for name, value in found if value]
 
@@ -114,37 +120,37 @@ def summary_rows(answer: AuditedResponse) -> list[tuple[str, str]]:
 def _cells(token: AuditedToken) -> list[str]:
     shown = {"text": None if token.text is None else repr(token.text), "fingerprint": token.fingerprint[:12]}
     values = (shown.get(name, getattr(token, name)) for name in COLUMNS)
-    return ["" if each is None else str(each) for each in values]
+    return ["" if value is None else str(value) for value in values]
 
 
 def _display_text(token: AuditedToken) -> str:
     return token.text if token.text is not None else "▪" if token.id is None else f"‹{token.id}›"
 
 
-def print_request(answer: AuditedResponse) -> None:
-    click.echo(table(summary_rows(answer)))
-    if tokens := answer.tokens():
+def print_request(response: AuditedResponse) -> None:
+    click.echo(table(summary_rows(response)))
+    if tokens := response.tokens():
         text = "".join(click.style(printable(_display_text(t), "\n\t"), COLORS[TokenSource(t.source)]) for t in tokens)
         click.echo(f"\n{text}\n\n{legend()}\n\n{table([COLUMNS, *map(_cells, tokens)])}\n")
 
 
-def html_page(answers: Sequence[AuditedResponse]) -> str:
+def html_page(responses: Sequence[AuditedResponse]) -> str:
     """Render a self-contained HTML page without scripts."""
 
     def rows(cells: Iterable[Sequence[str]], tag: str = "td") -> str:
-        return "".join(f"<tr>{''.join(f'<{tag}>{escape(each)}' for each in row)}\n" for row in cells)
+        return "".join(f"<tr>{''.join(f'<{tag}>{escape(cell)}' for cell in row)}\n" for row in cells)
 
-    key = " ".join(f'<span class="{each.value}">{each.value}</span>' for each in COLORS)
+    legend_html = " ".join(f'<span class="{source.value}">{source.value}</span>' for source in COLORS)
     parts = [_PAGE]
-    for answer in answers:
-        tokens = answer.tokens()
+    for response in responses:
+        tokens = response.tokens()
         text = (
             f'<span class="{t.source}" title="{t.index}: {escape(t.model)}">{escape(_display_text(t))}</span>'
             for t in tokens
         )
         parts += [
-            f"<h1>{escape(answer.request['request_id'])}</h1><p>{key}</p><pre>{''.join(text)}</pre>",
-            f"<table>{rows(summary_rows(answer))}</table><h2>Tokens</h2>",
+            f"<h1>{escape(response.request['request_id'])}</h1><p>{legend_html}</p><pre>{''.join(text)}</pre>",
+            f"<table>{rows(summary_rows(response))}</table><h2>Tokens</h2>",
             f"<table>{rows([COLUMNS], 'th')}{rows(map(_cells, tokens))}</table>",
         ]
     return "\n".join(parts)

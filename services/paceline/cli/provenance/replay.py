@@ -26,30 +26,31 @@ from paceline.cli.terminal.table import printable
 def command(*, request_id: str, folder: Path, tenant: str | None, address: str | None, api_key: str | None) -> None:
     """Rerun an audited request with its prompt, options and seed. Exits 1 if the tokens differ."""
     with Client(address, api_key=api_key, retry=RetryPolicy(budget_s=5.0)) as client:
-        verdicts = [replay(client, answer) for answer in find_responses(folder, request_id, tenant)]
-    for _, words in verdicts:
-        click.echo(printable(words, "\n"))
-    sys.exit(0 if all(same for same, _ in verdicts) else FAILED)
+        results = [replay(client, response) for response in find_responses(folder, request_id, tenant)]
+    for _, report in results:
+        click.echo(printable(report, "\n"))
+    sys.exit(0 if all(same for same, _ in results) else FAILED)
 
 
-def replay(client: Client, answer: AuditedResponse) -> tuple[bool, str]:
+def replay(client: Client, response: AuditedResponse) -> tuple[bool, str]:
     """Return whether the recorded tokens are reproduced, and a report. Raises Failure if the log lacks the prompt."""
-    request = answer.request
-    recorded = answer.tokens()
+    request = response.request
+    recorded = response.tokens()
     try:
         rerun = client.generate(**_request_arguments(request))
     except InvalidRequestError as error:
-        return False, f"refused: {error}\nrecorded: {answer.outcome} {answer.end.get('message', '')}"
-    tokens = dict(enumerate(rerun.token_ids))
-    finished = answer.outcome in {"stop", "length"}
-    for each in recorded:
-        if tokens.get(each.index) != each.id:
-            where = f"diverges at token {each.index}: recorded {each.id}, now {tokens.get(each.index, 'end of output')}"
-            return False, "\n".join([where, *_version_diff(answer, each.pairing, rerun)])
-    if finished and recorded and len(tokens) > (length := recorded[-1].index + 1):
+        return False, f"refused: {error}\nrecorded: {response.outcome} {response.end.get('message', '')}"
+    rerun_ids = dict(enumerate(rerun.token_ids))
+    finished = response.outcome in {"stop", "length"}
+    for token in recorded:
+        if rerun_ids.get(token.index) != token.id:
+            current = rerun_ids.get(token.index, "end of output")
+            where = f"diverges at token {token.index}: recorded {token.id}, now {current}"
+            return False, "\n".join([where, *_version_diff(response, token.pairing, rerun)])
+    if finished and recorded and len(rerun_ids) > (length := recorded[-1].index + 1):
         where = f"diverges at token {length}: recorded end of output"
-        return False, "\n".join([where, *_version_diff(answer, answer.pairing, rerun)])
-    rest = "" if finished else f"; originally ended as {answer.outcome}, now completes with {len(tokens)} tokens"
+        return False, "\n".join([where, *_version_diff(response, response.pairing, rerun)])
+    rest = "" if finished else f"; originally ended as {response.outcome}, now completes with {len(rerun_ids)} tokens"
     return True, f"identical: {len(recorded)} tokens{rest}"
 
 
@@ -64,8 +65,8 @@ def _request_arguments(request: dict[str, Any]) -> dict[str, Any]:
     return {**given, **options, "model": request["model"], "choice": request["choice"]}
 
 
-def _version_diff(answer: AuditedResponse, pairing: dict[str, str], rerun: Generation) -> list[str]:
-    request = answer.request
+def _version_diff(response: AuditedResponse, pairing: dict[str, str], rerun: Generation) -> list[str]:
+    request = response.request
     options = request["options"]
     lines = []
     for name in ("fingerprint", "numerics_class"):
@@ -77,7 +78,7 @@ def _version_diff(answer: AuditedResponse, pairing: dict[str, str], rerun: Gener
             else f"  {name}: recorded {recorded}, now {current}"
         )
     lines.append(
-        f"  recorded: paceline {answer.router.get('version')}, config {request['config']} {request['guardrails']}"
+        f"  recorded: paceline {response.router.get('version')}, config {request['config']} {request['guardrails']}"
     )
     if "relaxed_acceptance" in options or (options.get("verification_mode") == "rejection" and options["temperature"]):
         lines.append("  with rejection or relaxed acceptance, the text depends on what was drafted")

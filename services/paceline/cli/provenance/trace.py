@@ -38,20 +38,19 @@ def command(*, lookup_id: str, jaeger: str, since: str, as_json: bool) -> None:
     """Show which model produced each token of a request, from its Jaeger trace."""
     try:
         with httpx.Client(base_url=jaeger, timeout=TIMEOUT_S) as client:
-            found = [
-                each for trace in _traces(client, lookup_id, render.parse_since(since)) for each in _requests(trace)
-            ]
+            traces = _traces(client, lookup_id, render.parse_since(since))
+            found = [span for trace in traces for span in _requests(trace)]
     except (httpx.HTTPError, httpx.InvalidURL, ValueError, LookupError, TypeError) as error:
         raise Failure(f"--jaeger: expected Jaeger's query API at {jaeger}, got {error!r}") from error
-    found = [each for each in found if lookup_id in {each["trace_id"], each["tags"].get(names.REQUEST_ID)}]
+    found = [span for span in found if lookup_id in {span["trace_id"], span["tags"].get(names.REQUEST_ID)}]
     if not found:
         raise Failure(f"{lookup_id} is not in Jaeger: not sampled, or too old; `paceline audit` has every request")
-    for each in found:
-        tags = [("trace", each["trace_id"]), *sorted(each["tags"].items())]
-        tokens = each["tokens"]
+    for span in found:
+        tags = [("trace", span["trace_id"]), *sorted(span["tags"].items())]
+        tokens = span["tokens"]
         rows = [COLUMNS, *(list(token.values()) for token in tokens)]
-        click.echo(json.dumps(each) if as_json else f"{table(tags)}\n\n{table(rows)}\n")
-        if (missing := int(each["tags"].get(names.USAGE_OUTPUT_TOKENS, 0)) - len(tokens)) > 0:
+        click.echo(json.dumps(span) if as_json else f"{table(tags)}\n\n{table(rows)}\n")
+        if (missing := int(span["tags"].get(names.USAGE_OUTPUT_TOKENS, 0)) - len(tokens)) > 0:
             click.echo(f"{missing} of its tokens are not in this span's rounds; `paceline audit` has all", err=True)
 
 
@@ -74,13 +73,10 @@ def _requests(trace: Any) -> list[dict[str, Any]]:
     }
     for span, tags in spans:
         if names.COMMITTED_SOURCES in tags and (request := found.get(span["references"][0]["spanID"])):
-            arrays = [json.loads(each) if isinstance(each, str) else each for each in map(tags.get, _ARRAYS)]
+            arrays = [json.loads(value) if isinstance(value, str) else value for value in map(tags.get, _ARRAYS)]
             for index in range(len(arrays[0] or ())):
-                row = [
-                    *(each[index] if each else None for each in arrays),
-                    tags.get(names.DRAFTER, ""),
-                    tags[names.ROUND_ID],
-                ]
+                row = [array[index] if array else None for array in arrays]
+                row += [tags.get(names.DRAFTER, ""), tags[names.ROUND_ID]]
                 request["tokens"].append(dict(zip(COLUMNS, row, strict=True)))
     for request in found.values():
         request["tokens"].sort(key=lambda token: token["index"])

@@ -26,7 +26,7 @@ class DraftInProgress:
     base_len: int
     max_tokens: int
     stop_tokens: frozenset[int]
-    shaping: LogitsProcessor | None  # in its state after the first base_len tokens
+    logits_processor: LogitsProcessor | None  # in its state after the first base_len tokens
     drafts: list[int] = field(default_factory=list)
     distributions: list[SparseDistribution] = field(default_factory=list)  # one per token, in rejection mode
     blocked: bool = False  # the request's constraints exclude the whole draft vocabulary
@@ -45,14 +45,14 @@ class DraftInProgress:
     def sampler_row(self) -> Row:
         session = self.session
         position = self.base_len + len(self.drafts) - session.prompt_len
-        shaping = self.shaping.row(self.drafts) if self.shaping else None
-        return Row(session.sampling, position, session.choice, shaping, proposes=session.sampling.rejects)
+        processing = self.logits_processor.row(self.drafts) if self.logits_processor else None
+        return Row(session.sampling, position, session.choice, processing, proposes=session.sampling.rejects)
 
     def forced_token(self) -> int | None:
         """Return the token that the grammar forces. Rejection mode must sample it, to send its distribution."""
-        if self.shaping is None or self.session.sampling.rejects:
+        if self.logits_processor is None or self.session.sampling.rejects:
             return None
-        return next(iter(self.shaping.forced(self.drafts)), None)
+        return next(iter(self.logits_processor.forced(self.drafts)), None)
 
     def add_token(self, token: int, distribution: SparseDistribution | None = None) -> None:
         if token == NO_TOKEN:
@@ -87,7 +87,7 @@ class DraftSampler:
         return [()] * len(batch) if confidences is None else [tuple(column) for column in confidences.T.tolist()]
 
     def _sample_step(self, logits: Tensor, batch: Sequence[DraftInProgress]) -> None:
-        if all(draft.shaping is None and draft.session.sampling.greedy for draft in batch):
+        if all(draft.logits_processor is None and draft.session.sampling.greedy for draft in batch):
             for draft, token in zip(batch, self._target_ids[logits.argmax(-1)].tolist(), strict=True):
                 draft.add_token(token)
             return

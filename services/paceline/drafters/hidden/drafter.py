@@ -24,7 +24,7 @@ from paceline.drafters.hidden.native_backend import NativeBackend
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSession, Features
 from paceline.drafters.length import DraftLength, LengthPolicy
-from paceline.drafters.shaping import DraftShaping
+from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.step_budget import StepBudget
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import FastSampler
@@ -41,7 +41,7 @@ class _SessionState:
     draft_length: DraftLength
     context_len: int = 0  # the backend holds the context of session.tokens[:context_len]
     num_reserved_tokens: int = 0
-    shaping: LogitsProcessor | None = None
+    logits_processor: LogitsProcessor | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class ContextDrafter:
     needs_features = True
 
     def __init__(
-        self, served: ServedNetwork, shaping: DraftShaping, *, clock: Callable[[], float] = time.perf_counter
+        self, served: ServedNetwork, processors: DraftProcessors, *, clock: Callable[[], float] = time.perf_counter
     ) -> None:
         config = served.network.config
         self.name = config.drafter
@@ -69,7 +69,7 @@ class ContextDrafter:
         self._block_size = config.block_size
         self._max_draft_tokens = config.draft_tokens
         self._backend = served.backend
-        self._shaping = shaping
+        self._processors = processors
         self._clock = clock
         self._device = served.network.target_ids.device
         self._sampler = DraftSampler(served.network.target_ids, config.vocab_size, served.fast)
@@ -129,13 +129,13 @@ class ContextDrafter:
         complete = state.context_len == request.base_len - 1 and state.context_len >= self._backend.min_context_len
         if not complete or not self._reserve(state, state.context_len + self._block_size, pinned):
             return None
-        state.shaping = self._shaping.at(session, state.shaping, request.base_len)
+        state.logits_processor = self._processors.at(session, state.logits_processor, request.base_len)
         state.draft_length.begin(request)
         num_tokens = state.draft_length.block_length(min(request.max_tokens, self._max_draft_tokens))
         if not state.draft_length.worth_starting(num_tokens, round_s=self._step_budget.per_row_s(len(pinned))):
             return None
-        stop_tokens = self._shaping.ends(session.sampling)
-        return DraftInProgress(session, request.base_len, num_tokens, stop_tokens, state.shaping)
+        stop_tokens = self._processors.ends(session.sampling)
+        return DraftInProgress(session, request.base_len, num_tokens, stop_tokens, state.logits_processor)
 
     def _run_passes(self, drafts: Sequence[DraftInProgress], budget_s: float) -> list[tuple[float, ...]]:
         """Complete drafts in order until the time runs out, and return the confidences of the completed ones."""

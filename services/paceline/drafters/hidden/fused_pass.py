@@ -26,7 +26,9 @@ class FusedPass:
 
     def supports(self, run: DraftInProgress) -> bool:
         """Logit processors and rejection sampling need the general sampler."""
-        return run.shaping is None and not run.session.sampling.rejects and run.previous < self._target_vocab_size
+        return (
+            run.logits_processor is None and not run.session.sampling.rejects and run.previous < self._target_vocab_size
+        )
 
     def draft(self, runs: Sequence[DraftInProgress]) -> list[tuple[float, ...]]:
         """Fill the runs' drafts, and return their confidences. Raises FloatingPointError on non-finite logits."""

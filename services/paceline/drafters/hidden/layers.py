@@ -46,8 +46,8 @@ def rope_cos_sin(
     inv_freq = frequencies(head_dim, theta, positions.device)
     if scaling is not None:  # scale low frequencies, keep high ones and interpolate in between
         turns = scaling.original_max_position_embeddings * inv_freq / (2 * math.pi)
-        kept = ((turns - scaling.low_freq_factor) / (scaling.high_freq_factor - scaling.low_freq_factor)).clamp(0, 1)
-        inv_freq = (1 - kept) * inv_freq / scaling.factor + kept * inv_freq
+        smooth = ((turns - scaling.low_freq_factor) / (scaling.high_freq_factor - scaling.low_freq_factor)).clamp(0, 1)
+        inv_freq = (1 - smooth) * inv_freq / scaling.factor + smooth * inv_freq
     angles = positions.float()[:, None] * inv_freq[None, :]
     angles = torch.cat((angles, angles), dim=-1)[:, None, :]
     return angles.cos().to(dtype), angles.sin().to(dtype)

@@ -22,7 +22,7 @@ from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.torch_backend import TorchBackend
-from paceline.drafters.shaping import DraftShaping
+from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import BackendChoice
 from paceline.engine.grammar import make_grammars
 from paceline.engine.layers.projection import Projector
@@ -90,9 +90,9 @@ def load_drafter(
         model_id=folder.resolve().name,
         fast=None if kernels is None else choice.backend.sampler,
     )
-    shaping = DraftShaping(vocab_size=vocab_size, eos=eos, grammars=grammars)
+    processors = DraftProcessors(vocab_size=vocab_size, eos=eos, grammars=grammars)
     description = str(choice) if kernels or choice.fallback else "torch (no kernels for the drafter's dimensions)"
-    return LoadedDrafter(ContextDrafter(served, shaping), files, description)
+    return LoadedDrafter(ContextDrafter(served, processors), files, description)
 
 
 def _shapes(config: HiddenConfig | EagleConfig) -> dict[str, list[int]]:

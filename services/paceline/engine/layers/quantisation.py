@@ -53,10 +53,10 @@ class Scheme:
 
     def __str__(self) -> str:
         """This text is hashed into fingerprints and numerics classes, so it must not change."""
-        words = {8: "int8 with a scale per output", 4: f"int4 with a scale and an offset per {GROUP} inputs"}
-        head = "" if self.bits == self.head_bits else f", head {words[self.head_bits]}"
+        labels = {8: "int8 with a scale per output", 4: f"int4 with a scale and an offset per {GROUP} inputs"}
+        head = "" if self.bits == self.head_bits else f", head {labels[self.head_bits]}"
         activations = f", rows int{self.activation_bits} but for the head's" if self.activation_bits else ""
-        return words[self.bits] + head + activations
+        return labels[self.bits] + head + activations
 
 
 _SCHEMES = {"int8": Scheme("int8", 8, 8), "int4": Scheme("int4", 4, 8), "w8a8": Scheme("w8a8", 8, 8, 8)}

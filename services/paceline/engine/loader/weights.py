@@ -107,10 +107,10 @@ def empty_model(config: Any, sizes: Collection[int]) -> Any:
     raise InvalidRequest("model", expected="weights for all that its configuration describes", got=got)
 
 
-def is_dropped_layer(name: str, kept: int, layers: int) -> bool:
-    """Return whether a tensor belongs to a layer that is dropped when only ``kept`` of ``layers`` are loaded."""
+def is_dropped_layer(name: str, num_loaded: int, layers: int) -> bool:
+    """Return whether a tensor belongs to a layer that is dropped when only ``num_loaded`` of ``layers`` are loaded."""
     found = _LAYER.search(name)
-    return found is not None and kept <= int(found[1]) < layers
+    return found is not None and num_loaded <= int(found[1]) < layers
 
 
 @dataclass(frozen=True, slots=True)

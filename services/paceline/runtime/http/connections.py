@@ -38,7 +38,7 @@ class ConnectionTracker:
         self._active: set[Connection] = set()
 
     @property
-    def answering(self) -> int:
+    def num_active(self) -> int:
         """The number of complete requests that await a response."""
         return len(self._active)
 
@@ -51,12 +51,12 @@ class ConnectionTracker:
         elif len(self._active) + sum(map(len, self._waiting.values())) > self._max_connections:
             self._evict_oldest(max(self._waiting, key=lambda peer: len(self._waiting[peer])))
 
-    def answer(self, connection: Connection) -> None:
+    def mark_active(self, connection: Connection) -> None:
         """Mark a connection as having a complete request."""
         self._forget_waiting(connection)
         self._active.add(connection)
 
-    def leave(self, connection: Connection) -> None:
+    def remove(self, connection: Connection) -> None:
         self._active.discard(connection)
         self._forget_waiting(connection)
 
@@ -104,7 +104,7 @@ class Connection(H11Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         for event in tuple(self._deadlines):
             self._clear_deadline(event)
-        self._tracker.leave(self)
+        self._tracker.remove(self)
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -145,13 +145,13 @@ class Connection(H11Protocol):
     def _update_state(self) -> None:
         if self.transport.is_closing():
             return
-        answering = self.cycle is not None and not self.cycle.response_complete
-        if answering and self.conn.their_state is not h11.SEND_BODY:
-            self._tracker.answer(self)
+        responding = self.cycle is not None and not self.cycle.response_complete
+        if responding and self.conn.their_state is not h11.SEND_BODY:
+            self._tracker.mark_active(self)
         else:
             self._tracker.wait(self)
         # Handlers set their own deadline for reading a body. A body that no handler reads needs one too.
-        if not answering and (self.conn.their_state is h11.SEND_BODY or self.conn.trailing_data[0]):
+        if not responding and (self.conn.their_state is h11.SEND_BODY or self.conn.trailing_data[0]):
             self._set_deadline("sent", self._head_timeout_s)
         else:
             self._clear_deadline("sent")

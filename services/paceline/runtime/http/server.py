@@ -100,8 +100,8 @@ class HttpServer:
         if b"transfer-encoding" in names and (b"content-length" in names or scope["http_version"] < "1.1"):
             # Request smuggling: a proxy may disagree with us about where this request ends.
             return InvalidRequest("transfer-encoding", expected="it alone, and in HTTP/1.1", got="an ambiguous end")
-        if self._tracker.answering > self._max_active and scope["path"] not in HEALTH_PATHS:
-            return Overloaded(f"{self._tracker.answering} requests are already in progress", retry_after_s=1)
+        if self._tracker.num_active > self._max_active and scope["path"] not in HEALTH_PATHS:
+            return Overloaded(f"{self._tracker.num_active} requests are already in progress", retry_after_s=1)
         return None
 
     async def start(self) -> None:

@@ -105,7 +105,7 @@ class FluidCluster:
         self._prefill(num_active * chunk, k, full_cycle_s / prefill_budget)
 
     def _choose_k(self, batch_size: float, num_active: float) -> int:
-        """Choose K as one verifier's sessions would: with other verifiers, they expect the last draft wait again."""
+        """Choose K as one verifier's sessions would. If verifiers share the drafters, assume the last draft wait."""
         others_s = self._wait_s if num_active > 1 else 0.0
 
         def cycle_s(k: int) -> float:

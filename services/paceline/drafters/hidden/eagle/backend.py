@@ -79,11 +79,13 @@ class EagleBackend:
             pending.append((context, piece.tokens, min(context.length, len(piece.tokens)) - 1))
         self._fill_caches(pending)
 
-    def begin(self, asks: Sequence[BlockRequest]) -> Drafting:
-        contexts = [self._contexts[ask.session_id] for ask in asks]
-        assert all(ask.position == context.length for ask, context in zip(asks, contexts, strict=True)), asks
+    def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
+        contexts = [self._contexts[request.session_id] for request in requests]
+        assert all(request.position == context.length for request, context in zip(requests, contexts, strict=True)), (
+            requests
+        )
         self._fill_caches(
-            [(context, ask.tokens, context.length - 1) for ask, context in zip(asks, contexts, strict=True)]
+            [(context, request.tokens, context.length - 1) for request, context in zip(requests, contexts, strict=True)]
         )
         return _EagleDrafting(self._network, contexts)
 

@@ -88,7 +88,7 @@ class NativeBlockModel:
             attention.query_norm = self._address(layer.query_norm)
             attention.key_norm = self._address(layer.key_norm)
             attention.eps = eps
-            attention.whole = 1  # rows attend to their whole block, not causally
+            attention.non_causal = 1  # rows attend to their whole block
             bind_kv(attention, self._store, index)
             matrices = (torch.cat(layer.qkv), layer.output, torch.cat(layer.gate_up), layer.down)
             self._decoders[index] = decoder_arguments(

@@ -47,7 +47,7 @@ class DraftBuffers:
             "states": layer.width,
             "cos": layer.attention.key_dim,
             "sin": layer.attention.key_dim,
-            "room": max(map(workspace_width, decoders)),
+            "workspace": max(map(workspace_width, decoders)),
             "logits": vocab_size,
         }
         self._activations = {name: torch.empty(max_rows, width, dtype=dtype) for name, width in widths.items()}
@@ -55,7 +55,7 @@ class DraftBuffers:
             tokens=ctypes.addressof(self._tokens),
             positions=ctypes.addressof(self._positions),
             last_rows=ctypes.addressof(self._last_rows),
-            places=ctypes.addressof(self._noise_keys),
+            noise_keys=ctypes.addressof(self._noise_keys),
             options=ctypes.addressof(self._options),
             sampled=ctypes.addressof(self.sampled),
             confidences=ctypes.addressof(self.confidences),

@@ -37,7 +37,7 @@ class LayerArguments(ctypes.Structure):
         ("value_dim", ctypes.c_long), ("window", ctypes.c_long),
         ("scaling", ctypes.c_double), ("softcap", ctypes.c_double),
         ("query_norm", ctypes.c_void_p), ("key_norm", ctypes.c_void_p), ("eps", ctypes.c_double),
-        ("whole", ctypes.c_long),
+        ("non_causal", ctypes.c_long),
     ]  # fmt: skip
 
 
@@ -55,8 +55,8 @@ class DecoderArguments(ctypes.Structure):
 
     _fields_ = [
         ("attention", LayerArguments),
-        ("inward", LinearArguments), ("outward", LinearArguments),
-        ("widen", LinearArguments), ("narrow", LinearArguments),
+        ("qkv_proj", LinearArguments), ("o_proj", LinearArguments),
+        ("gate_up_proj", LinearArguments), ("down_proj", LinearArguments),
         ("norms", ctypes.c_void_p * 2), ("eps", ctypes.c_double * 2),
         ("width", ctypes.c_long), ("inner", ctypes.c_long),
     ]  # fmt: skip
@@ -65,7 +65,7 @@ class DecoderArguments(ctypes.Structure):
 class InjectedArguments(ctypes.Structure):
     """``Injected`` of layers.cpp."""
 
-    _fields_ = [("attention", LayerArguments), ("inward", LinearArguments)]
+    _fields_ = [("attention", LayerArguments), ("kv_proj", LinearArguments)]
 
 
 class StepArguments(ctypes.Structure):
@@ -93,10 +93,10 @@ class DraftStepArguments(ctypes.Structure):
     _fields_ = [
         ("attention", StepArguments), ("rows", ctypes.c_long), ("sequences", ctypes.c_long),
         ("tokens", ctypes.c_void_p), ("positions", ctypes.c_void_p), ("last_rows", ctypes.c_void_p),
-        ("places", ctypes.c_void_p), ("options", ctypes.c_void_p),
+        ("noise_keys", ctypes.c_void_p), ("options", ctypes.c_void_p),
         ("sampled", ctypes.c_void_p), ("confidences", ctypes.c_void_p),
-        ("states", ctypes.c_void_p), ("cos", ctypes.c_void_p), ("sin", ctypes.c_void_p), ("room", ctypes.c_void_p),
-        ("logits", ctypes.c_void_p),
+        ("states", ctypes.c_void_p), ("cos", ctypes.c_void_p), ("sin", ctypes.c_void_p),
+        ("workspace", ctypes.c_void_p), ("logits", ctypes.c_void_p),
     ]  # fmt: skip
 
 

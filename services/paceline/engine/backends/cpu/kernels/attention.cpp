@@ -312,7 +312,7 @@ template <class T> struct Tile {
     }
 
     // Row r attends to positions [span_begin(r), span_end(r)).
-    long span_end(long r) const { return position + (l.whole ? rows : r + 1); }
+    long span_end(long r) const { return position + (l.non_causal ? rows : r + 1); }
     long span_begin(long r) const { return l.window ? std::max(0L, position + r + 1 - l.window) : 0; }
 
     const T* query(long r, long h) const {

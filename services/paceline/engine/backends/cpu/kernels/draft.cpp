@@ -21,11 +21,11 @@ struct DraftStep {
     Step attention;
     long rows, sequences;
     const int64_t *tokens, *positions;  // [rows]
-    const int64_t *last_rows, *places;  // [sequences]; noise keys [sequences, 4], see draw.cpp
+    const int64_t *last_rows, *noise_keys;  // [sequences]; [sequences, 4], see draw.cpp
     const double* options;              // [sequences, 4]
     int64_t* sampled;                   // [sequences]
     double* confidences;                // [sequences]
-    void *states, *cos, *sin, *room, *logits;
+    void *states, *cos, *sin, *workspace, *logits;
 };
 
 // The heads of a block drafter (DSpark, DFlash), whose Model scores a draft vocabulary.
@@ -51,7 +51,7 @@ template <class T> void embed(const Model& m, const DraftStep& s) {
 
 template <class T> void draft_step(const Model& m, const DraftStep& s) {
     const long width = m.decoders[0].width;
-    T *x = (T*)s.states, *cos = (T*)s.cos, *sin = (T*)s.sin, *scratch = (T*)s.room, *logits = (T*)s.logits;
+    T *x = (T*)s.states, *cos = (T*)s.cos, *sin = (T*)s.sin, *scratch = (T*)s.workspace, *logits = (T*)s.logits;
     embed<T>(m, s);
     run_on_team(s.attention.threads, [&](Barrier& team) {
         run_layers(team, m.decoders, m.layers, s.attention, x, cos, sin, scratch, s.rows);
@@ -62,7 +62,7 @@ template <class T> void draft_step(const Model& m, const DraftStep& s) {
         matmul<T>(team, scratch, m.head, nullptr, logits, s.sequences, width, m.vocab);
 #pragma omp for schedule(static) nowait
         for (long i = 0; i < s.sequences; i++)
-            s.sampled[i] = draw_draft(logits + i * m.vocab, m.vocab, s.places + 4 * i, s.options + 4 * i, s.confidences + i);
+            s.sampled[i] = draw_draft(logits + i * m.vocab, m.vocab, s.noise_keys + 4 * i, s.options + 4 * i, s.confidences + i);
     });
 }
 
@@ -92,7 +92,7 @@ template <class T> double confidence_of(const BlockHeads& h, const T* row, long 
 // Each sequence feeds its anchor and masks. s.sampled, s.confidences: [steps, sequences].
 template <class T> void draft_block(const Model& m, const BlockHeads& h, const DraftStep& s) {
     const long width = m.decoders[0].width, count = s.sequences;
-    T *x = (T*)s.states, *scratch = (T*)s.room;
+    T *x = (T*)s.states, *scratch = (T*)s.workspace;
     std::vector<T> previous(count * h.rank);
     const auto set_previous = [&](long i, long token) {
         std::copy_n((const T*)h.markov_embedding + token * h.rank, h.rank, previous.data() + i * h.rank);
@@ -114,7 +114,7 @@ template <class T> void draft_block(const Model& m, const BlockHeads& h, const D
 #pragma omp for schedule(static) nowait
             for (long i = 0; i < count; i++) {
                 const long at = step * count + i;
-                const int64_t *first = s.places + 4 * i, noise_key[] = {first[0], first[1], first[2] + step, first[3]};
+                const int64_t *first = s.noise_keys + 4 * i, noise_key[] = {first[0], first[1], first[2] + step, first[3]};
                 s.sampled[at] = draw_target_token(h, logits + i * m.vocab, m.vocab, noise_key, s.options + 4 * i);
                 if (h.confidence)
                     s.confidences[at] = confidence_of(h, scratch + at * width, width, previous.data() + i * h.rank);

@@ -16,7 +16,7 @@ struct Layer {
     double scaling, softcap;  // softcap 0 disables it
     const void *query_norm, *key_norm;  // per-head RMSNorm weights [key_dim], applied before RoPE; or null
     double eps;
-    long whole;  // non-causal: each row attends to all rows of its tile
+    long non_causal;  // each row attends to all rows of its tile
 };
 
 // The batch of one step. A tile is consecutive rows of one session: {first row, number of rows, first position, offset
@@ -40,8 +40,8 @@ struct Linear {
 
 struct Decoder {
     Layer attention;
-    Linear inward, outward, widen, narrow;  // qkv_proj, o_proj, gate_up_proj, down_proj
-    const void *norms[2];                   // before attention, before the MLP
+    Linear qkv_proj, o_proj, gate_up_proj, down_proj;
+    const void *norms[2];  // before attention, before the MLP
     double eps[2];
     long width, inner;  // hidden size, intermediate size
 };

@@ -7,7 +7,7 @@ extern "C" {
 // One drafter layer's projection of context features to keys and values, concatenated.
 struct Injected {
     Layer attention;
-    Linear inward;
+    Linear kv_proj;
 };
 }
 
@@ -20,7 +20,7 @@ void inject(const Injected* layers, long count, const Step& step, const T* x, co
         for (long i = 0; i < count; i++) {
             const Layer& a = layers[i].attention;
             const long keys = a.kv_heads * a.key_dim;
-            matmul<T>(team, x, layers[i].inward, nullptr, scratch, rows, width, 2 * keys);
+            matmul<T>(team, x, layers[i].kv_proj, nullptr, scratch, rows, width, 2 * keys);
             const Inputs inputs{nullptr, scratch, scratch + keys, 0, 0, 2 * keys, a.key_dim,
                                 2 * keys, a.key_dim, cos, sin, nullptr, nullptr};
             write_kv<T>(team, a, step, inputs);
@@ -55,22 +55,22 @@ void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& 
         T *qkv = scratch + rows * d.width, *rotated = qkv + rows * packed;
         T *attended = rotated + rows * queries, *gate_up = attended + rows * queries, *inner = gate_up + rows * 2 * d.inner;
         const T* first = normed(team, x, d.norms[0], d.eps[0], scratch, rows, d.width);
-        matmul<T>(team, first, d.inward, nullptr, qkv, rows, d.width, packed);
+        matmul<T>(team, first, d.qkv_proj, nullptr, qkv, rows, d.width, packed);
         const Inputs inputs{qkv, qkv + queries, qkv + queries + keys, packed, a.key_dim, packed, a.key_dim,
                             packed, a.key_dim, cos, sin, rotated, attended};
-        set_lookahead(d.outward, queries, d.width);
+        set_lookahead(d.o_proj, queries, d.width);
         attend<T>(team, a, step, inputs);
         prefetch(d.norms[1], d.width * sizeof(T));
-        set_lookahead(d.widen, d.width, d.inner, true);
-        matmul<T>(team, attended, d.outward, x, x, rows, queries, d.width);
+        set_lookahead(d.gate_up_proj, d.width, d.inner, true);
+        matmul<T>(team, attended, d.o_proj, x, x, rows, queries, d.width);
         const T* second = normed(team, x, d.norms[1], d.eps[1], scratch, rows, d.width);
-        set_lookahead(d.narrow, d.inner, d.width);
-        gated_matmul<T>(team, second, d.widen, gate_up, inner, rows, d.width, d.inner);
+        set_lookahead(d.down_proj, d.inner, d.width);
+        gated_matmul<T>(team, second, d.gate_up_proj, gate_up, inner, rows, d.width, d.inner);
         if (i + 1 < count) {
             prefetch(decoders[i + 1].norms[0], d.width * sizeof(T));
-            set_lookahead(decoders[i + 1].inward, d.width, packed);
+            set_lookahead(decoders[i + 1].qkv_proj, d.width, packed);
         }
-        matmul<T>(team, inner, d.narrow, x, x, rows, d.inner, d.width);
+        matmul<T>(team, inner, d.down_proj, x, x, rows, d.inner, d.width);
     }
 }
 
