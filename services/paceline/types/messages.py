@@ -148,7 +148,7 @@ class SessionOpen:
     numerics_class: str = ""
     trace: Trace = NO_TRACE
     continuations: bool = True  # see SpeculationParams
-    tokenizer_fingerprint: str = ""  # of the target: what token ids mean
+    tokenizer_fingerprint: str = ""  # identifies the target's tokenizer
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -255,12 +255,12 @@ class Verdict:
     tokens: tuple[int, ...]
     sources: tuple[TokenSource, ...]
     verify_len: int  # draft tokens verified
-    accepted: int  # of those, how many the target agreed with, whether or not a stop cut them off
+    accepted: int  # draft tokens that the target accepted, including any after a stop condition
     text: str = ""  # text that became final in this round
     finish: Finish | None = None
     verifier_model_id: str = ""
     logprobs: tuple[TokenLogprobs, ...] = ()  # one for each committed token, if asked for
-    prompt_logprobs: tuple[TokenLogprobs, ...] = ()  # of the prompt from its second token on, with the first output
+    prompt_logprobs: tuple[TokenLogprobs, ...] = ()  # from the second prompt token on; sent with the first output
     lossy: bool = False  # relaxed acceptance committed a draft token that is not the target's own sample
     drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
     cached: int = 0  # prompt tokens served from the prefix cache; set with the first output

@@ -36,7 +36,7 @@ Bf16Array = NDArray[np.uint16]
 @dataclass(frozen=True, slots=True)
 class CapturePolicy:
     tenants: frozenset[str]  # tenants that opted in; ALL_TENANTS matches any
-    fraction: float = 1.0  # of their sessions
+    fraction: float = 1.0  # share of those tenants' sessions to capture
 
     def selects(self, session_id: str, tenant: str) -> bool:
         """Decide by a hash of the session id, so that all verifiers agree."""

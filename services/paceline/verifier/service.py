@@ -45,7 +45,7 @@ RETRY_STUCK_S = 1.0
 HEARTBEAT_S = 1.0
 SPLIT_MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
 MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # leaves space for the message's other fields
-MAX_CONSECUTIVE_FAILURES = 3  # of the engine; errors of single sessions do not count
+MAX_CONSECUTIVE_FAILURES = 3  # failed engine steps; errors of single sessions do not count
 STEP_TIMEOUT_S = 120.0
 
 

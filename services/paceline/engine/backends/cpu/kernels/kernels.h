@@ -24,7 +24,7 @@ struct Layer {
 struct Step {
     const int64_t* tiles;
     const int64_t* pages;
-    long count;  // of tiles
+    long count;  // number of tiles
     long threads;
 };
 
