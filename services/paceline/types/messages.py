@@ -26,7 +26,7 @@ DIGEST_BYTES = 8
 
 
 class TokenSource(IntEnum):
-    """How a committed token came to be (values as in the proto). Each is exactly one of these."""
+    """The origin of a committed token. The values match the proto."""
 
     ACCEPTED = 1
     CORRECTED = 2
@@ -307,7 +307,7 @@ class RoundStats:
     cached: int = 0  # prompt tokens served from the prefix cache
 
     def add(self, verdict: Verdict, drafted: int, missed: bool) -> None:
-        """Count one round: ``drafted`` tokens were proposed, or the draft was asked for and ``missed``."""
+        """Count one round: ``drafted`` tokens were proposed, or the draft was requested and ``missed``."""
         self.rounds += 1
         self.drafted += drafted
         self.missed_drafts += missed

@@ -69,14 +69,14 @@ class EagleBackend:
         self._table.free(session_id)
         self._contexts.pop(session_id, None)
 
-    def append(self, pieces: Sequence[FeatureChunk]) -> None:
+    def append(self, chunks: Sequence[FeatureChunk]) -> None:
         pending = []
-        for piece in pieces:
-            context = self._contexts.setdefault(piece.session_id, _Context(piece.features[:0]))
-            assert piece.start == context.length, (piece.session_id, piece.start, context.length)
-            context.features = torch.cat((context.features, piece.features))
-            context.length += len(piece.features)
-            pending.append((context, piece.tokens, min(context.length, len(piece.tokens)) - 1))
+        for chunk in chunks:
+            context = self._contexts.setdefault(chunk.session_id, _Context(chunk.features[:0]))
+            assert chunk.start == context.length, (chunk.session_id, chunk.start, context.length)
+            context.features = torch.cat((context.features, chunk.features))
+            context.length += len(chunk.features)
+            pending.append((context, chunk.tokens, min(context.length, len(chunk.tokens)) - 1))
         self._fill_caches(pending)
 
     def begin(self, requests: Sequence[BlockRequest]) -> Drafting:
