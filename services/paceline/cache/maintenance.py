@@ -20,13 +20,11 @@ ProgressCallback = Callable[[str, int, int], object]
 
 
 def _no_progress(activity: str, done: int, total: int) -> None:
-    """Do nothing."""
+    pass
 
 
 @dataclass(slots=True)
 class FolderUsage:
-    """Totals for a folder or a part of it."""
-
     records: int = 0
     size: int = 0  # bytes
     used: int = 0  # records that were read since they were written

@@ -60,8 +60,6 @@ async def reading(
 
 
 class RouterStream(ABC):
-    """The queue of response messages for one router."""
-
     def __init__(self, max_unsent: int = MAX_UNSENT) -> None:
         self.router_id = ""  # set by the first message
         self.failure: Exception | None = None  # set if the stream ended abnormally
@@ -118,7 +116,7 @@ class Streams:
             stream.send(self._drain_notice)
         return stream
 
-    def leave(self) -> None:
+    def notify_draining(self) -> None:
         """Send the drain notice to all current and future streams."""
         self._draining = True
         for stream in self._open:
@@ -211,16 +209,14 @@ class WorkerService(ABC):
         self._runners = runners
         self._clock = clock
         self._housekeeping_s = housekeeping_s
-        self._complain = RateLimitedLogger(log)
+        self._warn = RateLimitedLogger(log)
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
     def sessions(self) -> int:
-        """The number of open sessions."""
         return self._core.sessions
 
     def start(self) -> None:
-        """Start the runners and the housekeeping."""
         work = [runner.run() for runner in self._runners]
         self._tasks = [asyncio.create_task(job) for job in (*work, self._housekeeping())]
         for task in self._tasks:
@@ -233,7 +229,7 @@ class WorkerService(ABC):
         """
         if not self.draining.is_set():
             self.draining.set()
-            self._leave()
+            self._start_draining()
             self._log.info("draining; sessions left: %d", self._core.sessions)
         num_sessions = self._core.sessions
         yield num_sessions
@@ -277,11 +273,11 @@ class WorkerService(ABC):
                     yield message
         finally:
             if self._streams.remove(stream):
-                self._gone(stream.router_id, self._core.drop_router(stream.router_id))
+                self._on_router_gone(stream.router_id, self._core.drop_router(stream.router_id))
 
-    def _leave(self) -> None:
+    def _start_draining(self) -> None:
         """Ask routers to move their sessions."""
-        self._streams.leave()
+        self._streams.notify_draining()
 
     def _require_not_draining(self) -> None:
         """Raise Overloaded if draining. Do not await between this check and opening a session."""
@@ -297,7 +293,7 @@ class WorkerService(ABC):
         """Called after sessions were opened or released."""
 
     @abstractmethod
-    def _gone(self, router_id: str, dropped: int) -> None:
+    def _on_router_gone(self, router_id: str, dropped: int) -> None:
         """Called after a router's last stream ended and ``dropped`` of its sessions were released."""
 
     @abstractmethod
@@ -311,7 +307,7 @@ class WorkerService(ABC):
             try:
                 stream.name(message.router_id)
             except InvalidRequest as error:
-                self._complain("ignoring a message with a missing or mismatched router id: %s", error)
+                self._warn("ignoring a message with a missing or mismatched router id: %s", error)
                 continue
             self._take(message, stream)
             self._wake()
@@ -378,7 +374,6 @@ def load_worker_trust(config: WorkerConfig) -> Trust:
 def create_worker_server(
     reservation: Reservation, trust: Trust, side: Side, service_name: str, add: Callable[[grpc.aio.Server], None]
 ) -> WorkerServer:
-    """Create a worker's gRPC server on its reserved port."""
     return WorkerServer(
         reservation.host,
         reservation.port,

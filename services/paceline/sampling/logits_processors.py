@@ -45,9 +45,7 @@ class GrammarState(Protocol):
         """Return the run of tokens after ``following`` that are the only choice, excluding stop tokens."""
         ...
 
-    def commit(self, tokens: Sequence[int]) -> None:
-        """Advance past newly committed tokens."""
-        ...
+    def commit(self, tokens: Sequence[int]) -> None: ...
 
 
 @dataclass(slots=True)
@@ -224,7 +222,7 @@ def make_logits_processor(
     grammar: GrammarState | None = None,
 ) -> LogitsProcessor | None:
     """Return a session's logits processor, or None if it needs none. ``eos`` holds the model's EOS token ids."""
-    if not params.shapes and grammar is None:
+    if not params.modifies_logits and grammar is None:
         return None
     return LogitsProcessor(
         params, tokens, prompt_len=prompt_len, vocab_size=vocab_size, stop_token_ids=params.ends(eos), grammar=grammar

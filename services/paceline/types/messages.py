@@ -26,7 +26,7 @@ DIGEST_BYTES = 8
 
 
 class TokenSource(IntEnum):
-    """How a committed token came to be (values as in the proto). Each is exactly one of these."""
+    """The origin of a committed token. The values match the proto."""
 
     ACCEPTED = 1
     CORRECTED = 2
@@ -108,8 +108,6 @@ class Fence:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Why generation ended, and what ended it."""
-
     reason: FinishReason
     stop_token_id: int | None = None
     stop_string: str | None = None
@@ -150,7 +148,7 @@ class SessionOpen:
     numerics_class: str = ""
     trace: Trace = NO_TRACE
     continuations: bool = True  # see SpeculationParams
-    tokenizer_fingerprint: str = ""  # of the target: what token ids mean
+    tokenizer_fingerprint: str = ""  # identifies the target's tokenizer
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -217,7 +215,6 @@ class Proposal:
         assert not self.confidence or len(self.confidence) == len(self.tokens)
 
     def prefix(self, length: int) -> Proposal:
-        """The proposal cut to its first tokens."""
         tokens = self.tokens[:length]
         confidence = self.confidence[:length]
         distributions = self.distributions[:length]
@@ -231,8 +228,6 @@ GRAMMAR = "grammar"  # drafter and proposer name for tokens that a grammar force
 
 @static_frozen_dataclass(frozen=True, slots=True)
 class DraftResult:
-    """A draft worker's response to one task."""
-
     fence: Fence
     outcome: Proposal | Resync
     timing: Timing = Timing()
@@ -260,12 +255,12 @@ class Verdict:
     tokens: tuple[int, ...]
     sources: tuple[TokenSource, ...]
     verify_len: int  # draft tokens verified
-    accepted: int  # of those, how many the target agreed with, whether or not a stop cut them off
+    accepted: int  # draft tokens that the target accepted, including any after a stop condition
     text: str = ""  # text that became final in this round
     finish: Finish | None = None
     verifier_model_id: str = ""
     logprobs: tuple[TokenLogprobs, ...] = ()  # one for each committed token, if asked for
-    prompt_logprobs: tuple[TokenLogprobs, ...] = ()  # of the prompt from its second token on, with the first output
+    prompt_logprobs: tuple[TokenLogprobs, ...] = ()  # from the second prompt token on; sent with the first output
     lossy: bool = False  # relaxed acceptance committed a draft token that is not the target's own sample
     drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
     cached: int = 0  # prompt tokens served from the prefix cache; set with the first output
@@ -279,8 +274,6 @@ class Verdict:
 
 @static_frozen_dataclass(frozen=True, slots=True)
 class VerifyResult:
-    """A verifier's response to one task."""
-
     fence: Fence
     outcome: Verdict | Resync
     timing: Timing = Timing()
@@ -314,7 +307,7 @@ class RoundStats:
     cached: int = 0  # prompt tokens served from the prefix cache
 
     def add(self, verdict: Verdict, drafted: int, missed: bool) -> None:
-        """Count one round: ``drafted`` tokens were proposed, or the draft was asked for and ``missed``."""
+        """Count one round: ``drafted`` tokens were proposed, or the draft was requested and ``missed``."""
         self.rounds += 1
         self.drafted += drafted
         self.missed_drafts += missed

@@ -45,7 +45,7 @@ RETRY_STUCK_S = 1.0
 HEARTBEAT_S = 1.0
 SPLIT_MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
 MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # leaves space for the message's other fields
-MAX_CONSECUTIVE_FAILURES = 3  # of the engine; errors of single sessions do not count
+MAX_CONSECUTIVE_FAILURES = 3  # failed engine steps; errors of single sessions do not count
 STEP_TIMEOUT_S = 120.0
 
 
@@ -71,8 +71,6 @@ class VerdictStream(RouterStream):
 
 
 class VerdictStreams(Streams):
-    """The result streams to all connected routers."""
-
     def __init__(self) -> None:
         super().__init__(VerdictStream, pb.VerifyBatchResult(leaving=True))
         self._log_failure = RateLimitedLogger(log)
@@ -151,8 +149,6 @@ class Heartbeats:
 
 
 class CacheTierReporter:
-    """Periodically reports the cache tiers and their errors to routers."""
-
     def __init__(self, streams: VerdictStreams, tiers: TieredCache) -> None:
         self._streams = streams
         self._tiers = tiers
@@ -392,13 +388,13 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         if self._tiers is not None:
             await self._tiers.close()
 
-    def _leave(self) -> None:
+    def _start_draining(self) -> None:
         """Announce draining only after the sessions' KV blocks are stored where other verifiers can load them."""
         if self._kv_connector is None:
-            super()._leave()
+            super()._start_draining()
             return
         flush = asyncio.create_task(self._kv_connector.flush())
-        flush.add_done_callback(lambda _: self._results.leave())
+        flush.add_done_callback(lambda _: self._results.notify_draining())
         self._tasks.append(flush)
 
     # The generated stubs dictate the RPCs' names and signatures.
@@ -445,7 +441,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         try:
             task = wire.from_verify_task(message)
         except Exception as error:  # noqa: BLE001  # a malformed round must not affect the rest of its batch
-            self._complain("router %s sent a malformed round: %r", router_id, error)
+            self._warn("router %s sent a malformed round: %r", router_id, error)
             return pb.VerifyResult(fence=message.fence, resync=wire.to_resync(Resync(ResyncReason.UNKNOWN_SESSION)))
         result = self._verifier.submit(router_id, task, self._clock())
         return self._results.encode(result) if result is not None else None
@@ -458,7 +454,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
     def _changed(self) -> None:
         pass  # the verifier itself updates the engine's sessions, between steps
 
-    def _gone(self, router_id: str, dropped: int) -> None:
+    def _on_router_gone(self, router_id: str, dropped: int) -> None:
         log.info("router %s disconnected; released %d sessions", router_id, dropped)
 
 
