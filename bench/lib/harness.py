@@ -1,4 +1,4 @@
-"""A cluster for benches: real workers in processes of their own, the router's core in this one."""
+"""A benchmark cluster without a frontend: workers run as subprocesses, and the router runs in this process."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ OFF = SpeculationParams(mode=SpeculationMode.OFF)
 
 
 def fixed(drafter: str, k: int) -> SpeculationParams:
-    """Always ask ``drafter`` for ``k`` tokens."""
+    """Request ``k`` draft tokens from ``drafter`` in every round."""
     return SpeculationParams(mode=SpeculationMode.FIXED, max_draft_tokens=k, drafter=drafter)
 
 
 @dataclass(slots=True)
 class Completion:
-    """One answer, and where its time went."""
+    """The output and timing of one request."""
 
     prompt_tokens: tuple[int, ...] = ()
     tokens: list[int] = field(default_factory=list)
@@ -45,58 +45,57 @@ class Completion:
 
 
 def first_difference(ours: Sequence[int], reference: Sequence[int]) -> int | None:
-    """Index of the first differing token, the end of the shorter one included; None if they are the same."""
+    """Return the index of the first differing or missing token, or None if the sequences are equal."""
     pairs = itertools.zip_longest(ours, reference, fillvalue=-1)
     return next((index for index, (a, b) in enumerate(pairs) if a != b), None)
 
 
 def differing_tokens(got: Sequence[Completion], expected: Sequence[Completion]) -> int:
-    """Tokens that differ between answers to the same prompts; prints where each answer begins to."""
-    differing = 0
+    """Count the tokens that differ between completions of the same prompts, and print where each diverges."""
+    num_differing = 0
     for number, (ours, plain) in enumerate(zip(got, expected, strict=True)):
-        where = first_difference(ours.tokens, plain.tokens)
-        if where is not None:
-            print(f"prompt {number} differs from position {where} on")
+        position = first_difference(ours.tokens, plain.tokens)
+        if position is not None:
+            print(f"prompt {number} diverges at position {position}")
             pairs = itertools.zip_longest(ours.tokens, plain.tokens, fillvalue=-1)
-            differing += sum(a != b for a, b in pairs)
-    return differing
+            num_differing += sum(a != b for a, b in pairs)
+    return num_differing
 
 
 @asynccontextmanager
 async def cluster(spec: ClusterSpec, **router: object) -> AsyncIterator[Router]:
-    """Workers as ``spec`` says and a connected router with the given configuration fields."""
+    """Start the workers of ``spec`` and connect a router. Keyword arguments are ``RouterConfig`` fields."""
     async with LocalWorkers(spec) as workers, connected(workers, **router) as ready:
         yield ready
 
 
 @asynccontextmanager
 async def connected(workers: LocalWorkers, **router: object) -> AsyncIterator[Router]:
-    """The same for workers that are there."""
-    workers_of = {"verifiers": workers.verifiers, "drafts": workers.drafts}
-    values = {**workers_of, "cluster_token_file": workers.cluster_token_file, **router}
-    made = await Router.connect(RouterConfig.model_validate(values))
+    """Connect a router to running workers. Keyword arguments are ``RouterConfig`` fields."""
+    addresses = {"verifiers": workers.verifiers, "drafts": workers.drafts}
+    values = {**addresses, "cluster_token_file": workers.cluster_token_file, **router}
+    instance = await Router.connect(RouterConfig.model_validate(values))
     try:
-        yield made
+        yield instance
     finally:
-        await made.close()
+        await instance.close()
 
 
 async def complete(router: Router, request: Request) -> Completion:
-    """Generate one answer."""
-    out = Completion()
+    completion = Completion()
     started = time.perf_counter()
     async for event in router.generate(request):
         match event:
             case Started():
-                out.prompt_tokens = event.prompt_tokens
+                completion.prompt_tokens = event.prompt_tokens
             case Committed():
-                out.tokens += event.verdict.tokens
-                out.sources += event.verdict.sources
-                out.text += event.verdict.text
+                completion.tokens += event.verdict.tokens
+                completion.sources += event.verdict.sources
+                completion.text += event.verdict.text
             case Completed():
-                out.completed = event
-    out.seconds = time.perf_counter() - started
-    return out
+                completion.completed = event
+    completion.seconds = time.perf_counter() - started
+    return completion
 
 
 async def complete_all(
@@ -108,15 +107,15 @@ async def complete_all(
     concurrency: int = 1,
     label: str = "",
 ) -> list[Completion]:
-    """Answer chat prompts, ``concurrency`` at a time, in the order of the prompts."""
-    places = asyncio.Semaphore(concurrency)
+    """Complete chat prompts, ``concurrency`` at a time, and return the completions in prompt order."""
+    slots = asyncio.Semaphore(concurrency)
 
-    async def one(text: str, done: Step) -> Completion:
-        async with places:
-            messages = (("user", text),)
-            out = await complete(router, Request(messages=messages, sampling=sampling, speculation=speculation))
+    async def complete_one(text: str, done: Step) -> Completion:
+        async with slots:
+            request = Request(messages=(("user", text),), sampling=sampling, speculation=speculation)
+            completion = await complete(router, request)
             done()
-            return out
+            return completion
 
-    with progress(label or "answers", len(texts)) as done:
-        return list(await asyncio.gather(*(one(text, done) for text in texts)))
+    with progress(label or "completions", len(texts)) as done:
+        return list(await asyncio.gather(*(complete_one(text, done) for text in texts)))

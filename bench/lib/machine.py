@@ -1,4 +1,4 @@
-"""What a bench runs on, in words: no figure means anything without it."""
+"""Describes the machine and the commit for a report's header, and selects kernel variants."""
 
 from __future__ import annotations
 
@@ -16,59 +16,59 @@ from paceline.engine.hardware import processor
 
 TORCH = "torch"
 ROOT = Path(__file__).parents[2]
-# What kernels, torch's and llama.cpp's included, are chosen by: x86's names, then ARM's.
+# The CPU flags by which Paceline, torch and llama.cpp select kernels: x86 first, then Arm.
 _FLAGS = (
     "avx2", "fma", "f16c", "avx_vnni", "avx512f", "avx512bw", "avx512vl", "avx512vbmi", "avx512_vnni", "avx512_bf16",
     "avx512_fp16", "amx_bf16", "amx_int8", "asimd", "asimdhp", "asimddp", "i8mm", "bf16", "sve",
 )  # fmt: skip
-_GIT_LIMIT_S = 10.0
+_GIT_TIMEOUT_S = 10.0
 
 
 def description(threads: int | None) -> list[str]:
-    """Processor, kernels, torch, load and commit as lines; ``threads`` are every engine's, if there are any."""
+    """Return the header lines. ``threads`` is the thread count per engine, or None if the run has no such option."""
     flags = " ".join(flag for flag in _FLAGS if flag in processor().flags)
     return [
         f"commit {commit()}, {datetime.now(UTC):%Y-%m-%d}, load {os.getloadavg()[0]:.1f}",
-        f"{processor().name}, {os.cpu_count()} CPUs; {flags or 'no flags known'}",
+        f"{processor().name}, {os.cpu_count()} CPUs; {flags or 'no known flags'}",
         f"{kernels()}; torch {torch.__version__}" + (f", {threads} threads" if threads else ""),
     ]
 
 
 def kernels() -> str:
-    """The engine's own kernels in bfloat16, as they are chosen here."""
+    """Describe the native bfloat16 kernels that the engine selects on this machine."""
     found = native.find(torch.bfloat16, torch.device("cpu"))
     if not isinstance(found, native.Kernels):
-        return f"no kernels but torch's ({found.why})"
-    runs = ", ".join(variant.name for variant in native.variants())
-    return f"kernels {found.variant.name} (of {runs}), numerics {found.variant.numerics}"
+        return f"torch kernels only ({found.why})"
+    available = ", ".join(variant.name for variant in native.variants())
+    return f"kernels {found.variant.name} (of {available}), numerics {found.variant.numerics}"
 
 
 @contextmanager
 def forced_kernels(kernels: str) -> Iterator[None]:
-    """What loads an engine in the block finds no kernels but those of a variant, or ``TORCH``'s, which are none."""
-    before = os.environ.get(native.KERNELS_ENV)
+    """Make engines loaded in the block use the named kernel variant. ``TORCH`` disables the native kernels."""
+    previous = os.environ.get(native.KERNELS_ENV)
     os.environ[native.KERNELS_ENV] = kernels
     try:
         yield
     finally:
         os.environ.pop(native.KERNELS_ENV)
-        if before is not None:
-            os.environ[native.KERNELS_ENV] = before
+        if previous is not None:
+            os.environ[native.KERNELS_ENV] = previous
 
 
 def has_bf16_dots() -> bool:
-    """Whether the kernels have dot products of bfloat16 here, which some bars go by."""
+    """Return whether the selected kernels use bfloat16 dot-product instructions. Some bars depend on this."""
     found = native.kernels(torch.bfloat16, torch.device("cpu"))
     return found is not None and found.uses_bf16_dot
 
 
 def slug(text: str) -> str:
-    """A text as part of a file's name."""
+    """Convert text to a form that can be part of a file name."""
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
 
 
 def commit() -> str:
-    """The commit that is checked out, and whether anything but reports has been changed since."""
+    """Return the checked-out commit, with a note if any file other than a report has uncommitted changes."""
     head = _git("rev-parse", "--short=12", "HEAD")
     if head is None:
         return "unknown"
@@ -77,11 +77,11 @@ def commit() -> str:
 
 
 def _git(*arguments: str) -> str | None:
-    """What git prints; None where there is no git, or no repository."""
+    """Return git's output, or None if git or the repository is missing."""
     try:
-        done = subprocess.run(
-            ["git", *arguments], cwd=ROOT, capture_output=True, text=True, timeout=_GIT_LIMIT_S, check=True
+        result = subprocess.run(
+            ["git", *arguments], cwd=ROOT, capture_output=True, text=True, timeout=_GIT_TIMEOUT_S, check=True
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    return done.stdout.strip()
+    return result.stdout.strip()

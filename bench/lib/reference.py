@@ -1,4 +1,4 @@
-"""Hugging Face's own generation, the reference and the rival."""
+"""Generation with transformers, as the correctness reference and the speed baseline."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ class Reference:
 
     @torch.inference_mode()
     def greedy(self, prompt: Sequence[int], max_tokens: int, **options: Any) -> tuple[list[int], float]:
-        """New tokens of greedy ``generate``, and the seconds it took."""
+        """Return the output tokens of greedy ``generate`` and its duration in seconds."""
         ids = torch.tensor([list(prompt)])
         started = time.perf_counter()
-        out = self._model.generate(
+        output = self._model.generate(
             ids, attention_mask=torch.ones_like(ids), max_new_tokens=max_tokens, do_sample=False, **options
         )
-        return out[0, len(prompt) :].tolist(), time.perf_counter() - started
+        return output[0, len(prompt) :].tolist(), time.perf_counter() - started
 
     @torch.inference_mode()
     def batch_seconds(self, prompts: Sequence[Sequence[int]], tokens: int) -> float:
-        """Seconds of greedy ``generate`` for a left-padded batch, going on after end tokens."""
+        """Time greedy ``generate`` of exactly ``tokens`` tokens per prompt on a left-padded batch."""
         longest = max(map(len, prompts))
         ids = torch.tensor([[0] * (longest - len(prompt)) + list(prompt) for prompt in prompts])
         mask = torch.tensor([[0] * (longest - len(prompt)) + [1] * len(prompt) for prompt in prompts])
         options = {"max_new_tokens": tokens, "min_new_tokens": tokens, "do_sample": False, "pad_token_id": 0}
         started = time.perf_counter()
-        out = self._model.generate(ids, attention_mask=mask, **options)
+        output = self._model.generate(ids, attention_mask=mask, **options)
         seconds = time.perf_counter() - started
-        assert out.shape == (len(prompts), longest + tokens), out.shape
+        assert output.shape == (len(prompts), longest + tokens), output.shape
         return seconds
 
     @torch.inference_mode()
     def top_two_gap(self, prefix: Sequence[int]) -> float:
-        """Difference of the two largest logits after a prefix."""
+        """Return the difference between the two largest next-token logits."""
         logits = self._model(torch.tensor([list(prefix)])).logits[0, -1].float()
         first, second = torch.topk(logits, 2).values.tolist()
         return float(first - second)

@@ -1,4 +1,4 @@
-"""The steps of a served answer once more, by an engine without any service around it."""
+"""Repeats the steps of a served request on a standalone engine, to measure the overhead of serving."""
 
 from __future__ import annotations
 
@@ -18,34 +18,35 @@ STEP_TOKENS = VerifierConfig().step_tokens
 
 
 class Replay(NamedTuple):
-    """What it took."""
-
     seconds: float
     usage: Usage  # of this process
 
 
-def plans(session_id: str, prompt: tuple[int, ...], answer: tuple[int, ...]) -> list[StepPlan]:
-    """Those of a plain answer that a target alone with it makes: its prompt's, then one of one row per token."""
-    tokens = (prompt + answer)[:-1]  # the last one is never fed
+def step_plans(session_id: str, prompt: tuple[int, ...], output: tuple[int, ...]) -> list[StepPlan]:
+    """Return the steps of plain decoding at batch size 1: the prefill chunks, then one decode step per token."""
+    tokens = (prompt + output)[:-1]  # the last output token is never an input
     ends = [*range(STEP_TOKENS, len(prompt), STEP_TOKENS), *range(len(prompt), len(tokens) + 1)]
-    pieces = [
+    slices = [
         Slice(session_id, start, tokens[start:end], int(end >= len(prompt)), GREEDY, len(prompt))
         for start, end in pairwise([0, *ends])
     ]
-    return [StepPlan(number, (piece,)) for number, piece in enumerate(pieces)]
+    return [StepPlan(number, (step_slice,)) for number, step_slice in enumerate(slices)]
 
 
-def replay(engine: Engine, prompt: tuple[int, ...], answer: tuple[int, ...]) -> Replay:
-    """Run the steps of a plain answer one after the other, in the engine's thread.
+def replay(engine: Engine, prompt: tuple[int, ...], output: tuple[int, ...]) -> Replay:
+    """Run the steps that produce ``output`` by plain decoding. Call this on the engine's thread.
 
-    Raises RuntimeError if the engine has no room for it.
+    Raises RuntimeError if the request does not fit in the KV cache.
     """
-    steps, tokens = plans("replay", prompt, answer), len(prompt) + len(answer)
-    if not engine.reserve("replay", tokens):
-        raise RuntimeError(f"expected an answer within the engine's {engine.info.kv_tokens} tokens, got {tokens}")
-    before, started = usage([os.getpid()]), time.perf_counter()
+    steps = step_plans("replay", prompt, output)
+    num_tokens = len(prompt) + len(output)
+    if not engine.reserve("replay", num_tokens):
+        raise RuntimeError(f"the request needs {num_tokens} tokens, but the KV cache holds {engine.info.kv_tokens}")
+    before = usage([os.getpid()])
+    started = time.perf_counter()
     for step in steps:
         engine.step(step)
-    seconds, spent = time.perf_counter() - started, usage([os.getpid()]) - before
+    seconds = time.perf_counter() - started
+    spent = usage([os.getpid()]) - before
     engine.free("replay")
     return Replay(seconds, spent)

@@ -1,4 +1,4 @@
-"""Statistics of paired timings: medians, ratios pair by pair, and 95 % intervals."""
+"""Statistics of paired timings: medians, pairwise ratios and 95 % intervals, and the bars that judge them."""
 
 from __future__ import annotations
 
@@ -29,78 +29,79 @@ class Interval:
 
 
 def ratio(numerator: Sequence[float], denominator: Sequence[float]) -> Interval:
-    """Geometric mean of the pairwise ratios, with a t interval on their logarithms.
+    """Return the geometric mean of the pairwise ratios, with a t interval on their logarithms.
 
-    Raises ValueError with fewer than five pairs: an interval from less means nothing.
+    Raises ValueError with fewer than five pairs, which are too few for a useful interval.
     """
     if len(numerator) != len(denominator) or len(numerator) < MIN_REPEATS:
         raise ValueError(f"expected at least {MIN_REPEATS} pairs, got {len(numerator)} and {len(denominator)}")
     logs = [math.log(a / b) for a, b in zip(numerator, denominator, strict=True)]
     mean = statistics.fmean(logs)
-    spread = statistics.stdev(logs) / math.sqrt(len(logs))
-    reach = float(scipy_stats.t.ppf(0.975, len(logs) - 1)) * spread
-    return Interval(math.exp(mean), math.exp(mean - reach), math.exp(mean + reach))
+    standard_error = statistics.stdev(logs) / math.sqrt(len(logs))
+    margin = float(scipy_stats.t.ppf(0.975, len(logs) - 1)) * standard_error
+    return Interval(math.exp(mean), math.exp(mean - margin), math.exp(mean + margin))
 
 
 def median(values: Sequence[float]) -> Interval | float | None:
-    """The median with a distribution-free interval from order statistics.
+    """Return the median with a distribution-free interval from order statistics.
 
     Fewer than six values have no such 95 % interval and give the bare median; no values give None.
     """
     if not values:
         return None
-    ordered, middle = sorted(values), statistics.median(values)
+    ordered = sorted(values)
+    middle = statistics.median(values)
     rank = int(scipy_stats.binom.ppf(0.025, len(values), 0.5))
     return Interval(middle, ordered[rank - 1], ordered[-rank]) if rank else middle
 
 
 def interleaved(repeats: int, *works: Callable[[], object]) -> list[list[float]]:
-    """Seconds of each work, run in turn (A B A B …) after one warm-up of each: a drifting machine drifts for all."""
+    """Time the functions in turn (A B A B …) after one warm-up each, so that machine drift affects all equally."""
     for work in works:
         work()
     seconds: list[list[float]] = [[] for _ in works]
     for _ in range(repeats):
-        for work, taken in zip(works, seconds, strict=True):
-            taken.append(timed(work))
+        for work, timings in zip(works, seconds, strict=True):
+            timings.append(timed(work))
     return seconds
 
 
 def timed(work: Callable[[], object]) -> float:
-    """Seconds a work takes."""
+    """Return the duration of a call in seconds."""
     started = time.perf_counter()
     work()
     return time.perf_counter() - started
 
 
 def spread(values: Sequence[float]) -> str:
-    """Median and range, for people."""
+    """Format the median and the range."""
     return f"{statistics.median(values):.3g} ({min(values):.3g}–{max(values):.3g})"
 
 
 def millis(seconds: Sequence[float]) -> str:
-    """``spread`` in milliseconds."""
-    return spread([1e3 * each for each in seconds])
+    """Format the median and the range of durations in milliseconds."""
+    return spread([1e3 * value for value in seconds])
 
 
 def bars(met: Mapping[str, bool]) -> bool:
-    """Print bars that need no interval; whether there are any and all are met."""
-    for words, holds in met.items():
-        print(f"bar: {words} {'met' if holds else 'MISSED'}", flush=True)
+    """Print pass/fail bars, and return whether there is at least one and all are met."""
+    for description, holds in met.items():
+        print(f"bar: {description} {'met' if holds else 'MISSED'}", flush=True)
     return bool(met) and all(met.values())
 
 
 def at_most(name: str, estimate: Interval | float | None, bar: float) -> bool:
-    """Print an upper bar; whether the estimate meets it. None stands for no data, which fails."""
+    """Print and return whether the estimate meets an upper bar. None means no data, which fails."""
     return _judge(f"{name} at most {bar:g}", estimate, lambda value: value <= bar)
 
 
 def at_least(name: str, estimate: Interval | float | None, bar: float) -> bool:
-    """Print a lower bar; whether the estimate meets it. None stands for no data, which fails."""
+    """Print and return whether the estimate meets a lower bar. None means no data, which fails."""
     return _judge(f"{name} at least {bar:g}", estimate, lambda value: value >= bar)
 
 
 def _judge(name: str, estimate: Interval | float | None, meets: Callable[[float], bool]) -> bool:
-    """The estimate decides: judging by the favourable end of the interval would let noise pass a bar."""
+    """Judge by the point estimate, because the favourable end of the interval would let noise pass a bar."""
     if estimate is None or not math.isfinite(estimate):
         return bars({f"{name}: no data": False})
     met = meets(float(estimate))
