@@ -1,14 +1,13 @@
-"""What the drafter ``continuation`` gains where requests come again, as agents' do, and costs where they don't.
+"""Measures the continuation drafter's speedup on repeated requests, and its overhead on new ones.
 
-An agent asks the same long template over and over, with a name and some numbers changed. Each request is answered plain
-and with drafts from earlier answers, in turn, by one session at a time, greedy; its prompt's pages are there already.
+The workload imitates an agent that sends one long template many times, with different names and numbers. Each request
+is decoded plainly and with drafts from earlier responses, in alternating order, with one stream and greedy decoding.
+Its prompt is already in the prefix cache. The bars, relative to plain decoding:
 
-- **Exact repeats**: a request that was answered before. At least 3 times the tokens per second of plain decoding.
-- **Near repeats**: the template was answered before, with other values. At least 1.5 times.
-- **Text never seen before**: nothing to draft from. At least 0.98 of plain decoding's tokens per CPU second, of all
-  processes together.
-
-And no token may differ.
+- Exact repeats of an earlier request: at least 3 times the tokens/s.
+- Near repeats, which fill the same template with other values: at least 1.5 times the tokens/s.
+- Unseen prompts, with nothing to draft from: at least 0.98 times the tokens per CPU second, over all processes.
+- No token may differ.
 """
 
 from __future__ import annotations
@@ -17,21 +16,24 @@ import asyncio
 import sys
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import NO_MODEL, ClusterSpec
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import LONG_DRAFT_DEADLINE, mixed, parser
-from bench.lib.progress import progress
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, SampleSize, mixed, parser
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 from bench.lib.usage import processes, usages
+from bench.speculation.equality import EqualityCheck
 
-PLAIN = Speculation("off")
-DRAFTED = Speculation("auto", 32, "continuation")
-EXACT_BAR, NEAR_BAR, UNSEEN_BAR = 3.0, 1.5, 0.98
+PLAIN = Speculation(mode="off")
+DRAFTED = Speculation(mode="auto", max_draft_tokens=32, drafter="continuation")
+EXACT_BAR = 3.0
+NEAR_BAR = 1.5
+UNSEEN_BAR = 0.98
 
 TEMPLATE = """You are the dispatch agent of a courier service. Write the confirmation for the order below.
 Keep to the form of the example, word for word, and put in the values of the order.
@@ -60,102 +62,111 @@ ORDERS = (
 )
 
 
-@dataclass(slots=True)
-class Side:
-    """What was seen one way, request by request."""
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """One timed request."""
 
-    speeds: list[float] = field(default_factory=list)  # tokens per second
-    costs: list[float] = field(default_factory=list)  # CPU milliseconds per token, of all processes
-    steps: list[float] = field(default_factory=list)  # tokens per target step
+    token_ids: tuple[int, ...]
+    tokens_per_second: float
+    cpu_ms_per_token: float  # over all processes
+    tokens_per_step: float
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """Drafted decoding relative to plain decoding."""
+
+    tokens_per_second: stats.Interval
+    tokens_per_cpu_second: stats.Interval
 
 
 class Bench:
-    """One cluster, asked both ways."""
-
-    def __init__(self, cluster: LocalCluster, client: AsyncClient, tokens: int) -> None:
-        self._client, self._tokens = client, tokens
+    def __init__(self, cluster: LocalCluster, client: AsyncClient, max_tokens: int) -> None:
+        self._client = client
+        self._max_tokens = max_tokens
         self._pids = processes(cluster)
-        self.compared = self.differing = 0
+        self.equality = EqualityCheck()
 
-    async def learn(self, texts: Sequence[str]) -> None:
-        """Have requests answered, and their answers kept."""
-        for text in texts:
-            await self._answer(text, DRAFTED, Side())
-
-    async def pairs(self, label: str, texts: Sequence[str]) -> tuple[Side, Side]:
-        """Each text plain and with drafts, in turn; a first token computes the prompt for both."""
-        plain, drafted = Side(), Side()
-        with progress(label, len(texts)) as done:
-            for number, text in enumerate(texts):
-                await self._client.generate(messages=_asked(text), max_tokens=1, speculation=PLAIN)
-                both = [(PLAIN, plain), (DRAFTED, drafted)]
-                first, second = [
-                    await self._answer(text, *way) for way in (both if number % 2 == 0 else reversed(both))
-                ]
-                self.compared += len(first)
-                self.differing += first != second
-                done()
-        ratio = stats.spread([mine / other for mine, other in zip(drafted.speeds, plain.speeds, strict=True)])
-        print(f"{label}: {ratio} times plain decoding's tokens/s, {stats.spread(drafted.steps)} tokens a target step")
-        return plain, drafted
-
-    async def _answer(self, text: str, speculation: Speculation, side: Side) -> tuple[int, ...]:
-        loop = asyncio.get_running_loop()
-        before, began = usages(self._pids), loop.time()
-        out = await self._client.generate(
-            messages=_asked(text), temperature=0.0, max_tokens=self._tokens, speculation=speculation
+    async def compare(self, label: str, texts: Sequence[str]) -> Comparison:
+        """Decode each prompt plainly and with drafts, after a one-token request has put it in the prefix cache."""
+        plain: list[Measurement] = []
+        drafted: list[Measurement] = []
+        sides = [(PLAIN, plain), (DRAFTED, drafted)]
+        for index, text in enumerate(track(texts, label)):
+            await self._client.generate(messages=_messages(text), max_tokens=1, speculation=PLAIN)
+            for speculation, measurements in sides if index % 2 == 0 else reversed(sides):
+                measurements.append(await self.complete(text, speculation))
+            self.equality.compare(plain[-1].token_ids, drafted[-1].token_ids, f"{label}, request {index}")
+        plain_rates = [request.tokens_per_second for request in plain]
+        drafted_rates = [request.tokens_per_second for request in drafted]
+        speedup = stats.spread([rate / base for rate, base in zip(drafted_rates, plain_rates, strict=True)])
+        per_step = stats.spread([request.tokens_per_step for request in drafted])
+        print(f"{label}: {speedup} times plain decoding's tokens/s, {per_step} tokens per target step", flush=True)
+        return Comparison(
+            tokens_per_second=stats.ratio(drafted_rates, plain_rates),
+            tokens_per_cpu_second=stats.ratio(
+                [request.cpu_ms_per_token for request in plain], [request.cpu_ms_per_token for request in drafted]
+            ),
         )
-        seconds = loop.time() - began
-        spent = sum((after - before[name]).spent.cpu_ms for name, after in usages(self._pids).items())
-        count = len(out.token_ids)
-        side.speeds.append(count / seconds)
-        side.costs.append(spent / count)
-        side.steps.append(count / out.speculation.rounds)
-        return tuple(out.token_ids)
+
+    async def complete(self, text: str, speculation: Speculation) -> Measurement:
+        loop = asyncio.get_running_loop()
+        before = usages(self._pids)
+        started = loop.time()
+        generation = await self._client.generate(
+            messages=_messages(text), temperature=0.0, max_tokens=self._max_tokens, speculation=speculation
+        )
+        seconds = loop.time() - started
+        cpu_ms = sum((after - before[name]).spent.cpu_ms for name, after in usages(self._pids).items())
+        num_tokens = len(generation.token_ids)
+        return Measurement(
+            token_ids=tuple(generation.token_ids),
+            tokens_per_second=num_tokens / seconds,
+            cpu_ms_per_token=cpu_ms / num_tokens,
+            tokens_per_step=num_tokens / generation.speculation.rounds,
+        )
 
 
-def _asked(text: str) -> list[dict[str, str]]:
+def _messages(text: str) -> list[dict[str, str]]:
     return [{"role": "user", "content": text}]
 
 
-def requests(count: int) -> Iterator[str]:
-    """So many orders in the template, each another one."""
-    for number in range(count):
-        order = ORDERS[number % len(ORDERS)]
-        yield TEMPLATE.format(order.replace("parcel ", f"parcel {number // len(ORDERS) or ''}"))
+def templated_prompts(count: int) -> Iterator[str]:
+    """Fill the template with ``count`` distinct orders."""
+    for index in range(count):
+        order = ORDERS[index % len(ORDERS)]
+        yield TEMPLATE.format(order.replace("parcel ", f"parcel {index // len(ORDERS) or ''}"))
 
 
 async def measure(arguments: Namespace) -> bool:
     spec = ClusterSpec(
         model=arguments.model, drafter_checkpoint=NO_MODEL, threads=arguments.threads, settings=(LONG_DRAFT_DEADLINE,)
     )
-    count = arguments.requests
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
         bench = Bench(cluster, client, arguments.tokens)
-        unseen = await bench.pairs("never seen before", mixed(arguments.unseen))
-        first, *others = requests(count + 1)
-        await bench.learn([first])
-        near = await bench.pairs("near repeats", others)
-        exact = await bench.pairs("exact repeats", others)
-    plain, drafted = unseen
-    met = stats.at_least("exact repeats over plain decoding", stats.ratio(exact[1].speeds, exact[0].speeds), EXACT_BAR)
-    met &= stats.at_least("near repeats over plain decoding", stats.ratio(near[1].speeds, near[0].speeds), NEAR_BAR)
-    cost = stats.ratio(plain.costs, drafted.costs)
-    met &= stats.at_least("never seen before, tokens per CPU second over plain decoding's", cost, UNSEEN_BAR)
-    same = bench.compared > 0 and bench.differing == 0
-    print(f"bar: answers that differ from plain decoding: {bench.differing} of {bench.compared} tokens compared "
-          f"{'met' if same else 'MISSED'}")  # fmt: skip
-    return met and same
+        unseen = await bench.compare("unseen prompts", mixed(arguments.unseen))
+        first, *others = templated_prompts(arguments.requests + 1)
+        await bench.complete(first, DRAFTED)  # stores a response for the near repeats to draft from
+        near = await bench.compare("near repeats", others)
+        exact = await bench.compare("exact repeats", others)
+    met = stats.at_least("exact repeats over plain decoding", exact.tokens_per_second, EXACT_BAR)
+    met &= stats.at_least("near repeats over plain decoding", near.tokens_per_second, NEAR_BAR)
+    name = "unseen prompts, tokens per CPU second over plain decoding's"
+    met &= stats.at_least(name, unseen.tokens_per_cpu_second, UNSEEN_BAR)
+    return bench.equality.judge() and met
 
 
 def main() -> int:
     options = parser(__doc__)
-    options.add_argument("--tokens", type=int, default=128, help="tokens per answer (default: %(default)s)")
-    options.add_argument("--requests", type=int, default=6, help="of the template, 5 or more (default: %(default)s)")
-    options.add_argument("--unseen", type=int, default=12, help="other prompts, 5 or more (default: %(default)s)")
+    for flag, default, text in (
+        ("--tokens", SampleSize(128, quick=64), "output tokens per request"),
+        ("--requests", SampleSize(6, quick=5), "requests that use the template, at least 5"),
+        ("--unseen", SampleSize(12, quick=5), "unseen prompts, at least 5"),
+    ):
+        options.add_argument(flag, type=int, default=default, metavar="N", help=f"{text} (default: %(default)s)")
     with benchmark_run(options) as arguments:
         if min(arguments.requests, arguments.unseen) < stats.MIN_REPEATS:
-            options.error(f"expected --requests and --unseen {stats.MIN_REPEATS} or more")
+            options.error(f"--requests and --unseen must be at least {stats.MIN_REPEATS}")
         met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1
 

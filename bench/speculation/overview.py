@@ -1,10 +1,15 @@
-"""Plain and speculative decoding through a whole cluster, beside Hugging Face ``generate``.
+"""Compares plain and speculative decoding through a full cluster with transformers, and breaks down a round's time.
 
-Tokens per second and τ on five kinds of prompts, one session at a time, bfloat16, greedy, the same threads for
-everybody; the five ways take turns prompt by prompt. Then where a round's time goes (the router's share, the network
-apart from compute), what a step takes in its service beside the same steps of the engine alone, and what it costs each
-process; and how well rounds of 16 sessions share messages. The bars: a served step at most 1.25 times one alone, at
-least 8 sessions per message.
+Five methods decode each prompt in turn: plain decoding, the n-gram and DSpark drafters, and transformers with and
+without prompt lookup. All use one stream, bfloat16, greedy decoding and the same number of threads. The output gives:
+
+- tokens/s and accepted length τ for each kind of prompt;
+- the time per round in the router, on the network and in the workers;
+- the CPU time per step of each process;
+- the time of a served step over that of the same step on a standalone engine (bar: at most 1.25);
+- the sessions per message between router and workers, with 16 concurrent sessions (bar: at least 8).
+
+The name of this run is unrelated to the --quick option.
 """
 
 from __future__ import annotations
@@ -12,7 +17,8 @@ from __future__ import annotations
 import asyncio
 import statistics
 import sys
-from collections import defaultdict, deque
+from argparse import Namespace
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
@@ -24,222 +30,224 @@ from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient, Generation, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import NO_PREFIX_CACHING, mixed, parser, prompts
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, NO_PREFIX_CACHING, SampleSize, mixed, parser, prompts
 from bench.lib.in_process import InProcess
+from bench.lib.progress import Step, progress, track
 from bench.lib.report import benchmark_run
 from bench.lib.usage import Usage, processes, usages
 
-WAYS = {
+SERVED = {
     "plain": Speculation(mode="off"),
     "ngram": Speculation(mode="fixed", max_draft_tokens=6, drafter="ngram"),
     "dspark": Speculation(mode="fixed", max_draft_tokens=5, drafter="dspark"),
 }
 HUGGING_FACE = {"HF generate": {}, "HF prompt lookup": {"prompt_lookup_num_tokens": 6}}
-ALONE = "engine alone"  # the steps of the plain answer, with no cluster around it
-SESSIONS = 16
-ANSWERS = 40
+STANDALONE = "standalone"  # the steps of the plain request, replayed without a cluster
+CONCURRENCY = 16
+NUM_CONCURRENT_REQUESTS = 40
 SESSIONS_PER_MESSAGE_BAR = 8
-SERVED_BAR = 1.25
+SERVED_STEP_BAR = 1.25
 
 
 @dataclass(slots=True)
-class Run:
-    """One answer one way."""
+class Timing:
+    """One prompt decoded by one method."""
 
     seconds: float
-    tokens: int
-    rounds: int = 0
-    generation: Generation | None = None
-    usage: Mapping[str, Usage] = field(default_factory=dict)  # by process
+    num_tokens: int
+    num_rounds: int = 0
+    generation: Generation | None = None  # only for served methods
+    usage: Mapping[str, Usage] = field(default_factory=dict)  # by process name
 
     @property
-    def speed(self) -> float:
-        return self.tokens / self.seconds
+    def tokens_per_second(self) -> float:
+        return self.num_tokens / self.seconds
+
+    @property
+    def served(self) -> Generation:
+        assert self.generation is not None
+        return self.generation
 
 
-async def generate(client: AsyncClient, text: str, speculation: Speculation, tokens: int) -> Run:
+Results = Sequence[Mapping[str, Timing]]  # for each prompt, the timing of each method
+
+
+async def generate(client: AsyncClient, text: str, speculation: Speculation, max_tokens: int) -> Timing:
     loop = asyncio.get_running_loop()
     started = loop.time()
-    out = await client.generate(
-        messages=[{"role": "user", "content": text}], temperature=0.0, max_tokens=tokens, speculation=speculation
+    generation = await client.generate(
+        messages=[{"role": "user", "content": text}], temperature=0.0, max_tokens=max_tokens, speculation=speculation
     )
-    return Run(loop.time() - started, out.usage.completion_tokens, out.speculation.rounds, out)
+    return Timing(loop.time() - started, generation.usage.completion_tokens, generation.speculation.rounds, generation)
 
 
-async def measured(cluster: LocalCluster, client: AsyncClient, text: str, way: Speculation, tokens: int) -> Run:
-    """As ``generate``, with what each process spent meanwhile."""
-    pids = processes(cluster)
-    before = usages(pids)
-    run = await generate(client, text, way, tokens)
-    run.usage = {name: after - before[name] for name, after in usages(pids).items()}
-    return run
-
-
-async def one_prompt(
-    cluster: LocalCluster, client: AsyncClient, rivals: InProcess, text: str, tokens: int
-) -> dict[str, Run]:
-    """The five ways in turn; the plain one's steps once more by the engine alone."""
-    runs = {name: await measured(cluster, client, text, way, tokens) for name, way in WAYS.items()}
-    generation = runs["plain"].generation
-    assert generation is not None
-    prompt = generation.started.prompt_token_ids
-    alone = await rivals.replayed(prompt, generation.token_ids)
-    runs[ALONE] = Run(alone.seconds, len(generation.tokens), generation.speculation.rounds, usage={ALONE: alone.usage})
+async def time_methods(
+    cluster: LocalCluster, client: AsyncClient, baselines: InProcess, text: str, max_tokens: int
+) -> dict[str, Timing]:
+    """Decode one prompt with every method, and replay the plain request's steps on the standalone engine."""
+    timings = {}
+    for name, speculation in SERVED.items():
+        pids = processes(cluster)
+        before = usages(pids)
+        timings[name] = await generate(client, text, speculation, max_tokens)
+        timings[name].usage = {process: after - before[process] for process, after in usages(pids).items()}
+    plain = timings["plain"].served
+    prompt = plain.started.prompt_token_ids
+    replay = await baselines.replay(prompt, plain.token_ids)
+    timings[STANDALONE] = Timing(
+        replay.seconds, len(plain.tokens), plain.speculation.rounds, usage={"engine": replay.usage}
+    )
     for name, options in HUGGING_FACE.items():
-        ids, seconds = await rivals.greedy(prompt, tokens, **options)
-        runs[name] = Run(seconds, len(ids))
-    return runs
+        token_ids, seconds = await baselines.greedy(prompt, max_tokens, **options)
+        timings[name] = Timing(seconds, len(token_ids))
+    return timings
 
 
-def show_speeds(kind: str, results: Sequence[dict[str, Run]]) -> None:
-    for name in (*WAYS, *HUGGING_FACE):
-        runs = [result[name] for result in results]
-        line = f"{kind:11} {name:17} tokens/s {stats.spread([run.speed for run in runs]):22}"
-        generations = [run.generation for run in runs if run.generation is not None]
-        lengths = [length for out in generations if (length := out.speculation.accepted_length) is not None]
+def print_speeds(kind: str, results: Results) -> None:
+    for name in (*SERVED, *HUGGING_FACE):
+        timings = [result[name] for result in results]
+        line = f"{kind:11} {name:17} tokens/s {stats.spread([timing.tokens_per_second for timing in timings]):22}"
+        summaries = [timing.generation.speculation for timing in timings if timing.generation is not None]
+        lengths = [summary.accepted_length for summary in summaries if summary.accepted_length is not None]
         if lengths:
-            line += f" τ {statistics.fmean(lengths):.2f}"
-            per_step = sum(run.tokens for run in runs) / sum(run.rounds for run in runs)
-            line += f", {per_step:.2f} tokens a target step"
+            per_step = sum(timing.num_tokens for timing in timings) / sum(timing.num_rounds for timing in timings)
+            line += f" τ {statistics.fmean(lengths):.2f}, {per_step:.2f} tokens per target step"
         print(line, flush=True)
 
 
-def show_ratios(results: Sequence[dict[str, Run]]) -> None:
-    """Speed-ups over all prompts, pair by pair."""
-    pairs = [
+def print_speedups(results: Results) -> None:
+    comparisons = [
         ("plain", "HF generate"),
         ("ngram", "plain"),
         ("dspark", "plain"),
         ("ngram", "HF generate"),
         ("ngram", "HF prompt lookup"),
     ]
-    for ours, other in pairs:
-        faster = stats.ratio([r[ours].speed for r in results], [r[other].speed for r in results])
-        print(f"{ours} over {other}: {faster} times the tokens/s")
+    rates = {name: [result[name].tokens_per_second for result in results] for name in (*SERVED, *HUGGING_FACE)}
+    for method, baseline in comparisons:
+        print(f"speedup of {method} over {baseline}: {stats.ratio(rates[method], rates[baseline])}")
 
 
-def show_round(results: Sequence[dict[str, Run]]) -> None:
-    """Milliseconds per round, one session: the router's own work, the network, and the workers."""
-    for name in WAYS:
-        parts: dict[str, float] = defaultdict(float)
-        rounds = 0
-        for result in results:
-            out = result[name].generation
-            assert out is not None
-            rounds += out.speculation.rounds
-            for part in ("router_us", "network_us", "draft_wait_us", "verify_wait_us"):
-                parts[part] += getattr(out.speculation, part)
-            parts["total_us"] += 1e6 * result[name].seconds
-        per_round = {part: micros / 1000 / max(1, rounds) for part, micros in parts.items()}
-        share = per_round["router_us"] / per_round["total_us"]
+def print_round_times(results: Results) -> None:
+    for name in SERVED:
+        summaries = [result[name].served.speculation for result in results]
+        num_rounds = max(1, sum(summary.rounds for summary in summaries))
+        total_ms = 1e3 * sum(result[name].seconds for result in results) / num_rounds
+        mean_ms = {
+            part: sum(getattr(summary, f"{part}_us") for summary in summaries) / 1e3 / num_rounds
+            for part in ("router", "network", "draft_wait", "verify_wait")
+        }
         print(
-            f"a round, {name:6}: {per_round['total_us']:.1f} ms, of it router {per_round['router_us']:.2f} ms "
-            f"({share:.1%}), network {per_round['network_us']:.2f} ms, waiting for drafts "
-            f"{per_round['draft_wait_us']:.1f} ms, for verdicts {per_round['verify_wait_us']:.1f} ms"
+            f"per round, {name:6}: {total_ms:.1f} ms; router {mean_ms['router']:.2f} ms "
+            f"({mean_ms['router'] / total_ms:.1%}), network {mean_ms['network']:.2f} ms, "
+            f"draft wait {mean_ms['draft_wait']:.1f} ms, verify wait {mean_ms['verify_wait']:.1f} ms"
         )
 
 
-def show_step(results: Sequence[dict[str, Run]]) -> bool:
-    """A plain answer's steps in their service, beside the same steps of the engine alone; whether the bar is met."""
-    alone = [result[ALONE].seconds / result[ALONE].rounds for result in results]
-    whole = [result["plain"].seconds / result["plain"].rounds for result in results]
-    served = []
-    for result in results:
-        out = result["plain"].generation
-        assert out is not None
-        served.append((out.speculation.verify_wait_us - out.speculation.network_us) / 1e6 / out.speculation.rounds)
+def print_cpu_usage(results: Results) -> None:
+    for name in (*SERVED, STANDALONE):
+        timings = [result[name] for result in results]
+        num_steps = sum(timing.num_rounds for timing in timings)
+        for process in timings[0].usage:
+            spent = reduce(add, (timing.usage[process] for timing in timings))
+            print(f"per step, {name:12} {process:13} {spent.describe(num_steps)}")
+
+
+def check_served_step(results: Results) -> bool:
+    """Compare the time of a plain decoding step in the verifier with that on the standalone engine."""
+    standalone_s = [result[STANDALONE].seconds / result[STANDALONE].num_rounds for result in results]
+    end_to_end_s = [result["plain"].seconds / result["plain"].num_rounds for result in results]
+    summaries = [result["plain"].served.speculation for result in results]
+    served_s = [(summary.verify_wait_us - summary.network_us) / 1e6 / summary.rounds for summary in summaries]
     print(
-        f"a plain answer takes {stats.spread([1e3 * seconds for seconds in alone])} ms a step in the engine alone; "
-        f"seen by the client, {stats.ratio(whole, alone)} times that"
+        f"a plain step takes {stats.millis(standalone_s)} ms on the standalone engine, "
+        f"and {stats.ratio(end_to_end_s, standalone_s)} times that at the client"
     )
-    return stats.at_most("a served step over the same step alone", stats.ratio(served, alone), SERVED_BAR)
+    return stats.at_most("served step time over standalone", stats.ratio(served_s, standalone_s), SERVED_STEP_BAR)
 
 
-def show_usage(results: Sequence[dict[str, Run]]) -> None:
-    """What a step costs each process."""
-    for name in (*WAYS, ALONE):
-        runs = [result[name] for result in results]
-        steps = sum(run.rounds for run in runs)
-        for process in runs[0].usage:
-            spent = reduce(add, (run.usage[process] for run in runs))
-            print(f"a step, {name:12} {process:13} {spent.line(steps)}")
-
-
-def links(status: object) -> Iterator[dict[str, float]]:
-    """Every object in a status that counts messages."""
+def link_counters(status: object) -> Iterator[dict[str, float]]:
+    """Find the message counters of every worker connection in the router's status."""
     if isinstance(status, dict):
         if "messages_sent" in status:
             yield status
         for value in status.values():
-            yield from links(value)
+            yield from link_counters(value)
     elif isinstance(status, list):
         for value in status:
-            yield from links(value)
+            yield from link_counters(value)
 
 
-async def counted(cluster: LocalCluster) -> dict[str, float]:
-    """Messages, and sessions in them, both ways, on all of the router's links."""
+async def read_totals(cluster: LocalCluster) -> dict[str, float]:
+    """Return the router's committed tokens, and its worker messages and the sessions in them in both directions."""
     async with httpx.AsyncClient(base_url=cluster.http_url, timeout=10) as http:
         status = (await http.get("/internal/status")).json()
-    found = list(links(status))
-    sums = {
-        way: sum(link[f"{way}_sent"] + link[f"{way}_received"] for link in found) for way in ("messages", "sessions")
+    links = list(link_counters(status))
+    totals = {
+        name: sum(link[f"{name}_sent"] + link[f"{name}_received"] for link in links)
+        for name in ("messages", "sessions")
     }
-    return sums | {"tokens": status["stats"]["rounds"]["committed_tokens"]}
+    return totals | {"tokens": status["stats"]["rounds"]["committed_tokens"]}
 
 
-async def together(cluster: LocalCluster, client: AsyncClient, texts: Sequence[str], tokens: int) -> float:
-    """16 sessions at a time, until there is no prompt left for the next one; returns sessions per message."""
+async def check_batching(cluster: LocalCluster, client: AsyncClient, texts: Sequence[str], max_tokens: int) -> bool:
+    """Measure sessions per message, up to the moment when concurrency first drops below ``CONCURRENCY``."""
     waiting = deque(texts)
     loop = asyncio.get_running_loop()
-    ends: list[float] = []  # when the first of them found no prompt
+    ended = None
     after: dict[str, float] = {}
 
-    async def rider() -> None:
+    async def send_requests(done: Step) -> None:
+        nonlocal ended
         while waiting:
-            await generate(client, waiting.popleft(), WAYS["ngram"], tokens)
-        if not ends:
-            ends.append(loop.time())
-            after.update(await counted(cluster))
+            await generate(client, waiting.popleft(), SERVED["ngram"], max_tokens)
+            done()
+        if ended is None:
+            ended = loop.time()
+            after.update(await read_totals(cluster))
 
-    before, started = await counted(cluster), loop.time()
-    await asyncio.gather(*(rider() for _ in range(SESSIONS)))
-    messages, sessions, committed = (after[name] - before[name] for name in ("messages", "sessions", "tokens"))
+    before = await read_totals(cluster)
+    started = loop.time()
+    with progress("concurrent requests", len(texts)) as done:
+        await asyncio.gather(*(send_requests(done) for _ in range(CONCURRENCY)))
+    assert ended is not None
+    messages, sessions, tokens = (after[name] - before[name] for name in ("messages", "sessions", "tokens"))
     print(
-        f"{SESSIONS} sessions at a time, ngram, {len(texts)} answers: {committed / (ends[0] - started):.0f} tokens/s, "
-        f"{sessions / messages:.1f} sessions per message, {messages / committed:.3f} messages per committed token"
+        f"{CONCURRENCY} concurrent sessions, ngram, {len(texts)} requests: {tokens / (ended - started):.0f} tokens/s, "
+        f"{messages / tokens:.3f} messages per committed token"
     )
-    return sessions / messages
+    return stats.at_least("sessions per message", sessions / messages, SESSIONS_PER_MESSAGE_BAR)
 
 
-async def measure(tokens: int, per_kind: int, model: str, threads: int) -> bool:
-    spec = ClusterSpec(model=model, threads=threads, settings=("router.draft_deadline_ms=1000", NO_PREFIX_CACHING))
-    rivals = await InProcess.load(model, threads)
+async def measure(arguments: Namespace) -> bool:
+    settings = (LONG_DRAFT_DEADLINE, NO_PREFIX_CACHING)
+    spec = ClusterSpec(model=arguments.model, threads=arguments.threads, settings=settings)
+    print("loading the baselines and starting the cluster", file=sys.stderr)
+    baselines = await InProcess.load(arguments.model, arguments.threads)
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
-        everything = []
-        kinds = {kind: texts[:per_kind] for kind, texts in prompts().items()}
-        await one_prompt(cluster, client, rivals, "Hello!", 16)  # warm-up of all five
-        for kind, texts in kinds.items():
-            results = [await one_prompt(cluster, client, rivals, text, tokens) for text in texts]
-            show_speeds(kind, results)
-            everything += results
-        show_ratios(everything)
-        show_round(everything)
-        show_usage(everything)
-        met = show_step(everything)
-        per_message = await together(cluster, client, mixed(ANSWERS), tokens)
-    shared = per_message >= SESSIONS_PER_MESSAGE_BAR
-    word = "met" if shared else "MISSED"
-    print(f"bar: sessions per message at least {SESSIONS_PER_MESSAGE_BAR}: {per_message:.1f} {word}")
-    return met and shared
+        await time_methods(cluster, client, baselines, "Hello!", 16)  # warm-up
+        results = []
+        for kind, texts in prompts().items():
+            of_kind = [
+                await time_methods(cluster, client, baselines, text, arguments.tokens)
+                for text in track(texts[: arguments.per_kind], kind)
+            ]
+            print_speeds(kind, of_kind)
+            results += of_kind
+        print_speedups(results)
+        print_round_times(results)
+        print_cpu_usage(results)
+        met = check_served_step(results)
+        return await check_batching(cluster, client, mixed(NUM_CONCURRENT_REQUESTS), arguments.tokens) and met
 
 
 def main() -> int:
     options = parser(__doc__)
-    options.add_argument("--tokens", type=int, default=64, help="tokens per answer (default: 64)")
-    options.add_argument("--per-kind", type=int, default=4, help="prompts of each kind (default: 4)")
+    add_option = options.add_argument
+    add_option("--tokens", type=int, default=SampleSize(64, quick=32), help="output tokens (default: %(default)s)")
+    add_option("--per-kind", type=int, default=SampleSize(4, quick=1), help="prompts per kind (default: %(default)s)")
     with benchmark_run(options) as arguments:
-        met = asyncio.run(measure(arguments.tokens, arguments.per_kind, arguments.model, arguments.threads))
+        met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1
 
 

@@ -1,10 +1,16 @@
-"""Does a short training pay, does a killed one lose anything, and what does a bad byte cost?
+"""Checks that drafter training improves acceptance, resumes exactly after a kill, and tolerates corrupt data.
 
-From a fresh target cache (captured in a scratch folder, unless ``--cache`` names some) two runs of one recipe: one left
-alone, the other killed (SIGKILL) half-way and resumed. A run is so many steps, since only such a run is the same twice;
-how many make ``--minutes`` is measured in a short start. Printed: accepted length on held-out samples before and after,
-sample by sample, and whether all losses of both runs are the same. Then one byte of a copy of the cache is flipped:
-``paceline dataset verify`` has to name that sample and no other, and reading and training go on without it.
+One recipe is trained twice on a newly captured target cache, or on those given with --cache. One run is uninterrupted,
+and the other is killed with SIGKILL half-way and resumed. Only runs with a fixed number of steps are reproducible, so a
+short calibration run converts --minutes to steps. The bars:
+
+- Both runs log the same loss at every step.
+- Training raises the accepted length τ on held-out samples: the 95 % interval of the per-sample ratio is above 1.
+- After one byte is flipped in a copy of the cache, `paceline dataset verify` reports exactly that sample, and reading
+  and training continue without it.
+
+The trainer holds out one sample in 40, which leaves too few of the small cache that --quick captures. With --quick, a
+third of that cache is therefore set aside for evaluation.
 """
 
 from __future__ import annotations
@@ -14,207 +20,245 @@ import subprocess
 import sys
 import tempfile
 import time
-from argparse import Namespace
+from argparse import ArgumentParser, Namespace
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
-from paceline.datasets import TargetCache
-from paceline.training import setup
+from paceline.datasets import CacheSpec, TargetCache, TargetCacheWriter, seal
+from paceline.training import setup, state
 from paceline.training.distributed import ProcessGroup
 from paceline.training.evaluation import AcceptanceStats
 from paceline.training.quick import QuickSettings, prepare_cache
 from paceline.training.recipe import Recipe
-from paceline.training.state import LOG_FILE, load
-from paceline.training.trainer import Trainer
 from paceline.types.errors import InvalidRequest
 
 from bench.lib import stats
-from bench.lib.arguments import parser
+from bench.lib.arguments import SampleSize, parser
 from bench.lib.report import benchmark_run
-from bench.speculation.flipped import flip, goes_on, named_samples
+from bench.speculation.corruption import NUM_TRAINING_STEPS, corrupt_copy, count_readable, reported_samples
 
-_POLL_S = 0.2
-_PACE_STEPS, _PACE_SKIPPED, _PACE_S = 60, 5, 30.0  # of the short start: so many steps, or so many seconds
-_PACE_MOST = 10_000  # it is killed long before
-_SAVES = 10  # states a run writes before it is killed, about
-_SAVE_S = 10.0  # between two of them, at most
+_POLL_INTERVAL_S = 0.2
+_CALIBRATION_STEPS = 60  # calibration ends at this step or after _CALIBRATION_S, whichever is first
+_CALIBRATION_S = 30.0
+_WARM_UP_STEPS = 5
+_OPEN_ENDED_STEPS = 10_000  # for runs that are never trained to the end
+_SAVES_BEFORE_KILL = 10  # approximately
+_MAX_SAVE_INTERVAL_S = 10.0
+_QUICK_HELD_OUT_EVERY = 3
 
 
-def say(line: str) -> None:
+def log(line: str) -> None:
     print(line, flush=True)
 
 
-def fresh_cache(arguments: Namespace, scratch: Path) -> Path:
-    """A small cache of the target's greedy answers to prompts of our own."""
-    began = time.monotonic()
-    how = QuickSettings(prompts=arguments.prompts, max_tokens=arguments.tokens)
-    cache = prepare_cache(scratch, arguments.model, arguments.threads, say, settings=how)
-    found = TargetCache.open(cache)
-    tokens = int(found.lengths.sum())
-    say(f"captured {len(found)} samples of {tokens:,} tokens from nothing in {time.monotonic() - began:.0f} s")
-    return cache
+def capture_cache(arguments: Namespace, scratch: Path) -> Path:
+    """Capture the target's greedy completions of the bundled training prompts."""
+    started = time.monotonic()
+    settings = QuickSettings(prompts=arguments.prompts, max_tokens=arguments.tokens)
+    folder = prepare_cache(scratch, arguments.model, arguments.threads, log, settings=settings)
+    cache = TargetCache.open(folder)
+    log(f"captured {len(cache)} samples with {int(cache.lengths.sum()):,} tokens in {time.monotonic() - started:.0f} s")
+    return folder
+
+
+def split_cache(source: Path, scratch: Path) -> tuple[Path, Path]:
+    """Copy a cache's samples into a training cache and an evaluation cache, and return their folders."""
+    cache = TargetCache.open(source)
+    spec = CacheSpec(cache.manifest.target_layer_ids, cache.manifest.hidden_size, cache.manifest.target_model)
+    training = scratch / "training-cache"
+    evaluation = scratch / "evaluation-cache"
+    with TargetCacheWriter(training, spec) as training_writer, TargetCacheWriter(evaluation, spec) as evaluation_writer:
+        for sample_id in range(len(cache)):
+            writer = training_writer if sample_id % _QUICK_HELD_OUT_EVERY else evaluation_writer
+            writer.write(cache[sample_id])
+    seal(training)
+    seal(evaluation)
+    return training, evaluation
 
 
 @dataclass(frozen=True, slots=True)
 class Runs:
-    """Where runs are, and what they have in common."""
+    """Training runs that share caches and a recipe. Each has a named folder in ``scratch``."""
 
     scratch: Path
     caches: list[Path]
-    recipe: Recipe  # but for its length
+    evaluation_caches: list[Path]  # held out in addition to the trainer's own split
+    recipe: Recipe  # each run sets its own number of steps
     threads: int
 
-    def begin(self, name: str) -> Trainer:
-        """The run's start, in this process. Raises InvalidRequest if too few samples are held out to say anything."""
-        out = setup.start_run(self.recipe, self._at(name))
-        if len(out.samples.held_out) < stats.MIN_REPEATS:
-            expected = f"a cache of which {stats.MIN_REPEATS} samples are held out"
-            raise InvalidRequest("prompts", expected=expected, got=len(out.samples.held_out))
-        return out
+    def initialise(self, name: str) -> None:
+        """Save an untrained run."""
+        setup.start_run(self.recipe, self._context(name, self.caches)).save()
 
-    def resumed(self, name: str) -> Trainer:
-        return setup.resume_run(self._at(name))
+    def evaluate(self, name: str) -> AcceptanceStats:
+        """Evaluate a run's saved state. Raises InvalidRequest if too few samples are held out for an interval."""
+        trainer = setup.resume_run(self._context(name, self.caches + self.evaluation_caches))
+        samples = trainer.samples
+        first_extra = sum(map(len, samples.caches[: len(self.caches)]))
+        samples.held_out = sorted({*samples.held_out, *range(first_extra, len(samples))})
+        if len(samples.held_out) < stats.MIN_REPEATS:
+            expected = f"a cache with at least {stats.MIN_REPEATS} held-out samples"
+            raise InvalidRequest("prompts", expected=expected, got=len(samples.held_out))
+        return trainer.evaluate()
 
     def folder(self, name: str) -> Path:
         return self.scratch / name
 
-    def command(self, name: str, steps: int, save_s: float) -> list[str]:
-        """A run in a process of its own."""
-        caches = [word for cache in self.caches for word in ("--cache", str(cache))]
-        recipe = ["--model", self.recipe.model, "--draft-vocab", str(self.recipe.draft_vocab), "--steps", str(steps)]
-        how = ["--threads", str(self.threads), "--save-seconds", f"{save_s:g}", "--out", str(self.folder(name))]
-        return [sys.executable, "-m", "paceline.training", *caches, *recipe, *how]
+    def command(self, name: str, num_steps: int, save_interval_s: float = _MAX_SAVE_INTERVAL_S) -> list[str]:
+        command = [sys.executable, "-m", "paceline.training", "--out", str(self.folder(name))]
+        command += [word for cache in self.caches for word in ("--cache", str(cache))]
+        command += ["--model", self.recipe.model, "--draft-vocab", str(self.recipe.draft_vocab)]
+        command += ["--steps", str(num_steps), "--threads", str(self.threads), "--save-seconds", f"{save_interval_s:g}"]
+        return command
 
     def losses(self, name: str) -> list[float]:
-        """Of every step logged so far."""
-        path = self.folder(name) / LOG_FILE
+        """Return the loss of every step that is completely logged."""
+        path = self.folder(name) / state.LOG_FILE
         lines = path.read_text().splitlines() if path.exists() else []
         return [json.loads(line)["loss"] for line in lines if line.endswith("}")]
 
-    def _at(self, name: str) -> setup.RunContext:
-        return setup.RunContext(self.folder(name), self.caches, torch.device("cpu"), ProcessGroup(), say)
+    def _context(self, name: str, caches: list[Path]) -> setup.RunContext:
+        return setup.RunContext(self.folder(name), caches, torch.device("cpu"), ProcessGroup(), log)
 
 
-def pace(runs: Runs) -> float:
-    """Seconds of a step, in a short start of a run; the first steps warm up."""
-    counted: list[tuple[int, float]] = []  # steps, and when they were done
-    with subprocess.Popen(runs.command("short", _PACE_MOST, _SAVE_S)) as child:
+def calibrate_step_s(runs: Runs) -> float:
+    """Measure the time per step in a short run, excluding its warm-up steps."""
+    readings: list[tuple[int, float]] = []  # the number of logged steps, and the time
+    with subprocess.Popen(runs.command("calibration", _OPEN_ENDED_STEPS)) as child:
         try:
-            while child.poll() is None and not _paced(counted):
-                steps = len(runs.losses("short"))
-                if steps >= _PACE_SKIPPED and (not counted or steps > counted[-1][0]):
-                    counted.append((steps, time.monotonic()))
-                time.sleep(_POLL_S)
+            while child.poll() is None and not _is_calibrated(readings):
+                num_steps = len(runs.losses("calibration"))
+                if num_steps >= _WARM_UP_STEPS and (not readings or num_steps > readings[-1][0]):
+                    readings.append((num_steps, time.monotonic()))
+                time.sleep(_POLL_INTERVAL_S)
         finally:
             child.kill()
-    if not _paced(counted):
-        raise RuntimeError(f"the short start ended with exit code {child.returncode}")
-    (before, began), (after, ended) = counted[0], counted[-1]
-    return (ended - began) / (after - before)
+    if not _is_calibrated(readings):
+        raise RuntimeError(f"the calibration run ended with exit code {child.returncode}")
+    first_step, started = readings[0]
+    last_step, ended = readings[-1]
+    return (ended - started) / (last_step - first_step)
 
 
-def _paced(counted: list[tuple[int, float]]) -> bool:
-    """Whether enough steps, or long enough ones, were counted."""
-    return len(counted) > 1 and (counted[-1][0] >= _PACE_STEPS or counted[-1][1] - counted[0][1] > _PACE_S)
+def _is_calibrated(readings: list[tuple[int, float]]) -> bool:
+    if len(readings) < 2:
+        return False
+    return readings[-1][0] >= _CALIBRATION_STEPS or readings[-1][1] - readings[0][1] > _CALIBRATION_S
 
 
-@dataclass(frozen=True, slots=True)
-class Kill:
-    """How far a run was when it was killed."""
-
-    logged: int  # steps
-    saved: int  # steps in the state it left
-
-
-def killed(runs: Runs, name: str, command: list[str], step: int) -> Kill:
-    """Kill a run once it has logged ``step`` steps. Raises RuntimeError if it ends before."""
+def run_until_killed(runs: Runs, name: str, command: list[str], kill_step: int) -> None:
+    """Start a run and kill it once it has logged ``kill_step`` steps. Raises RuntimeError if it exits first."""
     with subprocess.Popen(command) as child:
         try:
-            while child.poll() is None and len(runs.losses(name)) < step:
-                time.sleep(_POLL_S)
+            while child.poll() is None and len(runs.losses(name)) < kill_step:
+                time.sleep(_POLL_INTERVAL_S)
             if child.poll() is not None:
-                raise RuntimeError(f"the run ended with exit code {child.returncode} before step {step}")
+                raise RuntimeError(f"the run ended with exit code {child.returncode} before step {kill_step}")
         finally:
             child.kill()
-    return Kill(len(runs.losses(name)), load(runs.folder(name)).step)
 
 
-def same_curve(runs: Runs, steps: int, kill: Kill) -> bool:
-    """Whether both runs had the same losses, all of them."""
-    one, other = runs.losses("whole"), runs.losses("killed")
-    differing = sum(a != b for a, b in zip(one, other, strict=False))
-    say(f"killed after step {kill.logged}, resumed after step {kill.saved}: {len(other)} steps logged in the end")
-    met = len(one) == len(other) == steps and not differing and 0 < kill.saved <= kill.logged < steps
-    after = steps - kill.saved
-    return bar(f"losses that differ from the run left alone, {steps} steps, {after} of them resumed", differing, met)
+def check_resumption(runs: Runs, num_steps: int) -> bool:
+    """Train the runs "uninterrupted" and "killed", and compare their losses."""
+    started = time.monotonic()
+    subprocess.run(runs.command("uninterrupted", num_steps), check=True)
+    minutes = (time.monotonic() - started) / 60
+    log(f"the uninterrupted run took {minutes:.1f} minutes, including start-up and evaluation")
+
+    training_s = state.load(runs.folder("uninterrupted")).elapsed_s
+    command = runs.command("killed", num_steps, min(_MAX_SAVE_INTERVAL_S, training_s / 2 / _SAVES_BEFORE_KILL))
+    run_until_killed(runs, "killed", command, num_steps // 2)
+    num_logged = len(runs.losses("killed"))
+    num_saved = state.load(runs.folder("killed")).step
+    subprocess.run([*command, "--resume"], check=True)
+
+    expected = runs.losses("uninterrupted")
+    losses = runs.losses("killed")
+    log(f"killed after step {num_logged}, resumed after step {num_saved}, {len(losses)} steps logged in total")
+    num_differing = sum(a != b for a, b in zip(expected, losses, strict=False))
+    met = len(expected) == len(losses) == num_steps and not num_differing and 0 < num_saved <= num_logged < num_steps
+    name = f"losses that differ from the uninterrupted run, {num_steps} steps, {num_steps - num_saved} after resuming"
+    return stats.bars({f"{name}: {num_differing}": met})
 
 
-def improved(before: AcceptanceStats, after: AcceptanceStats) -> bool:
-    """Whether held-out samples are drafted better than before."""
-    pairs = [
-        (after.committed[at] / after.rounds[at], before.committed[at] / before.rounds[at])
-        for at in range(len(before.rounds))
-        if after.rounds[at] and before.rounds[at]
-    ]
-    margin = after.tau - before.tau
-    say(f"tau on {len(pairs)} held-out samples, greedy: {_tau(before)} before, {_tau(after)} after: {margin:+.2f}")
-    gain = stats.ratio([new for new, _ in pairs], [old for _, old in pairs])
-    return bar("tau after over before, by sample, above 1", gain, gain.low > 1)
+def check_improvement(before: AcceptanceStats, after: AcceptanceStats) -> bool:
+    indices = [index for index in range(len(before.rounds)) if before.rounds[index] and after.rounds[index]]
+    log(
+        f"greedy τ on {len(indices)} held-out samples: {before.tau:.2f} ({sum(before.rounds)} rounds) before, "
+        f"{after.tau:.2f} ({sum(after.rounds)} rounds) after: {after.tau - before.tau:+.2f}"
+    )
+    gain = stats.ratio(
+        [after.committed[index] / after.rounds[index] for index in indices],
+        [before.committed[index] / before.rounds[index] for index in indices],
+    )
+    return stats.bars({f"τ after training over τ before, per sample, above 1: {gain}": gain.low > 1})
 
 
-def _tau(found: AcceptanceStats) -> str:
-    return f"{found.tau:.2f} ({sum(found.rounds)} rounds)"
-
-
-def bar(name: str, value: object, met: bool) -> bool:
-    say(f"bar: {name}: {value} {'met' if met else 'MISSED'}")
-    return met
-
-
-def one_bad_byte(runs: Runs) -> bool:
-    """Plant it in a copy of the first cache; see who is named, and what goes on."""
-    planted = flip(runs.caches[0], runs.folder("flipped"), runs.recipe.seed)
-    say(f"flipped byte {planted.offset:,} of {planted.shard}, in sample {planted.sample_id} of {planted.samples}")
-    named = named_samples(planted.folder)
-    met = bar("samples that `paceline dataset verify` names", named, named == [planted.sample_id])
-    others = replace(runs, caches=[planted.folder])
-    subprocess.run(others.command("others", planted.steps, _SAVE_S), check=True)
-    read, trained = goes_on(planted), len(others.losses("others"))
-    told = f"{read} of {planted.samples} samples read, {trained} of {planted.steps} steps trained"
-    return bar("without it", told, read == planted.samples - 1 and trained == planted.steps) and met
+def check_corruption(runs: Runs) -> bool:
+    """Flip one byte in a copy of the first cache, then verify, read and train on the copy."""
+    copy = corrupt_copy(runs.caches[0], runs.folder("corrupt-cache"), runs.recipe.seed)
+    log(f"flipped byte {copy.offset:,} of {copy.shard}, in sample {copy.sample_id} of {copy.num_samples}")
+    reported = reported_samples(copy.folder)
+    subprocess.run(replace(runs, caches=[copy.folder]).command("corrupt", NUM_TRAINING_STEPS), check=True)
+    num_read = count_readable(copy)
+    num_steps = len(runs.losses("corrupt"))
+    return stats.bars(
+        {
+            f"samples that `paceline dataset verify` reports: {reported}": reported == [copy.sample_id],
+            f"samples read from the copy: {num_read} of {copy.num_samples}": num_read == copy.num_samples - 1,
+            f"steps trained on the copy: {num_steps} of {NUM_TRAINING_STEPS}": num_steps == NUM_TRAINING_STEPS,
+        }
+    )
 
 
 def measure(arguments: Namespace, scratch: Path) -> bool:
-    """Everything. Returns whether the bars are met."""
-    caches = arguments.cache or [fresh_cache(arguments, scratch)]
-    recipe = Recipe(model=arguments.model, steps=_PACE_MOST, draft_vocab=arguments.draft_vocab)
-    runs = Runs(scratch, caches, recipe, arguments.threads)
-    before = runs.begin("start").evaluate()
-    step_s = pace(runs)
-    steps = arguments.steps or max(2 * _PACE_STEPS, round(60 * arguments.minutes / step_s))
-    say(f"a step takes {step_s:.3f} s: {steps} steps are about {steps * step_s / 60:.1f} minutes")
-    save_s = min(_SAVE_S, steps * step_s / 2 / _SAVES)
-    began = time.monotonic()
-    subprocess.run(runs.command("whole", steps, save_s), check=True)
-    say(f"the run left alone took {(time.monotonic() - began) / 60:.1f} minutes, start and last measure included")
-    again = runs.command("killed", steps, save_s)
-    kill = killed(runs, "killed", again, steps // 2)
-    subprocess.run([*again, "--resume"], check=True)
-    met = same_curve(runs, steps, kill)
-    met &= improved(before, runs.resumed("killed").evaluate())
-    return one_bad_byte(runs) and met
+    caches = arguments.cache or [capture_cache(arguments, scratch)]
+    evaluation_caches = []
+    if arguments.quick and not arguments.cache:
+        training, evaluation = split_cache(caches[0], scratch)
+        caches = [training]
+        evaluation_caches = [evaluation]
+    recipe = Recipe(model=arguments.model, steps=_OPEN_ENDED_STEPS, draft_vocab=arguments.draft_vocab)
+    runs = Runs(scratch, caches, evaluation_caches, recipe, arguments.threads)
+    runs.initialise("untrained")
+    before = runs.evaluate("untrained")
+    num_steps = arguments.steps
+    if not num_steps:
+        step_s = calibrate_step_s(runs)
+        num_steps = max(2 * _CALIBRATION_STEPS, round(60 * arguments.minutes / step_s))
+        log(f"a step takes {step_s:.3f} s, so {num_steps} steps take about {num_steps * step_s / 60:.1f} minutes")
+    met = check_resumption(runs, num_steps)
+    met &= check_improvement(before, runs.evaluate("killed"))
+    return check_corruption(runs) and met
+
+
+def build_parser() -> ArgumentParser:
+    options = parser(__doc__)
+    add = options.add_argument
+    add("--cache", type=Path, action="append", default=[], help="train on this cache instead of capturing; repeatable")
+    for flag, default, text in (
+        ("--prompts", SampleSize(150, quick=9), "prompts to capture per domain"),
+        ("--tokens", SampleSize(72, quick=32), "output tokens per captured prompt"),
+        ("--draft-vocab", SampleSize(8192, quick=1024), "size of the draft vocabulary"),
+    ):
+        add(flag, type=int, default=default, metavar="N", help=f"{text} (default: %(default)s)")
+    add("--minutes", type=float, default=5.0, help="approximate training time per run (default: 5)")
+    add(
+        "--steps",
+        type=int,
+        default=SampleSize(None, quick=80),
+        metavar="N",
+        help="training steps per run, overriding --minutes (default: none, or 80 with --quick)",
+    )
+    return options
 
 
 def main() -> int:
-    options = parser(__doc__)
-    options.add_argument("--cache", type=Path, action="append", default=[], help="a cache to train on, instead of one")
-    options.add_argument("--prompts", type=int, default=150, help="of each domain, for a fresh cache (default: 150)")
-    options.add_argument("--tokens", type=int, default=72, help="of an answer in it (default: 72)")
-    options.add_argument("--minutes", type=float, default=5.0, help="of training, about (default: 5)")
-    options.add_argument("--steps", type=int, help="of training, instead")
-    options.add_argument("--draft-vocab", type=int, default=8192, help="tokens the drafter knows (default: 8192)")
-    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory(prefix="paceline-training-") as scratch:
+    with (
+        benchmark_run(build_parser()) as arguments,
+        tempfile.TemporaryDirectory(prefix="paceline-training-") as scratch,
+    ):
         torch.set_num_threads(arguments.threads)
         met = measure(arguments, Path(scratch))
     return 0 if met or not arguments.check else 1

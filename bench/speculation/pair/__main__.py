@@ -1,9 +1,26 @@
-"""What speculation gains on a real model pair: through HTTP, streamed, default settings, continuations off.
+"""Measures the speedup from speculative decoding with a real target and draft model.
 
-Rates are decode rates, without the first chunk, paired in alternating order. Figures are medians with their range in
-parentheses or their 95 % interval in brackets. Beside a missed gain stands the ceiling that the measured verify cost
-allows (bench/speculation/pair/ceiling.py); where that is below the bar, reaching 0.9 of it passes --check.
---report stores one file per case, so rerunning a case replaces only its own.
+Requests are streamed over HTTP with default settings, except that the continuation drafter is off. Rates are decode
+rates, which exclude the first chunk, and are measured in pairs of alternating order. Figures are medians with their
+range in parentheses or their 95 % interval in brackets. The cases and their bars:
+
+  greedy        speedup over plain decoding: at least 2.2, and 1.3 on each kind of prompt
+  sampled       the same at temperature 0.8: at least 2
+  long          after a long prompt: at least 0.85 of the short-prompt speedup, and at most 1.1 times the plain TTFT
+  draft         time per draft token: at most 1.3 times the time to read the draft model's weights
+  llama_f16     speedup over llama.cpp's best F16 setting: at least 2
+  transformers  speedup over transformers' plain and assisted generation: no bar
+  streamsN      throughput of auto with 1, 4 or 16 streams: at least 0.95 of the best fixed K's
+  int8          speedup with an int8 target: at least 1.5, and 0.97 on each kind
+  llama_q8      speedup of the int8 target over llama.cpp's best Q8_0 setting: at least 2
+  demo          speedup of the demo target with the shipped drafter: at least 1.3, and 0.97 on each kind
+
+Wherever a case compares with plain decoding, no token may differ. A missed speedup is printed with the ceiling that the
+measured verify cost allows (bench/speculation/pair/ceiling.py). If the ceiling is below the bar, reaching 0.9 of it
+passes --check. --report stores one file per case, so rerunning a case replaces only that file.
+
+--quick also tries fewer values of K and fewer llama.cpp settings, and gives the slowest cases one prompt. Its outputs
+are too short for reliable speed figures.
 """
 
 from __future__ import annotations
@@ -19,32 +36,32 @@ from functools import partial
 from pathlib import Path
 
 from bench.lib import report, stats
-from bench.lib.arguments import base_parser, parse
+from bench.lib.arguments import SampleSize, base_parser, parse
 from bench.speculation.pair import workload
-from bench.speculation.pair.assisted import beside_transformers
-from bench.speculation.pair.draft_cost import draft_token
-from bench.speculation.pair.gains import long_prompts, short_prompts
-from bench.speculation.pair.grid import over_fixed
-from bench.speculation.pair.llama_cpp import over_llama
+from bench.speculation.pair.assisted import compare_with_transformers
+from bench.speculation.pair.draft_cost import measure_draft_cost
+from bench.speculation.pair.grid import compare_with_fixed_k
+from bench.speculation.pair.llama_cpp import compare_with_llama_cpp
 from bench.speculation.pair.memory import cluster_peaks
-from bench.speculation.pair.testbed import Testbed, started
+from bench.speculation.pair.speedups import long_prompts, short_prompts
+from bench.speculation.pair.testbed import Testbed, start_testbed
 
-# By the cluster that they share.
+# Cases are grouped by the cluster that they share.
 CASES: dict[str, dict[str, Callable[[Testbed], Awaitable[bool]]]] = {
     "bf16": {
         "greedy": partial(short_prompts, bar=2.2, kind_bar=1.3),
         "sampled": partial(short_prompts, bar=2.0, temperature=0.8),
         "long": long_prompts,
-        "draft": draft_token,
-        "llama_f16": partial(over_llama, quantisation="F16"),
-        "transformers": beside_transformers,
-        "streams1": partial(over_fixed, streams=1, ks=(2, 3, 5, 7), batches=5),
-        "streams4": partial(over_fixed, streams=4, ks=(1, 2, 3, 5), batches=2),
-        "streams16": partial(over_fixed, streams=16, ks=(1, 2, 3), batches=2),
+        "draft": measure_draft_cost,
+        "llama_f16": partial(compare_with_llama_cpp, quantisation="F16"),
+        "transformers": compare_with_transformers,
+        "streams1": partial(compare_with_fixed_k, num_streams=1, ks=(2, 3, 5, 7), quick_k=5, num_batches=5),
+        "streams4": partial(compare_with_fixed_k, num_streams=4, ks=(1, 2, 3, 5), quick_k=3, num_batches=2),
+        "streams16": partial(compare_with_fixed_k, num_streams=16, ks=(1, 2, 3), quick_k=1, num_batches=2),
     },
     "int8": {
         "int8": partial(short_prompts, bar=1.5, kind_bar=0.97),
-        "llama_q8": partial(over_llama, quantisation="Q8_0"),
+        "llama_q8": partial(compare_with_llama_cpp, quantisation="Q8_0"),
     },
     "demo": {"demo": partial(short_prompts, bar=1.3, kind_bar=0.97)},
 }
@@ -52,19 +69,20 @@ NAMES = [name for cases in CASES.values() for name in cases]
 
 
 async def run_cases(target: str, arguments: Namespace, header: str, results: Path) -> dict[str, bool]:
-    """The selected cases of one cluster, which is restarted only after a crash."""
+    """Run the selected cases of one cluster, which is restarted only after a crash. Return which passed."""
     passed: dict[str, bool] = {}
     bed: Testbed | None = None
     async with AsyncExitStack() as stack:
         for name in (name for name in CASES[target] if name in arguments.cases):
-            began = time.monotonic()
+            started = time.monotonic()
             print()
             with report.tee_stdout(report.report_path(f"pair_{name}", results)) if arguments.report else nullcontext():
                 print(f"{header}\n\ncase {name}, {target} target", flush=True)
                 try:
                     if bed is None:
-                        bed = await stack.enter_async_context(started(target, arguments))
-                    print(f"{' + '.join(Path(each).name for each in bed.cluster.models)}; {bed.cluster.cpu_allocation}")
+                        bed = await stack.enter_async_context(start_testbed(target, arguments))
+                    models = " + ".join(Path(model).name for model in bed.cluster.models)
+                    print(f"{models}; {bed.cluster.cpu_allocation}")
                     passed[name] = await CASES[target][name](bed)
                     print(f"peak memory since the cluster started, MB: {cluster_peaks(bed.cluster)}")
                 except Exception as error:  # noqa: BLE001  # the other cases still run
@@ -72,7 +90,7 @@ async def run_cases(target: str, arguments: Namespace, header: str, results: Pat
                     passed[name] = stats.bars({f"the case completes: {type(error).__name__}": False})
                     await stack.aclose()  # its requests may still be running
                     bed = None
-                minutes = (time.monotonic() - began) / 60
+                minutes = (time.monotonic() - started) / 60
                 print(f"case {name} {'passed' if passed[name] else 'FAILED'} in {minutes:.1f} minutes", flush=True)
     return passed
 
@@ -86,16 +104,46 @@ def positive(text: str) -> int:
 def parser() -> ArgumentParser:
     options = base_parser(__doc__)
     add = options.add_argument
-    add("--cases", type=lambda text: text.split(","), default=NAMES, metavar="A,B", help=f"of {', '.join(NAMES)}")
-    add("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct", help="default: %(default)s")
-    add("--draft-model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="default: %(default)s")
-    add("--prompts", type=Path, default=workload.HELD_OUT, metavar="FOLDER", help="default: the held-out set")
-    add("--per-kind", type=positive, default=4, metavar="N", help="prompts of each kind (default: %(default)s)")
-    add("--max-tokens", type=positive, default=64, metavar="N", help="per answer (default: %(default)s)")
-    add("--long-words", type=positive, default=800, metavar="N", help="of the long prompt (default and most: 800)")
-    add("--batches", type=positive, metavar="N", help="of the fixed-K grids; 5 give an interval (default: 5, 2, 2)")
+    add("--cases", type=lambda text: text.split(","), default=NAMES, metavar="A,B", help="cases to run (default: all)")
+    add("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct", help="target model (default: %(default)s)")
+    add("--draft-model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="draft model (default: %(default)s)")
+    add(
+        "--prompts",
+        type=Path,
+        default=workload.HELD_OUT,
+        metavar="FOLDER",
+        help="JSONL files, one per kind of prompt (default: the held-out set)",
+    )
+    add(
+        "--per-kind",
+        type=positive,
+        default=SampleSize(4, quick=1),
+        metavar="N",
+        help="prompts of each kind (default: %(default)s)",
+    )
+    add(
+        "--max-tokens",
+        type=positive,
+        default=SampleSize(64, quick=8),
+        metavar="N",
+        help="output tokens per request (default: %(default)s)",
+    )
+    add(
+        "--long-words",
+        type=positive,
+        default=SampleSize(800, quick=80),
+        metavar="N",
+        help="words of background in a long prompt, at most 800 (default: %(default)s)",
+    )
+    add(
+        "--batches",
+        type=positive,
+        default=SampleSize(None, quick=1),
+        metavar="N",
+        help="batches per streams case; 5 give an interval (default: 5, 2 and 2, or 1 with --quick)",
+    )
     add("--no-ceiling", action="store_true", help="skip the verify cost curve and the ceilings")
-    add("--set", action="append", default=[], metavar="SERVICE.KEY=VALUE", help="a setting of every cluster")
+    add("--set", action="append", default=[], metavar="SERVICE.KEY=VALUE", help="override a setting in every cluster")
     return options
 
 

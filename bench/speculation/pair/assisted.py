@@ -1,4 +1,4 @@
-"""Default settings beside transformers' plain and assisted generation. Reported without a bar."""
+"""Compares default settings with transformers' plain and assisted generation. This case has no bar."""
 
 from __future__ import annotations
 
@@ -15,33 +15,34 @@ import transformers
 from paceline.engine.loader import resolver
 
 from bench.lib import machine, stats
-from bench.speculation.pair.client import DEFAULT, PLAIN, Answer
+from bench.speculation.pair.client import DEFAULT, PLAIN, Response
 from bench.speculation.pair.memory import peak_mb
-from bench.speculation.pair.pairs import alternating, progress
+from bench.speculation.pair.pairs import alternating, log_progress
 from bench.speculation.pair.testbed import Testbed
 
 
-async def beside_transformers(bed: Testbed) -> bool:
+async def compare_with_transformers(bed: Testbed) -> bool:
     """transformers runs in its own process, which keeps its memory and thread pool out of later cases."""
     # Without bfloat16 dot products, torch's bfloat16 is slow on the several rows of a verify step.
     dtype = "bfloat16" if machine.has_bf16_dots() else "float32"
-    generate = partial(_generate, model=bed.arguments.model, dtype=dtype, threads=bed.engine("verifier")["threads"])
+    threads = bed.engine_config("verifier")["threads"]
+    generate = partial(_generate, model=bed.arguments.model, dtype=dtype, threads=threads)
     drafts = {"transformers plain": None, "transformers assisted": bed.arguments.draft_model}
     rates: dict[str, list[float]] = {side: [] for side in (*drafts, "Paceline")}
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        progress("loading transformers")
+        log_progress("loading transformers")
         await asyncio.wrap_future(pool.submit(generate, bed.arguments.draft_model, [1], 3))
-        for turn, prompt in enumerate(bed.small_sample):
-            ids = (await bed.client.answer(prompt, PLAIN, 1)).prompt_tokens
+        for turn, prompt in enumerate(bed.few_prompts):
+            ids = (await bed.client.complete(prompt, PLAIN, 1)).prompt_tokens
             for side in alternating(turn, rates):
                 if side in drafts:
-                    answer = await asyncio.wrap_future(pool.submit(generate, drafts[side], ids, bed.short_tokens))
+                    response = await asyncio.wrap_future(pool.submit(generate, drafts[side], ids, bed.short_tokens))
                 else:
-                    answer = await bed.client.answer(prompt, DEFAULT, bed.short_tokens)
-                rates[side].append(answer.rate)
-                progress(f"{prompt.kind}: {side} {answer.rate:.1f} tokens/s")
+                    response = await bed.client.complete(prompt, DEFAULT, bed.short_tokens)
+                rates[side].append(response.rate)
+                log_progress(f"{prompt.kind}: {side} {response.rate:.1f} tokens/s")
         peak = peak_mb(pool.submit(os.getpid).result())
-    print(f"{len(bed.small_sample)} prompts x {bed.short_tokens} tokens")
+    print(f"{len(bed.few_prompts)} prompts x {bed.short_tokens} tokens")
     print(f"transformers {transformers.__version__} in {dtype}, peak memory {peak:.0f} MB")
     print(f"Paceline: {stats.spread(rates['Paceline'])} tokens/s")
     for side in drafts:
@@ -51,7 +52,7 @@ async def beside_transformers(bed: Testbed) -> bool:
 
 
 class _Streamer:
-    """Records when each token arrives, the prompt's included."""
+    """Records the arrival time of each token. transformers streams the prompt's tokens first."""
 
     def __init__(self) -> None:
         self.arrivals: list[float] = []
@@ -68,9 +69,11 @@ def _load(name: str, dtype: str) -> Any:
     return transformers.AutoModelForCausalLM.from_pretrained(resolver.fetch(name), dtype=getattr(torch, dtype))
 
 
-def _generate(draft: str | None, prompt: list[int], tokens: int, *, model: str, dtype: str, threads: int) -> Answer:
+def _generate(draft: str | None, prompt: list[int], tokens: int, *, model: str, dtype: str, threads: int) -> Response:
     torch.set_num_threads(threads)
-    ids, streamer, sent = torch.tensor([prompt]), _Streamer(), time.perf_counter()
+    ids = torch.tensor([prompt])
+    streamer = _Streamer()
+    sent_at = time.perf_counter()
     _load(model, dtype).generate(
         ids,
         attention_mask=torch.ones_like(ids),
@@ -79,4 +82,4 @@ def _generate(draft: str | None, prompt: list[int], tokens: int, *, model: str, 
         do_sample=False,
         streamer=streamer,
     )
-    return Answer(sent, streamer.arrivals[len(prompt) :])
+    return Response(sent_at, streamer.arrivals[len(prompt) :])

@@ -1,10 +1,10 @@
-"""The highest gain that the measured verify cost allows.
+"""The highest speedup that the measured verify cost allows.
 
-It is the gain of an oracle that knows which draft tokens will be accepted and splits the answer into the cheapest
+It is the speedup of an oracle that knows which draft tokens will be accepted and splits the output into the cheapest
 rounds. A round of k draft tokens costs the measured verify step of k + 1 rows plus k reads of the draft's weights, and
 nothing else. Positions where no draft token was checked count as accepted. So it bounds every policy that verifies
 chains from this draft model within the measured row counts, and does not depend on the controller under test.
-N-gram drafts are outside it. The shipped drafter's proposals depend on where a round starts, so for it the oracle
+It does not cover n-gram drafts. The shipped drafter's proposals depend on where a round starts, so for it the oracle
 takes every draft as accepted and free.
 """
 
@@ -17,17 +17,18 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from bench.lib import stats
-from bench.speculation.pair.draft_cost import read_seconds
+from bench.speculation.pair.draft_cost import weight_read_s
 from bench.speculation.pair.testbed import Testbed
 from bench.speculation.pair.workload import Prompt
 
 SHARE_BAR = 0.9
 # A curve cut short by late drafts would lower the ceiling and excuse a miss. The shipped drafter proposes 5 at most.
-_MIN_ROWS, _MIN_DEMO_ROWS = 8, 6
+_MIN_ROWS = 8
+_MIN_DEMO_ROWS = 6
 
 
 def oracle_rate(hits: Sequence[bool], verify_s: Mapping[int, float], draft_s: float) -> float:
-    """Tokens per second of the cheapest split into rounds; unmeasured row counts are interpolated."""
+    """Return the tokens/s of the cheapest split into rounds. Unmeasured row counts are interpolated."""
     measured = sorted(verify_s)
     costs = np.interp(range(1, measured[-1] + 1), measured, [verify_s[rows] for rows in measured])
     rounds = [float(cost) + k * draft_s for k, cost in enumerate(costs)]
@@ -41,8 +42,8 @@ def oracle_rate(hits: Sequence[bool], verify_s: Mapping[int, float], draft_s: fl
     return len(hits) / best[-1]
 
 
-def excuses(reached: float, ceiling: float, bar: float) -> bool:
-    """Print the ceiling beside a miss; whether the bar is out of reach and enough of the ceiling is reached."""
+def near_ceiling(reached: float, ceiling: float, bar: float) -> bool:
+    """Print the ceiling for a missed bar. Return whether it is below the bar and enough of it is reached."""
     reach = "out of" if ceiling < bar else "within"
     print(f"  ceiling {ceiling:.3g}, {reached / ceiling:.2f} of it reached; the bar is {reach} reach")
     return ceiling < bar and stats.at_least("share of the ceiling", reached / ceiling, SHARE_BAR)
@@ -51,14 +52,14 @@ def excuses(reached: float, ceiling: float, bar: float) -> bool:
 async def judge(
     bed: Testbed,
     name: str,
-    gains: Mapping[Prompt, float],
+    speedups: Mapping[Prompt, float],
     bar: float,
     *,
     temperature: float = 0.0,
     baseline_rate: float | None = None,
 ) -> bool:
-    """Hold the median gain to a bar, or else to the ceiling. The baseline is plain decoding unless a rate is given."""
-    if stats.at_least(name, stats.median(list(gains.values())), bar):
+    """Judge the median speedup against the bar, then against the ceiling. The default baseline is plain decoding."""
+    if stats.at_least(name, stats.median(list(speedups.values())), bar):
         return True
     if bed.arguments.no_ceiling:
         return False
@@ -68,10 +69,12 @@ async def judge(
         print(f"  no ceiling: the verify cost could not be measured from 1 to {min_rows} rows")
         return False
     if bed.target == "demo":
-        drafts, rates = "drafts free and always accepted", [max(rows / cost for rows, cost in costs.items())]
+        drafts = "drafts free and always accepted"
+        rates = [max(rows / cost for rows, cost in costs.items())]
     else:
-        draft_s = await read_seconds(bed)
+        draft_s = await weight_read_s(bed)
         drafts = f"the draft model's measured agreement, {1e3 * draft_s:.1f} ms (one weight read) per draft token"
-        rates = [oracle_rate((await bed.draft_hits(prompt, temperature))[1:], costs, draft_s) for prompt in gains]
+        rates = [oracle_rate((await bed.draft_hits(prompt, temperature))[1:], costs, draft_s) for prompt in speedups]
     print(f"  oracle: the best K up to {max(costs) - 1} in every round, measured verify cost, {drafts}")
-    return excuses(statistics.median(gains.values()), statistics.median(rates) / (baseline_rate or 1 / costs[1]), bar)
+    ceiling = statistics.median(rates) / (baseline_rate or 1 / costs[1])
+    return near_ceiling(statistics.median(speedups.values()), ceiling, bar)

@@ -26,36 +26,36 @@ _SETTLING_ROUNDS = 2
 
 
 def fixed(k: int, drafter: str = "model") -> Speculation:
-    """``k`` draft tokens in every round."""
+    """Request ``k`` draft tokens in every round; 0 means plain decoding."""
     return {"mode": "fixed", "max_draft_tokens": k, "drafter": drafter} if k else PLAIN
 
 
 @dataclass(slots=True)
-class Answer:
-    """A streamed answer. Each round is one chunk."""
+class Response:
+    """A streamed response. Each round is one chunk."""
 
-    sent: float
-    arrivals: list[float] = field(default_factory=list)  # of each token
+    sent_at: float
+    arrivals: list[float] = field(default_factory=list)  # the arrival time of each token
     tokens: list[int] = field(default_factory=list)
     prompt_tokens: list[int] = field(default_factory=list)
     cached_tokens: int = 0
-    counters: Counter[str] = field(default_factory=Counter)  # the router's, after the first chunk
+    counters: Counter[str] = field(default_factory=Counter)  # the router's counters after the first chunk
 
     @property
-    def first_token_s(self) -> float:
-        return self.arrivals[0] - self.sent
+    def ttft_s(self) -> float:
+        return self.arrivals[0] - self.sent_at
 
     @property
     def rate(self) -> float:
         return decode_rate([self])
 
 
-def decode_rate(answers: Sequence[Answer]) -> float:
-    """Total tokens per second from the moment every stream has its first chunk, which leaves out all prefill."""
-    start = max(each.arrivals[0] for each in answers)
-    later = [moment for each in answers for moment in each.arrivals if moment > start]
+def decode_rate(responses: Sequence[Response]) -> float:
+    """Return total tokens/s from the moment every stream has its first chunk, which excludes all prefill."""
+    start = max(response.arrivals[0] for response in responses)
+    later = [moment for response in responses for moment in response.arrivals if moment > start]
     if not later:
-        raise ValueError("the answer ended with its first chunk, so it has no decode rate")
+        raise ValueError("the response ended with its first chunk, so it has no decode rate")
     return len(later) / (max(later) - start)
 
 
@@ -63,46 +63,49 @@ class Client:
     """The only client of a cluster, so that the router's counters describe its requests."""
 
     def __init__(self, http: httpx.AsyncClient, model: str) -> None:
-        self._http, self._model = http, model
+        self._http = http
+        self._model = model
 
-    async def answer(
+    async def complete(
         self, prompt: Prompt, speculation: Speculation, max_tokens: int, *, counters: bool = False, **options: object
-    ) -> Answer:
-        """One answer, greedy unless ``options`` say otherwise.
+    ) -> Response:
+        """Stream one completion, which is greedy unless ``options`` set a temperature.
 
-        The waits in an answer's own record include its prefill; ``counters`` reads the router's after that instead.
+        A response's own wait times include its prefill, so ``counters`` records the router's from the first chunk on.
         """
-        out, before = Answer(time.perf_counter()), None
+        response = Response(time.perf_counter())
+        before = None
         async for chunk in self._stream(prompt, speculation, max_tokens, options):
-            out.prompt_tokens += chunk.get("prompt_token_ids", [])
+            response.prompt_tokens += chunk.get("prompt_token_ids", [])
             if tokens := _tokens(chunk):
-                out.arrivals += [time.perf_counter()] * len(tokens)
-                out.tokens += tokens
+                response.arrivals += [time.perf_counter()] * len(tokens)
+                response.tokens += tokens
                 if counters and before is None:
                     before = asyncio.create_task(self._counters())
             if chunk.get("usage"):
-                out.cached_tokens = chunk["usage"]["prompt_tokens_details"]["cached_tokens"]
+                response.cached_tokens = chunk["usage"]["prompt_tokens_details"]["cached_tokens"]
         if before is not None:
             first = await before
-            out.counters = await self._counters() - first
-        return out
+            response.counters = await self._counters() - first
+        return response
 
     async def steady_rounds(self, prompt: Prompt, k: int, rounds: int, drafter: str = "model") -> Counter[str]:
-        """The router's counters over rounds at a fixed K, clear of the prefill and of the shortened last round."""
+        """Return the router's counters over rounds at a fixed K, excluding the prefill and the shortened last round."""
         last = _SETTLING_ROUNDS + rounds
-        seen, before = 0, Counter[str]()
+        num_rounds = 0
+        before = Counter[str]()
         chunks = self._stream(prompt, fixed(k, drafter), 2 * last * (k + 1), {"ignore_eos": True})
         async with aclosing(chunks):
             async for chunk in chunks:
-                seen += bool(_tokens(chunk))
-                if seen == _SETTLING_ROUNDS:
+                num_rounds += bool(_tokens(chunk))
+                if num_rounds == _SETTLING_ROUNDS:
                     before = await self._counters()
-                elif seen == last:
+                elif num_rounds == last:
                     return await self._counters() - before
-        raise RuntimeError(f"expected {last} rounds, got {seen}")
+        raise RuntimeError(f"expected {last} rounds, got {num_rounds}")
 
     async def draft_hits(self, prompt: Prompt, max_tokens: int, temperature: float) -> list[bool]:
-        """For each token, False if the draft model was seen to propose another one."""
+        """Return one flag per output token, which is False if the draft model proposed a different token."""
         options = {"temperature": temperature, "stream_options": {"include_provenance": True}}
         return [
             source != "corrected"

@@ -17,7 +17,7 @@ _FILE = "model.gguf"
 
 
 def converted(model: str, quantisation: str) -> str:
-    """The path of a model in ``F16`` or ``Q8_0``."""
+    """Return the path of a model in ``F16`` or ``Q8_0``, converting it on first use."""
     folder = resolver.fetch(model)
     sources = [(str(path.resolve()), path.stat().st_mtime_ns) for path in sorted(folder.glob("*.safetensors"))]
     digest = hashlib.sha256(repr(sources).encode()).hexdigest()[:16]
@@ -69,15 +69,15 @@ def _add_architecture(writer: gguf.GGUFWriter, config: dict[str, Any]) -> None:
 
 
 def _add_tokenizer(writer: gguf.GGUFWriter, config: dict[str, Any], tokenizer: dict[str, Any]) -> None:
-    added = {each["content"]: each["id"] for each in tokenizer["added_tokens"]}
+    added = {token["content"]: token["id"] for token in tokenizer["added_tokens"]}
     ids = tokenizer["model"]["vocab"] | added
     tokens = sorted(ids, key=ids.get)
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("smollm")  # required but unused: prompts are sent as token ids
     writer.add_token_list(tokens)
-    writer.add_token_types([gguf.TokenType.CONTROL if each in added else gguf.TokenType.NORMAL for each in tokens])
+    writer.add_token_types([gguf.TokenType.CONTROL if token in added else gguf.TokenType.NORMAL for token in tokens])
     merges = tokenizer["model"]["merges"]
-    writer.add_token_merges([each if isinstance(each, str) else " ".join(each) for each in merges])
+    writer.add_token_merges([merge if isinstance(merge, str) else " ".join(merge) for merge in merges])
     writer.add_bos_token_id(config["bos_token_id"])
     writer.add_eos_token_id(config["eos_token_id"])
     writer.add_add_bos_token(False)

@@ -1,4 +1,4 @@
-"""``auto`` over the best fixed K of the draft model, by number of streams."""
+"""Compares the throughput of ``auto`` with that of the best fixed K, at a given number of streams."""
 
 from __future__ import annotations
 
@@ -9,39 +9,48 @@ from itertools import cycle, islice
 
 from bench.lib import stats
 from bench.speculation.pair.client import DEFAULT, decode_rate, fixed
-from bench.speculation.pair.pairs import alternating, identical, progress
+from bench.speculation.pair.pairs import alternating, check_identical, log_progress
 from bench.speculation.pair.testbed import Testbed
 
 BAR = 0.95
 
 
-async def over_fixed(bed: Testbed, *, streams: int, ks: Sequence[int], batches: int) -> bool:
-    """Every setting decodes every batch of prompts. One K is chosen for all batches, as an operator would."""
-    batches, tokens = bed.arguments.batches or batches, bed.short_tokens
+async def compare_with_fixed_k(
+    bed: Testbed, *, num_streams: int, ks: Sequence[int], quick_k: int, num_batches: int
+) -> bool:
+    """Decode every batch of prompts with every setting. One K is chosen for all batches, as an operator would.
+
+    K = 0 is always tried. With ``--quick``, ``quick_k`` replaces ``ks``.
+    """
+    num_batches = bed.arguments.batches or num_batches
+    if bed.arguments.quick:
+        ks = [quick_k]
     settings = [(f"K = {k}", fixed(k)) for k in (0, *ks)]
-    settings.insert(len(settings) // 2, ("auto", DEFAULT))  # close in time to every rival
+    settings.insert(len(settings) // 2, ("auto", DEFAULT))  # close in time to every fixed K
     rates: dict[str, list[float]] = {name: [] for name, _ in settings}
-    prompts, compared = cycle(bed.prompts), []
-    for turn in range(batches):
-        batch = list(islice(prompts, streams))
-        await asyncio.gather(*(bed.client.answer(prompt, fixed(1), 2) for prompt in batch))  # fills both prefix caches
-        answers = {}
-        for name, way in alternating(turn, settings):
-            requests = (bed.client.answer(prompt, way, tokens, ignore_eos=True) for prompt in batch)
-            answers[name] = await asyncio.gather(*requests)
-            rates[name].append(decode_rate(answers[name]))
-            progress(f"{turn + 1}/{batches} {name}: {rates[name][-1]:.1f} tokens/s")
-        plain = answers.pop("K = 0")
-        compared += [both for others in answers.values() for both in zip(plain, others, strict=True)]
-    print(f"{batches} batches x {streams} streams x {tokens} tokens, prompts cached; total tokens/s")
+    prompts = cycle(bed.prompts)
+    compared = []
+    for turn in range(num_batches):
+        batch = list(islice(prompts, num_streams))
+        log_progress(f"{turn + 1}/{num_batches} filling the target's and the draft model's prefix caches")
+        await asyncio.gather(*(bed.client.complete(prompt, fixed(1), 2) for prompt in batch))
+        responses = {}
+        for name, speculation in alternating(turn, settings):
+            requests = (bed.client.complete(prompt, speculation, bed.short_tokens, ignore_eos=True) for prompt in batch)
+            responses[name] = await asyncio.gather(*requests)
+            rates[name].append(decode_rate(responses[name]))
+            log_progress(f"{turn + 1}/{num_batches} {name}: {rates[name][-1]:.1f} tokens/s")
+        plain = responses.pop("K = 0")
+        compared += [pair for others in responses.values() for pair in zip(plain, others, strict=True)]
+    print(f"{num_batches} batches x {num_streams} streams x {bed.short_tokens} tokens, prompts cached; total tokens/s")
     for name in sorted(rates):
         print(f"{name:6} {stats.spread(rates[name])}")
     auto = rates.pop("auto")
-    means = {name: statistics.geometric_mean(each) for name, each in rates.items()}
+    means = {name: statistics.geometric_mean(batch_rates) for name, batch_rates in rates.items()}
     best = max(means, key=means.__getitem__)
     if best == f"K = {max(ks)}":
         print("the best K is the largest tried; a larger one may be faster")
-    enough = batches >= stats.MIN_REPEATS
-    ratio = stats.ratio(auto, rates[best]) if enough else statistics.geometric_mean(auto) / means[best]
-    met = stats.at_least(f"{streams} streams, auto over the best fixed K ({best})", ratio, BAR)
-    return identical(compared) and met
+    has_interval = num_batches >= stats.MIN_REPEATS
+    ratio = stats.ratio(auto, rates[best]) if has_interval else statistics.geometric_mean(auto) / means[best]
+    met = stats.at_least(f"{num_streams} streams, auto over the best fixed K ({best})", ratio, BAR)
+    return check_identical(compared) and met

@@ -11,15 +11,15 @@ from paceline.local.cluster import LocalCluster
 
 
 def peak_mb(pid: int) -> float:
-    """Raises OSError if the process has ended."""
-    found = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
-    if found is None:
+    """Return the peak resident set size. Raises OSError if the process has ended."""
+    match = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
+    if match is None:
         raise ProcessLookupError(pid)
-    return int(found[1]) * 1024 / 1e6
+    return int(match[1]) * 1024 / 1e6
 
 
 def cluster_peaks(cluster: LocalCluster) -> str:
-    """Of every process this one started: the services, the cache server and the router's Ray processes."""
+    """Format the peak memory of every descendant process: the services, the cache server and Ray."""
     names = {info.pid: name for name, info in cluster.processes.items()}
     names |= {pid: "router replica" for info in cluster.processes.values() for pid in info.replicas}
     peaks = []

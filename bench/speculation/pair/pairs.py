@@ -1,4 +1,4 @@
-"""Answers with default settings paired with plain decoding, and what every case reports about them."""
+"""Pairs of plain and default-settings responses, and the figures that every case reports about them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import zip_longest
 from typing import TypeVar
 
 from bench.lib import stats
-from bench.speculation.pair.client import Answer
+from bench.speculation.pair.client import Response
 from bench.speculation.pair.workload import Prompt
 
 T = TypeVar("T")
@@ -18,34 +18,34 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """Two answers to one request, measured back to back."""
+    """Two responses to one request, measured back to back."""
 
     prompt: Prompt
-    plain: Answer
-    default: Answer
+    plain: Response
+    default: Response
 
     @property
-    def gain(self) -> float:
+    def speedup(self) -> float:
         return self.default.rate / self.plain.rate
 
     def __str__(self) -> str:
         rates = f"{self.plain.rate:.1f} -> {self.default.rate:.1f} tokens/s"
-        return f"{self.prompt.kind}, {len(self.default.tokens)} tokens: {rates}, {self.gain:.2f}x"
+        return f"{self.prompt.kind}, {len(self.default.tokens)} tokens: {rates}, {self.speedup:.2f}x"
 
 
 def alternating(turn: int, sides: Iterable[T]) -> list[T]:
-    """Reversed on odd turns, so that drift and warm caches favour no side."""
+    """Reverse the order on odd turns, so that drift and warm caches favour no side."""
     return list(sides)[:: -1 if turn % 2 else 1]
 
 
-def progress(line: str) -> None:
-    """Print to standard error, which reports leave out."""
+def log_progress(line: str) -> None:
+    """Print to standard error, which stored reports omit."""
     print(f"  {line}", file=sys.stderr, flush=True)
 
 
-def per_round(answers: Iterable[Answer]) -> str:
-    """What the decode rounds of these answers yielded and waited for."""
-    total = sum((each.counters for each in answers), Counter[str]())
+def round_summary(responses: Iterable[Response]) -> str:
+    """Format the mean token counts and wait times of the responses' decode rounds."""
+    total = sum((response.counters for response in responses), Counter[str]())
     if not (rounds := total["rounds"]):
         return "no rounds counted"
     return (
@@ -55,8 +55,8 @@ def per_round(answers: Iterable[Answer]) -> str:
     )
 
 
-def identical(compared: Sequence[tuple[Answer, Answer]]) -> bool:
-    """Print the bar on differing tokens; a missing token differs, and comparing none fails."""
+def check_identical(compared: Sequence[tuple[Response, Response]]) -> bool:
+    """Judge the bar that no token differs. A missing token counts as different, and an empty comparison fails."""
     differs = [a != b for plain, other in compared for a, b in zip_longest(plain.tokens, other.tokens)]
     name = f"tokens that differ from plain decoding: {sum(differs)} of {len(differs)}"
     return stats.bars({name: bool(differs) and not any(differs)})

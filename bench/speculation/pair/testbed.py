@@ -9,7 +9,7 @@ import tempfile
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import httpx
@@ -21,30 +21,46 @@ from paceline.local.cluster import ClusterSpec, LocalCluster
 
 from bench.speculation.pair import workload
 from bench.speculation.pair.client import DEFAULT, PLAIN, Client
-from bench.speculation.pair.pairs import Pair, alternating, progress
+from bench.speculation.pair.pairs import Pair, alternating, log_progress
 from bench.speculation.pair.workload import WARM_UP, Prompt
 
 SIDES = {"plain": PLAIN, "default": DEFAULT}
 _TIMEOUT_S = 600.0
-_CURVE_KS, _CURVE_ROUNDS, _CURVE_PASSES = (0, 1, 2, 3, 4, 5, 7, 11), 4, 2
+_MAX_SHORT_TOKENS = 32
+
+
+@dataclass(frozen=True, slots=True)
+class CostCurvePlan:
+    """The samples of the verify cost curve."""
+
+    ks: tuple[int, ...]
+    num_rounds: int  # per K and pass
+    num_passes: int
+
+
+_FULL_CURVE = CostCurvePlan(ks=(0, 1, 2, 3, 4, 5, 7, 11), num_rounds=4, num_passes=2)
+_QUICK_CURVE = CostCurvePlan(ks=(0, 5, 7), num_rounds=2, num_passes=1)  # 5 and 7 reach the ceiling's minimum row counts
 
 
 class Testbed:
     """One running cluster. ``target`` is ``bf16``, ``int8`` or ``demo``."""
 
     def __init__(self, target: str, cluster: LocalCluster, client: Client, arguments: Namespace) -> None:
-        self.target, self.cluster, self.client, self.arguments = target, cluster, client, arguments
+        self.target = target
+        self.cluster = cluster
+        self.client = client
+        self.arguments = arguments
         self.prompts = workload.load(arguments.prompts, arguments.per_kind)
-        self.sample = self.prompts[: len(self.prompts) // arguments.per_kind]  # one of each kind
-        self.small_sample = self.sample[::2]
+        self.one_per_kind = self.prompts[: len(self.prompts) // arguments.per_kind]
+        self.few_prompts = self.one_per_kind[:1] if arguments.quick else self.one_per_kind[::2]  # for slow cases
         self.max_tokens: int = arguments.max_tokens
-        self.short_tokens = min(32, self.max_tokens)
+        self.short_tokens = min(_MAX_SHORT_TOKENS, self.max_tokens)
         self._pairs: dict[tuple[Prompt, float], Pair] = {}
         self._hits: dict[tuple[Prompt, float], list[bool]] = {}
         self._verify_costs: dict[int, float] = {}
 
-    def engine(self, service: str) -> Any:
-        """The engine section of the configuration a worker was started with."""
+    def engine_config(self, service: str) -> Any:
+        """Return the engine section of the configuration that a worker was started with."""
         return yaml.safe_load((self.cluster.log_dir / f"{service}-0.yaml").read_text())["engine"]
 
     @property
@@ -52,45 +68,48 @@ class Testbed:
         return load(DraftConfig, str(self.cluster.log_dir / "draft-0.yaml"))
 
     async def pair(self, prompt: Prompt, temperature: float = 0.0) -> Pair:
-        """Plain and default decoding of a prompt, measured once."""
+        """Measure plain and default decoding of a prompt. The result is cached."""
         key = prompt, temperature
         if key not in self._pairs:
-            answers = {
-                side: await self.client.answer(prompt, way, self.max_tokens, counters=True, temperature=temperature)
-                for side, way in alternating(len(self._pairs), SIDES.items())
+            responses = {
+                side: await self.client.complete(
+                    prompt, speculation, self.max_tokens, counters=True, temperature=temperature
+                )
+                for side, speculation in alternating(len(self._pairs), SIDES.items())
             }
-            self._pairs[key] = Pair(prompt, **answers)
-            progress(f"{self.prompts.index(prompt) + 1}/{len(self.prompts)} {self._pairs[key]}")
+            self._pairs[key] = Pair(prompt, **responses)
+            log_progress(f"{self.prompts.index(prompt) + 1}/{len(self.prompts)} {self._pairs[key]}")
         return self._pairs[key]
 
     async def draft_hits(self, prompt: Prompt, temperature: float) -> list[bool]:
-        """See ``Client.draft_hits``; measured once."""
+        """Return the cached result of ``Client.draft_hits``."""
         key = prompt, temperature
         if key not in self._hits:
-            progress(f"draft agreement for the ceiling: {prompt.kind}")
+            log_progress(f"draft agreement for the ceiling: {prompt.kind}")
             self._hits[key] = await self.client.draft_hits(prompt, self.max_tokens, temperature)
         return self._hits[key]
 
     async def verify_costs(self) -> dict[int, float]:
-        """The router's verify wait in seconds by rows (draft tokens + 1), measured once."""
+        """Measure the router's verify wait in seconds by number of rows (draft tokens + 1). The result is cached."""
         if not self._verify_costs:
-            progress("verify cost curve")
+            plan = _QUICK_CURVE if self.arguments.quick else _FULL_CURVE
             drafter = "dspark" if self.target == "demo" else "model"
-            seen: dict[int, list[float]] = {}
-            for turn in range(_CURVE_PASSES):
-                for k in alternating(turn, _CURVE_KS):
-                    window = await self.client.steady_rounds(WARM_UP, k, _CURVE_ROUNDS, drafter)
+            waits_s: dict[int, list[float]] = {}
+            for turn in range(plan.num_passes):
+                log_progress(f"verify cost curve, pass {turn + 1} of {plan.num_passes}")
+                for k in alternating(turn, plan.ks):
+                    window = await self.client.steady_rounds(WARM_UP, k, plan.num_rounds, drafter)
                     # A late or shortened draft would mix steps of different sizes.
                     if window["rounds"] and window["verified_tokens"] == k * window["rounds"]:
-                        seen.setdefault(k + 1, []).append(window["verify_wait_us"] / window["rounds"] / 1e6)
-            self._verify_costs = {rows: statistics.fmean(seen[rows]) for rows in sorted(seen)}
+                        waits_s.setdefault(k + 1, []).append(window["verify_wait_us"] / window["rounds"] / 1e6)
+            self._verify_costs = {rows: statistics.fmean(waits_s[rows]) for rows in sorted(waits_s)}
         return self._verify_costs
 
 
 @asynccontextmanager
-async def started(target: str, arguments: Namespace) -> AsyncIterator[Testbed]:
-    """A warmed-up cluster. Its disk cache starts empty, so that earlier runs cannot help a prefill."""
-    progress(f"starting the {target} cluster")
+async def start_testbed(target: str, arguments: Namespace) -> AsyncIterator[Testbed]:
+    """Start and warm up a cluster. Its disk cache starts empty, so that earlier runs cannot help a prefill."""
+    log_progress(f"starting the {target} cluster")
     with tempfile.TemporaryDirectory(prefix="paceline-pair-") as folder:
         spec = ClusterSpec(cache=OWN, settings=(f"cache.folder={json.dumps(folder)}", *arguments.set))
         if target != "demo":
@@ -99,13 +118,13 @@ async def started(target: str, arguments: Namespace) -> AsyncIterator[Testbed]:
         # Without keep-alive, no request can race with the server closing an idle connection.
         limits = httpx.Limits(max_keepalive_connections=0)
         cluster = LocalCluster(spec)
-        await asyncio.to_thread(cluster.prepare, progress)
+        await asyncio.to_thread(cluster.prepare, log_progress)
         async with (
             cluster,
             httpx.AsyncClient(base_url=cluster.http_url, timeout=_TIMEOUT_S, limits=limits, trust_env=False) as http,
         ):
             assert cluster.router is not None
             bed = Testbed(target, cluster, Client(http, cluster.router.model_id), arguments)
-            for way in SIDES.values():
-                await bed.client.answer(WARM_UP, way, bed.short_tokens)
+            for speculation in SIDES.values():
+                await bed.client.complete(WARM_UP, speculation, bed.short_tokens)
             yield bed

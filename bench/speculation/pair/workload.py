@@ -32,18 +32,18 @@ WARM_UP = Prompt("warm-up", "Describe how bread is made.")
 
 
 def load(folder: Path, per_kind: int) -> list[Prompt]:
-    """Prompts with the kinds interleaved, so that any leading sample is even."""
+    """Load prompts with the kinds interleaved, so that any prefix of the list covers them evenly."""
     kinds = prompts(folder)
     if min(map(len, kinds.values()), default=0) < per_kind:
         raise ValueError(f"{folder}: expected .jsonl files with at least {per_kind} prompts each")
-    texts = [(kind, each[index]) for index in range(per_kind) for kind, each in kinds.items()]
+    texts = [(kind, group[index]) for index in range(per_kind) for kind, group in kinds.items()]
     return [Prompt(kind, text, seed) for seed, (kind, text) in enumerate(texts)]
 
 
-def lengthened(prompt: Prompt, words: int) -> Prompt:
-    """The same request after an unrelated article, so that the answer is like text and cannot be copied from it.
+def with_background(prompt: Prompt, num_words: int) -> Prompt:
+    """Prepend an unrelated article, so that the output stays comparable and cannot be copied from the prompt.
 
     Prefix caches chain their keys, so a new serial number in the first page makes every page miss.
     """
-    article = " ".join(_BACKGROUND.read_text(encoding="utf-8").split(" ")[:words])
+    article = " ".join(_BACKGROUND.read_text(encoding="utf-8").split(" ")[:num_words])
     return replace(prompt, system=f"{next(_SERIALS)}. Background reading:\n\n{article}\n\nYou are a helpful assistant.")

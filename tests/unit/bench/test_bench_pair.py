@@ -10,19 +10,19 @@ from bench.lib import report
 from bench.lib.arguments import prompts
 from bench.speculation.pair import workload
 from bench.speculation.pair.__main__ import main
-from bench.speculation.pair.ceiling import excuses, oracle_rate
-from bench.speculation.pair.client import Answer, decode_rate
-from bench.speculation.pair.pairs import alternating, identical
+from bench.speculation.pair.ceiling import near_ceiling, oracle_rate
+from bench.speculation.pair.client import Response, decode_rate
+from bench.speculation.pair.pairs import alternating, check_identical
 
 
 def test_decode_rate_leaves_out_the_whole_first_chunk() -> None:
-    assert Answer(0, [10, 10, 10, 11, 11, 12]).rate == 1.5
+    assert Response(0, [10, 10, 10, 11, 11, 12]).rate == 1.5
     with pytest.raises(ValueError, match="no decode rate"):
-        decode_rate([Answer(0, [10, 10])])
+        decode_rate([Response(0, [10, 10])])
 
 
 def test_decode_rate_of_a_batch_starts_after_the_last_prefill() -> None:
-    assert decode_rate([Answer(0, [1, 2, 6]), Answer(0, [5, 6, 7])]) == 1.5
+    assert decode_rate([Response(0, [1, 2, 6]), Response(0, [5, 6, 7])]) == 1.5
 
 
 @pytest.mark.parametrize(
@@ -39,21 +39,21 @@ def test_decode_rate_of_a_batch_starts_after_the_last_prefill() -> None:
 def test_the_oracle_takes_the_cheapest_rounds(
     hits: str, costs: dict[int, float], draft_s: float, seconds: float
 ) -> None:
-    assert oracle_rate([each == "1" for each in hits], costs, draft_s) == pytest.approx(len(hits) / seconds)
+    assert oracle_rate([hit == "1" for hit in hits], costs, draft_s) == pytest.approx(len(hits) / seconds)
 
 
 def test_a_miss_is_excused_only_close_to_a_ceiling_below_the_bar() -> None:
-    assert excuses(1.9, ceiling=2.0, bar=2.2)
-    assert not excuses(1.7, ceiling=2.0, bar=2.2)
-    assert not excuses(2.15, ceiling=2.25, bar=2.2)
+    assert near_ceiling(1.9, ceiling=2.0, bar=2.2)
+    assert not near_ceiling(1.7, ceiling=2.0, bar=2.2)
+    assert not near_ceiling(2.15, ceiling=2.25, bar=2.2)
 
 
 def test_changed_missing_and_absent_tokens_fail() -> None:
-    plain = Answer(0, tokens=[1, 2])
-    assert identical([(plain, Answer(0, tokens=[1, 2]))])
-    assert not identical([(plain, Answer(0, tokens=[1, 3]))])
-    assert not identical([(plain, Answer(0, tokens=[1]))])
-    assert not identical([])
+    plain = Response(0, tokens=[1, 2])
+    assert check_identical([(plain, Response(0, tokens=[1, 2]))])
+    assert not check_identical([(plain, Response(0, tokens=[1, 3]))])
+    assert not check_identical([(plain, Response(0, tokens=[1]))])
+    assert not check_identical([])
 
 
 def test_order_alternates() -> None:
@@ -62,12 +62,12 @@ def test_order_alternates() -> None:
 
 def test_held_out_prompts_are_even_and_not_in_the_tuning_set() -> None:
     held_out = workload.load(workload.HELD_OUT, 4)
-    assert [each.kind for each in held_out] == ["chat", "code", "json", "math", "stories"] * 4
-    assert len({each.text for each in held_out}.difference(*prompts().values())) == 20
+    assert [prompt.kind for prompt in held_out] == ["chat", "code", "json", "math", "stories"] * 4
+    assert len({prompt.text for prompt in held_out}.difference(*prompts().values())) == 20
 
 
 def test_long_prompts_differ_from_the_first_word() -> None:
-    assert len({workload.lengthened(workload.WARM_UP, 50).system.split()[0] for _ in range(3)}) == 3
+    assert len({workload.with_background(workload.WARM_UP, 50).system.split()[0] for _ in range(3)}) == 3
 
 
 @pytest.mark.parametrize("option", ["--cases=nothing", "--per-kind=0", "--per-kind=5", "--prompts=nowhere"])
