@@ -1,4 +1,4 @@
-"""The least a step can cost on a machine: its matrix products and one read of the KV it attends to, nothing else."""
+"""The floor of a step's time on this machine: its matmuls plus one read of the KV cache that it attends to."""
 
 from __future__ import annotations
 
@@ -13,93 +13,89 @@ from paceline.engine.backends.cpu.native import Kernels
 from paceline.engine.backends.torch.linear import packing_works
 from torch import Tensor, nn
 
-_COPIED_BYTES = 128 << 20  # more than any cache holds
+_COPY_BYTES = 128 << 20  # larger than the CPU caches
 Work = Callable[[], object]
 
 
 @dataclass(frozen=True, slots=True)
-class Product:
-    """A matrix product with weights [n, k]."""
+class Matmul:
+    """The shape of a matmul with weights [n, k]."""
 
     n: int
     k: int
 
-    def weight(self) -> Tensor:
-        """Made up, in float32."""
+    def random_weight(self) -> Tensor:
         return 0.02 * torch.randn(self.n, self.k)
 
 
-def products_of(model: Any) -> list[Product]:
-    """The products of a model's forward pass in order, those that get the same input as one.
+def trace_matmuls(model: Any) -> list[Matmul]:
+    """Run a Hugging Face model once and return its matmuls in order.
 
-    ``model`` is a plain Hugging Face model. They are found by running it: linear layers called with the same tensor
-    one after the other could have been one product.
+    Consecutive linear layers that take the same tensor count as one matmul, since they could be fused.
     """
-    found: list[tuple[Tensor, Product]] = []
+    traced: list[tuple[Tensor, Matmul]] = []
 
-    def note(linear: nn.Linear, args: tuple[Tensor, ...]) -> None:
-        rows, product = args[0], Product(linear.out_features, linear.in_features)
-        if found and found[-1][0] is rows:
-            found[-1] = (rows, Product(found[-1][1].n + product.n, product.k))
-        else:
-            found.append((rows, product))
+    def record(linear: nn.Linear, args: tuple[Tensor, ...]) -> None:
+        hidden = args[0]
+        out_features = linear.out_features
+        if traced and traced[-1][0] is hidden:
+            out_features += traced.pop()[1].n
+        traced.append((hidden, Matmul(out_features, linear.in_features)))
 
-    hooks = [module.register_forward_pre_hook(note) for module in model.modules() if type(module) is nn.Linear]
+    hooks = [module.register_forward_pre_hook(record) for module in model.modules() if type(module) is nn.Linear]
     try:
         with torch.inference_mode():
             model(torch.tensor([[1]]), use_cache=False)
     finally:
         for hook in hooks:
             hook.remove()
-    return [product for _, product in found]
+    return [matmul for _, matmul in traced]
 
 
-class KernelProducts:
-    """A model's products by the engine's kernels: made-up weights, packed as an engine packs them."""
+class KernelMatmuls:
+    """A model's matmuls on the native kernels, with random weights that are packed as the engine packs them."""
 
-    def __init__(self, products: Sequence[Product], kernels: Kernels) -> None:
+    def __init__(self, matmuls: Sequence[Matmul], kernels: Kernels) -> None:
         self._kernels = kernels
-        self._layers = [NativeLinear(p.weight().to(kernels.dtype), None, kernels=kernels) for p in products]
+        self._layers = [
+            NativeLinear(matmul.random_weight().to(kernels.dtype), None, kernels=kernels) for matmul in matmuls
+        ]
 
-    def of(self, rows: int) -> Work:
-        """All products of so many rows, one after the other, into room that is there already."""
+    def work(self, rows: int) -> Work:
+        """Return a function that runs every matmul on ``rows`` rows, into preallocated outputs."""
         dtype = self._kernels.dtype
         inputs = {layer.in_features: torch.randn(rows, layer.in_features).to(dtype) for layer in self._layers}
         outputs = {layer.out_features: torch.empty(rows, layer.out_features, dtype=dtype) for layer in self._layers}
         calls = [(inputs[layer.in_features], layer.arguments, outputs[layer.out_features]) for layer in self._layers]
 
         def multiply() -> None:
-            for taken, linear, out in calls:
-                self._kernels.matmul(taken, linear, None, out)
+            for hidden, linear, out in calls:
+                self._kernels.matmul(hidden, linear, None, out)
 
         return multiply
 
 
-def torch_products(products: Sequence[Product], rows: int, dtype: torch.dtype) -> dict[str, Work]:
-    """All products of so many rows by whatever torch multiplies with at best here, which is the key."""
-    inputs = {product.k: torch.randn(rows, product.k).to(dtype) for product in products}
-    weights = [product.weight().to(dtype) for product in products]
+def torch_matmuls(matmuls: Sequence[Matmul], rows: int, dtype: torch.dtype) -> dict[str, Work]:
+    """Return the name of torch's best backend here, with a function that runs every matmul on it."""
+    inputs = {matmul.k: torch.randn(rows, matmul.k).to(dtype) for matmul in matmuls}
+    operands = [(inputs[matmul.k], matmul.random_weight().to(dtype)) for matmul in matmuls]
     if not packing_works(dtype, rows):
-        plain = [(inputs[product.k], weight) for product, weight in zip(products, weights, strict=True)]
-        return {"torch": lambda: [nn.functional.linear(*each) for each in plain]}
+        return {"torch": lambda: [nn.functional.linear(hidden, weight) for hidden, weight in operands]}
     operators: Any = torch.ops.mkldnn
-    packed = [
-        (inputs[product.k], operators._reorder_linear_weight(weight, rows))  # noqa: SLF001
-        for product, weight in zip(products, weights, strict=True)
-    ]
+    packed = [(hidden, operators._reorder_linear_weight(weight, rows)) for hidden, weight in operands]  # noqa: SLF001
     multiply = operators._linear_pointwise  # noqa: SLF001
-    return {"oneDNN": lambda: [multiply(taken, weight, None, "none", [], "") for taken, weight in packed]}
+    return {"oneDNN": lambda: [multiply(hidden, weight, None, "none", [], "") for hidden, weight in packed]}
 
 
-class Copy:
-    """Memory copied, to tell how long reading so many bytes of KV takes just now."""
+class CopyTimer:
+    """Estimates the time to read KV data from the machine's current memory copy rate."""
 
     def __init__(self) -> None:
-        self._source = torch.ones(_COPIED_BYTES, dtype=torch.uint8)
-        self._target = torch.zeros(_COPIED_BYTES, dtype=torch.uint8)
+        self._source = torch.ones(_COPY_BYTES, dtype=torch.uint8)
+        self._target = torch.zeros(_COPY_BYTES, dtype=torch.uint8)
 
-    def seconds(self, size: int) -> float:
-        """Of ``size`` bytes at the rate of a copy."""
+    def seconds(self, num_bytes: int) -> float:
+        """Time one copy and scale the result to ``num_bytes``."""
         started = time.perf_counter()
         self._target.copy_(self._source)
-        return (time.perf_counter() - started) * size / _COPIED_BYTES
+        return (time.perf_counter() - started) * num_bytes / _COPY_BYTES

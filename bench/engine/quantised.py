@@ -1,15 +1,19 @@
-"""What int8 and int4 weights cost in quality and gain in speed, beside the same model in bfloat16.
+"""Compares the speed and quality of int8 and int4 weights with the same model in bfloat16.
 
-Quality: the model answers prompts greedily in bfloat16; every model then reads prompts and answers, and is asked for
-each token. Perplexity of either, the share of greedy tokens that are the same, and the mean KL divergence from the
-bfloat16 model's distribution, both over answers. Besides what an engine runs: int4 with the head in int4 too, and int4
-with its groups moved by half a group, for a model that was 4-bit before (the demo is) has groups that fit int4's.
+Speed: interleaved steps of 1, 8 and 64 rows at context 256. The model's bare matmuls are timed too, on the native
+kernels and on torch's operators for quantised weights.
 
-Speed: steps of 1, 8 and 64 rows at context 256, timed in turn; and the model's matrix products alone, by the engine's
-kernels and by torch's operators for such weights.
+Quality: the bfloat16 model completes prompts greedily, and every model then scores the prompts and completions.
+Printed are the perplexity of both and, over the completions, the share of unchanged greedy tokens and the mean KL
+divergence from the bfloat16 model. Two variants that the engine does not offer are scored as well: int4 with the LM
+head in int4 too, and int4 with its groups shifted by half a group. The second matters because a model that was stored
+in 4 bits before, as the demo model was, has groups that line up with int4's.
 
-The bars: quantised steps are faster at 1 and 8 rows; at 64, where products no longer wait for memory, int8 is at most a
-tenth slower and int4, with a scale and an offset to apply every 32 inputs, a third. int8 keeps 95 % of greedy tokens.
+Bars:
+- Quantised steps are at least as fast as bfloat16 steps at 1 and 8 rows.
+- At 64 rows, where matmuls are compute-bound, int8 keeps 0.9 of the speed. int4, which applies a scale and an offset
+  every 32 inputs, keeps 0.67.
+- int8 keeps at least 95 % of the greedy tokens.
 """
 
 from __future__ import annotations
@@ -17,15 +21,15 @@ from __future__ import annotations
 import gc
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import torch
 from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.linear import NativeLinear
-from paceline.engine.backends.cpu.native import kernels
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.layers.quantisation import GROUP, quantise
 from paceline.engine.loader import resolver
@@ -36,41 +40,45 @@ from paceline.text.codec import TextCodec
 from paceline.types.params import SamplingParams
 from torch import Tensor, nn
 
-from bench.engine.floor import Product, products_of
-from bench.engine.steps import Shape, step_of
+from bench.engine.floor import Matmul, trace_matmuls
+from bench.engine.steps import StepShape, prepare_step
 from bench.lib import stats
-from bench.lib.arguments import mixed, parser
-from bench.lib.progress import progress
+from bench.lib.arguments import SampleSize, mixed, parser
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 
 GREEDY = SamplingParams(temperature=0)
-SHAPES = (Shape(1, 1, 256, 0), Shape(1, 8, 256, 0), Shape(8, 8, 256, 0))
 SCHEMES = ("int8", "int4")
-BARS = {"int8": (1.0, 1.0, 0.9), "int4": (1.0, 1.0, 0.67)}  # bfloat16's seconds over theirs, in the order of SHAPES
+MIN_SPEEDUPS = {  # over bfloat16
+    StepShape(1, 1, 256): {"int8": 1.0, "int4": 1.0},
+    StepShape(1, 8, 256): {"int8": 1.0, "int4": 1.0},
+    StepShape(8, 8, 256): {"int8": 0.9, "int4": 0.67},
+}
+MIN_INT8_AGREEMENT = 0.95
 KV_TOKENS = 1024
-Work = Callable[[], object]
+Layer = Callable[[Tensor], Tensor]
 
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """A prompt and the bfloat16 model's answer."""
+    """A prompt followed by the bfloat16 model's completion."""
 
     tokens: tuple[int, ...]
     prompt_len: int
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
-    """What a model made of the texts."""
+class Scores:
+    """One model's scores on all texts."""
 
-    prompts: list[float]  # perplexity of each
-    answers: list[float]
-    agreed: int  # greedy tokens that are the bfloat16 model's
-    divergence: float  # sum of KL over the answers' tokens
+    prompt_perplexities: list[float]
+    completion_perplexities: list[float]
+    num_agreed: int  # greedy tokens that equal the bfloat16 model's
+    total_kl: float  # summed over the completions' tokens
 
 
-def read(engine: TorchEngine, text: Text) -> Tensor:
-    """Log probabilities [tokens - 1, V] of what may follow each token but the last."""
+def logprobs(engine: TorchEngine, text: Text) -> Tensor:
+    """Return the next-token log probabilities [tokens - 1, V] after every token but the last."""
     tokens = text.tokens[:-1]
     if not engine.reserve("text", len(tokens)):
         raise RuntimeError(f"expected texts of at most {KV_TOKENS} tokens, got {len(tokens)}")
@@ -79,181 +87,186 @@ def read(engine: TorchEngine, text: Text) -> Tensor:
     return logits.float().log_softmax(1)
 
 
-def write(engine: TorchEngine, prompt: Sequence[int], count: int) -> Text:
-    """The greedy answer to a prompt."""
-    tokens, start = list(prompt), 0
-    if not engine.reserve("answer", len(prompt) + count):
-        raise RuntimeError(f"expected prompts and answers of at most {KV_TOKENS} tokens")
-    while len(tokens) < len(prompt) + count and tokens[-1] not in engine.info.eos_token_ids:
-        piece = Slice("answer", start, tuple(tokens[start:]), 1, GREEDY, len(prompt))
-        start = len(tokens)
+def generate_greedy(engine: TorchEngine, prompt: Sequence[int], max_tokens: int) -> Text:
+    tokens = list(prompt)
+    num_computed = 0
+    if not engine.reserve("completion", len(prompt) + max_tokens):
+        raise RuntimeError(f"expected a prompt and completion of at most {KV_TOKENS} tokens")
+    while len(tokens) < len(prompt) + max_tokens and tokens[-1] not in engine.info.eos_token_ids:
+        piece = Slice("completion", num_computed, tuple(tokens[num_computed:]), 1, GREEDY, len(prompt))
+        num_computed = len(tokens)
         tokens += engine.step(StepPlan(0, (piece,))).samples[0]
-    engine.free("answer", keep=False)
+    engine.free("completion", keep=False)
     return Text(tuple(tokens), len(prompt))
 
 
-def compare(engine: TorchEngine, plain: TorchEngine, texts: Sequence[Text]) -> Read:
-    """Let a model and the bfloat16 one read every text."""
-    prompts, answers = [], []
-    agreed, divergence = 0, 0.0
-    for text in texts:
-        ours, theirs = read(engine, text), read(plain, text)
-        lost = -ours.gather(1, torch.tensor(text.tokens[1:])[:, None])[:, 0]
-        begin = text.prompt_len - 1
-        prompts.append(float(lost[:begin].mean().exp()))
-        answers.append(float(lost[begin:].mean().exp()))
-        ours, theirs = ours[begin:], theirs[begin:]
-        agreed += int((ours.argmax(1) == theirs.argmax(1)).sum())
-        divergence += float((theirs.exp() * (theirs - ours)).sum())
-    return Read(prompts, answers, agreed, divergence)
+def score(name: str, engine: TorchEngine, reference: TorchEngine, texts: Sequence[Text]) -> Scores:
+    prompt_perplexities, completion_perplexities = [], []
+    num_agreed = 0
+    total_kl = 0.0
+    for text in track(texts, f"texts scored by {name}"):
+        actual = logprobs(engine, text)
+        expected = logprobs(reference, text)
+        losses = -actual.gather(1, torch.tensor(text.tokens[1:])[:, None])[:, 0]
+        start = text.prompt_len - 1  # the row that predicts the completion's first token
+        prompt_perplexities.append(float(losses[:start].mean().exp()))
+        completion_perplexities.append(float(losses[start:].mean().exp()))
+        actual = actual[start:]
+        expected = expected[start:]
+        num_agreed += int((actual.argmax(1) == expected.argmax(1)).sum())
+        total_kl += float((expected.exp() * (expected - actual)).sum())
+    return Scores(prompt_perplexities, completion_perplexities, num_agreed, total_kl)
 
 
-def as_if(weight: Tensor, *, bits: int, moved: int) -> Tensor:
-    """The numbers quantised weights stand for, groups beginning ``moved`` inputs later."""
-    return quantise(weight.roll(-moved, 1), bits).dequantised(weight.dtype).roll(moved, 1)
+def fake_quantise(weight: Tensor, *, bits: int, group_shift: int) -> Tensor:
+    """Quantise and dequantise a weight, with groups that start ``group_shift`` inputs later."""
+    return quantise(weight.roll(-group_shift, 1), bits).dequantised(weight.dtype).roll(group_shift, 1)
 
 
-def changed(arguments: Namespace, *, head_bits: int, moved: int) -> TorchEngine:
-    """An engine over weights that were changed to what int4 makes of them, with another head or other groups."""
+def load_fake_int4(arguments: Namespace, *, head_bits: int, group_shift: int) -> TorchEngine:
+    """Return a bfloat16 engine whose weights were rounded to int4, and those of its LM head to ``head_bits``."""
     model = load_model(resolver.fetch(arguments.model), dtype=torch.bfloat16)
     head = model.get_output_embeddings()
     with torch.no_grad():
         for module in model.modules():
             if type(module) is nn.Linear:
                 bits = head_bits if module is head else 4
-                # Not in place: a head may share its weights with the embedding.
-                module.weight = nn.Parameter(as_if(module.weight, bits=bits, moved=0 if bits == 8 else moved))
+                weight = fake_quantise(module.weight, bits=bits, group_shift=0 if bits == 8 else group_shift)
+                module.weight = nn.Parameter(weight)  # not in place: the head may be tied to the embedding
     return TorchEngine(model, model_id="changed", fingerprint="changed", options=TorchOptions(kv_tokens=KV_TOKENS))
 
 
-def loaded(arguments: Namespace, weights: str) -> tuple[TorchEngine, TextCodec]:
-    """The engine as it would serve."""
+def load(arguments: Namespace, weights: str) -> tuple[TorchEngine, TextCodec]:
+    """Load an engine as a verifier would."""
     spec = EngineSpec(model=arguments.model, threads=arguments.threads, kv_tokens=KV_TOKENS, weights=weights)
-    found = load_engine(spec)
-    if not isinstance(found.engine, TorchEngine):
-        raise SystemExit("bench.engine.quantised needs a real model")
-    return found.engine, TextCodec(found.tokenizer_files)
+    loaded = load_engine(spec)
+    if not isinstance(loaded.engine, TorchEngine):
+        raise SystemExit("--model: this benchmark needs a real model")
+    return loaded.engine, TextCodec(loaded.tokenizer_files)
 
 
-def quality(arguments: Namespace, engines: dict[str, TorchEngine], codec: TextCodec) -> bool:
-    """Print what every model makes of the same texts; whether int8 stays close."""
-    plain = engines["bfloat16"]
+def check_quality(arguments: Namespace, engines: dict[str, TorchEngine], codec: TextCodec) -> bool:
+    reference = engines["bfloat16"]
     texts = []
-    with progress("answers", arguments.prompts) as step:
-        for text in mixed(arguments.prompts):
-            prompt = codec.encode(codec.render_chat([{"role": "user", "content": text}]))
-            texts.append(write(plain, prompt, arguments.tokens))
-            step()
-    reference = compare(plain, plain, texts)
-    total = reference.agreed  # all of them
-    variants: dict[str, Callable[[], TorchEngine]] = {name: partial(engines.__getitem__, name) for name in SCHEMES}
-    variants["int4, head int4"] = partial(changed, arguments, head_bits=4, moved=0)
-    variants[f"int4, groups moved by {GROUP // 2}"] = partial(changed, arguments, head_bits=8, moved=GROUP // 2)
-    print(f"quality over {len(texts)} prompts, {total} tokens of greedy answers in bfloat16:")
-    kept = {}
-    for name, engine_of in variants.items():
-        found = compare(engine_of(), plain, texts)
-        kept[name] = found.agreed / total
-        print(f"{name}: perplexity / bfloat16's of prompts {stats.ratio(found.prompts, reference.prompts)}, of answers "
-              f"{stats.ratio(found.answers, reference.answers)}; greedy tokens kept {kept[name]:.1%}; "
-              f"KL {found.divergence / total:.4f}", flush=True)  # fmt: skip
-    met = kept["int8"] >= 0.95
-    print(f"bar: greedy tokens int8 keeps at least 95 %: {kept['int8']:.1%} {'met' if met else 'MISSED'}")
-    return met
+    for text in track(mixed(arguments.prompts), "completions"):
+        prompt = codec.encode(codec.render_chat([{"role": "user", "content": text}]))
+        texts.append(generate_greedy(reference, prompt, arguments.tokens))
+    baseline = score("bfloat16", reference, reference, texts)
+    num_tokens = sum(len(text.tokens) - text.prompt_len for text in texts)
+    loaders: dict[str, Callable[[], TorchEngine]] = {name: partial(engines.__getitem__, name) for name in SCHEMES}
+    loaders["int4, head int4"] = partial(load_fake_int4, arguments, head_bits=4, group_shift=0)
+    shift = GROUP // 2
+    loaders[f"int4, groups shifted by {shift}"] = partial(load_fake_int4, arguments, head_bits=8, group_shift=shift)
+    print(f"quality over {len(texts)} prompts and {num_tokens} tokens of greedy bfloat16 completions:")
+    agreement = {}
+    for name, loader in loaders.items():
+        scores = score(name, loader(), reference, texts)
+        agreement[name] = scores.num_agreed / num_tokens
+        print(
+            f"{name}: perplexity / bfloat16's on prompts "
+            f"{stats.ratio(scores.prompt_perplexities, baseline.prompt_perplexities)}, on completions "
+            f"{stats.ratio(scores.completion_perplexities, baseline.completion_perplexities)}; "
+            f"greedy tokens kept {agreement[name]:.1%}; KL {scores.total_kl / num_tokens:.4f}",
+            flush=True,
+        )
+    label = f"int8 keeps at least {MIN_INT8_AGREEMENT:.0%} of greedy tokens: {agreement['int8']:.1%}"
+    return stats.bars({label: agreement["int8"] >= MIN_INT8_AGREEMENT})
 
 
-def speed(engines: dict[str, TorchEngine], repeats: int) -> bool:
-    """Print steps of quantised models beside bfloat16's; whether the bars are met."""
+def check_step_speed(engines: dict[str, TorchEngine], repeats: int) -> bool:
     met = True
-    for place, shape in enumerate(SHAPES):
+    for shape, min_speedups in MIN_SPEEDUPS.items():
         gc.collect()
-        works = {name: step_of(engine, shape)[0] for name, engine in engines.items()}
-        seconds = dict(zip(works, stats.interleaved(repeats, *works.values()), strict=True))
-        told = ", ".join(f"{name} {stats.spread([1e3 * s for s in taken])}" for name, taken in seconds.items())
-        print(f"step {shape}: ms {told}")
-        for name in SCHEMES:
-            ratio = stats.ratio(seconds["bfloat16"], seconds[name])
-            met &= stats.at_least(f"step {shape}, bfloat16 / {name}", ratio, BARS[name][place])
+        steps = [prepare_step(engine, shape)[0] for engine in engines.values()]
+        seconds = dict(zip(engines, stats.interleaved(repeats, *steps), strict=True))
+        print(f"step {shape}: ms " + ", ".join(f"{name} {stats.millis(times)}" for name, times in seconds.items()))
+        for name, min_speedup in min_speedups.items():
+            speedup = stats.ratio(seconds["bfloat16"], seconds[name])
+            met &= stats.at_least(f"step {shape}, bfloat16 / {name}", speedup, min_speedup)
     return met
 
 
-def products(shapes: Sequence[Product], rows: int, repeats: int) -> None:
-    """Print a model's bare products by the kernels and by torch's operators, with made-up weights."""
-    ours = kernels(torch.bfloat16, torch.device("cpu"))
-    if ours is None:
-        print("products: no kernels for integers here")
+def time_matmuls(matmuls: Sequence[Matmul], repeats: int) -> None:
+    """Print the time of a model's bare matmuls with random weights, on the kernels and on torch's operators."""
+    kernels = native.kernels(torch.bfloat16, torch.device("cpu"))
+    if kernels is None:
+        print("matmuls: skipped, because there are no native kernels on this machine")
         return
-    inputs = {shape.k: torch.randn(rows, shape.k).to(torch.bfloat16) for shape in shapes}
-    works: dict[str, Work] = {}
-    for name, bits in (("bfloat16", 16), ("int8", 8), ("int4", 4)):
-        layers = [(NativeLinear(_weights(shape, bits), None, kernels=ours), inputs[shape.k]) for shape in shapes]
-        works[name] = partial(_each, layers)
-    works["torch int8"] = partial(_each, [(_torch_int8(shape), inputs[shape.k]) for shape in shapes])
-    if all(shape.n % 16 == 0 and shape.k % GROUP == 0 for shape in shapes):  # others it refuses
-        works["torch int4"] = partial(_each, [(_torch_int4(shape), inputs[shape.k]) for shape in shapes])
-    seconds = dict(zip(works, stats.interleaved(repeats, *works.values()), strict=True))
-    told = [f"{name} {stats.spread([1e3 * s for s in taken])}" for name, taken in seconds.items()]
-    told += [
-        f"torch {name} / {name} {stats.ratio(seconds[f'torch {name}'], seconds[name])}"
-        for name in SCHEMES
-        if f"torch {name}" in seconds
-    ]
-    print(f"products of {rows} rows: ms {', '.join(told)}", flush=True)
+    builders: dict[str, Callable[[Matmul], Layer]] = {
+        name: partial(_native_layer, kernels, bits) for name, bits in (("bfloat16", 16), ("int8", 8), ("int4", 4))
+    }
+    builders["torch int8"] = _torch_int8_layer
+    if all(matmul.n % 16 == 0 and matmul.k % GROUP == 0 for matmul in matmuls):  # torch rejects other shapes
+        builders["torch int4"] = _torch_int4_layer
+    layers = {name: list(map(build, matmuls)) for name, build in track(builders.items(), "weight formats packed")}
+    for rows in (1, 8, 64):
+        by_width = {matmul.k: torch.randn(rows, matmul.k).to(torch.bfloat16) for matmul in matmuls}
+        inputs = [by_width[matmul.k] for matmul in matmuls]
+        passes = [partial(_run_layers, format_layers, inputs) for format_layers in layers.values()]
+        seconds = dict(zip(layers, stats.interleaved(repeats, *passes), strict=True))
+        figures = [f"{name} {stats.millis(times)}" for name, times in seconds.items()]
+        figures += [
+            f"torch {name} / {name} {stats.ratio(seconds[f'torch {name}'], seconds[name])}"
+            for name in SCHEMES
+            if f"torch {name}" in seconds
+        ]
+        print(f"matmuls of {rows} rows: ms {', '.join(figures)}", flush=True)
 
 
-def _each(layers: Sequence[tuple[Callable[[Tensor], Tensor], Tensor]]) -> None:
-    for layer, rows in layers:
-        layer(rows)
+def _run_layers(layers: Sequence[Layer], inputs: Sequence[Tensor]) -> None:
+    for layer, hidden in zip(layers, inputs, strict=True):
+        layer(hidden)
 
 
-def _weights(shape: Product, bits: int) -> Any:
-    weight = (0.02 * torch.randn(shape.n, shape.k)).to(torch.bfloat16)
+def _random_weight(matmul: Matmul, bits: int) -> Any:
+    weight = matmul.random_weight().to(torch.bfloat16)
     return weight if bits == 16 else quantise(weight, bits)
 
 
-def _torch_int8(shape: Product) -> Callable[[Tensor], Tensor]:
-    quantised = quantise(_weights(shape, 16), 8)
+def _native_layer(kernels: native.Kernels, bits: int, matmul: Matmul) -> Layer:
+    return NativeLinear(_random_weight(matmul, bits), None, kernels=kernels)
+
+
+def _torch_int8_layer(matmul: Matmul) -> Layer:
+    quantised = _random_weight(matmul, 8)
     scales = quantised.scales[:, 0].contiguous()
-    return lambda rows: torch.ops.aten._weight_int8pack_mm(rows, quantised.integers, scales)  # noqa: SLF001
+    return lambda hidden: torch.ops.aten._weight_int8pack_mm(hidden, quantised.integers, scales)  # noqa: SLF001
 
 
-def _torch_int4(shape: Product) -> Callable[[Tensor], Tensor]:
-    quantised = quantise(_weights(shape, 16), 4)
-    assert quantised.offsets is not None
+def _torch_int4_layer(matmul: Matmul) -> Layer:
+    quantised = _random_weight(matmul, 4)
     packed = torch.ops.aten._convert_weight_to_int4pack_for_cpu(quantised.integers.int(), 1)  # noqa: SLF001
-    # Its offset is of the integer 8.
-    middles = (quantised.offsets.float() + 8 * quantised.scales.float()).to(torch.bfloat16)
-    both = torch.stack([quantised.scales.t(), middles.t()], 2).contiguous()
-    return lambda rows: torch.ops.aten._weight_int4pack_mm_for_cpu(rows, packed, GROUP, both)  # noqa: SLF001
-
-
-def _shapes(arguments: Namespace) -> Iterator[Product]:
-    yield from products_of(load_model(resolver.fetch(arguments.model), dtype=torch.bfloat16))
+    # torch's offset is the value of the integer 8; ours is the value of 0.
+    midpoints = (quantised.offsets.float() + 8 * quantised.scales.float()).to(torch.bfloat16)
+    group_params = torch.stack([quantised.scales.t(), midpoints.t()], 2).contiguous()
+    return lambda hidden: torch.ops.aten._weight_int4pack_mm_for_cpu(hidden, packed, GROUP, group_params)  # noqa: SLF001
 
 
 def measure(arguments: Namespace) -> bool:
-    """Print quality and speed; whether the bars are met."""
     torch.set_num_threads(arguments.threads)
-    found = {name: loaded(arguments, "" if name == "bfloat16" else name) for name in ("bfloat16", *SCHEMES)}
-    engines = {name: engine for name, (engine, _) in found.items()}
-    print("; ".join(
-        f"{engine.info.model_id}: products {engine.info.numerics['matmul']}" for engine in engines.values()
-    ))  # fmt: skip
+    reference, codec = load(arguments, "")
+    engines = {"bfloat16": reference} | {name: load(arguments, name)[0] for name in track(SCHEMES, "engines loaded")}
+    print("; ".join(f"{engine.info.model_id}: matmul {engine.info.numerics['matmul']}" for engine in engines.values()))
     with torch.inference_mode():
-        met = speed(engines, max(arguments.repeats, stats.MIN_REPEATS))
-        shapes = list(_shapes(arguments))
-        for rows in (1, 8, 64):
-            products(shapes, rows, max(arguments.repeats // 2, stats.MIN_REPEATS))
-        met &= quality(arguments, engines, found["bfloat16"][1])
+        met = check_step_speed(engines, max(arguments.repeats, stats.MIN_REPEATS))
+        matmuls = trace_matmuls(load_model(resolver.fetch(arguments.model), dtype=torch.bfloat16))
+        time_matmuls(matmuls, max(arguments.repeats // 2, stats.MIN_REPEATS))
+        met &= check_quality(arguments, engines, codec)
     return met
 
 
 def main() -> int:
     options = parser(__doc__)
-    options.add_argument("--prompts", type=int, default=24, help="prompts (default: 24)")
-    options.add_argument("--tokens", type=int, default=96, help="tokens per answer (default: 96)")
-    options.add_argument("--repeats", type=int, default=15, help="interleaved timings of each work (default: 15)")
+    options.add_argument(
+        "--prompts", type=int, default=SampleSize(24, quick=5), help="prompts, at least 5 (default: %(default)s)"
+    )
+    options.add_argument("--tokens", type=int, default=96, help="maximum tokens per completion (default: %(default)s)")
+    options.add_argument(
+        "--repeats", type=int, default=SampleSize(15, quick=5), help="timings per step (default: %(default)s)"
+    )
     with benchmark_run(options) as arguments:
+        if arguments.prompts < stats.MIN_REPEATS:
+            options.error(f"expected --prompts {stats.MIN_REPEATS} or more")
         met = measure(arguments)
     return 0 if met or not arguments.check else 1
 

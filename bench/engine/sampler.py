@@ -1,7 +1,9 @@
-"""What a seeded sample costs, beside the step it ends.
+"""Times seeded sampling as a share of an engine step.
 
-Samples real logits of the model at 1, 16 and 64 rows: over the whole vocabulary, and cut by top-k and top-p. The
-bar: at 16 rows and the full vocabulary, under 10 % of a step of 16 rows, even of the cheapest kind, one session's.
+Real logits of the model are sampled at 1, 16 and 64 rows: over the full vocabulary, with top-p, with top-k and
+greedily. Each timing is interleaved with two 16-row steps: one of a single session, and one of 16 sessions.
+
+Bar: sampling 16 rows over the full vocabulary takes at most 10 % of the single-session step, which is the cheaper one.
 """
 
 from __future__ import annotations
@@ -20,14 +22,15 @@ from paceline.text.codec import TextCodec
 from paceline.types.params import SamplingParams
 
 from bench.lib import stats
-from bench.lib.arguments import mixed, parser
+from bench.lib.arguments import SampleSize, mixed, parser
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 
-REPEATS = 15
-ROWS = 16  # of the steps compared with
-BAR = 0.10
+STEP_ROWS = 16
+MAX_STEP_SHARE = 0.10
+KV_TOKENS = 8192
 GREEDY = SamplingParams(temperature=0)
-OPTIONS = {
+CASES = {
     "full vocabulary": SamplingParams(seed=1),
     "top-p 0.95, temperature 0.8": SamplingParams(seed=1, temperature=0.8, top_p=0.95),
     "top-k 50": SamplingParams(seed=1, top_k=50),
@@ -35,60 +38,69 @@ OPTIONS = {
 }
 
 
+def reserve(engine: Engine, session_id: str, num_tokens: int) -> None:
+    if not engine.reserve(session_id, num_tokens):
+        raise RuntimeError(f"a KV cache of {KV_TOKENS} tokens is too small for this benchmark")
+
+
 def real_logits(engine: TorchEngine, codec: TextCodec, rows: int) -> torch.Tensor:
-    """Logits [rows, V] at the ends of real prompts."""
-    out = []
-    for number, text in enumerate(mixed(24)):
+    """Return logits [rows, V] from the last positions of real prompts."""
+    logits = []
+    for number, text in enumerate(track(mixed(24), "prompts")):
+        session_id = f"prompt-{number}"
         tokens = tuple(codec.encode(codec.render_chat([{"role": "user", "content": text}])))[:200]
-        if not engine.reserve(f"prompt-{number}", len(tokens)):
-            raise RuntimeError("kv_tokens is too small for this bench")
-        piece = Slice(f"prompt-{number}", 0, tokens, min(len(tokens), 3), GREEDY, len(tokens))
-        out.append(engine.forward(StepPlan(number, (piece,))))
-        engine.free(f"prompt-{number}")
-    return torch.cat(out)[:rows].clone()
+        reserve(engine, session_id, len(tokens))
+        prefill = Slice(session_id, 0, tokens, min(len(tokens), 3), GREEDY, len(tokens))
+        logits.append(engine.forward(StepPlan(number, (prefill,))))
+        engine.free(session_id)
+    return torch.cat(logits)[:rows].clone()
 
 
-def step_of(engine: Engine, sessions: int, rows: int, context: int) -> StepPlan:
-    """A greedy step of ``rows`` tokens in all, each session's after ``context`` that are in the engine already."""
+def plan_step(engine: Engine, sessions: int, rows: int, context: int) -> StepPlan:
+    """Prefill ``context`` tokens per session, and return a greedy step that divides ``rows`` tokens among them."""
+    session_rows = rows // sessions
     slices = []
     for number in range(sessions):
-        name = f"{sessions}-{number}"
-        if not engine.reserve(name, context + rows):
-            raise RuntimeError("kv_tokens is too small for this bench")
-        engine.step(StepPlan(0, (Slice(name, 0, tuple(range(5, 5 + context)), 0, GREEDY, context),)))
-        each = rows // sessions
-        slices.append(Slice(name, context, (7,) * each, each, GREEDY, context))
+        session_id = f"{sessions}-{number}"
+        reserve(engine, session_id, context + rows)
+        engine.step(StepPlan(0, (Slice(session_id, 0, tuple(range(5, 5 + context)), 0, GREEDY, context),)))
+        slices.append(Slice(session_id, context, (7,) * session_rows, session_rows, GREEDY, context))
     return StepPlan(1, tuple(slices))
 
 
 def measure(arguments: Namespace) -> bool:
-    """Print what drawing costs; whether the bar is met."""
-    loaded = load_engine(EngineSpec(model=arguments.model, threads=arguments.threads, kv_tokens=8192))
+    loaded = load_engine(EngineSpec(model=arguments.model, threads=arguments.threads, kv_tokens=KV_TOKENS))
     engine = loaded.engine
     if not isinstance(engine, TorchEngine):
-        raise SystemExit("bench.engine.sampler needs a real model")
+        raise SystemExit("--model: this benchmark needs a real model")
+    repeats = max(arguments.repeats, stats.MIN_REPEATS)
     logits = real_logits(engine, TextCodec(loaded.tokenizer_files), 64)
-    plans = [step_of(engine, sessions, ROWS, 128) for sessions in (1, ROWS)]
-    print(f"{engine.info.model_id}, {logits.dtype}, vocabulary {logits.shape[1]}, milliseconds: median (min–max);")
-    print(f"share of a step of {ROWS} rows of one session, and of a row for each of {ROWS} sessions")
-    for name, params in OPTIONS.items():
-        for count in (1, 16, 64):
-            rows = [Row(params, position) for position in range(count)]
-            piece = logits[:count]
-            works = [partial(engine.sample, piece, rows), *(partial(engine.forward, plan) for plan in plans)]
-            drawing, alone, together = stats.interleaved(REPEATS, *works)
-            shares = stats.ratio(drawing, alone), stats.ratio(drawing, together)
-            millis = [1e3 * seconds for seconds in drawing]
-            print(f"{name:28} {count:3} rows: {stats.spread(millis):24} {shares[0]!s:24} {shares[1]}", flush=True)
-            if count == ROWS and name == "full vocabulary":
-                bar = shares[0]
-                step_ms = [1e3 * statistics.median(seconds) for seconds in (alone, together)]
-    print(f"a step of {ROWS} rows takes {step_ms[0]:.3g} ms for one session, {step_ms[1]:.3g} ms for {ROWS}")
-    return stats.at_most(f"{ROWS} rows, full vocabulary, share of a step of one session", bar, BAR)
+    steps = [partial(engine.forward, plan_step(engine, sessions, STEP_ROWS, 128)) for sessions in (1, STEP_ROWS)]
+    print(f"{engine.info.model_id}, {logits.dtype}, vocabulary {logits.shape[1]}")
+    print(f"columns: ms as median (min–max); share of a {STEP_ROWS}-row step of 1 session; of {STEP_ROWS} sessions")
+    for name, params in CASES.items():
+        for num_rows in (1, 16, 64):
+            rows = [Row(params, position) for position in range(num_rows)]
+            sample = partial(engine.sample, logits[:num_rows], rows)
+            sample_s, single_s, batched_s = stats.interleaved(repeats, sample, *steps)
+            share = stats.ratio(sample_s, single_s)
+            batched_share = stats.ratio(sample_s, batched_s)
+            print(f"{name:28} {num_rows:3} rows: {stats.millis(sample_s):24} {share!s:24} {batched_share}", flush=True)
+            if num_rows == STEP_ROWS and name == "full vocabulary":
+                checked_share = share
+                single_ms = 1e3 * statistics.median(single_s)
+                batched_ms = 1e3 * statistics.median(batched_s)
+    print(f"a {STEP_ROWS}-row step takes {single_ms:.3g} ms for 1 session and {batched_ms:.3g} ms for {STEP_ROWS}")
+    label = f"{STEP_ROWS} rows, full vocabulary, share of a single-session step"
+    return stats.at_most(label, checked_share, MAX_STEP_SHARE)
 
 
 def main() -> int:
-    with benchmark_run(parser(__doc__)) as arguments:
+    options = parser(__doc__)
+    options.add_argument(
+        "--repeats", type=int, default=SampleSize(15, quick=5), help="timings per case (default: %(default)s)"
+    )
+    with benchmark_run(options) as arguments:
         met = measure(arguments)
     return 0 if met or not arguments.check else 1
 

@@ -1,8 +1,7 @@
-// What a machine can do at most: read memory, multiply and add in registers. Nothing here is the engine's.
+// Measures peak memory bandwidth and peak multiply-add rates in registers. It shares no code with the engine.
 //
-// Everything runs on all threads at once, and takes the seconds from the moment when all of them are there to the
-// moment when the last is done. These are the threads of torch and of the kernels, left where the system puts them, so
-// that what is compared has the same to contend with.
+// Each measurement runs on all threads, and is timed from a barrier until the last thread finishes. It uses the same
+// unpinned OpenMP threads as torch and the kernels, so that all of them see the same contention.
 #include <omp.h>
 #include <sys/mman.h>
 
@@ -12,17 +11,17 @@
 
 #if defined(__x86_64__)
 #include <immintrin.h>
-#define UNKNOWN(vector) asm volatile("" : "+x"(vector))  // to the compiler, which may expect nothing of it any more
+#define OPAQUE(vector) asm volatile("" : "+x"(vector))  // stops the compiler from reasoning about the value
 #elif defined(__aarch64__)
 #include <arm_neon.h>
-#define UNKNOWN(vector) asm volatile("" : "+w"(vector))
+#define OPAQUE(vector) asm volatile("" : "+w"(vector))
 #endif
 
 namespace {
 
-volatile uint64_t sink;  // sums go here, or the compiler would leave the reading out
+volatile uint64_t sink;  // keeps the compiler from eliminating the reads
 
-template <class Work>  // of the number of this thread
+template <class Work>  // called with the thread index
 double seconds(int threads, Work work) {
     using clock = std::chrono::steady_clock;
     clock::time_point begin;
@@ -37,22 +36,22 @@ double seconds(int threads, Work work) {
     return std::chrono::duration<double>(clock::now() - begin).count();
 }
 
-// Reading: each thread a part of its own, as several streams in turn.
+// Bandwidth: each thread reads its own part of the buffer, as several interleaved streams.
 
 using Line = uint64_t __attribute__((vector_size(64)));
-constexpr long BURST = 4;  // lines of a stream until it is the next one's turn
+constexpr long BURST = 4;  // cache lines read from one stream before switching to the next
 
 template <int STREAMS>
 void read(const Line* lines, long count) {
     Line sums[STREAMS] = {};
-    const long each = count / STREAMS;
-    for (long i = 0; i < each; i += BURST)
+    const long stream_lines = count / STREAMS;
+    for (long i = 0; i < stream_lines; i += BURST)
         for (int stream = 0; stream < STREAMS; stream++)
-            for (long line = i; line < i + BURST; line++) sums[stream] ^= lines[stream * each + line];
+            for (long line = i; line < i + BURST; line++) sums[stream] ^= lines[stream * stream_lines + line];
     for (const Line& sum : sums) sink = sum[0] ^ sum[1] ^ sum[2] ^ sum[3] ^ sum[4] ^ sum[5] ^ sum[6] ^ sum[7];
 }
 
-// Arithmetic: chains that don't wait for each other, as many as units times the cycles a result takes, and some more.
+// Arithmetic: independent dependency chains, slightly more than execution units times their latency in cycles.
 
 #if defined(__aarch64__)
 constexpr int CHAINS = 20;  // for four units and four cycles, in 32 registers
@@ -66,7 +65,7 @@ alignas(64) const uint16_t OPERANDS[32] = {  // small as bfloat16 and, in pairs,
     0x3a83, 0xba12, 0x39f1, 0x3a55, 0xba71, 0x3a0d, 0xb9c3, 0x3a3e,
     0x3a29, 0xba4b, 0x39d7, 0x3a66, 0xba05, 0x3a7a, 0x3a17, 0xb9e8};
 
-// A function of so many rounds, in each of which every chain's sum becomes `next`: of itself, `x`, and an operand, `a`.
+// Defines name(rounds). Each round sets every chain's sum to `next`, an expression of the sum `x` and an operand `a`.
 #define PEAK(name, attributes, Sum, Operand, next)                      \
     attributes void name(long rounds) {                                 \
         Sum sums[CHAINS] = {};                                          \
@@ -74,10 +73,10 @@ alignas(64) const uint16_t OPERANDS[32] = {  // small as bfloat16 and, in pairs,
         std::memcpy(&a, OPERANDS, sizeof a);                            \
         for (long round = 0; round < rounds; round++)                   \
             _Pragma("GCC unroll 32") for (int c = 0; c < CHAINS; c++) { \
-                UNKNOWN(a);                                             \
+                OPAQUE(a);                                              \
                 const Sum x = sums[c];                                  \
                 sums[c] = next;                                         \
-                UNKNOWN(sums[c]);                                       \
+                OPAQUE(sums[c]);                                        \
             }                                                           \
     }
 
@@ -97,9 +96,9 @@ PEAK(neon, __attribute__((noinline)), float32x4_t, float32x4_t, vfmaq_f32(x, a, 
 
 struct Peak {
     const char* name;
-    bool here;
+    bool supported;
     void (*run)(long rounds);
-    double operations;  // multiplications and additions of a chain's step
+    double operations;  // multiplications and additions in one step of a chain
 };
 
 const Peak PEAKS[] = {
@@ -119,35 +118,35 @@ const Peak PEAKS[] = {
 
 }  // namespace
 
-// The name of a peak; empty if this processor lacks the instructions, null past the last.
+// Returns a peak's name: empty if this processor lacks its instructions, and null after the last peak.
 extern "C" const char* probe_name(long index) {
     const Peak& peak = PEAKS[index];
-    return peak.name && !peak.here ? "" : peak.name;
+    return peak.name && !peak.supported ? "" : peak.name;
 }
 
-// Operations of one round on one thread.
+// Returns the operations in one round on one thread.
 extern "C" double probe_operations(long index) { return PEAKS[index].operations * CHAINS; }
 
-// Seconds of so many rounds on every thread.
+// Returns the seconds taken to run `rounds` rounds on every thread.
 extern "C" double probe_compute(long index, long rounds, long threads) {
     return seconds(threads, [&](int) { PEAKS[index].run(rounds); });
 }
 
-// Seconds of reading some room once. `bytes`: a multiple of 2048 for every thread; each reads 1 or 8 streams.
-extern "C" double probe_read(const void* room, long bytes, long streams, long threads) {
-    const long each = bytes / long(sizeof(Line)) / threads;
+// Returns the seconds taken to read a buffer once. `bytes` is a multiple of 2048 * threads; `streams` is 1 or 8.
+extern "C" double probe_read(const void* buffer, long bytes, long streams, long threads) {
+    const long thread_lines = bytes / long(sizeof(Line)) / threads;
     return seconds(threads, [&](int thread) {
-        const Line* part = (const Line*)room + thread * each;
-        streams == 8 ? read<8>(part, each) : read<1>(part, each);
+        const Line* part = (const Line*)buffer + thread * thread_lines;
+        streams == 8 ? read<8>(part, thread_lines) : read<1>(part, thread_lines);
     });
 }
 
-// Room for reading, never to be given back; in huge pages if asked for and to be had. Null if there is none.
-extern "C" void* probe_room(long bytes, long huge) {
+// Allocates a buffer that is never freed, in huge pages if requested and available. Returns null on failure.
+extern "C" void* probe_allocate(long bytes, long huge) {
     constexpr long HUGE_PAGE = 2 << 20;
-    void* room = mmap(nullptr, bytes + HUGE_PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-    if (room == MAP_FAILED) return nullptr;
-    void* aligned = (void*)(((uintptr_t)room + HUGE_PAGE - 1) / HUGE_PAGE * HUGE_PAGE);
+    void* buffer = mmap(nullptr, bytes + HUGE_PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (buffer == MAP_FAILED) return nullptr;
+    void* aligned = (void*)(((uintptr_t)buffer + HUGE_PAGE - 1) / HUGE_PAGE * HUGE_PAGE);
     madvise(aligned, bytes, huge ? MADV_HUGEPAGE : MADV_NOHUGEPAGE);
     std::memset(aligned, 1, bytes);
     return aligned;

@@ -1,4 +1,4 @@
-"""What this machine can do at most: see probe.cpp, which is built when it is first needed, into Paceline's cache."""
+"""Peak memory bandwidth and arithmetic rates, from probe.cpp. It is compiled into Paceline's cache on first use."""
 
 from __future__ import annotations
 
@@ -11,72 +11,78 @@ import statistics
 from functools import cache
 from pathlib import Path
 
-import torch  # noqa: F401  # brings the OpenMP runtime
+import torch  # noqa: F401  # loads the OpenMP runtime
 from paceline.engine.loader import resolver
 from paceline.types.errors import Unavailable
 
 _SOURCE = Path(__file__).with_name("probe.cpp")
-# No runtime is named when linking: a second one beside torch's would fight it for the processors.
-_COMPILE, _LINK = ("-std=c++17", "-O2", "-fopenmp", "-fPIC"), ("-shared",)
-_TRIAL_ROUNDS, _PEAK_S = 10_000, 0.005
-_LINE_BYTES, _BURST, _STREAMS = 64, 4, (1, 8)
+_COMPILE_FLAGS = ("-std=c++17", "-O2", "-fopenmp", "-fPIC")
+_LINK_FLAGS = ("-shared",)  # without -fopenmp: a second OpenMP runtime would compete with torch's for the cores
+_TRIAL_ROUNDS = 10_000
+_PEAK_S = 0.005  # duration of one measurement of a peak
+_LINE_BYTES = 64
+_BURST_LINES = 4  # as in probe.cpp
+_STREAM_COUNTS = (1, 8)
 _TRIALS = 5
 
 
 class Probe:
-    """Peak rates of arithmetic in registers, on so many threads at once."""
+    """Measures peak arithmetic rates in registers, on ``threads`` threads at once."""
 
     def __init__(self, threads: int) -> None:
-        """Raises Unavailable if there is no compiler, or not the OpenMP runtime it compiles for."""
-        self.library, self.threads = _library(), threads
+        """Raises Unavailable without a C++ compiler, or if torch does not use libgomp."""
+        self.library = _library()
+        self.threads = threads
         self._indices: dict[str, int] = {}
         index = 0
         while (name := self.library.probe_name(index)) is not None:
             if name:
                 self._indices[name.decode()] = index
             index += 1
-        self._rounds = {name: self._fitting(index) for name, index in self._indices.items()}
+        self._rounds = {name: self._calibrate_rounds(index) for name, index in self._indices.items()}
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Of the peaks this processor has the instructions for."""
+        """The peaks whose instructions this processor supports."""
         return tuple(self._indices)
 
     def peak(self, name: str) -> float:
-        """Multiplications and additions a second, just now."""
-        index, rounds = self._indices[name], self._rounds[name]
+        """Measure operations per second, counting multiplications and additions separately."""
+        index = self._indices[name]
+        rounds = self._rounds[name]
         operations = self.library.probe_operations(index) * rounds * self.threads
         return float(operations / self.library.probe_compute(index, rounds, self.threads))
 
-    def _fitting(self, index: int) -> int:
-        """How many rounds take some milliseconds."""
-        trial = min(self.library.probe_compute(index, _TRIAL_ROUNDS, self.threads) for _ in range(_TRIALS))
-        return max(_TRIAL_ROUNDS, int(_TRIAL_ROUNDS * _PEAK_S / trial))
+    def _calibrate_rounds(self, index: int) -> int:
+        """Return the number of rounds that takes about ``_PEAK_S``."""
+        trial_s = min(self.library.probe_compute(index, _TRIAL_ROUNDS, self.threads) for _ in range(_TRIALS))
+        return max(_TRIAL_ROUNDS, int(_TRIAL_ROUNDS * _PEAK_S / trial_s))
 
 
 class Stream:
-    """Memory read from one end to the other: by each thread in one or several streams, of small or of huge pages,
-    whichever is fastest here."""
+    """Measures sequential read bandwidth, with the page size and streams per thread that are fastest here."""
 
     def __init__(self, probe: Probe, size: int) -> None:
-        """``size``: bytes, rounded up to what threads and streams divide."""
-        self._library, self._threads = probe.library, probe.threads
-        unit = _LINE_BYTES * _BURST * max(_STREAMS) * self._threads
+        """``size`` is in bytes, and is rounded up to divide evenly among threads and streams."""
+        self._library = probe.library
+        self._threads = probe.threads
+        unit = _LINE_BYTES * _BURST_LINES * max(_STREAM_COUNTS) * self._threads
         self.size = -(-size // unit) * unit
-        rooms = [self._library.probe_room(self.size, huge) for huge in (0, 1)]
-        ways = [(room, streams) for room in rooms if room for streams in _STREAMS]
-        if not ways:
-            raise MemoryError(f"expected {size} bytes to read")
-        taken = {way: [self._read(*way) for _ in range(_TRIALS)] for way in ways}
-        self._way = min(ways, key=lambda way: statistics.median(taken[way]))
-        self.told = f"{self._way[1]} streams a thread, {'huge' if self._way[0] == rooms[1] else 'small'} pages"
+        buffers = [self._library.probe_allocate(self.size, huge) for huge in (0, 1)]
+        candidates = [(buffer, streams) for buffer in buffers if buffer for streams in _STREAM_COUNTS]
+        if not candidates:
+            raise MemoryError(f"cannot allocate {size} bytes for the bandwidth probe")
+        seconds = {candidate: [self._read_s(*candidate) for _ in range(_TRIALS)] for candidate in candidates}
+        self._buffer, self._streams = min(candidates, key=lambda candidate: statistics.median(seconds[candidate]))
+        page_size = "huge" if self._buffer == buffers[1] else "small"
+        self.description = f"streams per thread: {self._streams}, {page_size} pages"
 
     def rate(self) -> float:
-        """Bytes a second, just now."""
-        return self.size / self._read(*self._way)
+        """Measure bytes per second."""
+        return self.size / self._read_s(self._buffer, self._streams)
 
-    def _read(self, room: int, streams: int) -> float:
-        return float(self._library.probe_read(room, self.size, streams, self._threads))
+    def _read_s(self, buffer: int, streams: int) -> float:
+        return float(self._library.probe_read(buffer, self.size, streams, self._threads))
 
 
 @cache
@@ -85,17 +91,18 @@ def _library() -> ctypes.CDLL:
     runtime = next((line.split(maxsplit=5)[-1] for line in maps if "/libgomp" in line), None)
     compiler = shutil.which(os.environ.get("CXX", "c++"))
     if runtime is None or compiler is None:
-        raise Unavailable("the roofline's probe needs a C++ compiler (g++) and a torch built with libgomp")
-    ctypes.CDLL(runtime, mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # where the probe will find it
-    parts = (_SOURCE.read_text(), *_COMPILE, *_LINK, platform.machine())
+        raise Unavailable("the roofline probe needs a C++ compiler (g++) and a torch built with libgomp")
+    ctypes.CDLL(runtime, mode=os.RTLD_NOLOAD | ctypes.RTLD_GLOBAL)  # makes its symbols visible to the probe
+    parts = (_SOURCE.read_text(), *_COMPILE_FLAGS, *_LINK_FLAGS, platform.machine())
     digest = hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
 
     def build(staging: Path) -> Path:
         target = staging / "built"
         target.mkdir()
-        compiled, failure = str(staging / "probe.o"), "cannot build the roofline's probe"
-        resolver.run_tool([compiler, *_COMPILE, "-c", str(_SOURCE), "-o", compiled], failure)
-        resolver.run_tool([compiler, *_LINK, compiled, "-o", str(target / "probe.so")], failure)
+        compiled = str(staging / "probe.o")
+        failure = "cannot build the roofline probe"
+        resolver.run_tool([compiler, *_COMPILE_FLAGS, "-c", str(_SOURCE), "-o", compiled], failure)
+        resolver.run_tool([compiler, *_LINK_FLAGS, compiled, "-o", str(target / "probe.so")], failure)
         return target
 
     folder = resolver.ensure_built(resolver.cache_root() / f"probe-{digest}", build, lambda line: None)
@@ -106,8 +113,9 @@ def _library() -> ctypes.CDLL:
         ("operations", double, (long,)),
         ("compute", double, (long, long, long)),
         ("read", double, (pointer, long, long, long)),
-        ("room", pointer, (long, long)),
+        ("allocate", pointer, (long, long)),
     ):
-        function = getattr(library, f"probe_{name}")  # kept, unlike what library[…] gives
-        function.restype, function.argtypes = result, arguments
+        function = getattr(library, f"probe_{name}")  # attribute access caches it; library[name] does not
+        function.restype = result
+        function.argtypes = arguments
     return library

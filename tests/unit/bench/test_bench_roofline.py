@@ -1,4 +1,4 @@
-"""The roofline of products: its arithmetic, and a probe that knows every variant's instructions."""
+"""The matmul roofline: its arithmetic, and the probe's coverage of the kernel variants."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import pytest
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.variants import VARIANTS
 
-from bench.engine.floor import Product
+from bench.engine.floor import Matmul
+from bench.engine.roofline.matmuls import PEAKS, PassCost
 from bench.engine.roofline.probe import Probe, Stream
-from bench.engine.roofline.products import PEAKS, Pass
 
-WHOLE = Pass.of([Product(10, 4), Product(4, 10)], bytes_each=2)
+COST = PassCost.from_matmuls([Matmul(10, 4), Matmul(4, 10)], bytes_per_weight=2)
 
 
-def test_weights_are_read_once_and_each_multiplied_and_added_for_every_row() -> None:
-    assert (WHOLE.weights, WHOLE.weight_bytes) == (80, 160)
-    assert WHOLE.reading_s(40.0) == 4.0
-    assert [WHOLE.computing_s(rows, 320.0) for rows in (1, 8, 64)] == [0.5, 4.0, 32.0]
+def test_weights_are_read_once_and_take_two_operations_per_row() -> None:
+    assert (COST.num_weights, COST.weight_bytes) == (80, 160)
+    assert COST.read_s(40.0) == 4.0
+    assert [COST.compute_s(rows, 320.0) for rows in (1, 8, 64)] == [0.5, 4.0, 32.0]
 
 
 needs_compiler = pytest.mark.skipif(shutil.which("c++") is None, reason="the probe is compiled where it runs")
@@ -37,8 +37,8 @@ def test_there_is_a_peak_for_every_variant() -> None:
 
 @needs_compiler
 @pytest.mark.parametrize("threads", [1, 3])
-def test_a_stream_reads_all_it_was_asked_to(threads: int) -> None:
+def test_a_stream_reads_at_least_the_requested_size(threads: int) -> None:
     stream = Stream(Probe(threads), 1_000_001)
     assert stream.size >= 1_000_001
-    assert stream.size % (threads * 2048) == 0  # what each thread's streams divide
+    assert stream.size % (threads * 2048) == 0  # divides evenly among each thread's streams
     assert stream.rate() > 0
