@@ -1,7 +1,8 @@
-"""Are prefixes ever read where computing them is sooner? Redis and a disk that are slow on purpose.
+"""The ``slow`` part of ``bench prefixes``: a prefix must be recomputed when loading it would take longer.
 
-An engine in this process, without a cluster around it, and the tiers below it. What reading takes is stretched to twice
-what computing the same prompt took just before. The first prompt's first block teaches how slow a store is.
+An engine runs in this process, without a cluster, above a Redis store and a disk store. Their reads are delayed so that
+loading a prompt takes twice as long as computing it did just before. The cache learns each store's speed from the first
+block of the first prompt.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from paceline.cache.blocks import Buffer, Record
 from paceline.cache.disk_store import DiskStore
@@ -24,40 +26,39 @@ from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec
-from paceline.types.messages import (
-    NO_TRACE,
-    Fence,
-    PrefixDigest,
-    Proposal,
-    SessionOpen,
-    Verdict,
-    VerifyTask,
-)
+from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, Proposal, SessionOpen, Verdict, VerifyTask
 from paceline.types.params import SamplingParams
 from paceline.types.workers import CacheTier
 from paceline.verifier.kv_connector import KvConnector
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 
-from tests.waiting import until
+from bench.cache.polling import wait_until
+from bench.lib.progress import progress
 
-SLOWER = 2.0  # than computing
+SLOWDOWN = 2.0  # load time over compute time
 BUDGET_BYTES = 4 << 30
+INCARNATION = "standalone"
 
 
-class Slow:
-    """A store whose records take a while: so many seconds a byte."""
+class TimedOutput(NamedTuple):
+    wait_s: float  # for the first token, or for the next one after a failure
+    tokens: tuple[int, ...]
+
+
+class SlowStore:
+    """Wraps a store and delays each fetch by ``delay_per_byte_s`` for every byte returned."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.byte_s = 0.0
+        self.delay_per_byte_s = 0.0
 
     async def match_prefix(self, keys: Sequence[bytes]) -> int:
         return await self._store.match_prefix(keys)
 
     async def fetch(self, keys: Sequence[bytes]) -> list[Buffer | None]:
         records = await self._store.fetch(keys)
-        await asyncio.sleep(self.byte_s * sum(len(record) for record in records if record is not None))
+        await asyncio.sleep(self.delay_per_byte_s * sum(len(record) for record in records if record is not None))
         return records
 
     async def put(self, key: bytes, record: Record, parent: bytes | None) -> bool:
@@ -73,98 +74,115 @@ class Slow:
         await self._store.close()
 
 
-class Alone:
-    """An engine and its verifier, for one answer at a time."""
+class StandaloneVerifier:
+    """An engine and its verifier, serving one request at a time."""
 
     def __init__(self, thread: ComputeThread, loaded: LoadedEngine) -> None:
-        self._thread, self._engine = thread, loaded.engine
-        codec = TextCodec(loaded.tokenizer_files)
+        self._thread = thread
+        self._engine = loaded.engine
         self._verifier = Verifier(
-            self._engine, self._engine.info, limits=VerifierLimits(), incarnation="alone",
-            detokenizer=codec.detokenizer,
+            self._engine,
+            self._engine.info,
+            limits=VerifierLimits(),
+            incarnation=INCARNATION,
+            detokenizer=TextCodec(loaded.tokenizer_files).detokenizer,
             cost_curve=self._engine.cost_curve(),
-        )  # fmt: skip
-        self._asked = 0
+        )
+        self._num_requests = 0
 
-    def bytes_of(self, prompt: Sequence[int]) -> int:
-        """What is kept of it."""
+    def cached_bytes(self, prompt: Sequence[int]) -> int:
+        """Return the size of a prompt's full blocks."""
         blocks = self._engine.blocks
         return len(prompt) // blocks.tokens * sum(blocks.segments.values())
 
-    async def ask(self, prompt: Sequence[int], tiers: TieredCache) -> tuple[float, tuple[int, ...]]:
-        """Seconds to the first token, and that token. The engine forgets all of it again."""
-        self._asked += 1
-        name, woken, clock = f"s{self._asked}", asyncio.Event(), time.monotonic
-        prefixes = KvConnector(self._verifier, self._engine.blocks, self._thread, tiers, wake=woken.set)
+    async def first_token(self, prompt: Sequence[int], tiers: TieredCache) -> TimedOutput:
+        """Time the first token, then clear the engine's KV cache."""
+        self._num_requests += 1
+        session_id = f"s{self._num_requests}"
+        load_finished = asyncio.Event()
+        connector = KvConnector(self._verifier, self._engine.blocks, self._thread, tiers, wake=load_finished.set)
         sampling = SamplingParams(temperature=0.0, max_tokens=2, ignore_eos=True)
-        began = clock()
+        started = time.monotonic()
         opening = SessionOpen(
-            session_id=name, lease_epoch=1, router_id="bench", tokens=tuple(prompt), prompt_len=len(prompt),
+            session_id=session_id,
+            lease_epoch=1,
+            router_id="bench",
+            tokens=tuple(prompt),
+            prompt_len=len(prompt),
             sampling=sampling,
-        )  # fmt: skip
-        self._verifier.open(opening, began)
-        prefixes.start_load(opening)
-        fence = Fence(name, "alone", 1, 1, len(prompt), PrefixDigest(prompt).value)
-        self._verifier.submit("bench", VerifyTask(fence, Proposal((), "none"), NO_TRACE), began)
+        )
+        self._verifier.open(opening, started)
+        connector.start_load(opening)
+        fence = Fence(session_id, INCARNATION, 1, 1, len(prompt), PrefixDigest(prompt).value)
+        self._verifier.submit("bench", VerifyTask(fence, Proposal((), "none"), NO_TRACE), started)
         while True:
-            plan = self._verifier.plan(clock())
+            plan = self._verifier.plan(time.monotonic())
             if plan is None:
-                await woken.wait()
+                await load_finished.wait()
                 continue
             result = await self._thread.run(partial(self._engine.step, plan))
-            served = self._verifier.complete(plan, result, clock())
-            prefixes.save_new_blocks(plan)
+            served = self._verifier.complete(plan, result, time.monotonic())
+            connector.save_new_blocks(plan)
             if served[0].result is not None:
                 break
-        took_s, outcome = clock() - began, served[0].result.outcome
+        ttft_s = time.monotonic() - started
+        outcome = served[0].result.outcome
         assert isinstance(outcome, Verdict), outcome
-        await self._thread.run(int)  # what is to be kept is copied
-        self._verifier.release(name, 1)
-        assert self._engine.reserve("all", self._engine.info.kv_tokens), "somebody else is here"
+        await self._thread.run(lambda: None)  # waits for the block copies that are queued on the engine's thread
+        self._verifier.release(session_id, 1)
+        # Reserving every page evicts the cached ones.
+        assert self._engine.reserve("all", self._engine.info.kv_tokens), "another session still holds KV pages"
         self._engine.free("all", keep=False)
-        return took_s, outcome.tokens
+        return TimedOutput(ttft_s, outcome.tokens)
 
 
-async def measured(
+async def measure(
     prompts: Sequence[Sequence[int]], model: str, *, threads: int, kv_tokens: int, url: str, folder: str
-) -> dict[str, list[tuple[float, tuple[int, ...]]]]:
-    """Seconds to the first token, and that token, of each prompt: computed, and with each of the slow stores."""
+) -> dict[str, list[TimedOutput]]:
+    """Time each prompt's first token without a cache (under the key "computed") and above each slow store."""
     thread = ComputeThread("engine")
     spec = EngineSpec(model=model, threads=threads, kv_tokens=kv_tokens)
-    alone = await thread.run(lambda: Alone(thread, load_engine(spec)))
+    verifier = await thread.run(lambda: StandaloneVerifier(thread, load_engine(spec)))
     stores: dict[str, Store] = {
         "redis": RedisStore(RedisClient(url)),
         "folder": DiskStore([SegmentFolder(Path(folder), budget_bytes=BUDGET_BYTES)]),
     }
-    slow = {name: Slow(store) for name, store in stores.items()}
-    below = {f"slow {name}": TieredCache(MemoryTier(1), {name: store}) for name, store in slow.items()}
-    seen: dict[str, list[tuple[float, tuple[int, ...]]]] = {"computed": [], **{name: [] for name in below}}
-    nothing = TieredCache(MemoryTier(1), {})
-    await alone.ask(prompts[0][:64], nothing)
-    for prompt in prompts:
-        await written(alone, prompt, stores)
-        computed = await alone.ask(prompt, nothing)
-        seen["computed"].append(computed)
-        for store in slow.values():
-            store.byte_s = SLOWER * computed[0] / alone.bytes_of(prompt)
-        for name, tiers in below.items():
-            seen[name].append(await alone.ask(prompt, tiers))
-    for name, tiers in below.items():
-        counts = tiers.tiers[0].counts
-        print(f"{name}: {counts.declined} blocks left where they were, {counts.late} given up, {counts.read} read")
-    for each in stores.values():
-        await each.close()
+    slow_stores = {name: SlowStore(store) for name, store in stores.items()}
+    caches = {f"slow {name}": TieredCache(MemoryTier(1), {name: store}) for name, store in slow_stores.items()}
+    outputs: dict[str, list[TimedOutput]] = {name: [] for name in ("computed", *caches)}
+    no_cache = TieredCache(MemoryTier(1), {})
+    await verifier.first_token(prompts[0][:64], no_cache)  # warm-up
+    with progress("slow: prefills", len(prompts) * (1 + len(outputs))) as step:
+        for prompt in prompts:
+            await fill_stores(verifier, prompt, stores)
+            step()
+            computed = await verifier.first_token(prompt, no_cache)
+            outputs["computed"].append(computed)
+            step()
+            for slow_store in slow_stores.values():
+                slow_store.delay_per_byte_s = SLOWDOWN * computed.wait_s / verifier.cached_bytes(prompt)
+            for name, cache in caches.items():
+                outputs[name].append(await verifier.first_token(prompt, cache))
+                step()
+    for name, cache in caches.items():
+        counts = cache.tiers[0].counts
+        print(f"{name}: {counts.declined} blocks recomputed instead, {counts.late} timed out, {counts.read} read")
+    for store in stores.values():
+        await store.close()
     thread.close()
-    return seen
+    return outputs
 
 
-async def written(alone: Alone, prompt: Sequence[int], stores: Mapping[str, Store]) -> None:
-    """Have a prompt in all stores."""
-    tiers = TieredCache(MemoryTier(BUDGET_BYTES), stores, write=WritePolicy.THROUGH, max_queued_bytes=BUDGET_BYTES)
-    writing = asyncio.create_task(tiers.run())
-    await alone.ask(prompt, tiers)
-    counts, kept = [tier.counts for tier in tiers.tiers], tiers.memory.counts.kept
-    await until(lambda: all(each.written + each.refused == kept for each in counts), "all to be written")
-    writing.cancel()
+async def fill_stores(verifier: StandaloneVerifier, prompt: Sequence[int], stores: Mapping[str, Store]) -> None:
+    """Compute a prompt and write its blocks to every store."""
+    cache = TieredCache(MemoryTier(BUDGET_BYTES), stores, write=WritePolicy.THROUGH, max_queued_bytes=BUDGET_BYTES)
+    writer = asyncio.create_task(cache.run())
+    await verifier.first_token(prompt, cache)
+    num_blocks = cache.memory.counts.kept
+    await wait_until(
+        lambda: all(tier.counts.written + tier.counts.refused == num_blocks for tier in cache.tiers),
+        "all blocks to be written",
+    )
+    writer.cancel()
     with suppress(asyncio.CancelledError):
-        await writing
+        await writer

@@ -1,26 +1,24 @@
-"""How often prompts find their beginning in a tier a quarter the size of all they have; without a model, unless one is
-asked for.
+"""Compares the hit rate of the cache's eviction policy with an LRU's, by replaying prompts without a model.
 
-Requests are replayed through ``cache.eviction`` and through a plain LRU, which is told of a prompt's last block first
-and so keeps beginnings longest. A hit is a block that is there with all blocks before it. The rate is over the blocks
-of a workload's own requests: one-off prompts mixed into it can't hit, and with them counted all rates and differences
-would be half as large. Workloads:
+The cache holds a quarter of a workload's distinct blocks. The LRU touches each prompt's last block first, so that it
+keeps prefixes longest. A block is a hit if it and all blocks before it are cached. Workloads:
 
-- a trace, if one is given: JSON lines as Mooncake's (github.com/kvcache-ai/Mooncake), of which only ``hash_ids`` is
-  read: blocks of one size;
-- documents: 400 of them, asked about with Zipf's frequencies, and a few blocks of one's own behind each;
-- conversations: 240 at a time, of up to 20 turns, which is what an LRU is best at.
+- trace, with --trace: JSON lines in Mooncake's format (github.com/kvcache-ai/Mooncake). Only `hash_ids` is read, and
+  all blocks have the same size.
+- documents: 400 documents with Zipf-distributed popularity, each request followed by a few blocks of its own.
+- conversations: 240 concurrent conversations of up to 20 turns, which is an LRU's best case.
 
-Each of them alone, and with as many one-off prompts of the same lengths mixed in.
+Each is replayed alone, and mixed with as many one-off prompts of the same lengths. One-off prompts cannot hit and are
+not counted; counting them would halve all rates and differences. The replay takes seconds, so --quick changes nothing.
 
-The bars: hits no rarer than the LRU's, and with one-off prompts 8 points more of them; in conversations alone at most 3
-points fewer, which is what the resistance costs.
+Bars:
+- Alone, the hit rate is at least the LRU's. For conversations it may be 3 points lower: the price of scan resistance.
+- With one-off prompts, it is at least 8 points higher.
 
-With ``--requests`` so many of the first workload's prompts are answered too, by two verifiers of the demo model, a few
-at a time: with affinity and tiers below the engines, with tiers alone, and with neither. A block becomes ``--tokens``
-tokens. Among the first few prompts of a trace hardly any repeats another. So the sample is, of those that fit the
-context, the first four with each of the commonest beginnings, in their order: more beginnings than the engines have
-room for. Printed is how long the first token takes, and how much of the prompts was not computed.
+With --requests, two verifiers also serve a sample of the first workload: with cache tiers and prefix affinity, with
+tiers only, and with neither. The TTFT and the share of cached prompt tokens are printed, without a bar. The first
+prompts of a trace rarely repeat, so the sample takes the first four prompts with each of the most common prefixes,
+among those that fit the context, in their original order. That is more prefixes than the engines' KV caches hold.
 """
 
 from __future__ import annotations
@@ -48,222 +46,230 @@ from bench.lib.harness import OFF, cluster
 from bench.lib.progress import progress
 from bench.lib.report import benchmark_run
 
-BUDGET = 0.25  # of the workload's different blocks, one-off prompts not counted
-REQUESTS = 4000  # of the workloads made here
+CAPACITY_SHARE = 0.25  # of a workload's distinct blocks, without the one-off prompts
+SYNTHETIC_REQUESTS = 4000
 SEED = 1
+MIN_GAIN_WITH_ONE_OFFS = 8.0  # percentage points over the LRU
 
-# With a model
-CONTEXT = 8192 - 64  # tokens of a prompt, at most
-ENGINE_PROMPTS = 2  # as long as the longest: what an engine has room for
-REPEATS = 4  # of a beginning, in the sample
+# For the sample that a model serves:
+MAX_PROMPT_TOKENS = 8192 - 64
+KV_CACHE_PROMPTS = 2  # an engine's KV cache holds this many of the longest prompt
+PROMPTS_PER_PREFIX = 4
 SERVER_BYTES = 2 << 30
 
 Prompt = Sequence[bytes]
-"""Keys of its blocks; equal ones have the same blocks before them."""
-Ask = Callable[[Prompt], int]
-"""Have a prompt's blocks in a tier; how many of the first were there."""
+"""The keys of a prompt's blocks. Equal keys imply equal preceding blocks."""
+Access = Callable[[Prompt], int]
+"""Puts a prompt's blocks in a cache, and returns how many leading blocks were already there."""
 
 
 def main() -> int:
     options = parser(__doc__)
-    options.add_argument("--trace", type=Path, metavar="FILE", help="requests with hash_ids, as JSON lines")
-    options.add_argument("--requests", type=int, default=0, help="answered by a model, too (default: none)")
-    options.add_argument("--tokens", type=int, default=48, help="of a block then (default: %(default)s)")
-    options.add_argument("--together", type=int, default=4, help="of these requests (default: %(default)s)")
+    options.add_argument("--trace", type=Path, metavar="FILE", help="JSON lines of requests with hash_ids")
+    options.add_argument("--requests", type=int, default=0, help="prompts to also serve with a model (default: none)")
+    options.add_argument("--tokens", type=int, default=48, help="tokens per served block (default: %(default)s)")
+    options.add_argument("--together", type=int, default=4, help="concurrent served requests (default: %(default)s)")
     with benchmark_run(options) as arguments:
         workloads = {"documents": (documents(), 0.0), "conversations": (conversations(), -3.0)}
         if arguments.trace:
-            workloads = {"trace": (traced(arguments.trace), 0.0), **workloads}
-        met = [compared(name, prompts, bar) for name, (prompts, bar) in workloads.items()]
+            workloads = {"trace": (read_trace(arguments.trace), 0.0), **workloads}
+        met = [check_workload(name, prompts, min_gain) for name, (prompts, min_gain) in workloads.items()]
         if arguments.requests:
-            asyncio.run(answered(next(iter(workloads.values()))[0], arguments))
+            asyncio.run(serve_sample(next(iter(workloads.values()))[0], arguments))
     return 0 if all(met) or not arguments.check else 1
 
 
-def compared(name: str, prompts: list[Prompt], bar: float) -> bool:
-    """Replay a workload, without and with one-off prompts, and say whether the bars are met.
-
-    Args:
-        bar: points over the LRU's hit rate, without one-off prompts.
-    """
-    blocks = len({key for prompt in prompts for key in prompt})
-    budget = int(BUDGET * blocks)
-    print(f"{name}: {len(prompts)} prompts, {sum(map(len, prompts))} blocks, {blocks} different, room for {budget}")
+def check_workload(name: str, prompts: list[Prompt], min_gain_alone: float) -> bool:
+    """Replay a workload without and with one-off prompts. Gains are percentage points over the LRU's hit rate."""
+    num_distinct = len({key for prompt in prompts for key in prompt})
+    capacity = int(CAPACITY_SHARE * num_distinct)
+    num_blocks = sum(map(len, prompts))
+    print(f"{name}: {len(prompts)} prompts, {num_blocks} blocks, {num_distinct} distinct, capacity {capacity}")
     met = True
-    for kind, requests, points in (
-        ("alone", [(prompt, True) for prompt in prompts], bar),
-        ("with one-off prompts", with_one_offs(prompts), 8.0),
+    for case, requests, min_gain in (
+        ("alone", [(prompt, True) for prompt in prompts], min_gain_alone),
+        ("with one-off prompts", with_one_offs(prompts), MIN_GAIN_WITH_ONE_OFFS),
     ):
-        began = time.process_time()
-        ours = hit_rate(tier(EvictionPolicy(budget)), requests)
-        taken = (time.process_time() - began) / sum(len(prompt) for prompt, _ in requests)
-        plain = hit_rate(lru(budget), requests)
-        met &= (reached := ours - plain >= points)
-        print(f"  {kind}: hits {ours:.1f} %, LRU {plain:.1f} %, {taken * 1e6:.1f} us of CPU per block; "
-              f"bar: {points:+.0f} points: {ours - plain:+.1f} {'met' if reached else 'MISSED'}")  # fmt: skip
+        started = time.process_time()
+        policy_rate = hit_rate(policy_cache(EvictionPolicy(capacity)), requests)
+        block_cpu_s = (time.process_time() - started) / sum(len(prompt) for prompt, _ in requests)
+        lru_rate = hit_rate(lru_cache(capacity), requests)
+        print(f"  {case}: hits {policy_rate:.1f} %, LRU {lru_rate:.1f} %, {block_cpu_s * 1e6:.1f} us of CPU per block")
+        met &= stats.at_least(f"{name} {case}, points over the LRU", policy_rate - lru_rate, min_gain)
     return met
 
 
-def hit_rate(ask: Ask, requests: Iterable[tuple[Prompt, bool]]) -> float:
-    """Percent of blocks that were there, among the requests that count."""
-    hits = blocks = 0
-    for prompt, counts in requests:
-        found = ask(prompt)
-        if counts:
-            hits, blocks = hits + found, blocks + len(prompt)
-    return 100 * hits / blocks
+def hit_rate(access: Access, requests: Iterable[tuple[Prompt, bool]]) -> float:
+    """Return the percentage of blocks that hit. Each request is a prompt and whether it is counted."""
+    num_hits = num_blocks = 0
+    for prompt, counted in requests:
+        prompt_hits = access(prompt)
+        if counted:
+            num_hits += prompt_hits
+            num_blocks += len(prompt)
+    return 100 * num_hits / num_blocks
 
 
-def leading(held: EvictionPolicy | OrderedDict[bytes, None], prompt: Prompt) -> int:
-    """How many of a prompt's blocks are there, up to the first gap."""
-    return next((index for index, key in enumerate(prompt) if key not in held), len(prompt))
+def cached_prefix_len(cache: EvictionPolicy | OrderedDict[bytes, None], prompt: Prompt) -> int:
+    return next((index for index, key in enumerate(prompt) if key not in cache), len(prompt))
 
 
-def tier(policy: EvictionPolicy) -> Ask:
-    """As an engine does: it uses what is there, computes the rest and offers it."""
+def policy_cache(policy: EvictionPolicy) -> Access:
+    """Drive the policy as an engine does: use the cached prefix, and offer the remaining blocks for admission."""
 
-    def ask(prompt: Prompt) -> int:
-        hits = leading(policy, prompt)
-        policy.use(prompt[:hits])
-        for index in range(hits, len(prompt)):
+    def access(prompt: Prompt) -> int:
+        num_hits = cached_prefix_len(policy, prompt)
+        policy.use(prompt[:num_hits])
+        for index in range(num_hits, len(prompt)):
             policy.admit(prompt[index], 1, prompt[index - 1] if index else None)
-        return hits
+        return num_hits
 
-    return ask
+    return access
 
 
-def lru(budget: int) -> Ask:
-    """The yardstick."""
-    held: OrderedDict[bytes, None] = OrderedDict()
+def lru_cache(capacity: int) -> Access:
+    cache: OrderedDict[bytes, None] = OrderedDict()
 
-    def ask(prompt: Prompt) -> int:
-        hits = leading(held, prompt)
+    def access(prompt: Prompt) -> int:
+        num_hits = cached_prefix_len(cache, prompt)
         for key in reversed(prompt):
-            held[key] = None
-            held.move_to_end(key)
-        while len(held) > budget:
-            held.popitem(last=False)
-        return hits
+            cache[key] = None
+            cache.move_to_end(key)
+        while len(cache) > capacity:
+            cache.popitem(last=False)
+        return num_hits
 
-    return ask
+    return access
 
 
 def with_one_offs(prompts: list[Prompt]) -> list[tuple[Prompt, bool]]:
-    """As many prompts of the same lengths that nobody repeats, anywhere among them; they don't count."""
-    chance = random.Random(SEED)  # noqa: S311  # which prompts there are
-    once = [[b"once %d %d" % (number, index) for index in range(len(prompt))] for number, prompt in enumerate(prompts)]
-    chance.shuffle(once)
+    """Randomly interleave the prompts with as many unique, uncounted prompts of the same lengths."""
+    rng = random.Random(SEED)  # noqa: S311  # reproducible workload
+    one_offs = [
+        [b"once %d %d" % (number, index) for index in range(len(prompt))] for number, prompt in enumerate(prompts)
+    ]
+    rng.shuffle(one_offs)
     order = [True, False] * len(prompts)
-    chance.shuffle(order)
-    ours, theirs = iter(prompts), iter(once)
-    return [(next(ours if counts else theirs), counts) for counts in order]
+    rng.shuffle(order)
+    remaining_prompts = iter(prompts)
+    remaining_one_offs = iter(one_offs)
+    return [(next(remaining_prompts if counted else remaining_one_offs), counted) for counted in order]
 
 
-# With a model ---------------------------------------------------------------------------------------------------------
+# Serving a sample with a model ----------------------------------------------------------------------------------------
 
 
-async def answered(prompts: list[Prompt], arguments: Namespace) -> None:
-    """Have a sample answered by each kind of cluster, and print how long first tokens took."""
-    fitting = [prompt for prompt in prompts if len(prompt) * arguments.tokens <= CONTEXT]
-    sample = [spelled(prompt, arguments.tokens) for prompt in repeated(fitting, arguments.requests)]
-    longest, total = max(map(len, sample)), sum(map(len, sample))
-    print(f"a sample of {len(sample)} prompts, {arguments.tokens} tokens a block: {total} tokens, {longest} at most")
-    kv_tokens = f"verifier.engine.kv_tokens={ENGINE_PROMPTS * (longest + 64)}"
+async def serve_sample(prompts: list[Prompt], arguments: Namespace) -> None:
+    """Serve the sample on each cluster configuration, and print the TTFT."""
+    fitting = [prompt for prompt in prompts if len(prompt) * arguments.tokens <= MAX_PROMPT_TOKENS]
+    sample = [to_tokens(prompt, arguments.tokens) for prompt in sample_shared_prefixes(fitting, arguments.requests)]
+    longest = max(map(len, sample))
+    num_tokens = sum(map(len, sample))
+    print(f"sample: {len(sample)} prompts, {arguments.tokens} tokens per block, {num_tokens} tokens, longest {longest}")
+    kv_setting = f"verifier.engine.kv_tokens={KV_CACHE_PROMPTS * (longest + 64)}"
     for name, tiers, affinity in (
         ("neither", False, False),
         ("tiers", True, False),
         ("affinity and tiers", True, True),
     ):
         async with await LocalRedisServer.start(max_bytes=SERVER_BYTES) as server:
-            kept = f"verifier.cache.redis={server.url}" if tiers else "verifier.cache.memory_bytes=0"
-            settings = (kv_tokens, kept)
+            cache_setting = f"verifier.cache.redis={server.url}" if tiers else "verifier.cache.memory_bytes=0"
+            settings = (kv_setting, cache_setting)
             spec = ClusterSpec(
                 model=arguments.model, verifiers=2, drafts=0, threads=arguments.threads, settings=settings
             )
             async with cluster(spec, affinity=affinity) as router:
-                seconds, cached = zip(*await first_tokens(router, sample, arguments.together), strict=True)
-        mean_ms = 1e3 * sum(seconds) / len(sample)
-        print(f"  {name}: first token after {stats.millis(seconds)} ms, {mean_ms:.0f} on average; "
-              f"{100 * sum(cached) / total:.0f} % of the tokens were there", flush=True)  # fmt: skip
+                ttft_s, num_cached = zip(*await time_first_tokens(router, sample, arguments.together), strict=True)
+        print(
+            f"  {name}: TTFT {stats.millis(ttft_s)} ms, mean {1e3 * sum(ttft_s) / len(sample):.0f}; "
+            f"{100 * sum(num_cached) / num_tokens:.0f} % of prompt tokens cached",
+            flush=True,
+        )
 
 
-async def first_tokens(router: Router, prompts: Sequence[Sequence[int]], together: int) -> list[tuple[float, int]]:
-    """Seconds each took and its tokens that were cached, in their order."""
-    places = asyncio.Semaphore(together)
+async def time_first_tokens(
+    router: Router, prompts: Sequence[Sequence[int]], concurrency: int
+) -> list[tuple[float, int]]:
+    """Return each prompt's TTFT in seconds and its number of cached tokens."""
+    slots = asyncio.Semaphore(concurrency)
+    sampling = SamplingRequest(temperature=0.0, max_tokens=2, ignore_eos=True)
 
-    async def ask(prompt: Sequence[int], done: Callable[[], None]) -> tuple[float, int]:
-        async with places:
-            sampling = SamplingRequest(temperature=0.0, max_tokens=2, ignore_eos=True)
-            began, first_s, cached = time.monotonic(), 0.0, 0
+    async def serve(prompt: Sequence[int], step: Callable[[], None]) -> tuple[float, int]:
+        async with slots:
+            started = time.monotonic()
+            ttft_s = 0.0
+            num_cached = 0
             async for event in router.generate(Request(tokens=tuple(prompt), sampling=sampling, speculation=OFF)):
                 if isinstance(event, Committed):
-                    first_s = first_s or time.monotonic() - began
-                    cached += event.verdict.cached
-            done()
-            return first_s, cached
+                    ttft_s = ttft_s or time.monotonic() - started
+                    num_cached += event.verdict.cached
+            step()
+            return ttft_s, num_cached
 
-    with progress("prompts", len(prompts)) as done:
-        return list(await asyncio.gather(*(ask(prompt, done) for prompt in prompts)))
+    with progress("prompts", len(prompts)) as step:
+        return list(await asyncio.gather(*(serve(prompt, step) for prompt in prompts)))
 
 
-def repeated(prompts: Sequence[Prompt], most: int) -> list[Prompt]:
-    """Prompts that begin as many others do, in their order."""
-    beginnings = Counter(tuple(prompt[:2]) for prompt in prompts)
-    left = {beginning: REPEATS for beginning, _ in beginnings.most_common(-(-most // REPEATS))}
+def sample_shared_prefixes(prompts: Sequence[Prompt], max_prompts: int) -> list[Prompt]:
+    """Return the first prompts with each of the most common two-block prefixes, in their original order."""
+    prefixes = Counter(tuple(prompt[:2]) for prompt in prompts)
+    num_prefixes = -(-max_prompts // PROMPTS_PER_PREFIX)
+    quotas = {prefix: PROMPTS_PER_PREFIX for prefix, _ in prefixes.most_common(num_prefixes)}
     sample = []
     for prompt in prompts:
-        if left.get(beginning := tuple(prompt[:2])):
-            left[beginning] -= 1
+        if quotas.get(prefix := tuple(prompt[:2])):
+            quotas[prefix] -= 1
             sample.append(prompt)
-    return sample[:most]
+    return sample[:max_prompts]
 
 
-def spelled(prompt: Prompt, tokens: int) -> list[int]:
-    """Token ids, the same for the same block."""
-    out = []
+def to_tokens(prompt: Prompt, block_tokens: int) -> list[int]:
+    """Expand each block into token ids that depend only on its key."""
+    tokens = []
     for key in prompt:
-        chance = random.Random(key)  # noqa: S311  # which text there is
-        out += chance.choices(range(1000, 21000), k=tokens)
-    return out
+        rng = random.Random(key)  # noqa: S311  # reproducible workload
+        tokens += rng.choices(range(1000, 21000), k=block_tokens)
+    return tokens
 
 
 # Workloads ------------------------------------------------------------------------------------------------------------
 
 
-def traced(path: Path) -> list[Prompt]:
-    """Of a file."""
+def read_trace(path: Path) -> list[Prompt]:
     lines = path.read_text(encoding="utf-8").splitlines()
     return [[b"%d" % block for block in json.loads(line)["hash_ids"]] for line in lines]
 
 
 def documents() -> list[Prompt]:
-    """Questions about documents of 4 to 40 blocks, some of which are asked about far more often than others."""
-    chance, new = random.Random(SEED), count()  # noqa: S311  # which prompts there are
-    texts = [fresh(new, chance.randint(4, 40)) for _ in range(400)]
+    """Return questions of up to 6 blocks about documents of 4 to 40 blocks."""
+    rng = random.Random(SEED)  # noqa: S311  # reproducible workload
+    ids = count()
+    texts = [new_blocks(ids, rng.randint(4, 40)) for _ in range(400)]
     weights = [1 / rank for rank in range(1, len(texts) + 1)]
-    return [text + fresh(new, chance.randint(0, 6)) for text in chance.choices(texts, weights, k=REQUESTS)]
+    return [text + new_blocks(ids, rng.randint(0, 6)) for text in rng.choices(texts, weights, k=SYNTHETIC_REQUESTS)]
 
 
 def conversations() -> list[Prompt]:
-    """Turns of 240 conversations at a time, each a few blocks longer than the one before; 5 system prompts."""
-    chance, new = random.Random(SEED), count()  # noqa: S311  # which prompts there are
-    systems = [fresh(new, 4) for _ in range(5)]
-    talks: list[Prompt] = [[]] * 240
-    left = [0] * len(talks)
+    """Return turns of conversations that start with one of 5 system prompts and grow by 1 to 6 blocks per turn."""
+    rng = random.Random(SEED)  # noqa: S311  # reproducible workload
+    ids = count()
+    system_prompts = [new_blocks(ids, 4) for _ in range(5)]
+    histories: list[Prompt] = [[]] * 240
+    turns_left = [0] * len(histories)
     prompts = []
-    for _ in range(REQUESTS):
-        talk = chance.randrange(len(talks))
-        if not left[talk]:
-            talks[talk], left[talk] = chance.choice(systems), chance.randint(1, 20)
-        talks[talk] = [*talks[talk], *fresh(new, chance.randint(1, 6))]
-        left[talk] -= 1
-        prompts.append(talks[talk])
+    for _ in range(SYNTHETIC_REQUESTS):
+        index = rng.randrange(len(histories))
+        if not turns_left[index]:
+            histories[index] = rng.choice(system_prompts)
+            turns_left[index] = rng.randint(1, 20)
+        histories[index] = [*histories[index], *new_blocks(ids, rng.randint(1, 6))]
+        turns_left[index] -= 1
+        prompts.append(histories[index])
     return prompts
 
 
-def fresh(new: Iterator[int], length: int) -> list[bytes]:
-    """Blocks that nobody has seen."""
-    return [b"%d" % block for block in islice(new, length)]
+def new_blocks(ids: Iterator[int], length: int) -> list[bytes]:
+    return [b"%d" % block for block in islice(ids, length)]
 
 
 if __name__ == "__main__":

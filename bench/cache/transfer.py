@@ -1,11 +1,13 @@
-"""How fast blocks travel to Redis and back, beside the server's own benchmark and redis-py, and what a lookup costs.
+"""Measures the throughput of KV block transfers to and from Redis, and the cost of a lookup.
 
-A server is started for it. Values of 1 and 4 MiB are written and read from one process, over as many connections as
-``redis-benchmark`` uses (Debian: redis-tools), each in its turn: as they are; and sealed out of pages and unsealed, as
-blocks are. Then the longest prefix of 512 blocks is looked up, and where they lie.
+The run starts its own server. One process writes and reads values of 1 and 4 MiB, both raw and sealed (assembled from
+pages and checksummed, as KV blocks are). The timings are interleaved with those of redis-py and of redis-benchmark
+(Debian: redis-tools), all over the same number of connections. Then 512 blocks are looked up: their longest cached
+prefix, and their locations in the index.
 
-The bars: at least 0.6 of redis-benchmark's throughput, 0.4 with sealing; at most 2 round trips and 5 ms of CPU for a
-lookup.
+Bars:
+- Throughput is at least 0.6 of redis-benchmark's, and at least 0.4 with sealing.
+- A lookup takes at most 2 round trips and 5 ms of CPU time.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from itertools import product
 
 from paceline.cache.blocks import seal, unseal
 from paceline.cache.redis_store import RedisIndex, RedisStore
@@ -28,166 +31,168 @@ from redis.asyncio import BlockingConnectionPool, Redis
 
 from bench.lib import stats
 from bench.lib.arguments import base_parser
-from bench.lib.progress import progress
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 
 SIZES_MIB = (1, 4)
-MOVED_BYTES = 128 << 20
-"""In each direction, each time."""
-PAGES = 16
+BYTES_PER_TIMING = 128 << 20
+PAGES_PER_BLOCK = 16
 CONNECTIONS = 4
-MAX_BYTES = 1 << 30
+SERVER_BYTES = 1 << 30
 BUDGET_S = 60.0
-BAR, SEALED_BAR = 0.6, 0.4
-BLOCKS, LOOKUPS = 512, 20
-ROUND_TRIPS_BAR, CPU_BAR_MS = 2, 5.0
+MIN_THROUGHPUT_SHARE = 0.6
+MIN_SEALED_THROUGHPUT_SHARE = 0.4
+LOOKUP_BLOCKS = 512
+NUM_LOOKUPS = 20
+MAX_ROUND_TRIPS = 2
+MAX_LOOKUP_CPU_MS = 5.0
 KEY = b"k" * 32
 
-Move = Callable[[bool, int, int], Awaitable[float]]
-"""Moves a number of values of a size, in bytes; writes them if the first argument says so. Returns seconds."""
+Transfer = Callable[[bool, int, int], Awaitable[float]]
+"""Takes ``(is_write, value_bytes, count)``, transfers that many values, and returns the seconds taken."""
 
 
 def main() -> int:
     options = base_parser(__doc__)
-    options.add_argument("--repeats", type=int, default=stats.MIN_REPEATS, help="5 or more (default: %(default)s)")
+    options.add_argument(
+        "--repeats",
+        type=int,
+        default=stats.MIN_REPEATS,
+        help="timings per case, at least 5 (default: %(default)s, also with --quick)",
+    )
     with benchmark_run(options) as arguments:
         if arguments.repeats < stats.MIN_REPEATS:
             options.error(f"expected --repeats {stats.MIN_REPEATS} or more")
         program = shutil.which("valkey-benchmark") or shutil.which("redis-benchmark")
         if program is None:
-            options.error("expected redis-benchmark on this machine (Debian: redis-tools)")
-        met = asyncio.run(measured(program, arguments.repeats))
+            options.error("redis-benchmark is not installed (Debian: redis-tools)")
+        met = asyncio.run(measure(program, arguments.repeats))
     return 0 if met or not arguments.check else 1
 
 
-async def measured(program: str, repeats: int) -> bool:
-    """Print everything, and whether the bars are met."""
-    async with await LocalRedisServer.start(max_bytes=MAX_BYTES) as server:
-        shards = RedisClient(server.url, budget_s=BUDGET_S)
-        await shards.start()
+async def measure(program: str, repeats: int) -> bool:
+    async with await LocalRedisServer.start(max_bytes=SERVER_BYTES) as server:
+        client = RedisClient(server.url, budget_s=BUDGET_S)
+        await client.start()
         pool = BlockingConnectionPool.from_url(server.url, max_connections=CONNECTIONS)
-        async with Redis.from_pool(pool) as client:
-            moves = {
-                "redis-benchmark": judged_by(program, server.url),
-                "paceline": plain(shards),
-                "paceline, sealed": sealed(shards),
-                "redis-py": theirs(client),
+        async with Redis.from_pool(pool) as redis_py:
+            transfers = {
+                "redis-benchmark": redis_benchmark_transfer(program, server.url),
+                "paceline": raw_transfer(client),
+                "paceline, sealed": sealed_transfer(client),
+                "redis-py": redis_py_transfer(redis_py),
             }
-            met = await transport(moves, repeats)
-        met &= await lookups(shards)
-        await shards.close()
+            met = await check_throughput(transfers, repeats)
+        met &= await check_lookups(client)
+        await client.close()
         return met
 
 
-async def transport(moves: dict[str, Move], repeats: int) -> bool:
-    """Everybody in turn, size by size, to and fro."""
+async def check_throughput(transfers: dict[str, Transfer], repeats: int) -> bool:
     met = True
-    with progress("transport", 2 * len(SIZES_MIB) * (repeats + 1)) as done:
-        for mib in SIZES_MIB:
-            for writes in (True, False):
-                seconds: dict[str, list[float]] = {name: [] for name in moves}
-                for number in range(repeats + 1):
-                    for name, move in moves.items():
-                        taken = await move(writes, mib << 20, MOVED_BYTES // (mib << 20))
-                        if number:  # the first is a warm-up
-                            seconds[name].append(taken)
-                    done()
-                met &= told(f"{'write' if writes else 'read'} {mib} MiB", seconds)
+    for size_mib, is_write in product(SIZES_MIB, (True, False)):  # writes first: they store the values to read
+        case = f"{'write' if is_write else 'read'} {size_mib} MiB"
+        value_bytes = size_mib << 20
+        seconds: dict[str, list[float]] = {name: [] for name in transfers}
+        for repeat in track(range(repeats + 1), case):
+            for name, transfer in transfers.items():
+                elapsed_s = await transfer(is_write, value_bytes, BYTES_PER_TIMING // value_bytes)
+                if repeat:  # the first is a warm-up
+                    seconds[name].append(elapsed_s)
+        for name, times in seconds.items():
+            print(f"{case}, {name}: {stats.spread([BYTES_PER_TIMING / 1e9 / elapsed_s for elapsed_s in times])} GB/s")
+        for name, bar in (("paceline", MIN_THROUGHPUT_SHARE), ("paceline, sealed", MIN_SEALED_THROUGHPUT_SHARE)):
+            share = stats.ratio(seconds["redis-benchmark"], seconds[name])
+            met &= stats.at_least(f"{case}, {name}, share of redis-benchmark's throughput", share, bar)
     return met
 
 
-def told(what: str, seconds: dict[str, list[float]]) -> bool:
-    """Print GB/s, and whether the bars are met."""
-    for name, taken in seconds.items():
-        print(f"{what}, {name}: {stats.spread([MOVED_BYTES / 1e9 / each for each in taken])} GB/s")
-    judge = seconds["redis-benchmark"]
-    met = stats.at_least(f"{what}, of redis-benchmark's throughput", stats.ratio(judge, seconds["paceline"]), BAR)
-    with_sealing = stats.ratio(judge, seconds["paceline, sealed"])
-    return stats.at_least(f"{what}, sealed, of redis-benchmark's throughput", with_sealing, SEALED_BAR) and met
+def redis_benchmark_transfer(program: str, url: str) -> Transfer:
+    """Use the rate that redis-benchmark reports, which excludes its start-up."""
+
+    async def transfer(is_write: bool, value_bytes: int, count: int) -> float:
+        command = [program, "-s", url.removeprefix("unix://"), "-t", "set" if is_write else "get"]
+        command += ["-d", str(value_bytes), "-n", str(count), "-c", str(CONNECTIONS), "--csv"]
+        result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=True)
+        requests_per_s = result.stdout.splitlines()[-1].split(",")[1].strip('"')
+        return count / float(requests_per_s)
+
+    return transfer
 
 
-def judged_by(program: str, url: str) -> Move:
-    """The server's own benchmark, which times itself."""
+def raw_transfer(client: RedisClient) -> Transfer:
+    store = RedisStore(client)
 
-    async def move(writes: bool, size: int, count: int) -> float:
-        command = [program, "-s", url.removeprefix("unix://"), "-t", "set" if writes else "get", "-d", str(size)]
-        asked = [*command, "-n", str(count), "-c", str(CONNECTIONS), "--csv"]
-        ran = await asyncio.to_thread(subprocess.run, asked, capture_output=True, text=True, check=True)
-        per_second = ran.stdout.splitlines()[-1].split(",")[1].strip('"')
-        return count / float(per_second)
-
-    return move
-
-
-def plain(shards: RedisClient) -> Move:
-    """Records as they are."""
-    store = RedisStore(shards)
-
-    async def move(writes: bool, size: int, count: int) -> float:
-        record = (os.urandom(size),)
-        began = time.perf_counter()
-        if writes:
+    async def transfer(is_write: bool, value_bytes: int, count: int) -> float:
+        record = (os.urandom(value_bytes),)
+        started = time.perf_counter()
+        if is_write:
             assert all(await asyncio.gather(*(store.put(KEY, record, None) for _ in range(count))))
         else:
             for _ in range(count // CONNECTIONS):
                 assert None not in await store.fetch([KEY] * CONNECTIONS)
-        return time.perf_counter() - began
+        return time.perf_counter() - started
 
-    return move
+    return transfer
 
 
-def sealed(shards: RedisClient) -> Move:
-    """Records made out of pages, with checksums, and checked when they are read."""
-    store = RedisStore(shards)
+def sealed_transfer(client: RedisClient) -> Transfer:
+    """Checksum each record when it is written, and verify it when it is read."""
+    store = RedisStore(client)
 
-    async def move(writes: bool, size: int, count: int) -> float:
-        pages = [os.urandom(size // PAGES) for _ in range(PAGES)]
-        if not writes:
+    async def transfer(is_write: bool, value_bytes: int, count: int) -> float:
+        pages = [os.urandom(value_bytes // PAGES_PER_BLOCK) for _ in range(PAGES_PER_BLOCK)]
+        if not is_write:
             await store.put(KEY, seal(KEY, pages), None)
-        began = time.perf_counter()
+        started = time.perf_counter()
         for _ in range(count // CONNECTIONS):
-            if writes:
+            if is_write:
                 assert all(await asyncio.gather(*(store.put(KEY, seal(KEY, pages), None) for _ in range(CONNECTIONS))))
             else:
                 for record in await store.fetch([KEY] * CONNECTIONS):
                     assert record is not None
                     unseal(KEY, record)
-        return time.perf_counter() - began
+        return time.perf_counter() - started
 
-    return move
-
-
-def theirs(client: Redis) -> Move:
-    """redis-py as it comes."""
-
-    async def move(writes: bool, size: int, count: int) -> float:
-        value = os.urandom(size)
-        began = time.perf_counter()
-        await asyncio.gather(*(client.set("theirs", value) if writes else client.get("theirs") for _ in range(count)))
-        return time.perf_counter() - began
-
-    return move
+    return transfer
 
 
-async def lookups(shards: RedisClient) -> bool:
-    """What it costs to find out how much of a prefix there is, and where its blocks lie."""
-    keys = [os.urandom(32) for _ in range(BLOCKS)]
-    store, index = RedisStore(shards), RedisIndex(shards)
+def redis_py_transfer(client: Redis) -> Transfer:
+    async def transfer(is_write: bool, value_bytes: int, count: int) -> float:
+        value = os.urandom(value_bytes)
+        started = time.perf_counter()
+        await asyncio.gather(*(client.set("plain", value) if is_write else client.get("plain") for _ in range(count)))
+        return time.perf_counter() - started
+
+    return transfer
+
+
+async def check_lookups(client: RedisClient) -> bool:
+    keys = [os.urandom(32) for _ in range(LOOKUP_BLOCKS)]
+    location = RecordLocation(1, 2, 3, 4)
+    store = RedisStore(client)
+    index = RedisIndex(client)
     await asyncio.gather(*(store.put(key, seal(key, [b"state"]), None) for key in keys))
-    await index.publish({key: RecordLocation(1, 2, 3, 4) for key in keys})
+    await index.publish(dict.fromkeys(keys, location))
     met = True
-    for what, look in {"longest prefix": store.match_prefix, "places": index.find}.items():
-        trips = shards.counts.round_trips
+    for name, lookup, expected in (
+        ("longest prefix", store.match_prefix, LOOKUP_BLOCKS),
+        ("locations", index.find, [location] * LOOKUP_BLOCKS),
+    ):
+        round_trips_before = client.counts.round_trips
         cpu_ms = []
-        for _ in range(LOOKUPS):
-            began = time.process_time()
-            await look(keys)
-            cpu_ms.append(1e3 * (time.process_time() - began))
-        each = (shards.counts.round_trips - trips) / LOOKUPS
-        good = each <= ROUND_TRIPS_BAR and statistics.median(cpu_ms) <= CPU_BAR_MS
-        print(f"bar: {what} of {BLOCKS} blocks in at most {ROUND_TRIPS_BAR} round trips and {CPU_BAR_MS:g} ms of CPU: "
-              f"{each:g} and {stats.spread(cpu_ms)} {'met' if good else 'MISSED'}")  # fmt: skip
-        met &= good
+        for _ in range(NUM_LOOKUPS):
+            started = time.process_time()
+            result = await lookup(keys)
+            cpu_ms.append(1e3 * (time.process_time() - started))
+            # The client turns failures into misses, which are cheap and would meet the bar.
+            assert result == expected, f"{name}: the lookup missed stored blocks"
+        round_trips = (client.counts.round_trips - round_trips_before) / NUM_LOOKUPS
+        label = (
+            f"{name} of {LOOKUP_BLOCKS} blocks in at most {MAX_ROUND_TRIPS} round trips and {MAX_LOOKUP_CPU_MS:g} ms "
+            f"of CPU: {round_trips:g} and {stats.spread(cpu_ms)}"
+        )
+        met &= stats.bars({label: round_trips <= MAX_ROUND_TRIPS and statistics.median(cpu_ms) <= MAX_LOOKUP_CPU_MS})
     return met
 
 
