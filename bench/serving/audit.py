@@ -1,32 +1,34 @@
-"""What does provenance cost, and does it hold?
+"""Throughput and integrity of the audit log, and the overhead of auditing and tracing.
 
-**log**: a million tokens in rounds of 64 sessions, each awaited as a client's is: 100,000 a second in one process. Then
-a flipped byte, a deleted record and a cut-off tail must each be named.
-
-**cost**: two clusters of the demo model in turn; traces at level ``round``, metrics and audit take at most 1.03 of the
-CPU time per token without them. Then 50 sampled answers are replayed from the log: all identical.
-
-**kill**: a router is killed three times under 16 streams. Every token that a client got has its record.
-
-**exporter**: a collector that is dead, slow, refuses or says garbage, beside one that works: answers take no longer, no
-more spans are held than the queue has room for, and the lost ones are counted.
+log       64 sessions write a million tokens, and wait for each round's record as a client does.
+          Bars: 100,000 tokens/s in one process; verification names a flipped byte, a deleted record and a truncation.
+cost      Two clusters of the demo model take turns on 50 sampled requests. One has the audit log, metrics and router
+          traces at level `round`; the other has none of them. A second comparison, without a bar, traces all services
+          at the default level, `step`.
+          Bars: at most 1.03 times the CPU time per token; every request replays identically from the log.
+kill      The router is killed three times under 16 streams.
+          Bars: every token that a client received has its record; the log verifies.
+exporter  Routers export to a collector that is dead, is slow, refuses or returns garbage.
+          Bars: at most 1.02 times the latency with a working collector; spans beyond the queue are counted as lost.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import socket
 import sys
 import tempfile
 import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack
-from dataclasses import replace
+from contextlib import AsyncExitStack, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import grpc
-import psutil
 from paceline.audit.chain import list_log_files, read_log_lines, verify
 from paceline.audit.reading import read_responses
 from paceline.audit.writer import AuditWriter
@@ -37,6 +39,7 @@ from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
 from paceline.router.audit import Auditor
 from paceline.router.router import Router
+from paceline.telemetry.names import SERVICE_NAME
 from paceline.telemetry.provider import BATCH_SPANS, QUEUE_SPANS, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.types.facts import RequestFact, RoundFact
@@ -46,185 +49,280 @@ from paceline_client import AsyncClient, Client, Generation, Speculation
 
 from bench.lib import stats
 from bench.lib.arguments import LONG_DRAFT_DEADLINE, base_parser, mixed
+from bench.lib.checkout import RunningCluster, paceline_up
 from bench.lib.harness import complete
+from bench.lib.machine import ROOT
+from bench.lib.otlp_collector import ThreadedCollector
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
-from bench.serving.rounds import Loop, replica
-from bench.serving.start import HERE, cpu, running
-from tests.e2e.collector import Collecting
+from bench.lib.resources import total_cpu_s
+from bench.serving.round_loop import RoundLoop
 
-TOKENS, TOKENS_PER_S, COST = 1_000_000, 100_000, 1.03
-SLEEPING = "fake:step_ms=20,eos=0"
+MIN_LOG_TOKENS_PER_S = 100_000
+MAX_CPU_RATIO = 1.03
+MAX_LATENCY_RATIO = 1.02
+OUTPUT_TOKENS = 48  # per request of `cost`
+FAKE_MODEL = "fake:step_ms=20,eos=0"
+WORKERS = ("verifier", "draft")
+COLLECTOR_FAULTS = ("is dead", "is slow", "refuses", "returns garbage")
 
 
-def findings(folder: Path) -> list[str]:
-    return [each for file in verify(folder, folder / "anchors") for each in file.findings]
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    log_tokens: int
+    cost_requests: int
+    kills: int
+    exporter_batches: int
 
 
-async def log(folder: Path) -> bool:
+FULL = Sizes(log_tokens=1_000_000, cost_requests=50, kills=3, exporter_batches=8)
+QUICK = Sizes(log_tokens=150_000, cost_requests=6, kills=1, exporter_batches=5)
+
+
+def verification_findings(folder: Path) -> list[str]:
+    return [finding for file in verify(folder, folder / "anchors") for finding in file.findings]
+
+
+async def measure_log(folder: Path, sizes: Sizes) -> bool:
     facts: list[RoundFact] = []
-    Loop(64, observers=(facts.append,)).run(4)
+    RoundLoop(64, observers=(facts.append,)).run(4)
     assert facts[-1].committed is not None
     committed = replace(facts[-1].committed, confidence=(0.9, 0.8, 0.7, 0.6))
     auditor = Auditor(AuditWriter(AuditConfig(folder=str(folder), on_write_error="block"), {}), dict, blocking=True)
-    numbers, tokens = itertools.count(), 0
+    session_numbers = itertools.count()
+    num_tokens = 0
 
-    async def client() -> None:
-        nonlocal tokens
-        while tokens < TOKENS:
-            fact = RequestFact(session_id=f"s-{next(numbers):024}", prompt=tuple(range(200)), sampling=SamplingParams())
-            told = replace(facts[-1], session_id=fact.session_id, committed=committed)
-            auditor.session_started(fact, None)
+    async def write_sessions() -> None:
+        nonlocal num_tokens
+        while num_tokens < sizes.log_tokens:
+            session_id = f"s-{next(session_numbers):024}"
+            request_fact = RequestFact(session_id=session_id, prompt=tuple(range(200)), sampling=SamplingParams())
+            round_fact = replace(facts[-1], session_id=session_id, committed=committed)
+            auditor.session_started(request_fact, None)
             for _ in range(80):
-                auditor.round_ended(told)
-                await auditor.wait_recorded(fact.session_id, committed, 60)
-                tokens += len(committed.verdict.tokens)
-            auditor.request_ended(fact)
+                auditor.round_ended(round_fact)
+                await auditor.wait_recorded(session_id, committed, 60)
+                num_tokens += len(committed.verdict.tokens)
+            auditor.request_ended(request_fact)
 
-    began = time.monotonic()
-    await asyncio.gather(*(client() for _ in range(64)))
+    started = time.monotonic()
+    await asyncio.gather(*(write_sessions() for _ in range(64)))
     await auditor.writer.close()
-    speed = tokens / (time.monotonic() - began)
-    print(f"{tokens} tokens, {len(committed.verdict.tokens)} a round, in {auditor.writer.done} records")
-    return stats.bars({f"{TOKENS_PER_S} tokens/s: {speed:.0f}": speed >= TOKENS_PER_S, **tampered(folder)})
+    tokens_per_s = num_tokens / (time.monotonic() - started)
+    print(f"{num_tokens} tokens, {len(committed.verdict.tokens)} per round, in {auditor.writer.done} records")
+    met = stats.at_least("logged tokens/s", tokens_per_s, MIN_LOG_TOKENS_PER_S)
+    return check_tamper_detection(folder) and met
 
 
-def tampered(folder: Path) -> dict[str, bool]:
-    bars, path = {"as written:": not findings(folder)}, list(list_log_files(folder).values())[-1]
+def check_tamper_detection(folder: Path) -> bool:
+    """Damage the middle of the newest log file in three ways, each of which must give exactly the expected finding."""
+    met = stats.bars({"the undamaged log verifies:": not verification_findings(folder)})
+    path = list(list_log_files(folder).values())[-1]
     lines = list(read_log_lines(path))
-    at = len(lines) // 2
-    for name, words, rest in (
-        ("a flipped byte", f"record {at + 1} was changed", [lines[at].replace(b"kind", b"kine"), *lines[at + 1 :]]),
-        ("a deleted record", f"record {at + 1} is missing", lines[at + 1 :]),
-        ("a cut-off tail", f"its tail is cut off: records {at + 1} to {len(lines)} are missing", []),
+    middle = len(lines) // 2
+    number = middle + 1
+    for damage, tail, expected in (
+        ("a flipped byte", [lines[middle].replace(b"kind", b"kine"), *lines[number:]], f"record {number} was changed"),
+        ("a deleted record", lines[number:], f"record {number} is missing"),
+        ("a truncation", [], f"its tail is cut off: records {number} to {len(lines)} are missing"),
     ):
-        path.write_bytes(b"".join(lines[:at] + rest))
-        found = findings(folder)
-        bars[f"{name}: {'; '.join(found)}:"] = found == [words]
-    return bars
+        path.write_bytes(b"".join(lines[:middle] + tail))
+        findings = verification_findings(folder)
+        met &= stats.bars({f"{damage} is detected ({'; '.join(findings)}):": findings == [expected]})
+    return met
 
 
-async def cost(folder: Path) -> bool:
-    with ExitStack() as stack:
-        collector = stack.enter_context(Collecting())
-        on = [f"audit.folder={folder}", f"telemetry={{otlp_endpoint: '{collector.endpoint}', level: round}}"]
-        clusters = [
-            stack.enter_context(
-                running(HERE, ["--cache=none", f"--set={LONG_DRAFT_DEADLINE}", *(f"--set=router.{s}" for s in each)])
+class CostMeter:
+    """Records a cluster's CPU time and throughput for each request.
+
+    Spans are exported and records are synced after a response ends. The CPU time of the router replica and of
+    ``traced_workers`` is therefore counted since the previous response, and that of other processes during the request.
+    """
+
+    def __init__(self, cluster: RunningCluster, traced_workers: Sequence[str]) -> None:
+        self.cpu_s: list[float] = []
+        self.router_cpu_s: list[float] = []
+        self.tokens_per_s: list[float] = []
+        self._cluster = cluster
+        self._router = [cluster.router_replica()]
+        self._workers = [cluster.service_processes()[service] for service in traced_workers]
+        self._counted_s: tuple[float, float] | None = None
+
+    async def measure_request(self, prompt: str, seed: int) -> None:
+        others = [process for process in self._cluster.processes() if process not in self._router + self._workers]
+        speculation = Speculation("fixed", 2, "dspark")
+        async with AsyncClient(self._cluster.addresses["grpc"]) as client:
+            others_before_s = total_cpu_s(others)
+            router_before_s, workers_before_s = self._counted_s or self._router_and_workers_s()
+            started = time.monotonic()
+            await client.generate(
+                prompt, temperature=0.8, seed=seed, max_tokens=OUTPUT_TOKENS, ignore_eos=True, speculation=speculation
             )
-            for each in (on, ["telemetry.metrics=false"])
-        ]
-        seen: list[list[tuple[float, float, float]]] = [[], []]
-        for seed, prompt in enumerate(mixed(50)):
-            for which in (seed % 2, 1 - seed % 2):
-                seen[which].append(await spent(*clusters[which], prompt, seed))
-        (cpu_on, router_on, speed_on), (cpu_off, router_off, speed_off) = (zip(*each, strict=True) for each in seen)
-        print(f"tokens/s: {stats.spread(speed_on)} with all of it, {stats.spread(speed_off)} without")
-        print(f"the router's share of CPU: {sum(router_on) / sum(cpu_on):.1%} and {sum(router_off) / sum(cpu_off):.1%}")
-        met = stats.at_most("CPU time per token, with / without", stats.ratio(cpu_on, cpu_off), COST)
-        with Client(clusters[1][1]["grpc"]) as client:
-            same = [replay(client, each)[0] for each in read_responses(folder, lambda _: True)]
-    return (
-        stats.bars({f"replayed on the other cluster, identical: {sum(same)} of {len(same)}": sum(same) == 50}) and met
+        self.tokens_per_s.append(OUTPUT_TOKENS / (time.monotonic() - started))
+        router_s, workers_s = self._counted_s = self._router_and_workers_s()
+        self.router_cpu_s.append(router_s - router_before_s)
+        self.cpu_s.append(self.router_cpu_s[-1] + workers_s - workers_before_s + total_cpu_s(others) - others_before_s)
+
+    def _router_and_workers_s(self) -> tuple[float, float]:
+        return total_cpu_s(self._router), total_cpu_s(self._workers)
+
+    def __str__(self) -> str:
+        router_share = sum(self.router_cpu_s) / sum(self.cpu_s)
+        return f"{stats.spread(self.tokens_per_s)} tokens/s, {router_share:.1%} of the CPU time in the router"
+
+
+def demo_options(*settings: str) -> list[str]:
+    return ["--cache=none", *(f"--set={setting}" for setting in (LONG_DRAFT_DEADLINE, *settings))]
+
+
+async def cpu_overhead(
+    baseline: RunningCluster, folder: Path, prompts: Sequence[str], level: str, traced_workers: Sequence[str] = ()
+) -> stats.Interval:
+    """Return the CPU time of a cluster with audit log, metrics and traces, relative to ``baseline``."""
+    services = ("router", *traced_workers)
+    label = f"level {level} on {', '.join(services)}"
+    with ThreadedCollector() as collector:
+        telemetry = f"telemetry={{otlp_endpoint: '{collector.endpoint}', level: {level}}}"
+        options = demo_options(f"router.audit.folder={folder}", *(f"{service}.{telemetry}" for service in services))
+        with paceline_up(ROOT, options) as cluster:
+            enabled = CostMeter(cluster, traced_workers)
+            disabled = CostMeter(baseline, traced_workers)
+            for seed, prompt in enumerate(track(prompts, label)):
+                for meter in (disabled, enabled) if seed % 2 else (enabled, disabled):
+                    await meter.measure_request(prompt, seed)
+    num_spans = Counter(span.resource[SERVICE_NAME].removeprefix("paceline-") for span in collector.spans)
+    if set(num_spans) != set(services):
+        raise RuntimeError(f"expected spans from {', '.join(services)}, got {dict(num_spans)}")
+    print(f"audit log, metrics and traces at {label} ({num_spans.total()} spans)")
+    print(f"  with: {enabled}\n  without: {disabled}")
+    return stats.ratio(enabled.cpu_s, disabled.cpu_s)
+
+
+async def measure_cost(folder: Path, sizes: Sizes) -> bool:
+    prompts = mixed(sizes.cost_requests)
+    baseline_options = demo_options("router.telemetry.metrics=false")
+    with paceline_up(ROOT, baseline_options) as baseline:
+        overhead = await cpu_overhead(baseline, folder / "round", prompts, "round")
+        met = stats.at_most("CPU time per token, with / without", overhead, MAX_CPU_RATIO)
+        met &= check_replays(baseline, folder / "round", len(prompts))
+    with paceline_up(ROOT, baseline_options) as baseline:  # The first one has the prompts in its prefix cache.
+        overhead = await cpu_overhead(baseline, folder / "default", prompts, Telemetry().level, WORKERS)
+        print(f"CPU time per token at the default trace level, with / without: {overhead}", flush=True)
+    return met
+
+
+def check_replays(cluster: RunningCluster, folder: Path, num_requests: int) -> bool:
+    with Client(cluster.addresses["grpc"]) as client:
+        # A response without recorded tokens would replay as identical.
+        num_identical = sum(
+            len(response.tokens()) == OUTPUT_TOKENS and replay(client, response)[0]
+            for response in track(read_responses(folder, lambda _: True), "replays")
+        )
+    bar = f"identical replays on the other cluster: {num_identical} of {num_requests}"
+    return stats.bars({bar: num_identical == num_requests})
+
+
+async def measure_kill(folder: Path, sizes: Sizes) -> bool:
+    responses: list[Generation] = []
+    with paceline_up(ROOT, [f"--model={FAKE_MODEL}", "--cache=none", f"--set=router.audit.folder={folder}"]) as cluster:
+        async with AsyncClient(cluster.addresses["grpc"]) as client:
+
+            async def stream_response(max_tokens: int) -> None:
+                async with client.stream("Once", max_tokens=max_tokens) as stream:
+                    responses.append(await stream.result())
+
+            for _kill in track(range(sizes.kills), "kills"):
+                long_streams = asyncio.gather(*(stream_response(200) for _ in range(16)))
+                await stream_response(50)  # When this ends, the long streams are a quarter done.
+                cluster.router_replica().kill()
+                await long_streams
+    recorded = {
+        response.request["request_id"]: {token.index: token.id for token in response.tokens()}
+        for response in read_responses(folder, lambda _: True)
+    }
+    is_recorded = [
+        recorded[response.started.request_id].get(token.index) == token.id
+        for response in responses
+        for token in response.tokens
+    ]
+    num_resumes = sum(response.resumes for response in responses)
+    print(f"{num_resumes} resumes, {sum(response.unaudited for response in responses)} marked as unaudited")
+    verifies = not verification_findings(folder) and num_resumes > 0
+    return stats.bars(
+        {
+            f"tokens with a record: {sum(is_recorded)} of {len(is_recorded)}": bool(is_recorded) and all(is_recorded),
+            f"streams resumed, and all {len(list_log_files(folder))} log files verify:": verifies,
+        }
     )
 
 
-async def spent(up: psutil.Process, addresses: dict[str, str], prompt: str, seed: int) -> tuple[float, float, float]:
-    """On one answer: CPU seconds of all processes, and of the router; tokens a second. The router's are counted since
-    the last answer, for spans are sent and records synced afterwards."""
-    router = replica(addresses["grpc"])
-    others = [each for each in (up, *up.children(recursive=True)) if each != router]
-    async with AsyncClient(addresses["grpc"]) as client:
-        before, since, began = sum(map(cpu, others)), _COUNTED.get(router, cpu(router)), time.monotonic()
-        await client.generate(
-            prompt,
-            temperature=0.8,
-            seed=seed,
-            max_tokens=48,
-            ignore_eos=True,
-            speculation=Speculation("fixed", 2, "dspark"),
-        )
-    speed, _COUNTED[router] = 48 / (time.monotonic() - began), cpu(router)
-    return sum(map(cpu, others)) - before + _COUNTED[router] - since, _COUNTED[router] - since, speed
-
-
-_COUNTED: dict[psutil.Process, float] = {}
-
-
-async def kill(folder: Path) -> bool:
-    got: list[Generation] = []
-    with running(HERE, [f"--model={SLEEPING}", "--cache=none", f"--set=router.audit.folder={folder}"]) as (
-        _,
-        addresses,
-    ):
-        async with AsyncClient(addresses["grpc"]) as client:
-
-            async def ask(tokens: int) -> None:
-                async with client.stream("Once", max_tokens=tokens) as stream:
-                    got.append(await stream.result())
-
-            for _turn in range(3):
-                asking = asyncio.gather(*(ask(200) for _ in range(16)))
-                await ask(50)
-                replica(addresses["grpc"]).kill()
-                await asking
-    recorded = {
-        each.request["request_id"]: {t.index: t.id for t in each.tokens()} for each in read_responses(folder, bool)
-    }
-    tokens = [recorded[each.started.request_id].get(t.index) == t.id for each in got for t in each.tokens]
-    resumes, marked = sum(each.resumes for each in got), sum(each.unaudited for each in got)
-    complete = bool(tokens) and all(tokens)
-    return stats.bars({
-        f"tokens with their record: {sum(tokens)} of {len(tokens)}; {resumes} resumes, {marked} marked": complete,
-        f"{len(list_log_files(folder))} files as written:": not findings(folder) and resumes > 0,
-    })  # fmt: skip
-
-
-def collector_that(does: str, stack: AsyncExitStack) -> str:
-    """Its endpoint."""
+@contextmanager
+def stub_collector(behaviour: str) -> Iterator[str]:
+    """Yield the endpoint of a collector that "works" or has one of the ``COLLECTOR_FAULTS``."""
+    if behaviour == "is dead":
+        with socket.socket() as reserved:  # A port that is bound but not listening refuses connections.
+            reserved.bind(("127.0.0.1", 0))
+            yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
+        return
 
     def export(request: bytes, context: grpc.ServicerContext) -> bytes:
-        if does == "refuses":
+        if behaviour == "refuses":
             context.abort(grpc.StatusCode.PERMISSION_DENIED, "no")
-        while does == "is slow" and context.is_active():
+        while behaviour == "is slow" and context.is_active():
             time.sleep(0.1)
-        return b"\xff garbage" if does == "says garbage" else b""
+        return b"\xff garbage" if behaviour == "returns garbage" else b""
 
     methods: Any = {"Export": grpc.unary_unary_rpc_method_handler(export)}
     handler = grpc.method_handlers_generic_handler("opentelemetry.proto.collector.trace.v1.TraceService", methods)
     server = grpc.server(ThreadPoolExecutor(2), [handler])
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
-    stack.callback(server.stop, None)
-    return f"http://127.0.0.1:{1 if does == 'is dead' else port}"
+    try:
+        yield f"http://127.0.0.1:{port}"
+    finally:
+        server.stop(None)
 
 
-async def exporter(folder: Path) -> bool:
-    turns, streams, tokens, met = 8, 12, 40, True
-    asked = Request(text="Once", sampling=SamplingRequest(temperature=0.0, max_tokens=tokens))
+async def measure_exporter(folder: Path, sizes: Sizes) -> bool:
+    concurrency = 12
+    max_tokens = 40
+    num_spans = sizes.exporter_batches * concurrency * (max_tokens + 1)  # one per round and one per request
+    max_held_spans = QUEUE_SPANS + BATCH_SPANS
+    assert num_spans > max_held_spans, "the bar on lost spans cannot fail unless the queue overflows"
+    request = Request(text="Once", sampling=SamplingRequest(temperature=0.0, max_tokens=max_tokens))
     async with AsyncExitStack() as stack:
-        workers = await stack.enter_async_context(LocalWorkers(ClusterSpec(model=SLEEPING, drafts=0, threads=1)))
-        config, routers = RouterConfig(verifiers=workers.verifiers, cluster_token_file=workers.cluster_token_file), {}
-        for does in ("works", "is dead", "is slow", "refuses", "says garbage"):
-            tracing = setup(Telemetry(otlp_endpoint=collector_that(does, stack), level="round"), "router", does)
+        workers = await stack.enter_async_context(LocalWorkers(ClusterSpec(model=FAKE_MODEL, drafts=0, threads=1)))
+        config = RouterConfig(verifiers=workers.verifiers, cluster_token_file=workers.cluster_token_file)
+        routers = {}
+        for behaviour in ("works", *COLLECTOR_FAULTS):
+            endpoint = stack.enter_context(stub_collector(behaviour))
+            tracing = setup(Telemetry(otlp_endpoint=endpoint, level="round"), "router", behaviour)
             stack.callback(tracing.shutdown, 0.1)
-            routers[does] = await Router.connect(config, spans=OtelRouterSpans(tracing))
-            stack.push_async_callback(routers[does].close)
-        seconds: dict[str, list[float]] = {does: [] for does in routers}
-        for does, router in list(routers.items()) * turns:
-            got = await asyncio.gather(*(complete(router, asked) for _ in range(streams)))
-            seconds[does].append(sum(each.seconds for each in got))
-        for does, router in list(routers.items())[1:]:
-            made, lost = turns * streams * (tokens + 1), router.snapshot().oversight.spans_lost
-            met &= stats.at_most(f"latency where it {does} / works", stats.ratio(seconds[does], seconds["works"]), 1.02)
-            met &= stats.bars({f"  of {made} spans {lost} counted as lost:": made - lost <= QUEUE_SPANS + BATCH_SPANS})
+            routers[behaviour] = await Router.connect(config, spans=OtelRouterSpans(tracing))
+            stack.push_async_callback(routers[behaviour].close)
+        latency_s: dict[str, list[float]] = {behaviour: [] for behaviour in routers}
+        for behaviour, router in track(list(routers.items()) * sizes.exporter_batches, "exporter batches"):
+            completions = await asyncio.gather(*(complete(router, request) for _ in range(concurrency)))
+            latency_s[behaviour].append(sum(completion.seconds for completion in completions))
+        met = True
+        for fault in COLLECTOR_FAULTS:
+            ratio = stats.ratio(latency_s[fault], latency_s["works"])
+            met &= stats.at_most(f"latency if the collector {fault} / works", ratio, MAX_LATENCY_RATIO)
+            num_lost = routers[fault].snapshot().oversight.spans_lost
+            bar = f"  spans counted as lost at least {num_spans - max_held_spans} of {num_spans}: {num_lost}"
+            met &= stats.bars({bar: num_spans - num_lost <= max_held_spans})
     return met
 
 
+PARTS = {"log": measure_log, "cost": measure_cost, "kill": measure_kill, "exporter": measure_exporter}
+
+
 def main() -> int:
-    options, parts = base_parser(__doc__), {"log": log, "cost": cost, "kill": kill, "exporter": exporter}
-    options.add_argument("--only", choices=parts, action="append", help="some parts; may be repeated")
+    options = base_parser(__doc__)
+    options.add_argument("--only", choices=PARTS, action="append", help="run only this part; may be repeated")
     with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as folder:
-        met = [asyncio.run(parts[name](Path(folder, name))) for name in arguments.only or parts]
+        sizes = QUICK if arguments.quick else FULL
+        met = [asyncio.run(PARTS[name](Path(folder, name), sizes)) for name in track(arguments.only or PARTS, "parts")]
     return 0 if all(met) or not arguments.check else 1
 
 

@@ -1,21 +1,22 @@
-"""Do tenants get their shares of a router that four times as much is asked of as it can do?
+"""Tenant shares when the offered load is four times the router's capacity.
 
-A target that is a table, whose steps take a fixed time for each row, and a router with few places, in this process. Its
-capacity is what it does for as many clients as it has places, each asking again at once; it is measured before and
-after. A modest tenant asks for less than its share, first alone, then beside three that ask for more than theirs, one
-of them for two and a half times the capacity. Who came first has all places for a while, so the first minute of that
-doesn't count.
+An in-process router with 32 concurrency slots serves a fake target whose steps take a fixed time per row. Its capacity
+is the throughput with one closed-loop client per slot, measured before and after. A modest tenant requests less than
+its share, first alone and then beside three tenants that request more than theirs. Early arrivals hold every slot for
+a while, so the first minute of overload is not counted. With --quick, the target is four times as fast and every phase
+is a quarter as long.
 
-The bars: every tenant gets what is due to it within 10 %, by weight, and nobody more than it asks for; the modest one
-waits no longer than it did alone, and one of its answers takes; every refusal takes the router at most 5 ms of its own
-time, and 99 of 100 take no more by the clock, which goes on while other processes run; and at least 0.9 of the capacity
-is used.
+Bars:
+  - Every tenant gets its weighted max-min fair share of the tokens, within 10 %.
+  - The modest tenant queues no longer than it did alone plus the duration of one of its responses.
+  - Every rejection takes at most 5 ms of router CPU time, and 99 % take at most 5 ms of wall-clock time.
+  - Goodput is at least 0.9 of the capacity.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
+import math
 import random
 import statistics
 import sys
@@ -31,179 +32,197 @@ from paceline.router.router import Router
 from paceline.types.errors import Overloaded
 from paceline.types.requests import Committed, Completed, Quota, Request, SamplingRequest, Started
 
-from bench.lib.arguments import base_parser
+from bench.lib import stats
+from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.harness import OFF, cluster
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 
-PLACES, WAITING = 32, 64
-TARGET = "fake:row_ms=8,eos=0"
-SETTLE_S, WARM_UP_S = 60.0, 5.0  # until tenants have their shares; until clients are answered
-SHARE_BAR, REFUSAL_BAR_MS, GOODPUT_BAR = 0.1, 5.0, 0.9
+MAX_SESSIONS = 32
+MAX_WAITING = 64
+ROW_MS = 8.0
+WARM_UP_S = 5.0  # until clients receive tokens
+SETTLE_S = 60.0  # until tenants have their shares
+OVERLOAD_S = 90.0
+QUICK_TIME_SCALE = 0.25  # Shares within 10 % need as many requests as a full run has, so --quick compresses time.
+SHARE_TOLERANCE = 0.1
+MAX_REJECTION_MS = 5.0
+MIN_GOODPUT = 0.9
 
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """Who asks, and for what."""
-
     name: str
     weight: int
-    asks: float  # of the capacity
-    answer: int  # tokens
+    offered_load: float  # as a multiple of the capacity
+    output_tokens: int
 
 
-MODEST = Tenant("modest", weight=2, asks=0.15, answer=12)
+MODEST = Tenant("modest", weight=2, offered_load=0.15, output_tokens=12)
 TENANTS = (
-    Tenant("flooding", weight=1, asks=2.5, answer=40),
-    Tenant("busy", weight=2, asks=0.65, answer=20),
-    Tenant("heavy", weight=3, asks=0.7, answer=80),
+    Tenant("flooding", weight=1, offered_load=2.5, output_tokens=40),
+    Tenant("busy", weight=2, offered_load=0.65, output_tokens=20),
+    Tenant("heavy", weight=3, offered_load=0.7, output_tokens=80),
     MODEST,
 )
 
 
 @dataclass(slots=True)
-class Seen:
-    """What came of a tenant's requests."""
-
-    asked: int = 0  # tokens
-    tokens: int = 0
-    waits: list[float] = field(default_factory=list)  # seconds until an answer began
-    answers: list[float] = field(default_factory=list)  # seconds from there to its end
-    refusals: list[tuple[float, float]] = field(default_factory=list)  # seconds by the clock, and of this thread
-
-
-Book = defaultdict[str, Seen]
+class TenantStats:
+    requested_tokens: int = 0
+    received_tokens: int = 0
+    queue_s: list[float] = field(default_factory=list)
+    response_s: list[float] = field(default_factory=list)  # from admission to completion
+    rejection_wall_s: list[float] = field(default_factory=list)
+    rejection_cpu_s: list[float] = field(default_factory=list)
 
 
-def due(book: Book) -> dict[str, float]:
-    """Shares of the tokens that all got: by weight, and what somebody didn't ask for is the others'."""
-    shares: dict[str, float] = {}
-    tokens, left, weight = sum(seen.tokens for seen in book.values()), 1.0, sum(tenant.weight for tenant in TENANTS)
-    for tenant in sorted(TENANTS, key=lambda tenant: book[tenant.name].asked / tenant.weight):
-        shares[tenant.name] = min(book[tenant.name].asked / tokens, left * tenant.weight / weight)
-        left -= shares[tenant.name]
-        weight -= tenant.weight
+StatsByTenant = defaultdict[str, TenantStats]
+ClientLoop = Coroutine[Any, Any, None]
+
+
+def total_tokens(by_tenant: StatsByTenant) -> int:
+    return sum(observed.received_tokens for observed in by_tenant.values())
+
+
+def fair_shares(by_tenant: StatsByTenant) -> dict[str, float]:
+    """Return the weighted max-min fair shares: what one tenant does not request is divided among the others."""
+    shares = {}
+    remaining_share = 1.0
+    remaining_weight = sum(tenant.weight for tenant in TENANTS)
+    for tenant in sorted(TENANTS, key=lambda tenant: by_tenant[tenant.name].requested_tokens / tenant.weight):
+        requested_share = by_tenant[tenant.name].requested_tokens / total_tokens(by_tenant)
+        shares[tenant.name] = min(requested_share, remaining_share * tenant.weight / remaining_weight)
+        remaining_share -= shares[tenant.name]
+        remaining_weight -= tenant.weight
     return shares
 
 
-# Asking ---------------------------------------------------------------------------------------------------------------
-
-
-async def ask(router: Router, tenant: Tenant, book: Book) -> None:
-    """One request, to its end."""
-    sampling = SamplingRequest(max_tokens=tenant.answer, seed=1)
-    quota = Quota(tenant.weight)
-    request = Request(tokens=(1,), sampling=sampling, speculation=OFF, tenant=tenant.name, quota=quota)
-    book[tenant.name].asked += tenant.answer
-    since, worked = time.perf_counter(), time.thread_time()
+async def send_request(router: Router, tenant: Tenant, by_tenant: StatsByTenant) -> None:
+    sampling = SamplingRequest(max_tokens=tenant.output_tokens, seed=1)
+    request = Request(tokens=(1,), sampling=sampling, speculation=OFF, tenant=tenant.name, quota=Quota(tenant.weight))
+    by_tenant[tenant.name].requested_tokens += tenant.output_tokens
+    phase_started = time.perf_counter()
+    cpu_before_s = time.thread_time()
     try:
         async with aclosing(router.generate(request)) as events:
             async for event in events:
-                seen, now = book[tenant.name], time.perf_counter()
+                observed = by_tenant[tenant.name]  # Looked up anew, because the end of the warm-up clears it.
+                now = time.perf_counter()
                 match event:
                     case Started():
-                        seen.waits.append(now - since)
-                        since = now
+                        observed.queue_s.append(now - phase_started)
+                        phase_started = now
                     case Committed():
-                        seen.tokens += len(event.verdict.tokens)
+                        observed.received_tokens += len(event.verdict.tokens)
                     case Completed():
-                        seen.answers.append(now - since)
+                        observed.response_s.append(now - phase_started)
     except Overloaded:
-        book[tenant.name].refusals.append((time.perf_counter() - since, time.thread_time() - worked))
+        by_tenant[tenant.name].rejection_wall_s.append(time.perf_counter() - phase_started)
+        by_tenant[tenant.name].rejection_cpu_s.append(time.thread_time() - cpu_before_s)
 
 
-async def ask_again(router: Router, tenant: Tenant, book: Book) -> None:
-    """One request after the other."""
+async def closed_loop(router: Router, tenant: Tenant, by_tenant: StatsByTenant) -> None:
     while True:
-        await ask(router, tenant, book)
+        await send_request(router, tenant, by_tenant)
 
 
-async def ask_at(rate: float, router: Router, tenant: Tenant, book: Book) -> None:
-    """So many requests a second, whatever becomes of them."""
-    rng, loop = random.Random(tenant.name), asyncio.get_running_loop()  # noqa: S311  # when they come
-    at = loop.time()
-    async with asyncio.TaskGroup() as asked:
+async def open_loop(router: Router, tenant: Tenant, by_tenant: StatsByTenant, capacity_tokens_per_s: float) -> None:
+    """Send the tenant's offered load, whether or not earlier requests have finished."""
+    requests_per_s = tenant.offered_load * capacity_tokens_per_s / tenant.output_tokens
+    rng = random.Random(tenant.name)  # noqa: S311
+    loop = asyncio.get_running_loop()
+    next_arrival = loop.time()
+    async with asyncio.TaskGroup() as requests:
         while True:
-            asked.create_task(ask(router, tenant, book))
-            at += rng.uniform(0.5, 1.5) / rate
-            await asyncio.sleep(at - loop.time())
+            requests.create_task(send_request(router, tenant, by_tenant))
+            next_arrival += rng.uniform(0.5, 1.5) / requests_per_s
+            await asyncio.sleep(next_arrival - loop.time())
 
 
-async def watch(
-    book: Book, seconds: float, clients: Sequence[Coroutine[Any, Any, None]], *, after_s: float = WARM_UP_S
+async def sleep_with_progress(duration_s: float, label: str) -> None:
+    deadline = time.monotonic() + duration_s
+    for _ in track(range(math.ceil(duration_s)), f"{label}, seconds"):
+        await asyncio.sleep(min(1.0, deadline - time.monotonic()))
+
+
+async def run_phase(
+    label: str, clients: Sequence[ClientLoop], by_tenant: StatsByTenant, warm_up_s: float, duration_s: float
 ) -> float:
-    """Let clients ask; what they see from ``after_s`` on is in the book. Tokens a second, of all."""
-    asking = [asyncio.ensure_future(client) for client in clients]
+    """Run the clients and return their total tokens/s. ``by_tenant`` keeps only what follows the warm-up."""
+    tasks = [asyncio.create_task(client) for client in clients]
     try:
-        await asyncio.sleep(after_s)
-        book.clear()
-        since = time.perf_counter()
-        await asyncio.sleep(seconds)
-        return sum(seen.tokens for seen in book.values()) / (time.perf_counter() - since)
+        await sleep_with_progress(warm_up_s, f"{label}, warm-up")
+        by_tenant.clear()
+        started = time.perf_counter()
+        await sleep_with_progress(duration_s, label)
+        return total_tokens(by_tenant) / (time.perf_counter() - started)
     finally:
-        for task in asking:
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*asking, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
-# The bench ------------------------------------------------------------------------------------------------------------
+async def measure(overload_s: float, time_scale: float) -> bool:
+    spec = ClusterSpec(drafts=0, model=f"fake:row_ms={ROW_MS * time_scale:g},eos=0", drafter_checkpoint="none")
+    warm_up_s = WARM_UP_S * time_scale
+    short_phase_s = overload_s / 6
+    async with cluster(spec, max_sessions=MAX_SESSIONS, max_waiting=MAX_WAITING, cohorts=1) as router:
+
+        async def measure_capacity() -> float:
+            by_tenant = StatsByTenant(TenantStats)
+            clients = [closed_loop(router, TENANTS[0], by_tenant) for _ in range(MAX_SESSIONS)]
+            return await run_phase("capacity", clients, by_tenant, warm_up_s, short_phase_s)
+
+        capacity = await measure_capacity()
+        alone = StatsByTenant(TenantStats)
+        clients = [open_loop(router, MODEST, alone, capacity)]
+        await run_phase("modest tenant alone", clients, alone, warm_up_s, short_phase_s)
+        overloaded = StatsByTenant(TenantStats)
+        clients = [open_loop(router, tenant, overloaded, capacity) for tenant in TENANTS]
+        goodput = await run_phase("overload", clients, overloaded, SETTLE_S * time_scale, overload_s)
+        capacity_after = await measure_capacity()
+    print(
+        f"capacity: {capacity:.0f} tokens/s before, {capacity_after:.0f} after; "
+        f"{MAX_SESSIONS} concurrency slots, a queue of {MAX_WAITING}"
+    )
+    return report(alone[MODEST.name], overloaded, goodput / statistics.fmean((capacity, capacity_after)))
 
 
-async def measure(arguments: argparse.Namespace) -> bool:
-    spec = ClusterSpec(drafts=0, model=TARGET, drafter_checkpoint="none")
-    async with cluster(spec, max_sessions=PLACES, max_waiting=WAITING, cohorts=1) as router:
-
-        async def capacity() -> float:
-            book = Book(Seen)
-            clients = [ask_again(router, TENANTS[0], book) for _ in range(PLACES)]
-            return await watch(book, arguments.seconds / 6, clients)
-
-        def asking(tenant: Tenant, book: Book) -> Coroutine[Any, Any, None]:
-            return ask_at(tenant.asks * before / tenant.answer, router, tenant, book)
-
-        before = await capacity()
-        alone, together = Book(Seen), Book(Seen)
-        await watch(alone, arguments.seconds / 6, [asking(MODEST, alone)])
-        everybody = [asking(tenant, together) for tenant in TENANTS]
-        used = await watch(together, arguments.seconds, everybody, after_s=SETTLE_S)
-        after = await capacity()
-    print(f"capacity: {before:.0f} tokens/s before, {after:.0f} after; {PLACES} places, {WAITING} to wait")
-    return judged(alone[MODEST.name], together, used / statistics.fmean((before, after)))
-
-
-def judged(alone: Seen, together: Book, goodput: float) -> bool:
-    """Print what was seen, beside the bars; whether they are met. ``goodput`` is of the capacity."""
-    tokens, met = sum(seen.tokens for seen in together.values()), True
+def report(modest_alone: TenantStats, overloaded: StatsByTenant, relative_goodput: float) -> bool:
     for tenant in TENANTS:
-        seen = together[tenant.name]
-        waits = f"waited {1e3 * statistics.median(seen.waits):.0f} ms, {1e3 * max(seen.waits):.0f} at most"
-        print(f"{tenant.name}, weight {tenant.weight}, asks for {tenant.asks:g} of the capacity: "
-              f"{len(seen.waits)} answers begun, {len(seen.refusals)} refused; {waits}")  # fmt: skip
-    for name, share in due(together).items():
-        got = together[name].tokens / tokens
-        fair = abs(got / share - 1) <= SHARE_BAR
-        met &= bar(f"{name} gets {share:.3f} of all tokens, within {SHARE_BAR:.0%}", f"{got:.3f}", fair)
-    modest = together[MODEST.name]
-    most, longest = max(alone.waits) + statistics.median(modest.answers), max(modest.waits)
-    met &= bar(f"{MODEST.name} waits at most {1e3 * most:.0f} ms", f"{1e3 * longest:.0f}", longest <= most)
-    clock, own = zip(*(refusal for seen in together.values() for refusal in seen.refusals), strict=True)
-    late, worked = 1e3 * statistics.quantiles(clock, n=100)[-1], 1e3 * max(own)
-    met &= bar(f"a refusal takes the router at most {REFUSAL_BAR_MS:g} ms", f"{worked:.2f}", worked <= REFUSAL_BAR_MS)
-    told = f"{late:.2f}, the longest {1e3 * max(clock):.2f}"
-    met &= bar(f"99 of 100 refusals come within {REFUSAL_BAR_MS:g} ms", told, late <= REFUSAL_BAR_MS)
-    return met & bar(f"goodput at least {GOODPUT_BAR:g} of the capacity", f"{goodput:.2f}", goodput >= GOODPUT_BAR)
-
-
-def bar(name: str, got: str, met: bool) -> bool:
-    """Print a bar, and whether it is met."""
-    print(f"bar: {name}: {got} {'met' if met else 'MISSED'}")
-    return met
+        observed = overloaded[tenant.name]
+        print(
+            f"{tenant.name}, weight {tenant.weight}, offering {tenant.offered_load:g} of the capacity: "
+            f"{len(observed.queue_s)} requests admitted, {len(observed.rejection_wall_s)} rejected; queueing time "
+            f"median {1e3 * statistics.median(observed.queue_s):.0f} ms, maximum {1e3 * max(observed.queue_s):.0f} ms"
+        )
+    met = True
+    for name, fair_share in fair_shares(overloaded).items():
+        share = overloaded[name].received_tokens / total_tokens(overloaded)
+        bar = f"token share of {name} within {SHARE_TOLERANCE:.0%} of {fair_share:.3f}: {share:.3f}"
+        met &= stats.bars({bar: abs(share / fair_share - 1) <= SHARE_TOLERANCE})
+    modest = overloaded[MODEST.name]
+    limit_s = max(modest_alone.queue_s) + statistics.median(modest.response_s)
+    met &= stats.at_most(f"longest queueing time of {MODEST.name} in s", max(modest.queue_s), limit_s)
+    cpu_ms = [1e3 * sample for observed in overloaded.values() for sample in observed.rejection_cpu_s]
+    wall_ms = [1e3 * sample for observed in overloaded.values() for sample in observed.rejection_wall_s]
+    print(f"slowest rejection: {max(wall_ms):.2f} ms of wall-clock time")
+    met &= stats.at_most("CPU ms of any rejection", max(cpu_ms), MAX_REJECTION_MS)
+    met &= stats.at_most("p99 wall-clock ms of a rejection", statistics.quantiles(wall_ms, n=100)[-1], MAX_REJECTION_MS)
+    return stats.at_least("goodput / capacity", relative_goodput, MIN_GOODPUT) and met
 
 
 def main() -> int:
     options = base_parser(__doc__)
-    options.add_argument("--seconds", type=float, default=90.0, help="under overload (default: %(default)s)")
+    options.add_argument(
+        "--seconds",
+        type=float,
+        default=SampleSize(OVERLOAD_S, quick=OVERLOAD_S * QUICK_TIME_SCALE),
+        help="measured duration of the overload (default: %(default)s)",
+    )
     with benchmark_run(options) as arguments:
-        met = asyncio.run(measure(arguments))
+        met = asyncio.run(measure(arguments.seconds, QUICK_TIME_SCALE if arguments.quick else 1.0))
     return 0 if met or not arguments.check else 1
 
 

@@ -1,7 +1,7 @@
-"""Hugging Face's continuous batching, in a process of its own: it computes in a thread that it starts itself.
+"""Times transformers' continuous batching. It starts its own compute thread, so it needs a separate process.
 
-Reads ``{"model", "dtype", "threads", "prompts", "tokens"}`` as JSON from standard input and writes
-``{"tokens", "seconds"}``.
+Reads ``{"model", "dtype", "threads", "prompts", "num_tokens"}`` as JSON from standard input, and writes
+``{"num_tokens", "duration_s"}``.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from threading import Thread
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch
@@ -17,27 +17,25 @@ from paceline.engine.loader.resolver import resolve
 from transformers import AutoModelForCausalLM, GenerationConfig
 
 
+def load_model(name: str, dtype: str, threads: int) -> Any:
+    torch.set_num_threads(threads)
+    model: Any = AutoModelForCausalLM.from_pretrained(resolve(name).folder, dtype=getattr(torch, dtype))
+    return model.eval()
+
+
 def main() -> int:
-    asked = json.load(sys.stdin)
-    loaded: list[Any] = []
-
-    def load() -> None:
-        # In a thread that ends: its OpenMP team goes with it, and that of the manager's thread has the CPUs to itself.
-        torch.set_num_threads(asked["threads"])
-        folder = resolve(asked["model"]).folder
-        model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=getattr(torch, asked["dtype"]))
-        loaded.append(model.eval())
-
-    loader = Thread(target=load)
-    loader.start()
-    loader.join()
-    torch.set_num_threads(asked["threads"])
-    kind: Any = GenerationConfig  # untyped
-    options = kind(max_new_tokens=asked["tokens"], do_sample=False, eos_token_id=-1, pad_token_id=0)
+    request = json.load(sys.stdin)
+    # The loading thread's OpenMP team exits with it, which leaves the CPUs to the team of transformers' thread.
+    with ThreadPoolExecutor(1) as loader:
+        model = loader.submit(load_model, request["model"], request["dtype"], request["threads"]).result()
+    torch.set_num_threads(request["threads"])
+    config_class: Any = GenerationConfig  # untyped
+    config = config_class(max_new_tokens=request["num_tokens"], do_sample=False, eos_token_id=-1, pad_token_id=0)
     started = time.perf_counter()
-    out = loaded[0].generate_batch(asked["prompts"], generation_config=options)
-    seconds = time.perf_counter() - started
-    json.dump({"tokens": sum(len(each.generated_tokens) for each in out.values()), "seconds": seconds}, sys.stdout)
+    outputs = model.generate_batch(request["prompts"], generation_config=config)
+    duration_s = time.perf_counter() - started
+    num_tokens = sum(len(output.generated_tokens) for output in outputs.values())
+    json.dump({"num_tokens": num_tokens, "duration_s": duration_s}, sys.stdout)
     return 0
 
 

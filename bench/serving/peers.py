@@ -1,12 +1,16 @@
-"""Plain decoding through the whole cluster, beside other engines on the same machine with the same threads.
+"""Plain decoding throughput of the whole cluster against transformers and llama.cpp, with the same threads.
 
-Each engine has its turn, prompt by prompt with one session, repeat by repeat with 16; the others wait meanwhile.
-Greedy, every answer of the same length, prompts computed each time.
+The engines take turns while the others idle: prompt by prompt with one session, and batch by batch with 16. Decoding is
+greedy, all outputs have the same length, and prefix caching is off. --quick also shortens the prompts, so its figures
+are not comparable with a full run's.
 
-transformers: ``generate``, batched and left-padded for 16 sessions, in whichever of bfloat16 and float32 is faster
-here, beside our bfloat16; its continuous batching without a bar. llama.cpp (``bench.serving.llama``): the demo model in
-Q4_1, beside our bfloat16 without a bar and beside our quantised weights, the best of which have one, for one stream and
-for 16; of these llama.cpp works on 8 or 16 at once, whichever is faster.
+transformers runs `generate`, batched and left-padded for 16 sessions, in whichever of bfloat16 and float32 is faster on
+this machine. Its continuous batching is printed without a bar. llama.cpp runs the demo model in Q4_1, and serves 16
+sessions with 8 or 16 slots, whichever is faster.
+
+Bars, for 1 and for 16 sessions:
+  - bfloat16 over transformers: 2.4 and 2.1 on a processor with bfloat16 dot products, otherwise 2.2 and 2.7.
+  - The fastest quantised weights over llama.cpp: 1.1 and 3.5. The other weights are printed without a bar.
 """
 
 from __future__ import annotations
@@ -29,218 +33,238 @@ from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import machine, stats
-from bench.lib.arguments import NO_PREFIX_CACHING, mixed, parser
+from bench.lib.arguments import NO_PREFIX_CACHING, SampleSize, mixed, parser
 from bench.lib.in_process import BFLOAT16, HuggingFace
-from bench.lib.progress import progress
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 from bench.serving import llama
 from bench.serving.llama import LlamaCpp
 
-OFF = Speculation(mode="off")
-SESSIONS = 16
-SLOTS = (8, SESSIONS)  # of llama.cpp, for as many streams
-# Over transformers, of one session and of 16, by whether bfloat16 has dot products; the aim for one is AIM.
-BARS = {True: (2.4, 2.1), False: (2.2, 2.7)}
-AIM = 2.6
-LLAMA_BARS = (1.1, 3.5)
-TRIAL_TOKENS = 16
-ATTEMPTS = 4
-CONTINUOUS_LIMIT_S = 300.0
+PACELINE = "Paceline"
+TRANSFORMERS = "transformers"
+LLAMA_CPP = "llama.cpp"
+NO_SPECULATION = Speculation(mode="off")
+BATCH_SIZE = 16
+LLAMA_CPP_BATCH_SLOTS = (8, BATCH_SIZE)
+# Each pair of bars is for one session and for a batch.
+TRANSFORMERS_BARS_WITH_BF16_DOT = (2.4, 2.1)
+TRANSFORMERS_BARS = (2.2, 2.7)
+LLAMA_CPP_BARS = (1.1, 3.5)
+SINGLE_SESSION_GOAL = 2.6  # over transformers
+DTYPE_TRIAL_TOKENS = 16
+QUICK_PROMPT_TOKENS = 8
+MAX_ATTEMPTS = 4
+CONTINUOUS_BATCHING_TIMEOUT_S = 300.0
+
 Prompt = Sequence[int]
-Work = Callable[[Sequence[Prompt]], Awaitable[float]]  # tokens per second of answers to all prompts at once
-Speeds = dict[str, list[float]]  # by engine, paired
-OURS, TRANSFORMERS, LLAMA = "ours", "transformers", "llama.cpp"
+RunBatch = Callable[[Sequence[Prompt]], Awaitable[float]]
+"""Generates for all prompts concurrently, and returns the tokens/s."""
+Rates = dict[str, list[float]]
+"""Paired samples of tokens/s, by engine."""
 
 
-async def ours(client: AsyncClient, tokens: int, prompts: Sequence[Prompt]) -> float:
-    """Tokens per second of answers to all prompts at once."""
+async def paceline_tokens_per_s(client: AsyncClient, prompts: Sequence[Prompt], num_tokens: int) -> float:
     started = time.perf_counter()
-    answers = [
-        client.generate(prompt, temperature=0.0, max_tokens=tokens, ignore_eos=True, speculation=OFF)
+    requests = [
+        client.generate(prompt, temperature=0.0, max_tokens=num_tokens, ignore_eos=True, speculation=NO_SPECULATION)
         for prompt in prompts
     ]
-    done = await asyncio.gather(*answers)
-    return sum(out.usage.completion_tokens for out in done) / (time.perf_counter() - started)
+    responses = await asyncio.gather(*requests)
+    return sum(response.usage.completion_tokens for response in responses) / (time.perf_counter() - started)
 
 
-async def in_turn(label: str, works: Mapping[str, Work], batches: Sequence[Sequence[Prompt]]) -> Speeds:
-    """Print how fast each engine is on each batch of prompts."""
-    speeds: Speeds = {name: [] for name in works}
-    for work in works.values():
-        await work(batches[0])
-    with progress(label, len(batches)) as done:
-        for batch in batches:
-            for name, work in works.items():
-                speeds[name].append(await work(batch))
-            done()
-    told = ", ".join(f"{name} {stats.spread(taken)}" for name, taken in speeds.items())
-    print(f"{label}: tokens/s {told}", flush=True)
-    return speeds
+async def measure_in_turn(label: str, engines: Mapping[str, RunBatch], batches: Sequence[Sequence[Prompt]]) -> Rates:
+    rates: Rates = {name: [] for name in engines}
+    for run_batch in track(engines.values(), f"{label}, warm-up"):
+        await run_batch(batches[0])
+    for batch, name in track([(batch, name) for batch in batches for name in engines], label):
+        rates[name].append(await engines[name](batch))
+    summary = ", ".join(f"{name} {stats.spread(samples)}" for name, samples in rates.items())
+    print(f"{label}: tokens/s {summary}", flush=True)
+    return rates
 
 
-class Undisturbed:
-    """A rival's work, done again where it came out at less than half of what it usually does.
+class RetrySlowBatches:
+    """Repeats a batch whose throughput is below half of the engine's median so far.
 
-    llama.cpp has turns at a fraction of its speed, for a reason not known; they are no merit of ours.
+    llama.cpp sometimes runs at a fraction of its usual speed, for an unknown reason. That must not favour Paceline.
     """
 
-    def __init__(self, work: Work) -> None:
-        self._work, self._seen = work, list[float]()
+    def __init__(self, run_batch: RunBatch) -> None:
+        self._run_batch = run_batch
+        self._rates: list[float] = []
 
     async def __call__(self, prompts: Sequence[Prompt]) -> float:
-        least, speed = statistics.median(self._seen or [0.0]) / 2, 0.0
-        for _ in range(ATTEMPTS):
-            speed = max(speed, await self._work(prompts))
-            if speed >= least:
+        min_rate = statistics.median(self._rates or [0.0]) / 2
+        rate = 0.0
+        for _ in range(MAX_ATTEMPTS):
+            rate = max(rate, await self._run_batch(prompts))
+            if rate >= min_rate:
                 break
-        self._seen.append(speed)
-        return speed
+        self._rates.append(rate)
+        return rate
 
 
-class Peers:
-    """What all our settings are compared with, on the same prompts."""
+class Comparison:
+    """Measures each of Paceline's weight formats against the other engines, on the same prompt tokens."""
 
-    def __init__(self, arguments: Namespace, rivals: HuggingFace, llamas: Mapping[int, LlamaCpp]) -> None:
-        """``llamas`` are by slots; empty without llama.cpp."""
-        self.arguments, self.rivals = arguments, rivals
-        self.llamas = {
-            slots: Undisturbed(partial(each.speed, tokens=arguments.tokens)) for slots, each in llamas.items()
-        }
+    def __init__(self, arguments: Namespace, transformers: HuggingFace, servers: Sequence[LlamaCpp]) -> None:
         self.prompts: list[Prompt] = []
-        self.one: dict[str, Speeds] = {}  # by weights
-        self.many: dict[str, Speeds] = {}
+        self._arguments = arguments
+        self._transformers = transformers
+        self._llama_cpp_by_slots = {
+            server.slots: RetrySlowBatches(partial(server.speed, num_tokens=arguments.tokens)) for server in servers
+        }
+        self._single_rates: dict[str, Rates] = {}  # by weight format
+        self._batch_rates: dict[str, Rates] = {}
 
     async def measure(self, weights: str) -> None:
-        """Time one of our settings, named by its weights, and everybody it is compared with."""
-        arguments = self.arguments
+        arguments = self._arguments
         spec = ClusterSpec(
-            model=arguments.model, drafter_checkpoint="none", threads=arguments.threads, settings=(NO_PREFIX_CACHING,),
+            model=arguments.model,
+            drafter_checkpoint="none",
+            threads=arguments.threads,
+            settings=(NO_PREFIX_CACHING,),
             weights=None if weights == BFLOAT16 else weights,
-        )  # fmt: skip
+        )
         async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
-            await self._tokenise(client)
-            singly = [[prompt] for prompt in self.prompts[: arguments.prompts]]
-            repeated = [self.prompts[:SESSIONS]] * arguments.repeats
-            mine = {OURS: partial(ours, client, arguments.tokens)}
-            one = mine | await self._transformers(weights, singly[0]) | self._llamas((1,))
-            self.one[weights] = await in_turn(f"1 session, {weights}", one, singly)
-            many = mine | await self._transformers(weights, repeated[0]) | self._llamas(SLOTS)
-            self.many[weights] = await in_turn(f"{SESSIONS} sessions, {weights}", many, repeated)
+            self.prompts = self.prompts or await self._tokenise_prompts(client)
+            singles = [[prompt] for prompt in self.prompts[: arguments.prompts]]
+            batches = [self.prompts[:BATCH_SIZE]] * arguments.repeats
+            paceline = {PACELINE: partial(paceline_tokens_per_s, client, num_tokens=arguments.tokens)}
+            engines = paceline | await self._transformers_for(weights, singles[0]) | self._llama_cpp_with((1,))
+            self._single_rates[weights] = await measure_in_turn(f"1 session, {weights}", engines, singles)
+            engines = paceline | await self._transformers_for(weights, batches[0])
+            engines |= self._llama_cpp_with(LLAMA_CPP_BATCH_SLOTS)
+            self._batch_rates[weights] = await measure_in_turn(f"{BATCH_SIZE} sessions, {weights}", engines, batches)
 
-    async def _tokenise(self, client: AsyncClient) -> None:
-        for text in mixed(max(SESSIONS, self.arguments.prompts))[len(self.prompts) :]:
-            out = await client.generate(messages=[{"role": "user", "content": text}], max_tokens=1, speculation=OFF)
-            self.prompts.append(out.started.prompt_token_ids)
+    async def _tokenise_prompts(self, client: AsyncClient) -> list[Prompt]:
+        prompts: list[Prompt] = []
+        for text in mixed(max(BATCH_SIZE, self._arguments.prompts)):
+            messages = [{"role": "user", "content": text}]
+            response = await client.generate(messages=messages, max_tokens=1, speculation=NO_SPECULATION)
+            token_ids = response.started.prompt_token_ids
+            prompts.append(token_ids[-QUICK_PROMPT_TOKENS:] if self._arguments.quick else token_ids)
+        return prompts
 
-    async def _transformers(self, weights: str, prompts: Sequence[Prompt]) -> dict[str, Work]:
-        """transformers in its better dtype for so many prompts; nothing beside quantised weights."""
+    async def _transformers_for(self, weights: str, trial_batch: Sequence[Prompt]) -> dict[str, RunBatch]:
+        """Return transformers in its faster dtype for this batch size. It is not compared with quantised weights."""
         if weights != BFLOAT16:
             return {}
-        await self.rivals.choose(prompts, TRIAL_TOKENS)
-        return {TRANSFORMERS: partial(self.rivals.batched, tokens=self.arguments.tokens)}
+        num_tokens = self._arguments.tokens
+        await self._transformers.choose(trial_batch, num_tokens if self._arguments.quick else DTYPE_TRIAL_TOKENS)
+        return {TRANSFORMERS: lambda prompts: self._transformers.batched(prompts, num_tokens)}
 
-    def _llamas(self, slots: Sequence[int]) -> dict[str, Work]:
-        """llama.cpp with so many slots; of several, the fastest once that is known."""
-        works: dict[str, Work] = {
-            f"{LLAMA} with {each} slots": self.llamas[each] for each in slots if each in self.llamas
+    def _llama_cpp_with(self, slot_counts: Sequence[int]) -> dict[str, RunBatch]:
+        """Return a server for each slot count, or only the fastest once the bfloat16 batches have identified it."""
+        engines: dict[str, RunBatch] = {
+            f"{LLAMA_CPP} with {slots} slots": run_batch
+            for slots, run_batch in self._llama_cpp_by_slots.items()
+            if slots in slot_counts
         }
-        if len(works) > 1 and BFLOAT16 in self.many:
-            name = fastest_llama(self.many[BFLOAT16])
-            return {name: works[name]}
-        return works
+        if len(engines) > 1 and BFLOAT16 in self._batch_rates:
+            name = fastest_llama_cpp(self._batch_rates[BFLOAT16])
+            return {name: engines[name]}
+        return engines
 
-    def bars(self) -> bool:
-        """Print how we compare; whether all bars are met."""
-        one, many = self.one[BFLOAT16], self.many[BFLOAT16]
-        alone, together = BARS[machine.has_bf16_dots()]
-        over = stats.ratio(one[OURS], one[TRANSFORMERS])
-        met = stats.at_least(f"1 session, over transformers generate (aim {AIM:g})", over, alone)
-        over = stats.ratio(many[OURS], many[TRANSFORMERS])
-        met &= stats.at_least(f"{SESSIONS} sessions, over transformers' batched generate", over, together)
-        if self.llamas:
-            met &= over_llama("1 session", self.one, LLAMA_BARS[0])
-            met &= over_llama(f"{SESSIONS} sessions", self.many, LLAMA_BARS[1])
+    def check_bars(self) -> bool:
+        single = self._single_rates[BFLOAT16]
+        batch = self._batch_rates[BFLOAT16]
+        single_bar, batch_bar = TRANSFORMERS_BARS_WITH_BF16_DOT if machine.has_bf16_dots() else TRANSFORMERS_BARS
+        ratio = stats.ratio(single[PACELINE], single[TRANSFORMERS])
+        met = stats.at_least(f"1 session, over transformers generate (goal {SINGLE_SESSION_GOAL:g})", ratio, single_bar)
+        ratio = stats.ratio(batch[PACELINE], batch[TRANSFORMERS])
+        met &= stats.at_least(f"{BATCH_SIZE} sessions, over transformers' batched generate", ratio, batch_bar)
+        single_bar, batch_bar = LLAMA_CPP_BARS
+        if self._llama_cpp_by_slots:
+            met &= check_over_llama_cpp("1 session", self._single_rates, single_bar)
+            met &= check_over_llama_cpp(f"{BATCH_SIZE} sessions", self._batch_rates, batch_bar)
         else:
-            met &= stats.at_least("1 session, over llama.cpp", None, LLAMA_BARS[0])
+            met &= stats.at_least("1 session, over llama.cpp", None, single_bar)
         return met
 
 
-def fastest_llama(speeds: Speeds) -> str:
-    """Its name."""
-    return max((name for name in speeds if name.startswith(LLAMA)), key=lambda name: statistics.median(speeds[name]))
+def fastest_llama_cpp(rates: Rates) -> str:
+    return max((name for name in rates if name.startswith(LLAMA_CPP)), key=lambda name: statistics.median(rates[name]))
 
 
-def over_llama(label: str, found: Mapping[str, Speeds], least: float) -> bool:
-    """Print each of our settings over llama.cpp's best; whether our best quantised one meets the bar."""
+def check_over_llama_cpp(label: str, rates_by_weights: Mapping[str, Rates], min_ratio: float) -> bool:
+    """Print each weight format over llama.cpp's fastest setting, and apply the bar to the best quantised format."""
     ratios = {}
-    for weights, speeds in found.items():
-        best = fastest_llama(speeds)
-        ratios[weights] = stats.ratio(speeds[OURS], speeds[best])
-        print(f"{label}, {weights} over {best}: {ratios[weights]}")
-    ours = max((weights for weights in ratios if weights != BFLOAT16), key=lambda weights: ratios[weights].value)
-    return stats.at_least(f"{label}, {ours} over llama.cpp's Q4_1", ratios[ours], least)
+    for weights, rates in rates_by_weights.items():
+        fastest = fastest_llama_cpp(rates)
+        ratios[weights] = stats.ratio(rates[PACELINE], rates[fastest])
+        print(f"{label}, {weights} over {fastest}: {ratios[weights]}")
+    best = max((weights for weights in ratios if weights != BFLOAT16), key=lambda weights: ratios[weights].value)
+    return stats.at_least(f"{label}, {best} over llama.cpp's Q4_1", ratios[best], min_ratio)
 
 
-def continuous(prompts: Sequence[Prompt], arguments: Namespace, dtype: str) -> str:
-    """What Hugging Face's continuous batching does with the same 16 prompts."""
-    asked = {
+def describe_continuous_batching(prompts: Sequence[Prompt], arguments: Namespace, dtype: str) -> str:
+    """Run transformers' continuous batching, and return its throughput or the reason why it failed."""
+    request = {
         "model": arguments.model,
         "dtype": dtype,
         "threads": arguments.threads,
         "prompts": [list(prompt) for prompt in prompts],
-        "tokens": arguments.tokens,
+        "num_tokens": arguments.tokens,
     }
+    print("running transformers' continuous batching", file=sys.stderr, flush=True)
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-m", "bench.serving.hf_continuous"],
-            input=json.dumps(asked),
+            input=json.dumps(request),
             capture_output=True,
             text=True,
-            timeout=CONTINUOUS_LIMIT_S,
+            timeout=CONTINUOUS_BATCHING_TIMEOUT_S,
             check=True,
         )
     except subprocess.TimeoutExpired:
-        return f"no answer within {CONTINUOUS_LIMIT_S:.0f} s"
+        return f"timed out after {CONTINUOUS_BATCHING_TIMEOUT_S:.0f} s"
     except subprocess.CalledProcessError as error:
         return f"failed: {error.stderr.strip().splitlines()[-1:]}"
-    told = json.loads(done.stdout.splitlines()[-1])
-    return f"{told['tokens'] / told['seconds']:.3g} tokens/s"
+    result = json.loads(process.stdout.splitlines()[-1])
+    return f"{result['num_tokens'] / result['duration_s']:.3g} tokens/s"
 
 
-def gguf_of(arguments: Namespace) -> str | None:
-    """The file llama.cpp is to run; None if it can't."""
+def find_gguf(arguments: Namespace) -> str | None:
+    """Return the model file for llama.cpp, or print why llama.cpp is skipped and return None."""
     if not llama.installed():
-        print("llama.cpp is not installed here: pip install -c constraints.txt -e '.[bench]'")
+        print("llama.cpp is not installed: pip install -c constraints.txt -e '.[bench]'")
         return None
     if arguments.gguf is None and arguments.model != resolver.DEMO:
-        print("llama.cpp is left out: name the model's GGUF file with --gguf")
+        print("llama.cpp is skipped: pass the model's GGUF file with --gguf")
         return None
     return arguments.gguf or llama.demo_gguf()
 
 
 async def measure(arguments: Namespace) -> bool:
-    rivals = await HuggingFace.start(arguments.model, arguments.threads)
-    gguf = gguf_of(arguments)
+    transformers = await HuggingFace.start(arguments.model, arguments.threads)
+    gguf = find_gguf(arguments)
     async with AsyncExitStack() as stack:
-        llamas = {}
+        servers = []
         if gguf is not None:
-            for slots in (1, *SLOTS):
-                server = LlamaCpp(gguf, threads=arguments.threads, slots=slots)
-                llamas[slots] = await stack.enter_async_context(server)
-        peers = Peers(arguments, rivals, llamas)
-        for weights in (BFLOAT16, *(WEIGHTS if llamas else ())):
-            await peers.measure(weights)
-    told = continuous(peers.prompts[:SESSIONS], arguments, rivals.dtype)
-    print(f"transformers' continuous batching, {SESSIONS} sessions: {told}")
-    return peers.bars()
+            servers = [
+                await stack.enter_async_context(LlamaCpp(gguf, threads=arguments.threads, slots=slots))
+                for slots in (1, *LLAMA_CPP_BATCH_SLOTS)
+            ]
+        comparison = Comparison(arguments, transformers, servers)
+        for weights in (BFLOAT16, *(WEIGHTS if servers else ())):
+            await comparison.measure(weights)
+    result = describe_continuous_batching(comparison.prompts[:BATCH_SIZE], arguments, transformers.dtype)
+    print(f"transformers' continuous batching, {BATCH_SIZE} sessions: {result}")
+    return comparison.check_bars()
 
 
 def main() -> int:
     options = parser(__doc__)
-    options.add_argument("--prompts", type=int, default=12, help="prompts, one session (default: 12)")
-    options.add_argument("--tokens", type=int, default=64, help="tokens per answer (default: 64)")
-    options.add_argument("--repeats", type=int, default=5, help="of 16 sessions (default: 5)")
-    options.add_argument("--gguf", metavar="FILE", help="model for llama.cpp (default: the demo model's)")
+    options.add_argument(
+        "--prompts", type=int, default=SampleSize(12, quick=5), help="prompts with one session (default: %(default)s)"
+    )
+    options.add_argument(
+        "--tokens", type=int, default=SampleSize(64, quick=8), help="output tokens per request (default: %(default)s)"
+    )
+    options.add_argument("--repeats", type=int, default=5, help="batches of 16 sessions (default: %(default)s)")
+    options.add_argument("--gguf", metavar="FILE", help="model for llama.cpp (default: download the demo model's)")
     with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments))
     return 0 if met or not arguments.check else 1

@@ -1,0 +1,97 @@
+"""Runs ``paceline up`` from this checkout or from a checkout of another commit."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from bench.lib.machine import ROOT
+
+THIS = "this"
+BASELINE = "baseline"
+_READY_PREFIX = "paceline ready "
+_STOP_TIMEOUT_S = 60.0
+
+
+def add_against_option(options: argparse.ArgumentParser) -> None:
+    options.add_argument(
+        "--against", type=_checkout_folder, metavar="FOLDER", help="compare with a checkout of 82cfeeb or later"
+    )
+
+
+def _checkout_folder(text: str) -> Path:
+    # With a wrong folder, Python would import the installed package, and this checkout would be compared with itself.
+    if not Path(text, "services/paceline/rounds").is_dir():
+        raise argparse.ArgumentTypeError(f"expected a Paceline checkout of commit 82cfeeb or later, got {text}")
+    return Path(text).resolve()
+
+
+def checkouts_to_compare(against: Path | None) -> dict[str, Path]:
+    return {THIS: ROOT} | ({BASELINE: against} if against else {})
+
+
+def checkout_environment(checkout: Path) -> dict[str, str]:
+    """Return an environment in which Python imports Paceline from ``checkout``."""
+    paths = (str(checkout / part) for part in ("services", "clients/python"))
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+
+
+class RunningCluster(NamedTuple):
+    process: psutil.Process
+    addresses: dict[str, str]
+    """The fields of the ready line: ``http``, ``grpc`` and ``logs``."""
+
+    def processes(self) -> list[psutil.Process]:
+        return [self.process, *self.process.children(recursive=True)]
+
+    def service_processes(self) -> dict[str, psutil.Process]:
+        """Return the process of each service, which is started as ``python -m paceline.SERVICE``."""
+        services = {}
+        for process in self.process.children(recursive=True):
+            with suppress(psutil.NoSuchProcess, ValueError):
+                command = process.cmdline()
+                services[command[command.index("-m") + 1].removeprefix("paceline.")] = process
+        return services
+
+    def router_replica(self) -> psutil.Process:
+        """Return the Ray Serve replica that listens on the gRPC port and runs the rounds."""
+        port = int(self.addresses["grpc"].rpartition(":")[2])
+        listeners = {
+            connection.pid
+            for connection in psutil.net_connections("tcp")
+            if connection.status == psutil.CONN_LISTEN and connection.laddr and connection.laddr.port == port
+        }
+        (replica,) = (process for process in self.processes() if process.pid in listeners)
+        return replica
+
+
+@contextmanager
+def paceline_up(checkout: Path, options: Sequence[str]) -> Iterator[RunningCluster]:
+    """Start a cluster on free ports and stop it afterwards. Raises RuntimeError if it does not become ready."""
+    command = [sys.executable, "-m", "paceline.cli.main", "up", "--http-port", "0", "--grpc-port", "0", *options]
+    pipe = subprocess.PIPE
+    process = psutil.Popen(
+        command, cwd=checkout, env=checkout_environment(checkout), stdout=pipe, stderr=pipe, text=True
+    )
+    try:
+        line = process.stdout.readline()
+        if not line.startswith(_READY_PREFIX):
+            raise RuntimeError(f"the cluster of {checkout} did not become ready:\n{process.communicate()[1]}")
+        yield RunningCluster(process, dict(part.split("=", 1) for part in line.removeprefix(_READY_PREFIX).split()))
+    finally:
+        if process.poll() is None:
+            process.send_signal(signal.SIGINT)
+        try:
+            process.communicate(timeout=_STOP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.communicate()
