@@ -17,7 +17,7 @@ from bench.lib.small_cluster import small_cluster, wait_until
 
 CONCURRENCY = 16
 CANCELLED_SHARE = 0.3
-KV_TOKENS = 256  # holds about four requests, which forces preemption
+KV_TOKENS = 256  # holds about four requests
 TARGET = "fake:eos=0.03"
 DRAFT_MODEL = "fake:eos=0.03,quality=0.8"
 PROMPT = "what does a full house do? "
@@ -34,15 +34,21 @@ async def check_for_leaks(num_requests: int) -> str:
         await _send_requests(client, CONCURRENCY * 2, rng)  # creates the connections, caches and threads that persist
         tasks_before, descriptors_before = await _count_tasks_and_descriptors(http)
         num_cancelled = await _send_requests(client, num_requests, rng)
+        # Those requests are preempted only a few times in a thousand. Two that each need every page always are.
+        await asyncio.gather(_fill_kv_cache(client), _fill_kv_cache(client))
         tasks, descriptors = await _count_tasks_and_descriptors(http)
         assert tasks <= tasks_before, f"{tasks - tasks_before} tasks leaked"
         assert descriptors <= descriptors_before, f"{descriptors - descriptors_before} file descriptors leaked"
-        max_tokens = KV_TOKENS - len(PROMPT) - 2
-        longest = await client.generate(PROMPT, max_tokens=max_tokens, ignore_eos=True)
-        assert longest.usage.completion_tokens == max_tokens, "KV pages leaked: a request could not use all of them"
+        await _fill_kv_cache(client)
         verifier = next(worker for worker in await _workers(http) if worker["side"] == "verifier")
     assert verifier["preemptions"], "no request was preempted"
     return f"{num_requests} requests, {num_cancelled} cancelled, {verifier['preemptions']} preemptions: nothing leaked"
+
+
+async def _fill_kv_cache(client: AsyncClient) -> None:
+    max_tokens = KV_TOKENS - len(PROMPT) - 2
+    response = await client.generate(PROMPT, max_tokens=max_tokens, ignore_eos=True)
+    assert response.usage.completion_tokens == max_tokens, "KV pages leaked: a request could not use all of them"
 
 
 async def _send_requests(client: AsyncClient, num_requests: int, rng: random.Random) -> int:
