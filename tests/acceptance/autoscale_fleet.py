@@ -1,11 +1,13 @@
-"""The autoscaler on a fleet of real processes: load times four, a drafter that turns to noise, and both back again.
+"""Checks the autoscaler on real processes: the load quadruples, the drafter degrades, and then both return to normal.
 
-Engines sleep. A launcher stands in for Kubernetes: it starts and stops workers as the scale subresource of a small API
-server says. The autoscaler is the service's own, on their real metrics; its times are shortened with the workers'
-start.
+The engines are fakes that sleep. A launcher stands in for Kubernetes: it starts and stops workers to match the scale
+subresources of a small API server. The real autoscaler reads the workers' real metrics, with its intervals shortened to
+match their start-up time. --quick shortens the phases, but each must still outlast the autoscaler's reaction.
 
-The bars: no answer lost or different; more verifiers for the load, more again without drafts, and as few as at first in
-the end; draft workers go while they don't pay, and come back.
+The bars:
+- no response is lost or differs from the baseline;
+- the verifier pool grows with the load, grows again without useful drafts, and returns to its initial size;
+- the draft pool shrinks to zero while speculation does not pay off, and comes back afterwards.
 """
 
 from __future__ import annotations
@@ -18,14 +20,16 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import httpx
 from opentelemetry.trace import NoOpTracer
 from paceline.local.child import Child, ChildState, ProcessSpec
 from paceline.redis_client.local_server import LocalRedisServer
 from paceline.registry.kube import connected
+from paceline.runtime.process import ReadyLine
 from paceline.scaling.autoscaler.scraping import Scrapes
 from paceline.scaling.autoscaler.service import Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
@@ -37,144 +41,180 @@ from bench.lib.report import benchmark_run
 from tests.acceptance.chaos.riders import End, Rider, over_sdk
 from tests.kube_api import KubeApi, kube_api
 
-TARGET, DRAFTER = "fake:step_ms=60,row_ms=1,eos=0", "fake:step_ms=1,eos=0,quality={}"
-PLACES, TOKENS = 8, 64
-PHASES = (  # requests a second, the drafter's quality, seconds
-    ("quiet", 1.25, 0.9, 24),
-    ("load times four", 5, 0.9, 51),
-    ("the drafter is noise", 5, 0.0, 66),
-    ("all as at first", 1.25, 0.9, 75),
+
+@dataclass(frozen=True, slots=True)
+class Phase:
+    name: str
+    requests_per_s: float
+    draft_quality: float
+    duration_s: float
+    quick_duration_s: float
+
+
+class PoolSizes(NamedTuple):
+    verifiers: int
+    drafts: int
+
+
+TARGET_MODEL = "fake:step_ms=60,row_ms=1,eos=0"
+DRAFT_MODEL = "fake:step_ms=1,eos=0,quality={quality}"
+NUM_CLIENTS = 16
+MAX_TOKENS = 64
+PHASES = (
+    Phase("low load", requests_per_s=1.25, draft_quality=0.9, duration_s=24, quick_duration_s=9),
+    Phase("four times the load", requests_per_s=5, draft_quality=0.9, duration_s=51, quick_duration_s=15),
+    Phase("degraded drafter", requests_per_s=5, draft_quality=0.0, duration_s=66, quick_duration_s=33),
+    Phase("back to normal", requests_per_s=1.25, draft_quality=0.9, duration_s=75, quick_duration_s=66),
 )
-CONFIG = AutoscalerConfig.model_validate({
-    "verifiers": {"deployment": "verifier"},
-    "drafts": {"deployment": "draft"},
-    "profile": {"step_ms": [(1, 61), (256, 316)], "context_ms": 0, "step_tokens": 256, "max_sessions": PLACES},
-    "goals": {
-        "itl_ms": 150, "interval_s": 3, "cooldown_s": 6, "scale_down_window_s": 15, "probe_s": 30,
-        "verifiers": {"max": 6, "start_s": 20}, "drafts": {"min": 0, "max": 2, "gpus": 0.25, "start_s": 20},
-    },
-})  # fmt: skip
+CONFIG = AutoscalerConfig.model_validate(
+    {
+        "verifiers": {"deployment": "verifier"},
+        "drafts": {"deployment": "draft"},
+        "profile": {"step_ms": [(1, 61), (256, 316)], "context_ms": 0, "step_tokens": 256, "max_sessions": 8},
+        "goals": {
+            "itl_ms": 150,
+            "interval_s": 3,
+            "cooldown_s": 6,
+            "scale_down_window_s": 15,
+            "probe_s": 30,
+            "verifiers": {"max": 6, "start_s": 20},
+            "drafts": {"min": 0, "max": 2, "gpus": 0.25, "start_s": 20},
+        },
+    }
+)
 
 
 class Launcher:
-    """Keeps as many processes of each pool as the API server says."""
+    """Keeps each pool at the number of processes that the API server specifies."""
 
-    def __init__(self, folder: Path, redis: str, api: KubeApi, tasks: asyncio.TaskGroup) -> None:
+    def __init__(self, folder: Path, redis_url: str, api: KubeApi, tasks: asyncio.TaskGroup) -> None:
         self.pools: dict[str, list[Child]] = {"router": [], "verifier": [], "draft": []}
-        self._folder, self._redis, self._api, self._tasks = folder, redis, api, tasks
-        self._quality = PHASES[0][2]
-        self._starts: dict[Child, asyncio.Task[Any]] = {}
+        self._folder = folder
+        self._redis_url = redis_url
+        self._api = api
+        self._tasks = tasks
+        self._draft_quality = PHASES[0].draft_quality
+        self._start_tasks: dict[Child, asyncio.Task[Any]] = {}
         for pool in self.pools:
             api.put("deployments", {"metadata": {"name": pool}, "spec": {"replicas": 1}})
 
-    def reconcile(self, quality: float) -> None:
-        """Draft workers of another quality are replaced."""
-        if quality != self._quality:
-            self._quality = quality
+    def reconcile(self, draft_quality: float) -> None:
+        """Resize the pools. A change of quality replaces all draft workers."""
+        if draft_quality != self._draft_quality:
+            self._draft_quality = draft_quality
             self._shrink("draft", 0)
         for pool, children in self.pools.items():
-            self._shrink(pool, size := self._api.objects["deployments"][pool]["spec"]["replicas"])
+            size = self._api.objects["deployments"][pool]["spec"]["replicas"]
+            self._shrink(pool, size)
             children.extend([self._start(pool) for _ in range(size - len(children))])
 
-    def ready(self, pool: str) -> list[Any]:
-        """Ready lines."""
-        return [child.ready for child in self.pools[pool] if child.state is ChildState.READY]
+    def ready(self, pool: str) -> list[ReadyLine]:
+        return [child.ready for child in self.pools[pool] if child.ready and child.state is ChildState.READY]
 
-    async def started(self) -> None:
-        await asyncio.gather(*self._starts.values())
+    async def wait_until_started(self) -> None:
+        await asyncio.gather(*self._start_tasks.values())
 
     def close(self) -> None:
         for pool in self.pools:
             self._shrink(pool, 0)
 
-    async def pages(self) -> Scrapes:
-        found: dict[str, dict[str, str | None]] = {}
-        async with httpx.AsyncClient(trust_env=False) as web:
+    async def scrape(self) -> Scrapes:
+        scrapes: dict[str, dict[str, str | None]] = {}
+        async with httpx.AsyncClient(trust_env=False) as http:
             for pool in self.pools:
-                found[pool] = dict.fromkeys(each.http or each.admin for each in self.ready(pool))
-                for address in found[pool]:
+                scrapes[pool] = dict.fromkeys(line.http or line.admin for line in self.ready(pool))
+                for address in scrapes[pool]:
                     with suppress(httpx.TransportError):
-                        found[pool][address] = (await web.get(f"http://{address}/metrics")).text
-        return found
+                        scrapes[pool][address] = (await http.get(f"http://{address}/metrics")).text
+        return scrapes
 
     def _start(self, pool: str) -> Child:
-        drafter = {"model": DRAFTER.format(self._quality), "threads": 1}
+        draft_engine = {"model": DRAFT_MODEL.format(quality=self._draft_quality), "threads": 1}
         settings: dict[str, dict[str, Any]] = {
             "router": {"http_port": 0, "grpc_port": 0, "default_draft_tokens": CONFIG.profile.k},
-            "verifier": {"admin_port": 0, "engine": {"model": TARGET, "threads": 1}},
-            "draft": {"admin_port": 0, "engine": drafter, "drafters": ["model"], "default_drafter": "model"},
+            "verifier": {"admin_port": 0, "engine": {"model": TARGET_MODEL, "threads": 1}},
+            "draft": {"admin_port": 0, "engine": draft_engine, "drafters": ["model"], "default_drafter": "model"},
         }
-        path = self._folder / f"{len(self._starts)}.yaml"
-        path.write_text(json.dumps(settings[pool] | {"registry": {"redis": self._redis}}))
+        path = self._folder / f"{len(self._start_tasks)}.yaml"
+        path.write_text(json.dumps(settings[pool] | {"registry": {"redis": self._redis_url}}))
         spec = ProcessSpec(pool, ("-m", f"paceline.{pool}", "--config", str(path)))
         child = Child(spec, path.with_suffix(".log"), lambda *_: None)
-        self._starts[child] = self._tasks.create_task(child.start())
+        self._start_tasks[child] = self._tasks.create_task(child.start())
         return child
 
     def _shrink(self, pool: str, size: int) -> None:
         while len(self.pools[pool]) > size:
-            self._starts[child := self.pools[pool].pop()].cancel()
+            child = self.pools[pool].pop()
+            self._start_tasks[child].cancel()
             self._tasks.create_task(child.stop(30))
 
 
-async def timeline(launcher: Launcher, scaler: Autoscaler, riders: list[Rider]) -> list[list[tuple[int, ...]]]:
-    """Print every decision; the sizes of both pools at each, by phase."""
-    began, turns, sizes = time.monotonic(), itertools.cycle(riders), list[list[tuple[int, ...]]]()
-    async with asyncio.TaskGroup() as answers:
+async def run_phases(
+    launcher: Launcher, autoscaler: Autoscaler, clients: list[Rider], *, quick: bool
+) -> list[list[PoolSizes]]:
+    """Print every decision, and return the pool sizes at each decision, by phase."""
+    started = time.monotonic()
+    rotation = itertools.cycle(clients)
+    interval_s = CONFIG.goals.interval_s
+    history: list[list[PoolSizes]] = []
+    async with asyncio.TaskGroup() as tasks:
 
-        async def ask(rate: float) -> None:
+        async def generate_load(requests_per_s: float) -> None:
             while True:
-                answers.create_task(next(turns).once())
-                await asyncio.sleep(1 / rate)
+                tasks.create_task(next(rotation).once())
+                await asyncio.sleep(1 / requests_per_s)
 
-        for name, rate, quality, seconds in PHASES:
-            print(f"--- {name}")
-            asking = answers.create_task(ask(rate))
-            sizes.append([])
-            for _ in range(round(seconds / CONFIG.goals.interval_s)):
-                launcher.reconcile(quality)
-                await asyncio.sleep(CONFIG.goals.interval_s)
-                sizes[-1].append(tuple(len(launcher.pools[pool]) for pool in ("verifier", "draft")))
-                ready = " + ".join(str(len(launcher.ready(pool))) for pool in ("verifier", "draft"))
-                print(f"{time.monotonic() - began:4.0f} s, {ready} ready: {await scaler.run_once()}", flush=True)
-            asking.cancel()
-    return sizes
+        for phase in PHASES:
+            print(f"--- {phase.name}")
+            load = tasks.create_task(generate_load(phase.requests_per_s))
+            history.append([])
+            for _ in range(round((phase.quick_duration_s if quick else phase.duration_s) / interval_s)):
+                launcher.reconcile(phase.draft_quality)
+                await asyncio.sleep(interval_s)
+                history[-1].append(PoolSizes(len(launcher.pools["verifier"]), len(launcher.pools["draft"])))
+                ready = f"{len(launcher.ready('verifier'))} + {len(launcher.ready('draft'))} ready"
+                print(f"{time.monotonic() - started:4.0f} s, {ready}: {await autoscaler.run_once()}", flush=True)
+            load.cancel()
+    return history
 
 
-async def measure() -> bool:
+async def measure(*, quick: bool) -> bool:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        folder, redis = (
-            Path(stack.enter_context(tempfile.TemporaryDirectory())),
-            await LocalRedisServer.start(max_bytes=1 << 26),
-        )
-        launcher = Launcher(
-            folder, (await enter(redis)).url, await enter(kube_api(folder)), await enter(asyncio.TaskGroup())
-        )
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        redis = await enter(await LocalRedisServer.start(max_bytes=1 << 26))
+        launcher = Launcher(folder, redis.url, await enter(kube_api(folder)), await enter(asyncio.TaskGroup()))
         stack.callback(launcher.close)
-        launcher.reconcile(PHASES[0][2])
-        await launcher.started()
-        client = await enter(AsyncClient(launcher.ready("router")[0].address))
-        riders = [Rider(str(n), over_sdk(client, f"Number {n}", {"max_tokens": TOKENS, "seed": n})) for n in range(16)]
-        await asyncio.gather(*(rider.learn() for rider in riders))
+        print("starting the fleet", file=sys.stderr)
+        launcher.reconcile(PHASES[0].draft_quality)
+        await launcher.wait_until_started()
+        sdk = await enter(AsyncClient(launcher.ready("router")[0].address))
+        clients = [
+            Rider(str(index), over_sdk(sdk, f"Number {index}", {"max_tokens": MAX_TOKENS, "seed": index}))
+            for index in range(NUM_CLIENTS)
+        ]
+        await asyncio.gather(*(client.learn() for client in clients))
         kube = await enter(connected())
-        scaler = Autoscaler(
-            CONFIG, kube, launcher.pages, is_leader=lambda: True, clock=time.monotonic, tracer=NoOpTracer()
+        autoscaler = Autoscaler(
+            CONFIG, kube, launcher.scrape, is_leader=lambda: True, clock=time.monotonic, tracer=NoOpTracer()
         )
-        sizes = await timeline(launcher, scaler, riders)
-    ends = Counter(answer.end for rider in riders for answer in rider.answers)
-    quiet, loaded, noise, back = (phase[-1][0] for phase in sizes)
-    bars = {
-        f"answers the same as ever: {ends[End.SAME]} of {ends.total()}": set(ends) == {End.SAME},
-        f"verifiers follow: {quiet}, {loaded}, {noise}, {back}": quiet == back < loaded < noise,
-        "draft workers go and come back:": min(drafts for _, drafts in sizes[2]) == 0 < sizes[3][-1][1],
-    }
-    return stats.bars(bars)
+        history = await run_phases(launcher, autoscaler, clients, quick=quick)
+    outcomes = Counter(response.end for client in clients for response in client.answers)
+    num_identical = outcomes[End.SAME]
+    low, high, degraded, final = (sizes[-1].verifiers for sizes in history)
+    drafts_return = min(sizes.drafts for sizes in history[2]) == 0 < history[3][-1].drafts
+    return stats.bars(
+        {
+            f"responses equal the baseline: {num_identical} of {outcomes.total()}": set(outcomes) == {End.SAME},
+            f"verifiers follow the demand: {low}, {high}, {degraded}, {final}": low == final < high < degraded,
+            "draft workers scale to zero and come back:": drafts_return,
+        }
+    )
 
 
 def main() -> int:
     with benchmark_run(base_parser(__doc__)) as arguments:
-        met = asyncio.run(measure())
+        met = asyncio.run(measure(quick=arguments.quick))
     return 0 if met or not arguments.check else 1
 
 

@@ -1,8 +1,10 @@
-"""Does anything but (target, prompt, sampling, seed) change a token?
+"""Checks that the output depends only on the target, the prompt, the sampling parameters and the seed.
 
-The same prompts, greedy, bfloat16, by every combination of: one session at a time or 16, K 0 or 8 (n-gram drafts),
-prompts prefilled whole or in chunks. In deterministic mode no token may differ from the first setting's. The other
-mode, whose products take whatever row count comes, is run beside it for the count and for its speed.
+The same prompts are decoded greedily in bfloat16 under every combination of concurrency (1 or 16), K (0, or 8 with
+n-gram drafts) and prefill (whole or chunked).
+
+The bar: in deterministic mode, no token differs from the first setting's. Non-deterministic mode, whose matmuls take
+any number of rows, also runs, to show how many of its tokens differ and how much faster it is.
 """
 
 from __future__ import annotations
@@ -11,105 +13,96 @@ import asyncio
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from paceline.local.spec import ClusterSpec
-from paceline.router.router import Router
-from paceline.types.params import SpeculationParams
 from paceline.types.requests import SamplingRequest
 
-from bench.lib.arguments import NO_PREFIX_CACHING, mixed, parser
+from bench.lib import stats
+from bench.lib.arguments import NO_PREFIX_CACHING, SampleSize, mixed, parser
 from bench.lib.harness import OFF, Completion, cluster, complete_all, differing_tokens, fixed
 from bench.lib.report import benchmark_run
 
-PATIENT = {"draft_deadline_ms": 10_000.0, "heartbeat_timeout_ms": 60_000.0}
-WHOLE, CHUNK = 1024, 24  # rows of a step; no prompt is longer than the first
+LONG_TIMEOUTS = {"draft_deadline_ms": 10_000.0, "heartbeat_timeout_ms": 60_000.0}  # so that no draft is missed
+PREFILLS = {1024: "whole prefill", 24: "prefill in chunks of 24"}  # by tokens per step; no prompt exceeds 1024
+BATCH_SETTINGS = [(concurrency, k) for concurrency in (1, 16) for k in (0, 8)]
 
 
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """One way to run the same answers."""
+@dataclass(slots=True)
+class Totals:
+    """Sums over all settings of one mode."""
 
-    together: int
-    k: int
-    step_tokens: int
-
-    @property
-    def speculation(self) -> SpeculationParams:
-        return fixed("ngram", self.k) if self.k else OFF
+    num_tokens: int = 0
+    num_differing: int = 0
+    num_accepted: int = 0
+    elapsed_s: float = 0.0
 
     def __str__(self) -> str:
-        prefill = "whole" if self.step_tokens == WHOLE else f"in chunks of at most {self.step_tokens}"
-        return f"{self.together} at once, K {self.k}, prefill {prefill}"
+        return f"{self.num_differing} of {self.num_tokens} tokens differ"
 
 
-SETTINGS = [Setting(together, k, step) for step in (WHOLE, CHUNK) for together in (1, 16) for k in (0, 8)]
+def cluster_spec(arguments: Namespace, step_tokens: int, *, deterministic: bool) -> ClusterSpec:
+    settings = (
+        f"verifier.step_tokens={step_tokens}",
+        f"verifier.engine.deterministic={str(deterministic).lower()}",
+        NO_PREFIX_CACHING,
+    )
+    return ClusterSpec(
+        model=arguments.model, drafter_checkpoint="none", dtype="bfloat16", threads=arguments.threads, settings=settings
+    )
 
 
-async def run_mode(arguments: Namespace, *, deterministic: bool) -> tuple[int, int, float]:
-    """Differing tokens, all tokens, and seconds, over all settings."""
+async def run_mode(arguments: Namespace, *, deterministic: bool) -> Totals:
     texts = mixed(arguments.prompts)
     sampling = SamplingRequest(temperature=0.0, max_tokens=arguments.tokens)
+    mode = "deterministic" if deterministic else "non-deterministic"
     expected: list[Completion] = []
-    differing = tokens = 0
-    seconds = 0.0
-    mode = "deterministic" if deterministic else "other mode"
-    for settings in by_cluster():
-        flag = str(deterministic).lower()
-        changes = (
-            f"verifier.step_tokens={settings[0].step_tokens}",
-            f"verifier.engine.deterministic={flag}",
-            NO_PREFIX_CACHING,
-        )
-        spec = ClusterSpec(
-            model=arguments.model,
-            drafter_checkpoint="none",
-            dtype="bfloat16",
-            threads=arguments.threads,
-            settings=changes,
-        )
-        async with cluster(spec, **PATIENT) as router:
-            for setting in settings:
-                got, took = await timed(router, texts, sampling, setting)
-                expected = expected or got
-                count = differing_tokens(got, expected)
-                total = sum(len(answer.tokens) for answer in got)
-                differing, tokens, seconds = differing + count, tokens + total, seconds + took
-                print(f"{mode}, {setting}: {count} of {total} tokens differ, {total / took:.0f} tokens/s", flush=True)
-    return differing, tokens, seconds
-
-
-async def timed(
-    router: Router, texts: list[str], sampling: SamplingRequest, setting: Setting
-) -> tuple[list[Completion], float]:
-    """All answers in one setting, and the seconds they took."""
-    started = time.perf_counter()
-    got = await complete_all(
-        router, texts, sampling, setting.speculation, concurrency=setting.together, label=str(setting)
-    )
-    return got, time.perf_counter() - started
-
-
-def by_cluster() -> Iterator[list[Setting]]:
-    """The settings, by what a verifier is started with."""
-    for step_tokens in (WHOLE, CHUNK):
-        yield [setting for setting in SETTINGS if setting.step_tokens == step_tokens]
+    totals = Totals()
+    for step_tokens, prefill in PREFILLS.items():
+        async with cluster(
+            cluster_spec(arguments, step_tokens, deterministic=deterministic), **LONG_TIMEOUTS
+        ) as router:
+            for concurrency, k in BATCH_SETTINGS:
+                label = f"{mode}, concurrency {concurrency}, K {k}, {prefill}"
+                speculation = fixed("ngram", k) if k else OFF
+                started = time.perf_counter()
+                outputs = await complete_all(router, texts, sampling, speculation, concurrency=concurrency, label=label)
+                elapsed_s = time.perf_counter() - started
+                expected = expected or outputs
+                num_differing = differing_tokens(outputs, expected)
+                num_tokens = sum(len(output.tokens) for output in outputs)
+                totals.num_tokens += num_tokens
+                totals.num_differing += num_differing
+                totals.num_accepted += sum(output.stats.accepted for output in outputs)
+                totals.elapsed_s += elapsed_s
+                throughput = num_tokens / elapsed_s
+                print(f"{label}: {num_differing} of {num_tokens} tokens differ, {throughput:.0f} tokens/s", flush=True)
+    return totals
 
 
 def main() -> int:
     options = parser(__doc__)
-    options.add_argument("--prompts", type=int, default=50, help="prompts (default: 50)")
-    options.add_argument("--tokens", type=int, default=128, help="tokens per answer (default: 128)")
-    options.add_argument("--one-mode", action="store_true", help="leave the other mode out; it takes as long again")
+    options.add_argument(
+        "--prompts", type=int, default=SampleSize(50, quick=16), help="number of prompts (default: %(default)s)"
+    )
+    options.add_argument(
+        "--tokens", type=int, default=SampleSize(128, quick=10), help="tokens per response (default: %(default)s)"
+    )
+    options.add_argument("--one-mode", action="store_true", help="skip non-deterministic mode, which halves the time")
     with benchmark_run(options) as arguments:
-        differing, tokens, seconds = asyncio.run(run_mode(arguments, deterministic=True))
+        totals = asyncio.run(run_mode(arguments, deterministic=True))
         if not arguments.one_mode:
-            others, all_tokens, other_seconds = asyncio.run(run_mode(arguments, deterministic=False))
-            print(f"other mode: {others} of {all_tokens} tokens differ")
-            print(f"deterministic mode takes {seconds / other_seconds:.2f} times as long as the other")
-        print(f"deterministic: {differing} of {tokens} tokens differ between {len(SETTINGS)} settings")
-    return 0 if (tokens and not differing) or not arguments.check else 1
+            other = asyncio.run(run_mode(arguments, deterministic=False))
+            print(f"non-deterministic mode: {other}")
+            print(f"deterministic mode takes {totals.elapsed_s / other.elapsed_s:.2f} times as long")
+        num_settings = len(PREFILLS) * len(BATCH_SETTINGS)
+        met = stats.bars(
+            {
+                f"deterministic mode is identical in {num_settings} settings: {totals}": totals.num_differing == 0,
+                f"the comparison includes accepted draft tokens: {totals.num_accepted}": totals.num_accepted > 0,
+            }
+        )
+    return 0 if met or not arguments.check else 1
 
 
 if __name__ == "__main__":

@@ -1,18 +1,18 @@
-"""Do committed tokens have the target's distribution, with every sampling option, in both verification modes?
+"""Checks that committed tokens follow the target's distribution for every sampling option and verification mode.
 
-Answers of a model that is a table of five tokens are generated under many seeds and choices through the real path:
-model drafter, session, verifier, engine step. Their law is known exactly, so chi-square tests can ask of the committed
-tokens
+A five-token table model generates responses under many seeds through the real path: model drafter, session, verifier
+and engine step. Their exact distribution is known, so chi-square tests can check
 
-- their marginals, at every position;
-- their joint law at adjacent positions;
-- what follows a token that a rejected draft was replaced by, given all before it: across the boundary of a rejection.
+- the marginal distribution at every position;
+- the joint distribution of adjacent positions;
+- the token that follows a rejection, given all tokens before it.
 
-All tests of all options together raise a false alarm once in a hundred runs of fresh seeds (Bonferroni); the seeds are
-fixed. That the tests would tell is shown by planting biases: of total variation 1 % in the target, and a drafter that
-draws from another distribution than it says.
+The bars: no test fails, and every planted bug is detected. With fresh seeds, all tests together would raise a false
+alarm in one run of a hundred (Bonferroni correction); the seeds are fixed. The planted bugs show the tests' power:
+a target that is off by 1 % in total variation, and a drafter that misreports its distribution. --quick has a sixteenth
+of the draws, so it plants four times the bias.
 
-Shaping is the service's own code on both sides; it is held to a reference of its own in tests/unit.
+Both sides use the server's logits processors, which tests/unit checks against an independent reference.
 """
 
 from __future__ import annotations
@@ -32,188 +32,223 @@ from multiprocessing import get_context
 import torch
 from paceline.types.messages import TokenSource
 from paceline.types.params import SamplingParams, VerificationMode
-from scipy import stats
+from scipy.stats import chi2
 
-from bench.lib.arguments import base_parser
+from bench.lib import stats
+from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import progress
 from bench.lib.report import benchmark_run
-from tests.acceptance.committed import (
-    LENGTH,
-    Answer,
+from tests.acceptance.table_model import (
+    MAX_TOKENS,
+    PAD,
+    BiasedEngine,
     Case,
-    Misreporting,
+    MisreportingDrafter,
     NoRepeats,
+    Response,
+    ResponseDistribution,
     Tokens,
-    answers,
-    crossings,
-    drafter,
-    exact,
-    padded,
-    target,
+    counts_after_rejections,
+    exact_distributions,
+    generate,
+    make_drafter,
+    make_target,
+    pad_response,
 )
 
-FALSE_ALARM = 0.01  # of all tests together
-LEAST_EXPECTED = 5.0  # of a cell; rarer outcomes are counted together
-PLANTED_TV = 0.01
-OPEN = SamplingParams(max_tokens=LENGTH, ignore_eos=True)
+FALSE_ALARM_RATE = 0.01  # of all tests together
+MIN_EXPECTED_COUNT = 5.0  # rarer outcomes are pooled into one cell
+TESTS_PER_JOB = 2 * MAX_TOKENS  # the marginals, the adjacent pairs, and one for rejections
+PLANTED_BIAS = 0.01  # total variation distance
+QUICK_PLANTED_BIAS = 0.04  # the detectable bias grows with 1 / sqrt(draws)
+PLAIN = SamplingParams(max_tokens=MAX_TOKENS, ignore_eos=True)
+COMBINED = replace(
+    PLAIN,
+    temperature=1.3,
+    top_k=4,
+    top_p=0.95,
+    min_p=0.05,
+    repetition_penalty=1.2,
+    presence_penalty=0.3,
+    logit_bias=((1, 0.5),),
+    stop_token_ids=(3,),
+    min_tokens=2,
+    bad_words=((0, 1),),
+)
 CASES = {
     case.name: case
     for case in (
-        Case("plain", OPEN),
-        Case("temperature 0.7", replace(OPEN, temperature=0.7)),
-        Case("top-k 3", replace(OPEN, top_k=3)),
-        Case("top-p 0.8", replace(OPEN, top_p=0.8)),
-        Case("min-p 0.3", replace(OPEN, min_p=0.3)),
-        Case("repetition penalty 1.5", replace(OPEN, repetition_penalty=1.5)),
-        Case("presence penalty 0.8", replace(OPEN, presence_penalty=0.8)),
-        Case("frequency penalty 0.6", replace(OPEN, frequency_penalty=0.6)),
-        Case("logit bias", replace(OPEN, logit_bias=((0, -1.0), (2, 1.5)))),
-        Case("stop token", replace(OPEN, stop_token_ids=(3,))),
-        Case("min tokens 3", replace(OPEN, stop_token_ids=(3,), min_tokens=3)),
-        Case("bad words", replace(OPEN, bad_words=((2,), (0, 1), (1, 3, 0)))),
-        Case("grammar", OPEN, grammar=NoRepeats),
-        Case("logprobs", replace(OPEN, logprobs=2)),
-        Case(
-            "all together",
-            replace(
-                OPEN, temperature=1.3, top_k=4, top_p=0.95, min_p=0.05, repetition_penalty=1.2, presence_penalty=0.3,
-                logit_bias=((1, 0.5),), stop_token_ids=(3,), min_tokens=2, bad_words=((0, 1),),
-            ),
-        ),
+        Case("plain", PLAIN),
+        Case("temperature 0.7", replace(PLAIN, temperature=0.7)),
+        Case("top-k 3", replace(PLAIN, top_k=3)),
+        Case("top-p 0.8", replace(PLAIN, top_p=0.8)),
+        Case("min-p 0.3", replace(PLAIN, min_p=0.3)),
+        Case("repetition penalty 1.5", replace(PLAIN, repetition_penalty=1.5)),
+        Case("presence penalty 0.8", replace(PLAIN, presence_penalty=0.8)),
+        Case("frequency penalty 0.6", replace(PLAIN, frequency_penalty=0.6)),
+        Case("logit bias", replace(PLAIN, logit_bias=((0, -1.0), (2, 1.5)))),
+        Case("stop token", replace(PLAIN, stop_token_ids=(3,))),
+        Case("min tokens 3", replace(PLAIN, stop_token_ids=(3,), min_tokens=3)),
+        Case("bad words", replace(PLAIN, bad_words=((2,), (0, 1), (1, 3, 0)))),
+        Case("grammar", PLAIN, grammar=NoRepeats),
+        Case("logprobs", replace(PLAIN, logprobs=2)),
+        Case("all together", COMBINED),
     )
-}  # fmt: skip
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One option in one mode, or a planted bias."""
+    """One case in one verification mode, possibly with a planted bug."""
 
     case: str
     mode: VerificationMode
-    draws: int
-    planted: str = ""  # "", "verifier" or "drafter"
+    min_draws: int  # committed tokens
+    target_bias: float = 0.0
+    misreport: bool = False
+
+    @property
+    def is_planted(self) -> bool:
+        return bool(self.target_bias) or self.misreport
 
     @property
     def name(self) -> str:
-        what = {"verifier": f"PLANTED target off by {PLANTED_TV:.0%}", "drafter": "PLANTED q not drawn from"}
-        return f"{what.get(self.planted, self.case)}, {self.mode.name.lower()}"
+        mode = self.mode.name.lower()
+        if self.target_bias:
+            return f"PLANTED target off by {self.target_bias:.0%}, {mode}"
+        return f"PLANTED misreported q, {mode}" if self.misreport else f"{self.case}, {mode}"
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
-    """What the tests said."""
-
+class JobResult:
     job: Job
-    draws: int  # committed tokens
-    accepted: int
-    pvalues: dict[str, float]
+    num_draws: int
+    num_accepted: int
+    pvalues: dict[str, float]  # the smallest of each kind of test
 
-    def line(self, level: float) -> str:
-        worst = min(self.pvalues, key=lambda name: self.pvalues[name])
-        kinds: dict[str, float] = {}
-        for name, pvalue in self.pvalues.items():
-            kind = name.split(" ")[0]
-            kinds[kind] = min(pvalue, kinds.get(kind, 1.0))
-        told = ", ".join(f"{kind} {pvalue:.2g}" for kind, pvalue in kinds.items())
-        off = self.pvalues[worst] < level
-        rate = self.accepted / self.draws
-        return f"{self.job.name:46} {self.draws:7} draws, {rate:4.0%} accepted; least p: {told}{'  OFF' * off}"
+    def deviates(self, significance: float) -> bool:
+        return min(self.pvalues.values()) < significance
+
+    def line(self, significance: float) -> str:
+        pvalues = ", ".join(f"{kind} {pvalue:.2g}" for kind, pvalue in self.pvalues.items())
+        return (
+            f"{self.job.name:46} {self.num_draws:7} draws, {self.num_accepted / self.num_draws:4.0%} accepted; "
+            f"smallest p: {pvalues}{'  DEVIATES' if self.deviates(significance) else ''}"
+        )
 
 
 def chi_square(observed: Sequence[float], expected: Sequence[float]) -> tuple[float, int]:
-    """Statistic and degrees of freedom, cells too rare to count on their own taken together."""
-    often = [(o, e) for o, e in zip(observed, expected, strict=True) if e >= LEAST_EXPECTED]
-    rare = [(o, e) for o, e in zip(observed, expected, strict=True) if e < LEAST_EXPECTED]
-    cells = often + ([(sum(o for o, _ in rare), sum(e for _, e in rare))] if rare else [])
+    """Return the statistic and its degrees of freedom, after pooling the rare cells."""
+    common = [(o, e) for o, e in zip(observed, expected, strict=True) if e >= MIN_EXPECTED_COUNT]
+    rare = [(o, e) for o, e in zip(observed, expected, strict=True) if e < MIN_EXPECTED_COUNT]
+    cells = common + ([(sum(o for o, _ in rare), sum(e for _, e in rare))] if rare else [])
     if any(e == 0 and o > 0 for o, e in cells):
         return math.inf, 1
     cells = [(o, e) for o, e in cells if e > 0]
     return sum((o - e) ** 2 / e for o, e in cells), len(cells) - 1
 
 
-def pvalue(statistic: float, freedom: int) -> float:
-    """Probability of a statistic at least so large; 1 where there is nothing to be free about."""
-    if freedom:
-        return float(stats.chi2.sf(statistic, freedom))
-    return 1.0 if statistic < LEAST_EXPECTED else 0.0
+def chi_square_pvalue(statistic: float, dof: int) -> float:
+    """Without degrees of freedom there is a single cell, which cannot deviate."""
+    return float(chi2.sf(statistic, dof)) if dof else 1.0
 
 
-def against(found: Sequence[Tokens], law: dict[Tokens, float], places: slice) -> float:
-    """p-value of the tokens at some places of the answers."""
+def pvalue_at(responses: Sequence[Tokens], distribution: ResponseDistribution, positions: slice) -> float:
+    """Test the tokens at ``positions`` of the padded responses."""
     expected: dict[Tokens, float] = {}
-    for tokens, chance in law.items():
-        expected[tokens[places]] = expected.get(tokens[places], 0.0) + chance * len(found)
-    counts = Counter(tokens[places] for tokens in found)
+    for tokens, probability in distribution.items():
+        expected[tokens[positions]] = expected.get(tokens[positions], 0.0) + probability * len(responses)
+    counts = Counter(tokens[positions] for tokens in responses)
     cells = expected.keys() | counts.keys()
-    return pvalue(*chi_square([counts[c] for c in cells], [expected.get(c, 0.0) for c in cells]))
+    return chi_square_pvalue(*chi_square([counts[c] for c in cells], [expected.get(c, 0.0) for c in cells]))
 
 
-def across(found: Sequence[Answer], after: dict[Tokens, torch.Tensor], source: TokenSource) -> float:
-    """p-value of what follows tokens that came to be so, given all before."""
-    statistic, freedom = 0.0, 0
-    for prefix, counts in crossings(found, source).items():
-        shares = after[prefix].tolist()
-        part, free = chi_square([counts[token] for token in range(len(shares))], [x * counts.total() for x in shares])
-        statistic, freedom = statistic + part, freedom + free
-    return pvalue(statistic, freedom)
+def pvalue_after_rejections(responses: Sequence[Response], next_token: dict[Tokens, torch.Tensor]) -> float:
+    """Test the tokens that follow corrected tokens, conditional on their prefixes."""
+    total_statistic = 0.0
+    total_dof = 0
+    for prefix, counts in counts_after_rejections(responses).items():
+        expected = [probability * counts.total() for probability in next_token[prefix].tolist()]
+        statistic, dof = chi_square([counts[token] for token in range(len(expected))], expected)
+        total_statistic += statistic
+        total_dof += dof
+    return chi_square_pvalue(total_statistic, total_dof)
 
 
-def run(job: Job) -> Report:
-    """Generate and test."""
+def run_job(job: Job) -> JobResult:
     torch.set_num_threads(1)
-    gc.freeze()  # what torch made at import needn't be gone through again and again
+    gc.freeze()  # keeps the collector from repeatedly scanning the objects that torch creates on import
     case = CASES[job.case]
     case = replace(case, params=replace(case.params, verification_mode=job.mode))
-    law, after = exact(case)
-    engine = target(PLANTED_TV if job.planted == "verifier" else 0.0)
-    proposer = drafter(Misreporting) if job.planted == "drafter" else drafter()
-    length = sum(chance * sum(token >= 0 for token in tokens) for tokens, chance in law.items())
-    count = math.ceil(job.draws / length * 1.01)  # answers; a little more, for they end by chance
-    found = [answer for batch in answers(case, count, engine, proposer) for answer in batch]
-    whole = [padded(answer.tokens) for answer in found]
-    pvalues = {f"marginal {i}": against(whole, law, slice(i, i + 1)) for i in range(LENGTH)}
-    pvalues |= {f"joint {i}": against(whole, law, slice(i, i + 2)) for i in range(LENGTH - 1)}
-    pvalues["across rejections"] = across(found, after, TokenSource.CORRECTED)
-    sources = [source for answer in found for source in answer.sources]
-    return Report(job, len(sources), sources.count(TokenSource.ACCEPTED), pvalues)
+    distribution, next_token = exact_distributions(case)
+    engine = BiasedEngine(job.target_bias) if job.target_bias else make_target()
+    drafter = make_drafter(MisreportingDrafter) if job.misreport else make_drafter()
+    mean_length = sum(p * sum(token != PAD for token in tokens) for tokens, p in distribution.items())
+    margin = max(0.01, 4.4 / math.sqrt(job.min_draws))  # several standard deviations, because lengths are random
+    responses = list(generate(case, math.ceil(job.min_draws / mean_length * (1 + margin)), engine, drafter))
+    padded = [pad_response(response.tokens) for response in responses]
+    pvalues = {
+        "marginal": min(pvalue_at(padded, distribution, slice(i, i + 1)) for i in range(MAX_TOKENS)),
+        "joint": min(pvalue_at(padded, distribution, slice(i, i + 2)) for i in range(MAX_TOKENS - 1)),
+        "after rejection": pvalue_after_rejections(responses, next_token),
+    }
+    sources = [source for response in responses for source in response.sources]
+    return JobResult(job, len(sources), sources.count(TokenSource.ACCEPTED), pvalues)
 
 
-def jobs(draws: int, only: Sequence[str]) -> list[Job]:
-    """Every option in both modes, and what is planted."""
+def make_jobs(min_draws: int, only: Sequence[str], planted_bias: float) -> list[Job]:
     modes = (VerificationMode.AGREEMENT, VerificationMode.REJECTION)
-    out = [Job(name, mode, draws) for name in CASES for mode in modes if not only or name in only]
-    out += [Job("plain", mode, draws, "verifier") for mode in modes]
-    return [*out, Job("plain", VerificationMode.REJECTION, draws, "drafter")]
+    return [
+        *(Job(name, mode, min_draws) for name in CASES for mode in modes if not only or name in only),
+        *(Job("plain", mode, min_draws, target_bias=planted_bias) for mode in modes),
+        Job("plain", VerificationMode.REJECTION, min_draws, misreport=True),
+    ]
 
 
-def measure(arguments: Namespace) -> int:
-    """Print every test; how many came out as they should not."""
+def measure(arguments: Namespace) -> bool:
     started = time.monotonic()
-    todo = jobs(arguments.draws, arguments.only)
-    honest = sum(not job.planted for job in todo)
-    level = FALSE_ALARM / (honest * (2 * LENGTH))
-    print(f"{honest} options and modes, {2 * LENGTH} tests each; a p-value below {level:.1g} is off", flush=True)
-    bad = 0
-    with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool, progress("options", len(todo)) as done:
-        for future in as_completed([pool.submit(run, job) for job in todo]):
-            report = future.result()
-            off = min(report.pvalues.values()) < level
-            bad += off != bool(report.job.planted) or report.draws < arguments.draws
-            print(report.line(level), flush=True)
-            done()
-    verdict = f"{bad} NOT AS IT SHOULD BE" if bad else "as it should be"
-    print(f"{verdict}, in {(time.monotonic() - started) / 60:.1f} minutes")
-    return bad
+    jobs = make_jobs(arguments.draws, arguments.only, QUICK_PLANTED_BIAS if arguments.quick else PLANTED_BIAS)
+    num_planted = sum(job.is_planted for job in jobs)
+    num_cases = len(jobs) - num_planted
+    significance = FALSE_ALARM_RATE / (num_cases * TESTS_PER_JOB)
+    print(f"{num_cases} cases with {TESTS_PER_JOB} tests each; a test fails at p < {significance:.1g}", flush=True)
+    results = []
+    with ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool, progress("cases", len(jobs)) as step:
+        for future in as_completed([pool.submit(run_job, job) for job in jobs]):
+            results.append(future.result())
+            print(results[-1].line(significance), flush=True)
+            step()
+    print(f"finished in {(time.monotonic() - started) / 60:.1f} minutes")
+    deviating = [result.job for result in results if result.deviates(significance)]
+    num_detected = sum(job.is_planted for job in deviating)
+    num_failed = len(deviating) - num_detected
+    fewest_draws = min(result.num_draws for result in results)
+    return stats.bars(
+        {
+            f"no case deviates from the target's distribution: {num_failed} of {num_cases}": num_failed == 0,
+            f"every planted bug is detected: {num_detected} of {num_planted}": num_detected == num_planted,
+            f"at least {arguments.draws} draws per case: {fewest_draws}": fewest_draws >= arguments.draws,
+        }
+    )
 
 
 def main() -> int:
     options = base_parser(__doc__)
-    options.add_argument("--draws", type=int, default=200_000, help="committed tokens per option and mode")
-    options.add_argument("--only", action="append", default=[], choices=CASES, help="these options; may be repeated")
-    options.add_argument("--jobs", type=int, default=min(2, os.cpu_count() or 1), help="processes (default: 2)")
+    options.add_argument(
+        "--draws",
+        type=int,
+        default=SampleSize(200_000, quick=12_500),
+        help="committed tokens per case and mode (default: %(default)s)",
+    )
+    options.add_argument(
+        "--only", action="append", default=[], choices=CASES, help="run only this case; may be repeated"
+    )
+    options.add_argument(
+        "--jobs", type=int, default=min(2, os.cpu_count() or 1), help="worker processes (default: %(default)s)"
+    )
     with benchmark_run(options) as arguments:
-        bad = measure(arguments)
-    return 1 if bad and arguments.check else 0
+        met = measure(arguments)
+    return 0 if met or not arguments.check else 1
 
 
 if __name__ == "__main__":

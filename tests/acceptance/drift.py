@@ -1,15 +1,16 @@
-"""Do guardrails notice a drafter that goes wrong, and only that? The demo model and its drafter, in real processes.
+"""Checks that guardrails detect a degraded drafter and raise no false alarms, with the demo model in real processes.
 
-**drift**: while clients are answered, the draft worker is replaced by one whose weights are noise, and later by a sound
-one. The rule must fire within 200 rounds of the noise; while the drafter is off, tokens come as fast as in plain
-decoding (0.95, paired); restored, it comes back; no token changes.
+drift   Under load, the draft worker is replaced by one with shuffled weights, and later by a healthy one. The rule must
+        fire within 200 rounds. While the drafter is off, throughput must be at least 0.95 of plain decoding's (paired).
+        Drafting must resume once the drafter is healthy.
+canary  A degraded canary must be rolled back, and a healthy one promoted over a degraded incumbent.
+loop    The retraining workflow must work end to end: the drafter degrades and is turned off, traffic is captured, the
+        last healthy checkpoint is fine-tuned on it for a few steps, and the result is promoted as a canary. The
+        checkpoint would beat the degraded drafter without training, so this does not measure a gain from training;
+        `bench training` does.
+calm    At most one alarm in 100,000 rounds of mixed prompts, greedy and sampled. This takes about 15 minutes.
 
-**canary**: one of noise beside the sound drafter is rolled back; the sound one beside noise is promoted.
-
-**loop**: the drafter turns to noise and is turned off; a new one is trained, from the last sound checkpoint, on what
-was captured of the traffic; as a canary it is promoted.
-
-**calm**: at most one alarm in 100,000 rounds of mixed prompts, greedy and sampled. It takes a quarter of an hour.
+In the first three parts, a repeated prompt must always get the same tokens.
 """
 
 from __future__ import annotations
@@ -22,79 +23,114 @@ import shutil
 import sys
 import tempfile
 import time
+from argparse import Namespace
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import torch
 from paceline.config.router import RouterConfig
-from paceline.drafters.hidden.checkpoint import read_config
+from paceline.datasets import TargetCache
+from paceline.drafters.hidden.checkpoint import WEIGHTS, read_config, read_tensors
+from paceline.guardrails.guardrails import GuardrailDecision
 from paceline.local.child import Child, ProcessSpec
 from paceline.local.spec import SHIPPED
 from paceline.redis_client.local_server import LocalRedisServer
+from paceline.router import guardrail_monitor
 from paceline.router.router import Router
+from paceline.training import state as training_state
 from paceline.types.facts import RoundFact
 from paceline.types.params import SpeculationParams
 from paceline.types.requests import Request, SamplingRequest
 from safetensors.torch import load_file, save_file
 
 from bench.lib import stats
-from bench.lib.arguments import base_parser, mixed
+from bench.lib.arguments import SampleSize, base_parser, mixed
 from bench.lib.harness import OFF, complete, fixed
 from bench.lib.report import benchmark_run
+from tests.acceptance.status_lines import status_lines
 
-SOUND = SHIPPED["demo"]
-RULE = {"name": "drift", "signal": "drift", "limit": 0.1, "window": 200, "action": "off", "reprobe_s": 40}
-DRAFTED, CLIENTS, TOKENS = fixed("dspark", 2), 3, 32
+HEALTHY = SHIPPED["demo"]
+RULE = {"name": "drift", "signal": "drift", "limit": 0.1, "window": 200, "action": "off"}
+SPECULATION = fixed("dspark", 2)
+NUM_CLIENTS = 3
+MAX_TOKENS = 32
 PROMPTS = mixed(70)
-FIRES_WITHIN, PATIENCE_S = 200, 300.0
+NUM_REPEATED_PROMPTS = 15
+MAX_ROUNDS_TO_FIRE = 200
+TIMEOUT_S = 300.0
+
+Bars = dict[str, bool]
 
 
-def noise(folder: Path) -> Path:
-    """The shipped drafter with its weights shuffled, but for the projector, which verifiers hold."""
-    tensors, chance = load_file(SOUND / "model.safetensors"), torch.Generator().manual_seed(1)
-    for name, each in tensors.items():
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    baseline_rounds: int  # before the drafter degrades; more than the rule's window
+    reprobe_s: float  # must outlast the paired requests, during which the drafter has to stay off
+    num_pairs: int
+    recovery_rounds: int
+    training_steps: int
+
+
+FULL = Sizes(baseline_rounds=400, reprobe_s=40, num_pairs=8, recovery_rounds=150, training_steps=8)
+QUICK = Sizes(baseline_rounds=250, reprobe_s=20, num_pairs=5, recovery_rounds=50, training_steps=4)
+
+
+def write_degraded_drafter(folder: Path) -> Path:
+    """Copy the shipped drafter and shuffle its weights, except for the projector, which the verifiers hold."""
+    tensors = load_file(HEALTHY / WEIGHTS)
+    generator = torch.Generator().manual_seed(1)
+    for name, tensor in tensors.items():
         if name.startswith(("layers.", "markov_head.")):
-            tensors[name] = each.flatten()[torch.randperm(each.numel(), generator=chance)].view_as(each)
-    shutil.copytree(SOUND, folder)
-    save_file(tensors, folder / "model.safetensors")
+            tensors[name] = tensor.flatten()[torch.randperm(tensor.numel(), generator=generator)].view_as(tensor)
+    shutil.copytree(HEALTHY, folder)
+    save_file(tensors, folder / WEIGHTS)
     return folder
 
 
-class Stage(logging.Handler):
-    """Workers that can be replaced, a router in this process, and a timeline with what its guardrails log."""
+class Testbed(logging.Handler):
+    """Replaceable worker processes and an in-process router, whose guardrail decisions arrive as log records."""
 
     router: Router
 
-    def __init__(self, folder: Path, redis: str, stack: AsyncExitStack) -> None:
+    def __init__(self, folder: Path, redis_url: str, stack: AsyncExitStack, sizes: Sizes) -> None:
         super().__init__()
-        self.folder, self.differing = folder, 0
-        self.rounds: Counter[str] = Counter()  # with drafts, by their weights
-        self.events: dict[str, list[int]] = {}  # and the rounds of the newest weights by then
-        self._registry, self._stack, self._began = {"redis": redis}, stack, time.monotonic()
-        self._numbers, self._known = itertools.count(), dict[int, list[int]]()
+        self.folder = folder
+        self.sizes = sizes
+        self.drafted_rounds: Counter[str] = Counter()  # by the fingerprint of the drafter's weights
+        self.events: dict[str, list[int]] = {}  # per occurrence, the rounds that the newest weights had drafted
+        self.outputs: dict[int, list[int]] = {}  # the first response to each prompt
+        self.num_repeats = 0
+        self.num_changed = 0
+        self._registry = {"redis": redis_url}
+        self._stack = stack
+        self._started = time.monotonic()
+        self._counter = itertools.count()
 
-    def say(self, words: str) -> None:
-        print(f"{time.monotonic() - self._began:5.0f} s  {words}", flush=True)
+    def note(self, message: str) -> None:
+        print(f"{time.monotonic() - self._started:5.0f} s  {message}", flush=True)
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.say(words := record.getMessage())
-        self.events.setdefault(words.split()[1].rstrip(":"), []).append([0, *self.rounds.values()][-1])
+        self.note(record.getMessage())
+        match record.args:
+            case (GuardrailDecision(event=event),):
+                self.events.setdefault(event, []).append([0, *self.drafted_rounds.values()][-1])
 
-    def rules(self, version: str, **book: object) -> None:
-        (self.folder / "guardrails").write_text(json.dumps({"version": version, **book}))
+    def write_guardrails(self, version: str, **content: object) -> None:
+        (self.folder / "guardrails").write_text(json.dumps({"version": version, **content}))
 
-    async def verifier(self, *projectors: Path, **more: object) -> Child:
-        return await self._start("verifier", projectors=[str(each) for each in (SOUND, *projectors)], **more)
+    async def start_verifier(self, *projectors: Path, **config: object) -> Child:
+        return await self._start("verifier", projectors=[str(path) for path in (HEALTHY, *projectors)], **config)
 
-    async def drafter(self, checkpoint: Path) -> Child:
+    async def start_draft_worker(self, checkpoint: Path) -> Child:
         hidden = {"checkpoint": str(checkpoint), "target": "demo"}
         return await self._start("draft", engine=None, drafters=["dspark"], default_drafter="dspark", hidden=hidden)
 
     async def _start(self, service: str, **config: Any) -> Child:
-        path = self.folder / f"{service}-{next(self._numbers)}.yaml"
+        path = self.folder / f"{service}-{next(self._counter)}.yaml"
         path.write_text(json.dumps(config | {"registry": self._registry}))
         spec = ProcessSpec(service, ("-m", f"paceline.{service}", "--config", str(path)))
         child = Child(spec, path.with_suffix(".log"), lambda *_: None)
@@ -104,158 +140,217 @@ class Stage(logging.Handler):
 
     async def connect(self) -> None:
         config = {"registry": self._registry, "guardrails_file": f"{self.folder}/guardrails", "draft_deadline_ms": 1000}
-        self.router = await Router.connect(RouterConfig.model_validate(config), on_round=self._count)
+        self.router = await Router.connect(RouterConfig.model_validate(config), on_round=self._count_round)
         self._stack.push_async_callback(self.router.close)
 
-    def _count(self, fact: RoundFact) -> None:
+    def _count_round(self, fact: RoundFact) -> None:
         if fact.committed is not None and fact.committed.drafted:
-            self.rounds[fact.pairing.draft_fingerprint] += 1
+            self.drafted_rounds[fact.pairing.draft_fingerprint] += 1
 
-    async def ask(self, number: int, speculation: SpeculationParams = DRAFTED, *, of: int = 15) -> float:
-        """One of so many prompts, whose answer must be as ever; its tokens a second."""
-        sampling = SamplingRequest(temperature=0.0, max_tokens=TOKENS, ignore_eos=True)
-        chat = (("user", PROMPTS[number % of]),)
-        got = await complete(self.router, Request(messages=chat, sampling=sampling, speculation=speculation))
-        self.differing += self._known.setdefault(number % of, got.tokens) != got.tokens
-        return TOKENS / got.seconds
+    async def send(self, prompt_index: int, speculation: SpeculationParams = SPECULATION) -> float:
+        """Send a prompt, compare the response with its first one, and return the tokens per second."""
+        sampling = SamplingRequest(temperature=0.0, max_tokens=MAX_TOKENS, ignore_eos=True)
+        messages = (("user", PROMPTS[prompt_index]),)
+        output = await complete(self.router, Request(messages=messages, sampling=sampling, speculation=speculation))
+        self.num_repeats += prompt_index in self.outputs
+        self.num_changed += self.outputs.setdefault(prompt_index, output.tokens) != output.tokens
+        return MAX_TOKENS / output.seconds
 
-    async def serve(self, words: str, until: Callable[[], object], *, of: int = 15) -> None:
-        """Clients ask until something holds, or PATIENCE_S have passed."""
-        began, before = time.monotonic(), self.router.snapshot().rounds
+    async def serve(self, label: str, until: Callable[[], object], num_prompts: int = NUM_REPEATED_PROMPTS) -> None:
+        """Send requests until the condition holds or ``TIMEOUT_S`` has passed, and print the throughput."""
+        started = time.monotonic()
+        before = self.router.snapshot().rounds
 
         async def client() -> None:
-            while not until() and time.monotonic() < began + PATIENCE_S:
-                await self.ask(next(self._numbers), of=of)
+            while not until() and time.monotonic() < started + TIMEOUT_S:
+                await self.send(next(self._counter) % num_prompts)
 
-        await asyncio.gather(*(client() for _ in range(CLIENTS)))
+        await self.run_clients(label, client, NUM_CLIENTS)
         after = self.router.snapshot().rounds
-        tokens, rounds = after.committed_tokens - before.committed_tokens, after.rounds - before.rounds
-        self.say(f"{words}: {tokens / (time.monotonic() - began):.0f} tokens/s, {tokens / max(1, rounds):.2f} a round")
+        num_tokens = after.committed_tokens - before.committed_tokens
+        throughput = num_tokens / (time.monotonic() - started)
+        per_round = num_tokens / max(1, after.rounds - before.rounds)
+        self.note(f"{label}: {throughput:.0f} tokens/s, {per_round:.2f} tokens per round")
 
-    async def replace(self, old: Child, checkpoint: Path, words: str) -> Child:
-        new = await self.drafter(checkpoint)
-        await old.stop(PATIENCE_S)
-        self.say(words)
+    async def run_clients(self, label: str, client: Callable[[], Awaitable[None]], num_clients: int) -> None:
+        with status_lines(lambda: f"{label}: {self.router.snapshot().rounds.rounds} rounds so far"):
+            await asyncio.gather(*(client() for _ in range(num_clients)))
+
+    async def replace_draft_worker(self, old: Child, checkpoint: Path, message: str) -> Child:
+        new = await self.start_draft_worker(checkpoint)
+        await old.stop(TIMEOUT_S)
+        self.note(message)
         return new
 
-    async def go_wrong(self, *, of: int = 15, **verifier: object) -> tuple[Child, Child]:
-        """From the start until the rule has fired; the verifier, and the draft worker of noise."""
-        self.rules("1", rules=[RULE])
-        serving, sound = await asyncio.gather(self.verifier(**verifier), self.drafter(SOUND))
-        await self.connect()
-        await self.serve("sound", lambda: self.rounds.total() > 400, of=of)
-        swap = self.replace(sound, noise(self.folder / SOUND.name), "the drafter's weights are noise")
-        wrong, _ = await asyncio.gather(swap, self.serve("meanwhile", lambda: "fired" in self.events, of=of))
-        return serving, wrong
-
-    async def trial(self, version: str, candidate: str, incumbent: str) -> str:
-        """How it ends."""
-        self.events.clear()
-        self.rules(
-            version, canaries=[{"candidate": candidate, "incumbent": incumbent, "share": 0.5, "min_sessions": 10}]
+    async def degrade(self, num_prompts: int = NUM_REPEATED_PROMPTS, **verifier_config: object) -> tuple[Child, Child]:
+        """Start a cluster and degrade its drafter until the rule fires. Returns the verifier and the draft worker."""
+        self.write_guardrails("1", rules=[RULE | {"reprobe_s": self.sizes.reprobe_s}])
+        verifier, healthy = await asyncio.gather(
+            self.start_verifier(**verifier_config), self.start_draft_worker(HEALTHY)
         )
-        await self.serve("both", lambda: self.events.keys() - {"loaded", "probing"})
-        return list(self.events)[-1]
+        await self.connect()
+        await self.serve("healthy", lambda: self.drafted_rounds.total() > self.sizes.baseline_rounds, num_prompts)
+        checkpoint = write_degraded_drafter(self.folder / HEALTHY.name)
+        degraded, _ = await asyncio.gather(
+            self.replace_draft_worker(healthy, checkpoint, "the drafter's weights are now shuffled"),
+            self.serve("until the rule fired", lambda: "fired" in self.events, num_prompts),
+        )
+        return verifier, degraded
+
+    async def run_canary(self, version: str, candidate: str, incumbent: str) -> str:
+        """Return promoted, rolled_back or undecided."""
+        self.events.clear()
+        canary = {"candidate": candidate, "incumbent": incumbent, "share": 0.5, "min_sessions": 10}
+        self.write_guardrails(version, canaries=[canary])
+
+        def outcome() -> str | None:
+            return next((event for event in self.events if event in ("promoted", "rolled_back")), None)
+
+        await self.serve("canary trial", outcome)
+        return outcome() or "undecided"
 
 
 @asynccontextmanager
-async def staged() -> AsyncIterator[Stage]:
+async def open_testbed(sizes: Sizes) -> AsyncIterator[Testbed]:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        stage = Stage(
-            folder, (await stack.enter_async_context(await LocalRedisServer.start(max_bytes=1 << 26))).url, stack
-        )
-        log = logging.getLogger("paceline.router.guardrail_monitor")
-        log.setLevel(logging.INFO)
-        log.addHandler(stage)
-        stack.callback(log.removeHandler, stage)
-        yield stage
+        redis = await stack.enter_async_context(await LocalRedisServer.start(max_bytes=1 << 26))
+        bed = Testbed(folder, redis.url, stack, sizes)
+        guardrail_monitor.log.setLevel(logging.INFO)
+        guardrail_monitor.log.addHandler(bed)
+        stack.callback(guardrail_monitor.log.removeHandler, bed)
+        yield bed
 
 
-async def drift(stage: Stage) -> dict[str, bool]:
-    _, wrong = await stage.go_wrong()
-    drafted = stage.rounds.total()
-    pairs = [(await stage.ask(number), await stage.ask(number, OFF)) for number in range(8)]
-    off, drafted = stats.ratio(*zip(*pairs, strict=True)), stage.rounds.total() - drafted
-    await stage.replace(wrong, SOUND, "they are sound again")
-    await stage.serve("off", lambda: "recovered" in stage.events)
-    enough = stage.rounds.total() + 150
-    await stage.serve("back", lambda: stage.rounds.total() > enough)
-    fired = stage.events.get("fired", [])
-    full_speed = stats.at_least("off: tokens/s over plain decoding's", off, 0.95)
+async def check_drift(bed: Testbed) -> Bars:
+    _, degraded = await bed.degrade()
+    rounds_before = bed.drafted_rounds.total()
+    pairs = [(await bed.send(index), await bed.send(index, OFF)) for index in range(bed.sizes.num_pairs)]
+    rounds_while_off = bed.drafted_rounds.total() - rounds_before
+    await bed.replace_draft_worker(degraded, HEALTHY, "the drafter is healthy again")
+    await bed.serve("drafter off", lambda: "recovered" in bed.events)
+    goal = bed.drafted_rounds.total() + bed.sizes.recovery_rounds
+    await bed.serve("drafter on", lambda: bed.drafted_rounds.total() > goal)
+    fired_after = bed.events.get("fired", [])
+    fired_in_time = len(fired_after) == 1 and fired_after[0] <= MAX_ROUNDS_TO_FIRE
+    relative_speed = stats.ratio(*zip(*pairs, strict=True))
+    full_speed = stats.at_least("drafter off: throughput relative to plain decoding", relative_speed, 0.95)
     return {
-        f"fires once, within {FIRES_WITHIN} rounds: {fired}": len(fired) == 1 and fired[0] <= FIRES_WITHIN,
-        f"off: at that speed, and no round with drafts: {drafted}": full_speed and not drafted,
-        "comes back:": "recovered" in stage.events and stage.rounds.total() > enough,
+        f"the rule fires once, within {MAX_ROUNDS_TO_FIRE} rounds: {fired_after}": fired_in_time,
+        f"drafter off: full speed, and no round with drafts: {rounds_while_off}": full_speed and not rounds_while_off,
+        "drafting resumes:": "recovered" in bed.events and bed.drafted_rounds.total() > goal,
     }
 
 
-async def canary(stage: Stage) -> dict[str, bool]:
-    stage.rules("1")
-    await asyncio.gather(stage.verifier(), stage.drafter(SOUND), stage.drafter(noise(stage.folder / "noise")))
-    await stage.connect()
-    worse, better = await stage.trial("2", "noise", SOUND.name), await stage.trial("3", SOUND.name, "noise")
-    return {f"the worse one: {worse}": worse == "rolled_back", f"the better one: {better}": better == "promoted"}
+async def check_canary(bed: Testbed) -> Bars:
+    bed.write_guardrails("1")
+    degraded = write_degraded_drafter(bed.folder / "degraded")
+    await asyncio.gather(bed.start_verifier(), bed.start_draft_worker(HEALTHY), bed.start_draft_worker(degraded))
+    await bed.connect()
+    worse = await bed.run_canary("2", degraded.name, HEALTHY.name)
+    better = await bed.run_canary("3", HEALTHY.name, degraded.name)
+    return {
+        f"a degraded canary is rolled back: {worse}": worse == "rolled_back",
+        f"a healthy canary is promoted: {better}": better == "promoted",
+    }
 
 
-async def loop(stage: Stage) -> dict[str, bool]:
-    captured, new = stage.folder / "captured", stage.folder / "retrained"
-    layers = read_config(SOUND).target_layer_ids
-    verifier, _ = await stage.go_wrong(
-        of=len(PROMPTS), capture={"folder": str(captured), "tenants": ["*"], "layers": layers}
+async def check_loop(bed: Testbed) -> Bars:
+    capture_folder = bed.folder / "captured"
+    run_folder = bed.folder / "run"
+    capture = {"folder": str(capture_folder), "tenants": ["*"], "layers": read_config(HEALTHY).target_layer_ids}
+    verifier, _ = await bed.degrade(len(PROMPTS), capture=capture)
+    await verifier.stop(TIMEOUT_S)  # seals the capture, and frees the cores for training
+    cache_folders = [manifest.parent for manifest in capture_folder.glob("*/manifest.json")]
+    caches = [TargetCache.open(folder) for folder in cache_folders]
+    bars = {"the degraded drafter is turned off:": "fired" in bed.events} | capture_bars(caches, bed.outputs)
+    bed.note("training on the captured traffic")
+    num_steps = bed.sizes.training_steps
+    options = [f"--cache={folder}" for folder in cache_folders]
+    options += [f"--out={run_folder}", f"--init={HEALTHY}", f"--steps={num_steps}"]
+    options += ["--learning-rate=1e-4", "--distillation=0", "--draft-vocab=10240"]
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "paceline.training", *options, stdout=sys.stderr
     )
-    await verifier.stop(PATIENCE_S)  # seals what it has captured, and leaves the cores to the training
-    caches = [f"--cache={each.parent}" for each in captured.glob("*/manifest.json")]
-    recipe = f"--init={SOUND} --steps=8 --learning-rate=1e-4 --distillation=0 --draft-vocab=10240".split()
-    stage.say("paceline train, on what was captured")
-    training = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "paceline.training", *caches, f"--out={stage.folder}/run", *recipe, stdout=sys.stderr
-    )
-    if await training.wait():
-        return {"training ends well:": False}
-    (stage.folder / "run/drafter").rename(new)
-    await asyncio.gather(stage.verifier(new), stage.drafter(new))
-    await asyncio.sleep(2)  # in which a router sees who has joined
-    ended = await stage.trial("2", new.name, SOUND.name)
-    return {f"the retrained one: {ended}": ended == "promoted"}
+    if exit_code := await process.wait():
+        return bars | {f"training succeeds: exit code {exit_code}": False}
+    bed.note("training finished")
+    bars |= training_bars(run_folder, caches, num_steps)
+    fine_tuned = (run_folder / "drafter").rename(bed.folder / "fine-tuned")
+    await asyncio.gather(bed.start_verifier(fine_tuned), bed.start_draft_worker(fine_tuned))
+    await asyncio.sleep(2)  # for the router to discover the new workers
+    outcome = await bed.run_canary("2", fine_tuned.name, HEALTHY.name)  # the degraded drafter serves under that name
+    return bars | {f"the new checkpoint replaces the degraded drafter: {outcome}": outcome == "promoted"}
 
 
-async def calm(stage: Stage, rounds: int) -> dict[str, bool]:
-    stage.rules("1", rules=[RULE | {"action": "alert", "reprobe_s": 1}])
-    await asyncio.gather(stage.verifier(), stage.drafter(SOUND))
-    await stage.connect()
-    seeds, first = itertools.count(), fixed("dspark", 1)  # the rule looks at no other draft
+def capture_bars(caches: list[TargetCache], outputs: dict[int, list[int]]) -> Bars:
+    """A sample lacks the last token of its response, which has no hidden state."""
+    samples = [cache[index] for cache in caches for index in range(len(cache))]
+    served = [tokens[:-1] for tokens in outputs.values()]
+    num_served = sum(sample.input_ids[sample.loss_mask.astype(bool)].tolist() in served for sample in samples)
+    return {f"captured samples are served responses: {num_served} of {len(samples)}": 0 < num_served == len(samples)}
+
+
+def training_bars(run_folder: Path, caches: list[TargetCache], num_steps: int) -> Bars:
+    steps = [json.loads(line) for line in (run_folder / training_state.LOG_FILE).read_text().splitlines()]
+    num_trained = sum(step["rows"] > 0 for step in steps)
+    read_capture = num_trained == num_steps and training_state.load(run_folder).caches == list(map(len, caches))
+    before = read_tensors(HEALTHY)
+    after = {name: tensor for name, tensor in read_tensors(run_folder / "drafter").items() if tensor.dim() == 2}
+    # Rounded like the new checkpoint, the initial weights would be equal to it if training had updated nothing.
+    num_changed = sum(not torch.equal(before[name].to(tensor.dtype), tensor) for name, tensor in after.items())
+    return {
+        f"every training step read captured tokens: {num_trained} of {num_steps}": read_capture,
+        f"training changed the weights: {num_changed} of {len(after)} matrices": num_changed > 0,
+    }
+
+
+async def check_calm(bed: Testbed, min_rounds: int) -> Bars:
+    bed.write_guardrails("1", rules=[RULE | {"action": "alert", "reprobe_s": 1}])
+    await asyncio.gather(bed.start_verifier(), bed.start_draft_worker(HEALTHY))
+    await bed.connect()
+    seeds = itertools.count()
+    speculation = fixed("dspark", 1)  # the rule looks only at the first draft token
 
     async def client() -> None:
-        while stage.rounds.total() < rounds:
+        while bed.drafted_rounds.total() < min_rounds:
             seed = next(seeds)
             sampling = SamplingRequest(temperature=(0.0, 0.7, 1.0)[seed % 3], seed=seed, max_tokens=128)
-            chat = (("user", PROMPTS[seed % len(PROMPTS)]),)
-            await complete(stage.router, Request(messages=chat, sampling=sampling, speculation=first))
+            messages = (("user", PROMPTS[seed % len(PROMPTS)]),)
+            await complete(bed.router, Request(messages=messages, sampling=sampling, speculation=speculation))
 
-    await asyncio.gather(*(client() for _ in range(16)))
-    alarms = len(stage.events.get("fired", ()))
-    total = stage.rounds.total()
-    return {f"at most one alarm in {total} rounds of {next(seeds)} answers: {alarms}": total > 0 and alarms <= 1}
+    await bed.run_clients("calm", client, 16)
+    num_alarms = len(bed.events.get("fired", ()))
+    num_rounds = bed.drafted_rounds.total()
+    # Without the "loaded" event, a count of zero could mean that no decision reaches this process's handler.
+    met = "loaded" in bed.events and num_rounds > 0 and num_alarms <= 1
+    return {f"at most one alarm in {num_rounds} rounds of {next(seeds)} responses: {num_alarms}": met}
 
 
-async def shown(part: str, rounds: int) -> bool:
+async def run_part(part: str, arguments: Namespace) -> bool:
     print(f"--- {part}")
-    async with staged() as stage:
+    async with open_testbed(QUICK if arguments.quick else FULL) as bed:
         if part == "calm":
-            bars = await calm(stage, rounds)
+            bars = await check_calm(bed, arguments.rounds)
         else:
-            bars = await {"drift": drift, "canary": canary, "loop": loop}[part](stage)
-            bars[f"answers that changed: {stage.differing}"] = not stage.differing
+            bars = await {"drift": check_drift, "canary": check_canary, "loop": check_loop}[part](bed)
+            unchanged = bed.num_repeats > 0 and bed.num_changed == 0
+            bars[f"no repeated response changed: {bed.num_changed} of {bed.num_repeats}"] = unchanged
     return stats.bars(bars)
 
 
 def main() -> int:
-    options, parts = base_parser(__doc__), ("drift", "canary", "loop", "calm")
-    options.add_argument("--only", choices=parts, action="append", help="some parts; may be repeated")
-    options.add_argument("--rounds", type=int, default=100_000, help="of calm (default: %(default)s)")
+    parts = ("drift", "canary", "loop", "calm")
+    options = base_parser(__doc__)
+    options.add_argument("--only", choices=parts, action="append", help="run only this part; may be repeated")
+    options.add_argument(
+        "--rounds",
+        type=int,
+        default=SampleSize(100_000, quick=600),
+        help="minimum number of rounds in calm (default: %(default)s)",
+    )
     with benchmark_run(options) as arguments:
-        met = [asyncio.run(shown(part, arguments.rounds)) for part in arguments.only or parts]
+        met = [asyncio.run(run_part(part, arguments)) for part in arguments.only or parts]
     return 0 if all(met) or not arguments.check else 1
 
 

@@ -1,9 +1,11 @@
-"""Is the output exactly the target's, whatever is drafted?
+"""Checks that the output is exactly the target's, whatever is drafted.
 
-(a) float32, greedy, speculating, against transformers' plain ``generate``: identical, except where the reference's
-    two largest logits lie within 1e-3, which are listed as ties; at most two of them.
-(b) bfloat16, deterministic, between our own settings: drafters × K × concurrency, greedy and sampled; no token may
-    differ from plain decoding of one session at a time.
+(a) Greedy speculative decoding in float32 must equal plain `generate` of transformers. A difference counts as a tie if
+    the reference's two largest logits are within 1e-3 of each other. At most two ties are allowed.
+(b) In bfloat16 and deterministic mode, every combination of drafter, K and concurrency must equal plain decoding of one
+    request at a time, both greedy and sampled.
+
+Every drafter must have some of its tokens accepted, because the comparison would otherwise not involve it.
 """
 
 from __future__ import annotations
@@ -12,34 +14,34 @@ import asyncio
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from dataclasses import replace
 
 from paceline.local.spec import ClusterSpec
-from paceline.types.params import SpeculationParams
 from paceline.types.requests import SamplingRequest
 
-from bench.lib.arguments import NO_PREFIX_CACHING, mixed, parser
+from bench.lib import stats
+from bench.lib.arguments import NO_PREFIX_CACHING, SampleSize, mixed, parser
 from bench.lib.harness import OFF, Completion, cluster, complete_all, differing_tokens, first_difference, fixed
-from bench.lib.progress import progress
+from bench.lib.progress import track
 from bench.lib.reference import Reference
 from bench.lib.report import benchmark_run
 
-TIE = 1e-3
+MAX_TIE_GAP = 1e-3
 MAX_TIES = 2
-PATIENT = {"draft_deadline_ms": 10_000.0, "heartbeat_timeout_ms": 60_000.0}  # drafts are to be verified, not missed
-SAMPLINGS = {"greedy": {"temperature": 0.0}, "sampled": {"temperature": 0.8, "top_p": 0.95, "seed": 20_261_122}}
+LONG_TIMEOUTS = {"draft_deadline_ms": 10_000.0, "heartbeat_timeout_ms": 60_000.0}  # so that no draft is missed
+SAMPLINGS = {
+    "greedy": SamplingRequest(temperature=0.0),
+    "sampled": SamplingRequest(temperature=0.8, top_p=0.95, seed=20_261_122),
+}
+DRAFT_LENGTHS = {"ngram": (1, 4, 8), "model": (1, 4, 8), "dspark": (5,)}
+SPECULATIONS = {"off": OFF} | {f"{name} K {k}": fixed(name, k) for name, ks in DRAFT_LENGTHS.items() for k in ks}
+SETTINGS = [(name, concurrency) for concurrency in (1, 8) for name in SPECULATIONS]
+"""The first setting is the baseline for the others."""
 
 
-def references(reference: Reference, ours: Sequence[Completion], tokens: int) -> Iterator[list[int]]:
-    """What transformers says to the same prompts."""
-    with progress("(a) transformers", len(ours)) as done:
-        for answer in ours:
-            yield reference.greedy(answer.prompt_tokens, tokens)[0]
-            done()
-
-
-async def against_reference(arguments: Namespace) -> bool:
-    """Part (a)."""
+async def compare_with_transformers(arguments: Namespace) -> dict[str, bool]:
+    """Run part (a) and return its bars."""
     texts = mixed(arguments.prompts)
     spec = ClusterSpec(
         model=arguments.model,
@@ -49,47 +51,32 @@ async def against_reference(arguments: Namespace) -> bool:
         settings=(NO_PREFIX_CACHING,),
     )
     sampling = SamplingRequest(temperature=0.0, max_tokens=arguments.tokens)
-    async with cluster(spec, **PATIENT) as router:
-        ours = await complete_all(router, texts, sampling, fixed("ngram", 6), concurrency=8, label="(a) ours")
+    async with cluster(spec, **LONG_TIMEOUTS) as router:
+        outputs = await complete_all(router, texts, sampling, fixed("ngram", 6), concurrency=8, label="(a) Paceline")
     reference = Reference(arguments.model, "float32", arguments.threads)
-    ties = differences = tokens = 0
-    for number, (answer, expected) in enumerate(zip(ours, references(reference, ours, arguments.tokens), strict=True)):
-        tokens += len(expected)
-        where = first_difference(answer.tokens, expected)
-        if where is None:
+    num_tokens = num_ties = num_differences = 0
+    for index, output in enumerate(track(outputs, "(a) transformers")):
+        expected, _ = reference.greedy(output.prompt_tokens, arguments.tokens)
+        num_tokens += len(expected)
+        position = first_difference(output.tokens, expected)
+        if position is None:
             continue
-        gap = reference.top_two_gap([*answer.prompt_tokens, *expected[:where]])
-        tie = gap <= TIE
-        ties, differences = ties + tie, differences + (not tie)
-        print(f"(a) prompt {number} position {where}: {'tie' if tie else 'DIFFERENCE'}, top-two gap {gap:.2g}")
-    accepted = sum(answer.stats.accepted for answer in ours)
-    print(
-        f"(a) float32 greedy, ngram K 6, {len(texts)} prompts, {tokens} tokens ({accepted} accepted drafts) against "
-        f"transformers generate: {differences} differences, {ties} ties",
-        flush=True,
-    )
-    return tokens > 0 and differences == 0 and ties <= MAX_TIES
+        gap = reference.top_two_gap([*output.prompt_tokens, *expected[:position]])
+        is_tie = gap <= MAX_TIE_GAP
+        num_ties += is_tie
+        num_differences += not is_tie
+        print(f"(a) prompt {index} position {position}: {'tie' if is_tie else 'DIFFERENCE'}, top-two gap {gap:.2g}")
+    print(f"(a) float32, greedy, ngram K 6: {len(texts)} prompts, {num_tokens} tokens", flush=True)
+    num_accepted = sum(output.stats.accepted for output in outputs)
+    return {
+        f"(a) no response differs from transformers: {num_differences}": num_differences == 0,
+        f"(a) at most {MAX_TIES} ties: {num_ties}": num_ties <= MAX_TIES,
+        f"(a) draft tokens were accepted: {num_accepted}": num_accepted > 0,
+    }
 
 
-def settings() -> list[tuple[str, SpeculationParams, int]]:
-    """(name, speculation, concurrency); the first is what the others are compared with."""
-    drafted = [(name, k) for name in ("ngram", "model") for k in (1, 4, 8)] + [("dspark", 5)]
-    kinds = [("off", OFF)] + [(f"{name} K {k}", fixed(name, k)) for name, k in drafted]
-    return [(f"{name}, {together} at once", kind, together) for together in (1, 8) for name, kind in kinds]
-
-
-def report(name: str, got: list[Completion], expected: list[Completion]) -> int:
-    """Print one setting's line; returns the number of differing tokens."""
-    differing = differing_tokens(got, expected)
-    tokens = sum(len(answer.tokens) for answer in got)
-    verified = sum(answer.stats.verified for answer in got)
-    accepted = sum(answer.stats.accepted for answer in got)
-    print(f"(b) {name}: {differing} of {tokens} tokens differ ({accepted} of {verified} drafts accepted)", flush=True)
-    return differing
-
-
-async def between_settings(arguments: Namespace) -> bool:
-    """Part (b)."""
+async def compare_settings(arguments: Namespace) -> dict[str, bool]:
+    """Run part (b) and return its bars."""
     texts = mixed(arguments.setting_prompts)
     spec = ClusterSpec(
         model=arguments.model,
@@ -98,38 +85,60 @@ async def between_settings(arguments: Namespace) -> bool:
         threads=arguments.threads,
         settings=(NO_PREFIX_CACHING,),
     )
-    total = tokens = 0
-    async with cluster(spec, **PATIENT) as router:
-        for kind, options in SAMPLINGS.items():
-            sampling = SamplingRequest(max_tokens=arguments.setting_tokens, **options)  # type: ignore[arg-type]
+    total_tokens = total_differing = 0
+    accepted_by_drafter = Counter[str | None]()
+    async with cluster(spec, **LONG_TIMEOUTS) as router:
+        for kind, base in SAMPLINGS.items():
+            sampling = replace(base, max_tokens=arguments.setting_tokens)
             expected: list[Completion] = []
-            for name, speculation, together in settings():
-                got = await complete_all(router, texts, sampling, speculation, concurrency=together, label=name)
-                expected = expected or got
-                total += report(f"{kind}, {name}", got, expected)
-                tokens += sum(len(answer.tokens) for answer in got)
-    print(f"(b) bfloat16 deterministic: {total} of {tokens} tokens differ between {2 * len(settings())} settings")
-    return tokens > 0 and total == 0
+            for name, concurrency in SETTINGS:
+                speculation = SPECULATIONS[name]
+                label = f"(b) {kind}, {name}, concurrency {min(concurrency, len(texts))}"
+                outputs = await complete_all(router, texts, sampling, speculation, concurrency=concurrency, label=label)
+                expected = expected or outputs
+                num_differing = differing_tokens(outputs, expected)
+                num_tokens = sum(len(output.tokens) for output in outputs)
+                num_verified = sum(output.stats.verified for output in outputs)
+                num_accepted = sum(output.stats.accepted for output in outputs)
+                print(
+                    f"{label}: {num_differing} of {num_tokens} tokens differ "
+                    f"({num_accepted} of {num_verified} draft tokens accepted)",
+                    flush=True,
+                )
+                total_tokens += num_tokens
+                total_differing += num_differing
+                accepted_by_drafter[speculation.drafter] += num_accepted
+    num_settings = len(SAMPLINGS) * len(SETTINGS)
+    accepted = ", ".join(f"{name} {accepted_by_drafter[name]}" for name in DRAFT_LENGTHS)
+    all_accepted = all(accepted_by_drafter[name] for name in DRAFT_LENGTHS)
+    return {
+        f"(b) no token differs in {num_settings} settings: {total_differing} of {total_tokens}": total_differing == 0,
+        f"(b) every drafter had tokens accepted: {accepted}": all_accepted,
+    }
 
 
 def main() -> int:
     options = parser(__doc__)
-    # A drafter that is right about half the time exercises acceptance and rejection alike; speed is no matter here.
-    options.add_argument("--draft-model", default="demo@layers=27", help="of the model drafter (default: %(default)s)")
-    options.add_argument("--prompts", type=int, default=40, help="prompts of part (a) (default: 40)")
-    options.add_argument("--tokens", type=int, default=96, help="tokens of part (a) (default: 96)")
-    options.add_argument("--setting-prompts", type=int, default=12, help="prompts of part (b) (default: 12)")
-    options.add_argument("--setting-tokens", type=int, default=64, help="tokens of part (b) (default: 64)")
-    options.add_argument("--part", choices=("a", "b", "both"), default="both", help="which part (default: both)")
+    # A draft model that is right about half the time exercises both acceptance and rejection. Its speed is irrelevant.
+    options.add_argument("--draft-model", default="demo@layers=27", help="draft model in (b) (default: %(default)s)")
+    for flag, default, text in (
+        ("--prompts", SampleSize(40, quick=8), "number of prompts in (a)"),
+        ("--tokens", SampleSize(96, quick=20), "tokens per response in (a)"),
+        ("--setting-prompts", SampleSize(12, quick=4), "number of prompts in (b)"),
+        ("--setting-tokens", SampleSize(64, quick=12), "tokens per response in (b)"),
+    ):
+        options.add_argument(flag, type=int, default=default, help=f"{text} (default: %(default)s)")
+    options.add_argument("--part", choices=("a", "b", "both"), default="both", help="part to run (default: both)")
     with benchmark_run(options) as arguments:
         started = time.monotonic()
-        same = True
+        bars: dict[str, bool] = {}
         if arguments.part in ("a", "both"):
-            same &= asyncio.run(against_reference(arguments))
+            bars |= asyncio.run(compare_with_transformers(arguments))
         if arguments.part in ("b", "both"):
-            same &= asyncio.run(between_settings(arguments))
-        print(f"{'exact' if same else 'NOT EXACT'}, in {(time.monotonic() - started) / 60:.1f} minutes")
-    return 0 if same or not arguments.check else 1
+            bars |= asyncio.run(compare_settings(arguments))
+        print(f"finished in {(time.monotonic() - started) / 60:.1f} minutes")
+        met = stats.bars(bars)
+    return 0 if met or not arguments.check else 1
 
 
 if __name__ == "__main__":

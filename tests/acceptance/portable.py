@@ -1,8 +1,10 @@
-"""Do the variants of the kernels that share the portable numerics class write the same tokens?
+"""Checks that all kernel variants of the portable numerics class generate the same tokens.
 
-The same prompts, greedy and sampled in turn, each variant this machine can run in a cluster of its own: one that
-multiplies a number at a time is always among them. A token that differed would come of every number before it, so one
-bit is hard to miss.
+Each variant that this machine can run gets its own cluster; the scalar variant is always among them. All generate from
+the same prompts, half of them greedily and half with sampling. Every token depends on all the arithmetic before it, so
+a difference in rounding is unlikely to stay hidden in a long response.
+
+The bar: no token differs.
 """
 
 from __future__ import annotations
@@ -17,24 +19,26 @@ from paceline.engine.backends.cpu.variants import PORTABLE
 from paceline.local.spec import ClusterSpec
 from paceline.types.requests import SamplingRequest
 
-from bench.lib.arguments import mixed, parser
+from bench.lib import stats
+from bench.lib.arguments import SampleSize, mixed, parser
 from bench.lib.harness import OFF, Completion, cluster, complete_all, differing_tokens
 from bench.lib.machine import forced_kernels
 from bench.lib.report import benchmark_run
+from tests.acceptance.status_lines import status_lines
 
-PATIENT = {"heartbeat_timeout_ms": 600_000.0}
+HEARTBEAT_TIMEOUT_MS = 600_000.0  # the scalar variant's steps are very slow
 SETTINGS = ("verifier.engine.numerics=portable",)
 
 
-async def written(arguments: Namespace, variant: str) -> list[Completion]:
-    """All answers of one variant: half of them greedy, all under way at once."""
+async def generate_with(variant: str, arguments: Namespace) -> list[Completion]:
+    """Generate all responses concurrently with one kernel variant."""
     texts = mixed(arguments.prompts)
     spec = ClusterSpec(
         model=arguments.model, drafter_checkpoint="none", dtype="bfloat16", threads=arguments.threads, settings=SETTINGS
     )
     with forced_kernels(variant):
-        async with cluster(spec, **PATIENT) as router:
-            parts = (
+        async with cluster(spec, heartbeat_timeout_ms=HEARTBEAT_TIMEOUT_MS) as router:
+            halves = (
                 complete_all(
                     router,
                     texts[half::2],
@@ -45,26 +49,35 @@ async def written(arguments: Namespace, variant: str) -> list[Completion]:
                 )
                 for half, temperature in enumerate((0.0, 1.0))
             )
-            return [answer for part in await asyncio.gather(*parts) for answer in part]
+            # The responses all finish in about the same step, so only their tokens can show progress.
+            total = len(texts) * arguments.tokens
+            with status_lines(lambda: f"{variant}: {router.snapshot().rounds.committed_tokens} of {total} tokens"):
+                return [output for outputs in await asyncio.gather(*halves) for output in outputs]
 
 
 def main() -> int:
     options = parser(__doc__)
-    options.add_argument("--prompts", type=int, default=20, help="prompts (default: %(default)s)")
-    options.add_argument("--tokens", type=int, default=128, help="tokens per answer (default: %(default)s)")
+    options.add_argument(
+        "--prompts", type=int, default=SampleSize(20, quick=4), help="number of prompts (default: %(default)s)"
+    )
+    options.add_argument(
+        "--tokens", type=int, default=SampleSize(128, quick=24), help="tokens per response (default: %(default)s)"
+    )
     with benchmark_run(options) as arguments:
-        names = [variant.name for variant in native.variants() if variant.numerics == PORTABLE]
+        variants = [variant.name for variant in native.variants() if variant.numerics == PORTABLE]
         expected: list[Completion] = []
-        differing = 0
-        for name in names:
+        total_differing = 0
+        for variant in variants:
             started = time.perf_counter()
-            got = asyncio.run(written(arguments, name))
-            expected = expected or got
-            count, total = differing_tokens(got, expected), sum(len(answer.tokens) for answer in got)
-            differing += count
-            print(f"{name}: {total} tokens in {time.perf_counter() - started:.0f} s, {count} differ from {names[0]}'s")
-        met = len(names) > 1 and bool(expected) and not differing
-        print(f"bar: no token differs between {', '.join(names)}: {differing} {'met' if met else 'MISSED'}")
+            outputs = asyncio.run(generate_with(variant, arguments))
+            elapsed_s = time.perf_counter() - started
+            expected = expected or outputs
+            num_differing = differing_tokens(outputs, expected)
+            num_tokens = sum(len(output.tokens) for output in outputs)
+            total_differing += num_differing
+            print(f"{variant}: {num_tokens} tokens in {elapsed_s:.0f} s, {num_differing} differ from {variants[0]}")
+        identical = len(variants) > 1 and bool(expected) and total_differing == 0
+        met = stats.bars({f"no token differs between {', '.join(variants)}: {total_differing}": identical})
     return 0 if met or not arguments.check else 1
 
 

@@ -1,8 +1,10 @@
-"""Do real backends give back who wrote every token? ``make traces`` installs them and runs this.
+"""Checks that real tracing backends return which model produced every token. `make traces` installs them and runs this.
 
-The demo cluster sends an answer's trace to Phoenix by OTLP. Its arrays are read back by Phoenix's API, and its page is
-photographed. Then those spans go to Jaeger, by Zipkin's format, since 1.31 takes no OTLP; ``paceline trace`` reads
-them.
+The demo cluster sends one request's trace to Phoenix over OTLP. The token arrays are read back through Phoenix's API,
+and a screenshot of its trace page is saved for the docs. The same spans then go to Jaeger in Zipkin's format, because
+Jaeger 1.31 does not accept OTLP, and `paceline trace` reads them back. With only one request, --quick changes nothing.
+
+The bars: both backends return every token's position, id, model and source as they were streamed to the client.
 """
 
 from __future__ import annotations
@@ -30,82 +32,117 @@ from bench.lib.arguments import LONG_DRAFT_DEADLINE, base_parser
 from bench.lib.report import benchmark_run
 from bench.serving.start import HERE, running
 
-PHOENIX, JAEGER, ZIPKIN = (f"http://127.0.0.1:{port}" for port in (6006, 16686, 9411))
-PICTURE = HERE / "docs/pictures/trace.png"
+PHOENIX_URL = "http://127.0.0.1:6006"
+JAEGER_URL = "http://127.0.0.1:16686"
+ZIPKIN_ADDRESS = "127.0.0.1:9411"
+SCREENSHOT = HERE / "docs/pictures/trace.png"
 REQUEST_ID = "traced"
+TOKEN_ARRAYS = (names.COMMITTED_POSITIONS, names.COMMITTED_IDS, names.COMMITTED_MODEL_IDS, names.COMMITTED_SOURCES)
+
+Provenance = list[tuple[Any, ...]]  # the position, id, model and source of each token
 
 
-def fetched(url: str, enough: Callable[[Any], object] = lambda _: True) -> Any:
-    """The ``data`` there, once there is enough of it. Raises TimeoutError after three minutes."""
-    for _ in range(180):
+def poll(url: str, until: Callable[[Any], object] = lambda _: True) -> Any:
+    """Return the ``data`` of a JSON response once it satisfies ``until``. Raises TimeoutError after three minutes."""
+    for attempt in range(1, 181):
         with suppress(httpx.HTTPError):
-            if enough(data := httpx.get(url, trust_env=False).raise_for_status().json()["data"]):
+            if until(data := httpx.get(url, trust_env=False).raise_for_status().json()["data"]):
                 return data
+        if attempt % 10 == 0:
+            print(f"waiting for {url}", file=sys.stderr, flush=True)
         time.sleep(1)
     raise TimeoutError(url)
 
 
-def photograph(trace_id: str) -> None:
-    project = next(each["id"] for each in fetched(f"{PHOENIX}/v1/projects") if each["name"] == "default")
-    with sync_playwright() as started:
-        browser = started.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
+def start_backends(phoenix: Path, jaeger: Path, stack: ExitStack) -> None:
+    environment = os.environ | {
+        "PHOENIX_WORKING_DIR": stack.enter_context(tempfile.TemporaryDirectory()),
+        "PHOENIX_HOST": "127.0.0.1",
+        "PHOENIX_TELEMETRY_ENABLED": "false",
+        "PHOENIX_ALLOW_EXTERNAL_RESOURCES": "false",
+    }
+    jaeger_command = (jaeger, f"--collector.zipkin.host-port={ZIPKIN_ADDRESS}", "--log-level=error")
+    for command in ((phoenix, "serve"), jaeger_command):
+        server = subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL)
+        stack.callback(stack.enter_context(server).terminate)
+    poll(f"{PHOENIX_URL}/v1/projects")
+
+
+def save_screenshot(trace_id: str) -> None:
+    print(f"saving {SCREENSHOT.relative_to(HERE)}", file=sys.stderr, flush=True)
+    project_id = next(project["id"] for project in poll(f"{PHOENIX_URL}/v1/projects") if project["name"] == "default")
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
         page = browser.new_page(viewport={"width": 1500, "height": 900})
-        page.route(lambda url: not url.startswith(PHOENIX), lambda route: route.abort())
-        page.goto(f"{PHOENIX}/projects/{project}/traces/{trace_id}")
+        page.route(lambda url: not url.startswith(PHOENIX_URL), lambda route: route.abort())
+        page.goto(f"{PHOENIX_URL}/projects/{project_id}/traces/{trace_id}")
         page.get_by_text(names.ROUND).last.wait_for(timeout=120_000)
         page.wait_for_timeout(3000)
-        page.screenshot(path=PICTURE)
+        page.screenshot(path=SCREENSHOT)
 
 
-def as_zipkin(span: Any) -> dict[str, Any]:
-    start, end = (int(1e6 * datetime.fromisoformat(span[name]).timestamp()) for name in ("start_time", "end_time"))
+def to_zipkin(span: Any) -> dict[str, Any]:
+    start_us, end_us = (int(1e6 * datetime.fromisoformat(span[key]).timestamp()) for key in ("start_time", "end_time"))
+    tags = {key: value if isinstance(value, str) else json.dumps(value) for key, value in span["attributes"].items()}
     return {
-        "traceId": span["context"]["trace_id"], "id": span["context"]["span_id"], "parentId": span["parent_id"],
-        "name": span["name"], "timestamp": start, "duration": end - start,
+        "traceId": span["context"]["trace_id"],
+        "id": span["context"]["span_id"],
+        "parentId": span["parent_id"],
+        "name": span["name"],
+        "timestamp": start_us,
+        "duration": end_us - start_us,
         "localEndpoint": {"serviceName": "paceline-router"},
-        "tags": {key: each if isinstance(each, str) else json.dumps(each) for key, each in span["attributes"].items()},
-    }  # fmt: skip
+        "tags": tags,
+    }
 
 
-def measure(phoenix: Path, jaeger: Path, stack: ExitStack) -> bool:
-    home = {"PHOENIX_WORKING_DIR": stack.enter_context(tempfile.TemporaryDirectory()), "PHOENIX_HOST": "127.0.0.1"}
-    quiet = {"PHOENIX_TELEMETRY_ENABLED": "false", "PHOENIX_ALLOW_EXTERNAL_RESOURCES": "false"}
-    for command in ((phoenix, "serve"), (jaeger, "--collector.zipkin.host-port=127.0.0.1:9411", "--log-level=error")):
-        server = subprocess.Popen(command, env=os.environ | home | quiet, stdout=subprocess.DEVNULL)
-        stack.callback(stack.enter_context(server).terminate)
-    fetched(f"{PHOENIX}/v1/projects")
-    sent = f"router.telemetry={{otlp_endpoint: '{PHOENIX}', otlp_protocol: http, level: round}}"
-    _, addresses = stack.enter_context(
-        running(HERE, [f"--set={each}" for each in (sent, LONG_DRAFT_DEADLINE, "router.content=text")])
-    )
+def provenance_from_phoenix(spans: list[Any]) -> Provenance:
+    rounds = (map(span["attributes"].get, TOKEN_ARRAYS) for span in spans if span["name"] == names.ROUND)
+    return sorted(token for arrays in rounds for token in zip(*arrays, strict=True))
+
+
+def provenance_from_jaeger() -> Provenance:
+    command = [sys.executable, "-m", "paceline.cli.main", "trace", REQUEST_ID, f"--jaeger={JAEGER_URL}"]
+    print(subprocess.check_output(command, text=True))
+    tokens = json.loads(subprocess.check_output([*command, "--json"]))["tokens"]
+    return [(token["index"], token["id"], token["model"], token["source"]) for token in tokens]
+
+
+def measure(stack: ExitStack) -> bool:
+    print("starting the cluster", file=sys.stderr, flush=True)
+    telemetry = f"router.telemetry={{otlp_endpoint: '{PHOENIX_URL}', otlp_protocol: http, level: round}}"
+    settings = (telemetry, LONG_DRAFT_DEADLINE, "router.content=text")
+    _, addresses = stack.enter_context(running(HERE, [f"--set={setting}" for setting in settings]))
     with Client(addresses["grpc"]) as client:
-        chat = [{"role": "user", "content": "What is the capital of France? Say a little about it."}]
-        answer = client.generate(
-            messages=chat, temperature=0, max_tokens=24, request_id=REQUEST_ID, speculation=Speculation("fixed", 4)
+        messages = [{"role": "user", "content": "What is the capital of France? Say a little about it."}]
+        response = client.generate(
+            messages=messages, temperature=0, max_tokens=24, request_id=REQUEST_ID, speculation=Speculation("fixed", 4)
         )
-    streamed = [(t.index, t.id, t.proposer_model_id or t.verifier_model_id, t.source.value) for t in answer.tokens]
-    spans = fetched(f"{PHOENIX}/v1/projects/default/spans", lambda data: len(data) > answer.speculation.rounds)
-    arrays = [f"paceline.token.{name}" for name in ("positions", "ids", "model_ids", "sources")]
-    rounds = (map(span["attributes"].get, arrays) for span in spans if span["name"] == names.ROUND)
-    of_phoenix = sorted(token for each in rounds for token in zip(*each, strict=True))
-    httpx.post(f"{ZIPKIN}/api/v2/spans", json=list(map(as_zipkin, spans)), trust_env=False).raise_for_status()
-    photograph(spans[0]["context"]["trace_id"])
-    asking = [sys.executable, "-m", "paceline.cli.main", "trace", REQUEST_ID, f"--jaeger={JAEGER}"]
-    print(subprocess.check_output(asking, text=True))
-    of_jaeger = [
-        tuple(each.values())[:4] for each in json.loads(subprocess.check_output([*asking, "--json"]))["tokens"]
+    streamed: Provenance = [
+        (token.index, token.id, token.proposer_model_id or token.verifier_model_id, token.source.value)
+        for token in response.tokens
     ]
+    spans = poll(f"{PHOENIX_URL}/v1/projects/default/spans", lambda data: len(data) > response.speculation.rounds)
+    zipkin_spans = [to_zipkin(span) for span in spans]
+    httpx.post(f"http://{ZIPKIN_ADDRESS}/api/v2/spans", json=zipkin_spans, trust_env=False).raise_for_status()
+    save_screenshot(spans[0]["context"]["trace_id"])
     return bool(streamed) and stats.bars(
-        {"Phoenix has every token as it was streamed:": of_phoenix == streamed, "so has Jaeger:": of_jaeger == streamed}
+        {
+            "Phoenix returns every token as it was streamed:": provenance_from_phoenix(spans) == streamed,
+            "Jaeger returns every token as it was streamed:": provenance_from_jaeger() == streamed,
+        }
     )
 
 
 def main() -> int:
     options = base_parser(__doc__)
     for name in ("phoenix", "jaeger"):
-        options.add_argument(f"--{name}", type=Path, required=True, metavar="PROGRAM", help="its path")
+        options.add_argument(
+            f"--{name}", type=Path, required=True, metavar="PROGRAM", help=f"{name.title()} executable"
+        )
     with benchmark_run(options) as arguments, ExitStack() as stack:
-        met = measure(arguments.phoenix, arguments.jaeger, stack)
+        start_backends(arguments.phoenix, arguments.jaeger, stack)
+        met = measure(stack)
     return 0 if met or not arguments.check else 1
 
 

@@ -1,9 +1,11 @@
-"""Does a wheel bring its kernels along?
+"""Checks that a wheel includes its compiled kernels.
 
-A wheel is built, and installed in a fresh environment. There, with no compiler on PATH, nothing built before, and none
-of this checkout in sight, every variant that this machine runs must load from the wheel and be identical to the
-source's; the best must answer with the checkout's tokens; nothing may be built. What Paceline depends on, torch among
-it, is not installed again: the environment looks into this one's packages by a .pth file.
+A wheel is built and installed in a fresh environment that has no compiler on PATH, no cached builds and no access to
+this checkout's sources. Dependencies such as torch are not installed again: a .pth file adds the current environment's
+packages. Almost all the time goes into the build, so --quick changes nothing.
+
+The bar: every kernel variant that this machine can run loads from the wheel and has the same identity as the
+checkout's, the best variant generates the same tokens as the checkout, and nothing is compiled.
 """
 
 from __future__ import annotations
@@ -18,95 +20,99 @@ import time
 import venv
 import zipfile
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
 from paceline.engine.loader import resolver
 
+from bench.lib import stats
 from bench.lib.arguments import base_parser
+from bench.lib.progress import LINE_INTERVAL_S
 from bench.lib.report import benchmark_run
 
 ROOT = Path(__file__).parents[2]
-PROGRAM = Path(__file__).with_name("wheel_answer.py")
-LIMIT_S = 1200.0
+PROBE = Path(__file__).with_name("wheel_probe.py")
+TIMEOUT_S = 1200.0
 
 
-def run(*command: str, environment: Mapping[str, str] | None = None) -> str:
-    """What a command prints. Raises RuntimeError with its last words if it fails."""
-    done = subprocess.run(
-        command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=LIMIT_S, check=False
-    )
-    if done.returncode != 0:
-        raise RuntimeError(f"{' '.join(command)}: {' / '.join((done.stdout + done.stderr).splitlines()[-5:])}")
-    return done.stdout
+def run(label: str, *command: str, environment: Mapping[str, str] | None = None) -> str:
+    """Return a command's output. Raises RuntimeError with its last lines if it fails."""
+    started = time.monotonic()
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(
+            subprocess.run, command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S
+        )
+        while not wait([future], LINE_INTERVAL_S).done:
+            print(f"{label}: {time.monotonic() - started:.0f} s", file=sys.stderr, flush=True)
+    result = future.result()
+    if result.returncode != 0:
+        raise RuntimeError(f"{' '.join(command)}: {' / '.join((result.stdout + result.stderr).splitlines()[-5:])}")
+    return str(result.stdout)
 
 
-def built(folder: Path) -> Path:
-    """A new wheel."""
+def build_wheel(folder: Path) -> Path:
     started = time.perf_counter()
-    run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder))
+    run("building the wheel", sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder))
     [wheel] = folder.glob("*.whl")
     print(f"{wheel.name}: {wheel.stat().st_size / 1e6:.1f} MB, built in {time.perf_counter() - started:.0f} s")
-    with zipfile.ZipFile(wheel) as files:
-        for each in files.infolist():
-            if each.filename.endswith(".so"):
-                print(f"  {each.filename}: {each.file_size / 1e3:.0f} kB", flush=True)
+    with zipfile.ZipFile(wheel) as archive:
+        for member in archive.infolist():
+            if member.filename.endswith(".so"):
+                print(f"  {member.filename}: {member.file_size / 1e3:.0f} kB", flush=True)
     return wheel
 
 
-def installed(folder: Path, wheel: Path) -> Path:
-    """The interpreter of a fresh environment with a wheel in it, which finds all else in this one."""
+def install_wheel(wheel: Path, folder: Path) -> str:
+    """Install into a new environment that takes its dependencies from the current one. Returns its interpreter."""
     venv.create(folder, with_pip=True)
-    python = folder / "bin" / "python"
-    run(str(python), "-m", "pip", "install", "-q", "--no-deps", "--no-index", str(wheel))
-    purelib = run(str(python), "-c", "import sysconfig; print(sysconfig.get_paths()['purelib'])").strip()
-    (Path(purelib) / "beside.pth").write_text(sysconfig.get_paths()["purelib"] + "\n")
+    python = str(folder / "bin" / "python")
+    run("installing", python, "-m", "pip", "install", "-q", "--no-deps", "--no-index", str(wheel))
+    purelib = run("installing", python, "-c", "import sysconfig; print(sysconfig.get_paths()['purelib'])").strip()
+    (Path(purelib) / "dependencies.pth").write_text(sysconfig.get_paths()["purelib"] + "\n")
     return python
 
 
-def answered(python: Path, home: Path) -> dict[str, Any]:
-    """What wheel_answer.py tells, without a compiler; ``home``: an empty folder for what it caches."""
+def probe_without_compiler(python: str, home: Path) -> dict[str, Any]:
+    """Return the report of wheel_probe.py and the kernels that it compiled. ``home`` is created for its caches."""
     empty = home / "empty"
-    empty.mkdir()
+    empty.mkdir(parents=True)
     (home / "models").symlink_to(resolver.cache_root() / "models")
     environment = {"PATH": str(empty), "HOME": str(home), "PACELINE_HOME": str(home), "CXX": "c++"}
-    found: dict[str, Any] = json.loads(run(str(python), "-I", str(PROGRAM), environment=environment))
-    found["built"] = [path.name for path in home.glob("kernels-*")]
-    return found
+    report: dict[str, Any] = json.loads(run("probing the wheel", python, "-I", str(PROBE), environment=environment))
+    return report | {"compiled": [path.name for path in home.glob("kernels-*")]}
 
 
-def differences(wheels: Mapping[str, Any], sources: Mapping[str, Any], folder: Path) -> list[str]:
-    """What is not as it should be."""
-    out = [f"{name} did not load: {each['why']}" for name, each in wheels["kernels"].items() if each["why"]]
-    out += [f"{name} is not in the wheel" for name, each in wheels["kernels"].items() if not each["carried"]]
-    out += [f"{name} was built" for name in wheels["built"]]
-    for name, each in sources["kernels"].items():
-        if wheels["kernels"].get(name, {}).get("identity") != each["identity"]:
-            out.append(f"{name} is another one than the source's")
-    if folder not in Path(wheels["paceline"]).parents:
-        out.append(f"paceline is {wheels['paceline']}")
-    out += [line for line in wheels["told"] if line.startswith("warning: ")]
-    if wheels["tokens"] != sources["tokens"] or wheels["numerics_class"] != sources["numerics_class"]:
-        out.append("the answers differ")
-    return out
+def find_problems(wheel: Mapping[str, Any], checkout: Mapping[str, Any], folder: Path) -> list[str]:
+    """Compare the probe's reports. The wheel is installed under ``folder``."""
+    kernels = wheel["kernels"]
+    problems = [f"{name} did not load: {kernel['error']}" for name, kernel in kernels.items() if kernel["error"]]
+    problems += [f"{name} is not in the wheel" for name, kernel in kernels.items() if not kernel["bundled"]]
+    problems += [f"{name} was compiled" for name in wheel["compiled"]]
+    for name, kernel in checkout["kernels"].items():
+        if kernels.get(name, {}).get("identity") != kernel["identity"]:
+            problems.append(f"{name} differs from the checkout's")
+    if folder not in Path(wheel["package_path"]).parents:
+        problems.append(f"paceline was imported from {wheel['package_path']}, not from the wheel")
+    problems += wheel["warnings"]
+    if wheel["tokens"] != checkout["tokens"] or wheel["numerics_class"] != checkout["numerics_class"]:
+        problems.append("the tokens or the numerics class differ from the checkout's")
+    return problems
 
 
 def main() -> int:
-    """Build, install, compare."""
-    with benchmark_run(base_parser(__doc__)) as arguments, tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        python = installed(folder / "environment", built(folder / "dist"))
-        home = folder / "home"
-        home.mkdir()
-        wheels = answered(python, home)
-        sources = json.loads(run(sys.executable, "-P", str(PROGRAM), environment=os.environ))
-        for kernel, each in wheels["kernels"].items():
-            print(f"{kernel}: {each['why'] or 'loaded'}, {each['identity']}")
-        print(f"numerics class {wheels['numerics_class']}: {len(wheels['tokens'])} tokens {wheels['tokens']}")
-        wrong = differences(wheels, sources, folder)
-        print("\n".join(wrong or ["everything is the source's"]))
-        print(f"bar: kernels come with the wheel: {'MISSED' if wrong else 'met'}")
-        return 1 if wrong and arguments.check else 0
+    with benchmark_run(base_parser(__doc__)) as arguments, tempfile.TemporaryDirectory() as scratch:
+        folder = Path(scratch)
+        python = install_wheel(build_wheel(folder / "dist"), folder / "environment")
+        wheel = probe_without_compiler(python, folder / "home")
+        checkout = json.loads(run("probing the checkout", sys.executable, "-P", str(PROBE), environment=os.environ))
+        for name, kernel in wheel["kernels"].items():
+            print(f"{name}: {kernel['error'] or 'loaded'}, {kernel['identity']}")
+        print(f"numerics class {wheel['numerics_class']}: {len(wheel['tokens'])} tokens {wheel['tokens']}")
+        problems = find_problems(wheel, checkout, folder)
+        print("\n".join(problems or ["the wheel matches the checkout"]))
+        met = stats.bars({"the wheel includes its kernels:": not problems})
+    return 0 if met or not arguments.check else 1
 
 
 if __name__ == "__main__":

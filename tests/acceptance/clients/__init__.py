@@ -1,1 +1,1 @@
-"""Does the client people have work, as it is? See ``__main__``."""
+"""Runs the documented examples of third-party OpenAI clients against Paceline."""

@@ -1,4 +1,4 @@
-"""What ``make clients`` tries is what it installs, and a client that fails or hangs is told of."""
+"""``make clients`` installs the package of every example, and reports clients that fail or hang."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.clients.__main__ import EXAMPLES, Tried, attempt, clients
+from tests.acceptance.clients.__main__ import EXAMPLES, CheckResult, client_packages, run_client
 
 REQUIREMENTS = EXAMPLES.with_name("requirements.txt")
 EXAMPLE = """
@@ -17,37 +17,37 @@ def works():
     assert "HOME" in os.environ and "SECRET" not in os.environ
 def breaks():
     raise ValueError("no\\nway")
-def _helps():
+def _helper():
     raise AssertionError
 """
+
+
+async def run_source(folder: Path, source: str, deadline_s: float) -> list[CheckResult]:
+    (folder / "some_client.py").write_text(source)
+    return await run_client("some-client", "1", folder, {}, deadline_s, examples=folder, python=Path(sys.executable))
 
 
 def test_every_example_has_its_package() -> None:
     lines = REQUIREMENTS.read_text().splitlines()
     packages = {line.partition("==")[0].partition("[")[0] for line in lines if not line.startswith("#")}
-    assert packages - {"torch"} == set(clients())
+    assert packages - {"torch"} == set(client_packages())
 
 
-async def test_each_thing_a_client_was_to_do_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_public_function_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SECRET", "key")
-    tried = await attempted(tmp_path, EXAMPLE, 240)
-    assert tried == [Tried("some-client", "1", "works"), Tried("some-client", "1", "breaks", "ValueError: no\nway")]
-    assert [str(each).endswith(end) for each, end in zip(tried, ("works", "no: ValueError: no way"), strict=True)]
+    passed, failed = await run_source(tmp_path, EXAMPLE, 240)
+    assert passed == CheckResult("some-client", "1", "works")
+    assert failed == CheckResult("some-client", "1", "breaks", "ValueError: no\nway")
+    assert str(passed).endswith("works")
+    assert str(failed).endswith("FAILED: ValueError: no way")
 
 
 @pytest.mark.parametrize(
-    ("example", "deadline_s", "wrong"),
+    ("source", "deadline_s", "error"),
     [
-        ("import nothing_of_that_name", 240, "ended with 1"),
-        ("import time\ntime.sleep(900)", 0.1, "not done after 0.1 s"),
+        ("import nothing_of_that_name", 240, "exit code 1"),
+        ("import time\ntime.sleep(900)", 0.1, "timed out after 0.1 s"),
     ],
 )
-async def test_a_client_that_does_not_end_well_is_told_of(
-    tmp_path: Path, example: str, deadline_s: float, wrong: str
-) -> None:
-    assert await attempted(tmp_path, example, deadline_s) == [Tried("some-client", "1", "everything", wrong)]
-
-
-async def attempted(folder: Path, example: str, deadline_s: float) -> list[Tried]:
-    (folder / "some_client.py").write_text(example)
-    return await attempt("some-client", "1", folder, {}, deadline_s, examples=folder, python=Path(sys.executable))
+async def test_a_crash_or_timeout_is_reported(tmp_path: Path, source: str, deadline_s: float, error: str) -> None:
+    assert await run_source(tmp_path, source, deadline_s) == [CheckResult("some-client", "1", "whole example", error)]
