@@ -1,1 +1,1 @@
-"""Does a broken cache ever cost more than time? See ``__main__``."""
+"""Acceptance run: a failing Redis costs only time."""

@@ -1,12 +1,13 @@
-"""Does a broken cache ever cost more than time?
+"""Checks that a failing Redis cache tier costs only time.
 
-16 clients ask two verifiers, which keep little themselves and the rest in Redis, while that is killed, paused, flushed,
-filled, and has its values truncated, flipped and mixed up. Every answer is compared with what a cluster without any
-cache said.
+16 clients send requests to two verifiers with small local caches, so that repeated prompts are read from a private
+Redis server. The server is killed, paused, flushed and filled, and its values are truncated, bit-flipped and swapped.
+Every response is compared with that of a cluster without a prefix cache.
 
-The bars: no answer is lost, none differs in any token; first tokens come no later than they are computed without a
-cache, and Redis's budget; an answer under way never waits for longer than there, and that budget; and the verifiers'
-own counters tell what happened.
+Bars: no response is lost or differs in any token. In every phase, the median TTFT and the longest ITL are at most twice
+those without a cache, plus the Redis time budget of 0.2 s. Every fault shows in the verifiers' counters.
+
+--quick injects every fault, for 2 s instead of 10 s.
 """
 
 from __future__ import annotations
@@ -14,88 +15,120 @@ from __future__ import annotations
 import asyncio
 import sys
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Sequence
 
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient
 
-from bench.lib.arguments import parser
+from bench.lib import stats
+from bench.lib.arguments import NO_PREFIX_CACHING, parser
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
-from tests.acceptance.cache_faults.faults import FAULTS, Victim
-from tests.acceptance.cache_faults.ordeal import Phase, Stream, ordeal, questions, streams_of
-from tests.acceptance.chaos.riders import End
+from tests.acceptance.cache_faults.faults import FAULTS, RedisUnderTest
+from tests.acceptance.cache_faults.workload import (
+    Phase,
+    RequestStream,
+    make_streams,
+    requests_per_stream,
+    run_fault_phases,
+)
+from tests.acceptance.chaos.probes import ResponseOutcome
 
-STREAMS = 16
-PROMPT_CHARS = 600
-"""Three blocks, with the demo model."""
-BUDGET_S = 0.2
-NOISE = 2.0
-"""How many times as long things may take for other reasons: a machine that others use, prompts that meet."""
+NUM_STREAMS = 16
+PROMPT_CHARS = 600  # three KV blocks with the demo model
+PHASE_S = 10.0
+SHORT_PHASE_S = 2.0
+REDIS_BUDGET_S = 0.2
 REDIS_BYTES = 256 << 20
-SMALL = ("verifier.engine.kv_tokens=2048", "verifier.cache.write=through")
-"""So few tokens that a verifier has forgotten a prompt when it comes again."""
-OFF = ("verifier.cache.memory_bytes=0", "verifier.share_prefixes=false")
-TOLD = 5
-"""Answers that went wrong of which is told how."""
+NOISE_FACTOR = 2.0
+"""The slowdown allowed for other causes, such as a shared machine or prefills that coincide."""
+COMMON_SETTINGS = ("verifier.engine.kv_tokens=2048", "verifier.cache.write=through")
+"""The KV cache is so small that a verifier has evicted a prompt by the time it repeats."""
+NO_CACHE = ("verifier.cache.memory_bytes=0", NO_PREFIX_CACHING)
+MAX_FAILURES_PRINTED = 5
 
 
-def fleet(arguments: Namespace, *settings: str) -> LocalCluster:
-    """Two verifiers, and a draft worker without a model."""
+def make_cluster(arguments: Namespace, *settings: str) -> LocalCluster:
+    """Create a cluster of two verifiers and a draft worker without a draft model."""
     spec = ClusterSpec(
-        model=arguments.model, verifiers=2, threads=arguments.threads, drafter_checkpoint="none",
-        settings=(*SMALL, *settings),
-    )  # fmt: skip
+        model=arguments.model,
+        verifiers=2,
+        threads=arguments.threads,
+        drafter_checkpoint="none",
+        settings=(*COMMON_SETTINGS, *settings),
+    )
     return LocalCluster(spec)
 
 
 async def measure(arguments: Namespace) -> bool:
-    asked = questions(arguments.streams, arguments.characters)
-    async with fleet(arguments, *OFF) as cluster, AsyncClient(cluster.grpc_address) as client:
-        computed = streams_of(client, asked)
-        learnt = await asyncio.gather(*(stream.learn() for stream in computed))
-    plain = Phase("no cache", [answer for each in learnt for answer in each])
-    async with Victim(REDIS_BYTES) as victim:
-        kept = {"memory_bytes": arguments.memory, "redis": victim.url, "redis_budget_ms": 1e3 * BUDGET_S}
-        settings = [f"verifier.cache.{name}={value}" for name, value in kept.items()]
-        async with fleet(arguments, *settings) as cluster, AsyncClient(cluster.grpc_address) as client:
-            streams = streams_of(client, asked, computed)
-            phases = await ordeal(cluster, streams, victim, FAULTS, 2.0 if arguments.short else 10.0)
-    return judge(streams, plain, phases)
+    requests = requests_per_stream(arguments.streams, arguments.characters)
+    print("starting the cluster without a cache", file=sys.stderr, flush=True)
+    async with make_cluster(arguments, *NO_CACHE) as cluster, AsyncClient(cluster.grpc_address) as client:
+        baselines = make_streams(client, requests)
+        tasks = [asyncio.create_task(stream.record_baseline()) for stream in baselines]
+        uncached = Phase("no cache", [response for task in track(tasks, "baseline streams") for response in await task])
+    print("starting the cluster with Redis", file=sys.stderr, flush=True)
+    async with RedisUnderTest(REDIS_BYTES) as redis:
+        cache = {"memory_bytes": arguments.memory, "redis": redis.url, "redis_budget_ms": 1e3 * REDIS_BUDGET_S}
+        settings = [f"verifier.cache.{name}={value}" for name, value in cache.items()]
+        async with make_cluster(arguments, *settings) as cluster, AsyncClient(cluster.grpc_address) as client:
+            streams = make_streams(client, requests, baselines)
+            phase_s = SHORT_PHASE_S if arguments.short or arguments.quick else PHASE_S
+            phases = await run_fault_phases(cluster, streams, redis, FAULTS, phase_s)
+    print_table([uncached, *phases])
+    return check_bars(streams, uncached, phases)
 
 
-def judge(streams: Sequence[Stream], plain: Phase, phases: Sequence[Phase]) -> bool:
-    """Print the table and the bars, and say whether all are met."""
-    print(f"{'Redis is':18} answers  lost  different  first token, ms  longest gap, ms   verifiers counted")
-    for phase in (plain, *phases):
-        print(phase)
-    answers = [(rider, answer) for stream in streams for rider in stream.riders for answer in rider.answers]
-    wrong = [(rider, answer) for rider, answer in answers if answer.end is not End.SAME]
-    for rider, answer in wrong[:TOLD]:
-        print(f"{rider.name}: {answer.end.value}: {answer.words}")
-    first_s, gap_s = max(phase.first_s for phase in phases), max(phase.gap_s for phase in phases)
-    first_bar, gap_bar = NOISE * plain.first_s + BUDGET_S, NOISE * plain.gap_s + BUDGET_S
+def print_table(phases: Sequence[Phase]) -> None:
+    print(f"{'Redis':17}responses  lost  different  median TTFT, ms  longest ITL, ms   Redis tier counters")
+    for phase in phases:
+        outcomes = Counter(response.outcome for response in phase.responses)
+        counters = ", ".join(f"{count} {name}" for name, count in phase.counts.items() if count)
+        print(
+            f"{phase.name:18}{outcomes.total():8}{outcomes[ResponseOutcome.LOST]:6}"
+            f"{outcomes[ResponseOutcome.DIFFERENT]:11}"
+            f"{1e3 * phase.median_ttft_s:17.0f}{1e3 * phase.max_itl_s:17.0f}   {counters}"
+        )
+
+
+def check_bars(streams: Sequence[RequestStream], uncached: Phase, phases: Sequence[Phase]) -> bool:
+    """Print the first failures and the bars. Return whether all bars are met."""
+    responses = [(probe, response) for stream in streams for probe in stream.probes for response in probe.responses]
+    failed = [(probe, response) for probe, response in responses if response.outcome is not ResponseOutcome.IDENTICAL]
+    for probe, response in failed[:MAX_FAILURES_PRINTED]:
+        print(f"{probe.name}: {response.outcome.value}: {response.detail}")
+    ttft_s = max(phase.median_ttft_s for phase in phases)
+    itl_s = max(phase.max_itl_s for phase in phases)
+    ttft_bar_s = NOISE_FACTOR * uncached.median_ttft_s + REDIS_BUDGET_S
+    itl_bar_s = NOISE_FACTOR * uncached.max_itl_s + REDIS_BUDGET_S
     counts = {phase.name: phase.counts for phase in phases}
-    unnoticed = [fault.name for fault in FAULTS if not fault.shows_in(counts[fault.name])]
-    bars = {
-        f"answers lost or different: {len(wrong)} of {len(answers)}": bool(answers) and not wrong,
-        f"first tokens after {first_s:.2f} s, at most {first_bar:.2f}": first_s <= first_bar,
-        f"no token more than {gap_s:.2f} s after the one before, at most {gap_bar:.2f}": gap_s <= gap_bar,
-        f"faults that no counter tells: {', '.join(unnoticed) or 'none'}": not unnoticed,
-    }
-    for name, met in bars.items():
-        print(f"bar: {name} {'met' if met else 'MISSED'}")
-    return all(bars.values())
+    undetected = [fault.name for fault in FAULTS if not fault.shows_in(counts[fault.name])]
+    return stats.bars(
+        {
+            f"no response lost or different: {len(failed)} of {len(responses)}": bool(responses) and not failed,
+            f"median TTFT of the slowest phase at most {ttft_bar_s:.2f} s: {ttft_s:.2f}": ttft_s <= ttft_bar_s,
+            f"longest ITL at most {itl_bar_s:.2f} s: {itl_s:.2f}": itl_s <= itl_bar_s,
+            f"faults missing from the counters: {'; '.join(undetected) or 'none'}": not undetected,
+        }
+    )
 
 
 def main() -> int:
     options = parser(__doc__)
     options.set_defaults(threads=1)
-    options.add_argument("--short", action="store_true", help="faults last 2 s instead of 10")
-    options.add_argument("--streams", type=int, default=STREAMS, help="clients (default: %(default)s)")
-    options.add_argument("--characters", type=int, default=PROMPT_CHARS, help="of a prompt (default: %(default)s)")
+    options.add_argument("--short", action="store_true", help="inject each fault for 2 s instead of 10 s")
+    options.add_argument("--streams", type=int, default=NUM_STREAMS, help="concurrent clients (default: %(default)s)")
     options.add_argument(
-        "--memory", type=int, default=4 << 20, metavar="BYTES", help="a verifier's own (default: %(default)s)"
+        "--characters", type=int, default=PROMPT_CHARS, help="prompt length in characters (default: %(default)s)"
+    )
+    options.add_argument(
+        "--memory",
+        type=int,
+        default=4 << 20,
+        metavar="BYTES",
+        help="size of each verifier's memory tier (default: %(default)s)",
     )
     with benchmark_run(options) as arguments:
         met = asyncio.run(measure(arguments))

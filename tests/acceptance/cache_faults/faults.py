@@ -1,4 +1,4 @@
-"""What is done to a Redis server while verifiers keep their blocks in it."""
+"""Faults for a private Redis server in which verifiers store KV blocks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
-from types import TracebackType
 from typing import Self
 
 from paceline.redis_client.keyspace import RECORD_PREFIX
@@ -19,17 +18,15 @@ from paceline.redis_client.local_server import LocalRedisServer
 from redis.asyncio import Redis
 from redis.exceptions import OutOfMemoryError
 
-AGAIN_S = 0.5
-"""How soon what came meanwhile is damaged too."""
+REPEAT_INTERVAL_S = 0.5
 JUNK_BYTES = 1 << 20
 
 
-class Victim:
-    """A server on a port of its own, so that another can take its place. An ``async with`` starts it.
+class RedisUnderTest:
+    """A Redis server that keeps its TCP port across restarts. ``async with`` starts and stops it."""
 
-    Args:
-        max_bytes: what it may keep.
-    """
+    client: Redis
+    """Connected through the server's Unix socket, which the verifiers do not use."""
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
@@ -42,140 +39,124 @@ class Victim:
         await self.start()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self._client.aclose()
-        await self._server.stop()
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.stop()
 
     async def start(self) -> None:
-        """Start an empty one."""
+        """Start an empty server."""
         options = ("--bind", "127.0.0.1", "--port", str(self._port))
         self._server = await LocalRedisServer.start(max_bytes=self.max_bytes, options=options)
-        self._client = Redis.from_url(self._server.url, protocol=2)  # by its socket, which verifiers don't know
-        self._pid = int((await self._client.info("server"))["process_id"])
+        self.client = Redis.from_url(self._server.url, protocol=2)
+        self._pid = int((await self.client.info("server"))["process_id"])
 
-    async def lose(self) -> None:
-        """kill -9; ``start`` puts another in its place."""
-        self.send(signal.SIGKILL)
-        await self._client.aclose()
+    async def stop(self) -> None:
+        await self.client.aclose()
         await self._server.stop()
 
-    def send(self, number: signal.Signals) -> None:
-        """A signal."""
-        os.kill(self._pid, number)
+    def send_signal(self, signum: signal.Signals) -> None:
+        os.kill(self._pid, signum)
 
-    async def records(self) -> list[bytes]:
-        """Names of all blocks it keeps."""
-        return [name async for name in self._client.scan_iter(match=RECORD_PREFIX + b"*", count=1000)]
-
-    @property
-    def client(self) -> Redis:
-        """To ask it anything."""
-        return self._client
+    async def block_keys(self) -> list[bytes]:
+        return [key async for key in self.client.scan_iter(match=RECORD_PREFIX + b"*", count=1000)]
 
 
-# Faults ---------------------------------------------------------------------------------------------------------------
-# Each lasts as long as its block. Afterwards the server is as it was, but for what it keeps.
-
-Harm = Callable[[Victim], AbstractAsyncContextManager[None]]
+Injector = Callable[[RedisUnderTest], AbstractAsyncContextManager[None]]
+"""Keeps a fault active within its block. Afterwards the server is as before, except for its contents."""
 
 
 @asynccontextmanager
-async def kill(victim: Victim) -> AsyncIterator[None]:
-    """kill -9: nobody is there until another, empty one is."""
-    await victim.lose()
+async def kill(redis: RedisUnderTest) -> AsyncIterator[None]:
+    """Kill the server, and start an empty one after the block."""
+    redis.send_signal(signal.SIGKILL)
+    await redis.stop()
     yield
-    await victim.start()
+    await redis.start()
 
 
 @asynccontextmanager
-async def pause(victim: Victim) -> AsyncIterator[None]:
-    """SIGSTOP and SIGCONT: connections stay open, and nobody answers."""
-    victim.send(signal.SIGSTOP)
+async def pause(redis: RedisUnderTest) -> AsyncIterator[None]:
+    """Suspend the server, so that its connections stay open but get no replies."""
+    redis.send_signal(signal.SIGSTOP)
     try:
         yield
     finally:
-        victim.send(signal.SIGCONT)
+        redis.send_signal(signal.SIGCONT)
 
 
 @asynccontextmanager
-async def fill(victim: Victim) -> AsyncIterator[None]:
-    """Others have filled it to maxmemory, and it may not make room: it refuses what is written."""
-    await victim.client.config_set("maxmemory-policy", "noeviction")
-    await victim.client.flushall()
+async def fill_without_eviction(redis: RedisUnderTest) -> AsyncIterator[None]:
+    """Fill the server to maxmemory with eviction disabled, so that it rejects writes."""
+    await redis.client.config_set("maxmemory-policy", "noeviction")
+    await redis.client.flushall()
     with suppress(OutOfMemoryError):
-        for number in range(victim.max_bytes // JUNK_BYTES):
-            await victim.client.setrange(f"junk:{number}", JUNK_BYTES - 1, b"?")
+        for index in range(redis.max_bytes // JUNK_BYTES):
+            await redis.client.setrange(f"junk:{index}", JUNK_BYTES - 1, b"?")
     yield
-    await victim.client.flushall()
-    await victim.client.config_set("maxmemory-policy", "allkeys-lfu")
+    await redis.client.flushall()
+    await redis.client.config_set("maxmemory-policy", "allkeys-lfu")
 
 
-def repeated(harm: Callable[[Victim], Awaitable[None]]) -> Harm:
-    """Something that is done at once and then again and again, since new blocks come."""
+def repeated(damage: Callable[[RedisUnderTest], Awaitable[None]]) -> Injector:
+    """Apply ``damage`` at once and then periodically, so that it also affects newly written blocks."""
 
-    async def go_on(victim: Victim, over: asyncio.Event) -> None:
-        while not over.is_set():
-            await harm(victim)
-            await asyncio.sleep(AGAIN_S)
+    async def repeat(redis: RedisUnderTest, stop: asyncio.Event) -> None:
+        while not stop.is_set():
+            await damage(redis)
+            await asyncio.sleep(REPEAT_INTERVAL_S)
 
     @asynccontextmanager
-    async def lasting(victim: Victim) -> AsyncIterator[None]:
-        await harm(victim)
-        over = asyncio.Event()
-        going_on = asyncio.create_task(go_on(victim, over))
+    async def inject(redis: RedisUnderTest) -> AsyncIterator[None]:
+        await damage(redis)
+        stop = asyncio.Event()  # redis-py can swallow a cancellation
+        repeating = asyncio.create_task(repeat(redis, stop))
         yield
-        over.set()  # redis-py may miss that it is cancelled
-        await going_on
+        stop.set()
+        await repeating
 
-    return lasting
-
-
-async def flush(victim: Victim) -> None:
-    """It forgets everything."""
-    await victim.client.flushall()
+    return inject
 
 
-async def crowd(victim: Victim) -> None:
-    """Others write a quarter of what it has room for, and it makes room among the blocks."""
-    for _ in range(victim.max_bytes // JUNK_BYTES // 4):
-        await victim.client.setrange(f"junk:{os.urandom(8).hex()}", JUNK_BYTES - 1, b"?")
+async def flush(redis: RedisUnderTest) -> None:
+    await redis.client.flushall()
 
 
-async def truncate(victim: Victim) -> None:
-    """Every block loses its second half."""
-    for name in await victim.records():
-        size = await victim.client.strlen(name)
-        await victim.client.set(name, await victim.client.getrange(name, 0, size // 2), xx=True)
+async def force_evictions(redis: RedisUnderTest) -> None:
+    """Write a quarter of maxmemory in unrelated keys, so that the server evicts blocks."""
+    for _ in range(redis.max_bytes // JUNK_BYTES // 4):
+        await redis.client.setrange(f"junk:{os.urandom(8).hex()}", JUNK_BYTES - 1, b"?")
 
 
-async def flip(victim: Victim) -> None:
-    """One bit of every block is another."""
-    for name in await victim.records():
-        size = await victim.client.strlen(name)
-        if size:  # it may have gone meanwhile
-            place = random.randrange(8 * size)
-            await victim.client.setbit(name, place, 1 - await victim.client.getbit(name, place))
+async def truncate(redis: RedisUnderTest) -> None:
+    """Cut off the second half of every block."""
+    for key in await redis.block_keys():
+        num_bytes = await redis.client.strlen(key)
+        await redis.client.set(key, await redis.client.getrange(key, 0, num_bytes // 2), xx=True)
 
 
-async def mix_up(victim: Victim) -> None:
-    """Every block but one lies under another's name."""
-    for name, other in pairwise(await victim.records()):
-        await victim.client.execute_command("COPY", other, name, "REPLACE")
+async def flip_bits(redis: RedisUnderTest) -> None:
+    """Flip one random bit in every block."""
+    for key in await redis.block_keys():
+        num_bytes = await redis.client.strlen(key)
+        if num_bytes:  # the key may have been deleted since the scan
+            offset = random.randrange(8 * num_bytes)
+            await redis.client.setbit(key, offset, 1 - await redis.client.getbit(key, offset))
+
+
+async def swap_values(redis: RedisUnderTest) -> None:
+    """Overwrite every block but one with the value of another key."""
+    for key, other_key in pairwise(await redis.block_keys()):
+        await redis.client.execute_command("COPY", other_key, key, "REPLACE")
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something that is done to a server."""
-
     name: str
-    harm: Harm
+    inject: Injector
     counters: tuple[str, ...]
-    """Of the verifiers' own (``cache.tiers.TierCounts``): one of them grows meanwhile, whatever else happens."""
+    """Fields of the verifiers' ``TierCounts``, at least one of which must increase during the fault."""
 
     def shows_in(self, counts: Mapping[str, int]) -> bool:
-        """Whether what was counted meanwhile tells of it."""
+        """Return whether these counter increments include an expected one."""
         return any(map(counts.get, self.counters))
 
 
@@ -183,10 +164,10 @@ FAULTS = (
     Fault("killed", kill, ("refused",)),
     Fault("paused", pause, ("refused",)),
     Fault("flushed", repeated(flush), ("written",)),
-    # A prompt that comes again soon finds its blocks; one that comes after they made room has them written anew.
-    Fault("full, makes room", repeated(crowd), ("read", "written")),
-    Fault("full, refuses", fill, ("refused",)),
+    # A prompt that repeats before its blocks are evicted reads them. One that repeats later writes them again.
+    Fault("full, evicting", repeated(force_evictions), ("read", "written")),
+    Fault("full, rejecting", fill_without_eviction, ("refused",)),
     Fault("values truncated", repeated(truncate), ("damaged",)),
-    Fault("bits flipped", repeated(flip), ("damaged",)),
-    Fault("values mixed up", repeated(mix_up), ("damaged",)),
+    Fault("bits flipped", repeated(flip_bits), ("damaged",)),
+    Fault("values swapped", repeated(swap_values), ("damaged",)),
 )

@@ -1,1 +1,1 @@
-"""Does anybody lose an answer, whatever happens to a cluster? See ``__main__``."""
+"""Acceptance run: no response is lost while processes are killed, paused and drained."""

@@ -1,10 +1,13 @@
-"""Does anybody lose an answer, whatever happens to a cluster?
+"""Checks that no response is lost while the processes of a local cluster are killed, paused and drained.
 
-32 clients ask again and again, three of four over the SDK and one over plain HTTP, while processes of every kind are
-killed, stopped for 10 s and told to leave: alone, together and in turn. The cluster has two of everything. Its models
-are tables, at a realistic pace. Every answer is compared with what the same client got while nothing happened.
+The cluster has two verifiers, two draft workers and two router replicas. Its models are fakes with realistic step
+times. 32 clients each repeat one request, 24 over the SDK and 8 over plain HTTP. Meanwhile processes of every kind get
+SIGKILL, SIGSTOP for 10 s, SIGTERM or a drain: singly, together and in turn. Every response is compared with the one
+that the same client got from the undisturbed cluster.
 
-The bars: over the SDK no answer is lost, none differs in any token, and over HTTP none ends early without saying so.
+Bars: no response is lost over the SDK, none differs in any token, and none ends early over HTTP without an error.
+
+--quick injects every fault, with shorter pauses and intervals. Most of its time goes to restarting processes.
 """
 
 from __future__ import annotations
@@ -13,151 +16,110 @@ import argparse
 import asyncio
 import random
 import signal
-import statistics
 import sys
-import time
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Sequence
 
 from paceline.local.spec import ClusterSpec
-from paceline_client import GenerateOptions, Speculation
 
-from bench.lib import stats
-from bench.lib.arguments import base_parser
+from bench.lib.arguments import SampleSize, base_parser
+from bench.lib.progress import track
 from bench.lib.report import benchmark_run
-from tests.acceptance.chaos.faults import FAULTS, Fault
-from tests.acceptance.chaos.riders import Answer, End, Rider, riders
-from tests.e2e.answers import drafted_by, options_of
+from tests.acceptance.chaos.faults import Fault, all_faults
+from tests.acceptance.chaos.probes import ProbeClient, probe_clients
+from tests.acceptance.chaos.workload import (
+    FaultSpan,
+    check_response_bars,
+    count_responses,
+    mixed_requests,
+    print_fault_table,
+    record_fault_span,
+)
 from tests.e2e.hosting import KILLABLE, Hosted, hosting
 
-STREAMS = 32
 HTTP_EVERY = 4
-LENGTHS = (32, 64, 96, 256)
-"""Of answers, in tokens."""
-KINDS = (Speculation(), drafted_by("ngram"), drafted_by("model"), Speculation("off"))
-CALM_S = 5.0
-"""Between one fault and the next."""
+PAUSE_S = 10.0
+QUICK_PAUSE_S = 6.0  # still longer than the router's heartbeat timeout, so that a paused worker is declared lost
+FAULT_INTERVAL_S = 5.0  # from one recovery to the next fault
+QUICK_FAULT_INTERVAL_S = 0.5
+POLL_S = 0.1
 CLUSTER = ClusterSpec(
-    drafts=2, verifiers=2, routers=2, threads=1, restart=KILLABLE, settings=("router.drain_timeout_s=5",),
-    model="fake:step_ms=20,eos=0", draft_model="fake:quality=0.8,step_ms=2,eos=0",
-)  # fmt: skip
-TOLD = 10
-"""Answers that went wrong of which is told how."""
+    drafts=2,
+    verifiers=2,
+    routers=2,
+    threads=1,
+    restart=KILLABLE,
+    settings=("router.drain_timeout_s=5",),
+    model="fake:step_ms=20,eos=0",
+    draft_model="fake:quality=0.8,step_ms=2,eos=0",
+)
 
 
-@dataclass(frozen=True, slots=True)
-class Span:
-    """A fault, from when it struck until the cluster was whole again."""
-
-    name: str
-    began: float
-    ended: float
-
-
-def questions() -> list[tuple[str, GenerateOptions]]:
-    """One for each stream: all kinds of speculation and lengths, greedy and sampled."""
-    samplings = ("greedy", "sampled")
-    options = [options_of(samplings[n // 16], KINDS[(n + n // 4) % 4], LENGTHS[n // 4 % 4]) for n in range(STREAMS)]
-    return [(f"Number {n}", each) for n, each in enumerate(options)]
+async def inject_faults(hosted: Hosted, faults: Sequence[Fault], interval_s: float, spans: list[FaultSpan]) -> None:
+    """Inject the faults in turn, after a period without any for comparison."""
+    with record_fault_span("none", spans):
+        await asyncio.sleep(2 * interval_s)
+    for number, fault in enumerate(faults, 1):
+        print(f"fault {number} of {len(faults)}: {fault.name}", file=sys.stderr, flush=True)
+        with record_fault_span(fault.name, spans):
+            await fault.inject(hosted)
+        await asyncio.sleep(interval_s)
 
 
-async def strike(hosted: Hosted, faults: Sequence[Fault], spans: list[Span]) -> None:
-    """One fault after the other."""
-    with lasting("none", spans):
-        await asyncio.sleep(2 * CALM_S)
-    for fault in faults:
-        with lasting(fault.name, spans):
-            await fault.strike(hosted)
-        await asyncio.sleep(CALM_S)
-
-
-@contextmanager
-def lasting(name: str, spans: list[Span]) -> Iterator[None]:
-    """A fault lasts as long as the block runs."""
-    began = time.monotonic()
-    try:
-        yield
-    finally:
-        spans.append(Span(name, began, time.monotonic()))
+async def wait_for_end(injecting: asyncio.Task[None], probes: Sequence[ProbeClient], min_responses: int) -> None:
+    """Wait until all faults are over and there are enough responses."""
+    await injecting
+    for num_responses in track(range(count_responses(probes), min_responses), "remaining responses"):
+        while count_responses(probes) <= num_responses:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
 
 
 async def measure(arguments: argparse.Namespace, hosted: Hosted) -> bool:
-    """Say whether the bars are met. Interrupted, or out of time, it judges what there is."""
-    faults = random.Random(arguments.seed).sample(FAULTS, arguments.faults)  # which, in what order
-    spans: list[Span] = []
-    async with riders(hosted.address, hosted.http, questions(), over_http_every=HTTP_EVERY) as crowd:
-        await asyncio.gather(*(rider.learn() for rider in crowd))
-        striking = asyncio.ensure_future(strike(hosted, faults, spans))
-        enough = lambda: striking.done() and came(crowd) >= arguments.requests  # noqa: E731
-        work = asyncio.gather(striking, *(rider.ride(enough) for rider in crowd))
+    """Return whether the bars are met. After Ctrl-C or the time limit, the responses so far are evaluated."""
+    pause_s = QUICK_PAUSE_S if arguments.quick else PAUSE_S
+    interval_s = QUICK_FAULT_INTERVAL_S if arguments.quick else FAULT_INTERVAL_S
+    faults = random.Random(arguments.seed).sample(all_faults(pause_s), arguments.faults)
+    spans: list[FaultSpan] = []
+    async with probe_clients(hosted.address, hosted.http, mixed_requests(), http_every=HTTP_EVERY) as probes:
+        await asyncio.gather(*(probe.record_baseline() for probe in probes))
+        injecting = asyncio.create_task(inject_faults(hosted, faults, interval_s, spans))
+        end = asyncio.create_task(wait_for_end(injecting, probes, arguments.requests))
+        work = asyncio.gather(end, *(probe.repeat_until(end.done) for probe in probes))
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGINT, work.cancel)
         try:
             async with asyncio.timeout(60 * arguments.minutes):
                 await work
         except (TimeoutError, asyncio.CancelledError):
-            print("interrupted, or out of time")
+            print("stopped early by Ctrl-C or the time limit")
         finally:
             loop.remove_signal_handler(signal.SIGINT)
-            tell(crowd, spans)
-    return judge(crowd, arguments.requests, len(faults), all_struck=not striking.cancelled())
-
-
-def came(crowd: Sequence[Rider]) -> int:
-    """Answers there are. Errors over plain HTTP are none: it asks again all the time."""
-    return sum(answer.end is not End.TOLD for rider in crowd for answer in rider.answers)
-
-
-def tell(crowd: Sequence[Rider], spans: Sequence[Span]) -> None:
-    """Print the table: a fault has all that happened until the next one."""
-    answers = [answer for rider in crowd for answer in rider.answers]
-    print(f"{'':44}whole again   answers       stall, s        over the SDK and HTTP       over HTTP")
-    print(f"{'fault':44}   after, s  under way  median  longest  lost  different  ended by an error  truncated")
-    for span, later in zip(spans, [*(span.began for span in spans[1:]), time.monotonic()], strict=True):
-        print(row(span, answers, later))
-
-
-def row(span: Span, answers: Sequence[Answer], later: float) -> str:
-    """A line of the table."""
-    hit = [answer for answer in answers if answer.end is not End.TOLD and answer.under_way(span.began, span.ended)]
-    stalls = [answer.stall_s(span.began, later) for answer in hit if answer.streamed] or [0.0]
-    ends = Counter(answer.end for answer in answers if span.began <= answer.moments[-1] < later)
-    return (
-        f"{span.name:44}{span.ended - span.began:11.1f}{len(hit):11}{statistics.median(stalls):8.2f}{max(stalls):9.2f}"
-        f"{ends[End.LOST]:6}{ends[End.DIFFERENT]:11}{ends[End.TOLD]:19}{ends[End.TRUNCATED]:11}"
-    )
-
-
-def judge(crowd: Sequence[Rider], wanted: int, faults: int, *, all_struck: bool) -> bool:
-    """Print what went wrong and the bars, and say whether all are met."""
-    wrong = [(rider, answer) for rider in crowd for answer in rider.answers if answer.end not in (End.SAME, End.TOLD)]
-    for rider, answer in wrong[:TOLD]:
-        print(f"{rider.name}: {answer.end.value}: {answer.words}")
-    ends = Counter(answer.end for _, answer in wrong)
-    resumes = sum(answer.resumes for rider in crowd for answer in rider.answers)
-    print(f"{came(crowd)} answers, resumed {resumes} times")
-    bars = {
-        f"no answer {end.value}: {ends[end]}": not ends[end] for end in (End.LOST, End.DIFFERENT, End.TRUNCATED)
-    } | {
-        f"at least {wanted} answers: {came(crowd)}": came(crowd) >= wanted,
-        f"all {faults} faults struck:": all_struck,
-    }
-    return stats.bars(bars)
+            print_fault_table(probes, spans)
+    return check_response_bars(probes, arguments.requests, len(faults), all_injected=not injecting.cancelled())
 
 
 def main() -> int:
+    num_faults = len(all_faults(PAUSE_S))
     options = base_parser(__doc__)
-    options.add_argument("--requests", type=int, default=2000, help="answers, at least (default: %(default)s)")
-    options.add_argument("--minutes", type=float, default=14, help="at most (default: %(default)s)")
     options.add_argument(
-        "--faults", type=int, choices=range(1, len(FAULTS) + 1), default=len(FAULTS), metavar="N",
-        help="how many of them strike (default: all %(default)s)",
-    )  # fmt: skip
-    options.add_argument("--seed", type=int, default=0, help="which, and in what order (default: %(default)s)")
-    with benchmark_run(options) as arguments, hosting(CLUSTER) as hosted:
-        met = asyncio.run(measure(arguments, hosted))
+        "--requests",
+        type=int,
+        default=SampleSize(2000, quick=200),
+        help="minimum number of responses (default: %(default)s)",
+    )
+    options.add_argument("--minutes", type=float, default=14, help="time limit (default: %(default)s)")
+    options.add_argument(
+        "--faults",
+        type=int,
+        choices=range(1, num_faults + 1),
+        default=num_faults,
+        metavar="N",
+        help="number of faults to inject (default: all %(default)s)",
+    )
+    options.add_argument("--seed", type=int, default=0, help="seed for the choice and order of faults (default: 0)")
+    with benchmark_run(options) as arguments:
+        print("starting the cluster", file=sys.stderr, flush=True)
+        with hosting(CLUSTER) as hosted:
+            met = asyncio.run(measure(arguments, hosted))
     return 0 if met or not arguments.check else 1
 
 

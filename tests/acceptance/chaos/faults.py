@@ -1,162 +1,157 @@
-"""What is done to a running cluster: parts of it are killed, stopped for a while, or told to leave."""
+"""Faults for a local cluster: its processes are killed, paused, terminated or drained."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from paceline.local.child import ChildState
 
 from tests.e2e.hosting import Hosted
 from tests.waiting import running, until
 
-STOPPED_S = 10.0
-
-
-# Whom -----------------------------------------------------------------------------------------------------------------
-
-
-Victims = Callable[[Hosted], Awaitable[list[int]]]
-"""Process ids, as they are when it is asked."""
-
-
-def busiest(side: str) -> Victims:
-    """The worker of a kind that has most sessions."""
-
-    async def victims(hosted: Hosted) -> list[int]:
-        sessions: dict[str, int] = {}
-        for status in (await hosted.statuses(wanted=1)).values():
-            for worker in status["stats"]["workers"]:
-                if worker["side"] == side:
-                    sessions[worker["address"]] = sessions.get(worker["address"], 0) + worker["sessions"]
-        return pids(hosted, hosted.worker_at(max(sessions, key=lambda address: sessions[address])))
-
-    return victims
-
-
-async def replica(hosted: Hosted) -> list[int]:
-    """A replica of the router that serves somebody; waits for one."""
-    serving: dict[int, int] = {}
-
-    async def found() -> bool:
-        told = await hosted.statuses(wanted=1)
-        serving.update({pid: int(status["stats"]["under_way"]) for pid, status in told.items()})
-        return any(serving.values())
-
-    await until(found, "a replica to serve", hosted.tails)
-    return [max(serving, key=lambda pid: serving[pid])]
-
-
-def every(*kinds: str) -> Victims:
-    """All workers of some kinds; the router's is its host."""
-
-    async def victims(hosted: Hosted) -> list[int]:
-        return pids(hosted, *(name for name in hosted.cluster.processes if name.partition("-")[0] in kinds))
-
-    return victims
-
-
-def together(*parts: Victims) -> Victims:
-    """Several at once."""
-
-    async def victims(hosted: Hosted) -> list[int]:
-        return [pid for part in parts for pid in await part(hosted)]
-
-    return victims
-
-
-def pids(hosted: Hosted, *names: str) -> list[int]:
-    """Of the processes with these names that run."""
-    return [info.pid for name, info in hosted.cluster.processes.items() if name in names and info.pid is not None]
-
-
-# What -----------------------------------------------------------------------------------------------------------------
-# Each returns once the cluster is whole again.
-
-
-async def kill(hosted: Hosted, victims: Sequence[int]) -> None:
-    """kill -9."""
-    signal_all(victims, signal.SIGKILL)
-    await replaced(hosted, victims)
-
-
-async def leave(hosted: Hosted, victims: Sequence[int]) -> None:
-    """SIGTERM. Workers hand their sessions over first, if others have room."""
-    signal_all(victims, signal.SIGTERM)
-    await replaced(hosted, victims)
-
-
-async def drain_in_turn(hosted: Hosted, victims: Sequence[int]) -> None:
-    """`paceline drain` workers before they are stopped, one after the other."""
-    for victim in victims:
-        await hosted.drain(next(name for name, info in hosted.cluster.processes.items() if info.pid == victim))
-        await leave(hosted, [victim])
-
-
-async def stop(hosted: Hosted, victims: Sequence[int]) -> None:
-    """SIGSTOP, and SIGCONT some time later."""
-    signal_all(victims, signal.SIGSTOP)
-    try:
-        await asyncio.sleep(STOPPED_S)
-    finally:
-        signal_all(victims, signal.SIGCONT)
-    await hosted.until_whole()
-
-
-def signal_all(victims: Collection[int], number: signal.Signals) -> None:
-    """Those that have ended are passed over."""
-    for victim in victims:
-        try:
-            os.kill(victim, number)
-        except ProcessLookupError:
-            continue
-
-
-async def replaced(hosted: Hosted, victims: Collection[int]) -> None:
-    """Wait until others serve in the place of processes that end."""
-
-    def others() -> bool:
-        infos = hosted.cluster.processes.values()
-        serve = all(info.state is ChildState.READY and info.pid is not None for info in infos)
-        return serve and not any(map(running, victims))
-
-    await until(others, f"others in the place of {victims}", hosted.tails)
-    await hosted.until_whole()
-
-
-# Faults ---------------------------------------------------------------------------------------------------------------
+SelectPids = Callable[[Hosted], Awaitable[list[int]]]
+"""Selects the processes that a fault hits, at the moment of injection."""
+Action = Callable[[Hosted, Sequence[int]], Awaitable[None]]
+"""Acts on processes, and returns once the cluster has recovered."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something that is done to a cluster."""
-
     name: str
-    victims: Victims
-    act: Callable[[Hosted, Sequence[int]], Awaitable[None]]
+    select_pids: SelectPids
+    action: Action
 
-    async def strike(self, hosted: Hosted) -> None:
-        """Do it; returns once the cluster is whole again."""
-        await self.act(hosted, await self.victims(hosted))
+    async def inject(self, hosted: Hosted) -> None:
+        """Inject the fault, and return once the cluster has recovered."""
+        pids = await self.select_pids(hosted)
+        if not pids:
+            raise LookupError(f"{self.name}: found no running process to act on")
+        await self.action(hosted, pids)
 
 
-ONE = {
-    "a draft worker": busiest("draft"),
-    "a verifier": busiest("verifier"),
-    "a router replica": replica,
-    "the router": every("router"),
-}
-ACTS = {"kill -9": kill, f"SIGSTOP {STOPPED_S:g} s": stop, "SIGTERM": leave}
-FAULTS = (
-    *(Fault(f"{act}: {whom}", victims, ACTS[act]) for act in ACTS for whom, victims in ONE.items()),
-    Fault("kill -9: one of each", together(*list(ONE.values())[:3]), kill),
-    Fault("kill -9: all processes", every("draft", "verifier", "router"), kill),
-    Fault(f"SIGSTOP {STOPPED_S:g} s: all verifiers", every("verifier"), stop),
-    Fault("SIGTERM: all verifiers and draft workers", every("draft", "verifier"), leave),
-    Fault("rolling drain: draft workers", every("draft"), drain_in_turn),
-    Fault("rolling drain: verifiers", every("verifier"), drain_in_turn),
-)
-"""A router has its replicas leave together, so that its SIGTERM drains all of them."""
+# Selectors ------------------------------------------------------------------------------------------------------------
+
+
+def busiest_worker(side: str) -> SelectPids:
+    """Select the verifier or draft worker with the most sessions."""
+
+    async def select(hosted: Hosted) -> list[int]:
+        num_sessions = Counter[str]()
+        for status in (await hosted.statuses(wanted=1)).values():
+            for worker in status["stats"]["workers"]:
+                if worker["side"] == side:
+                    num_sessions[worker["address"]] += worker["sessions"]
+        ((address, _),) = num_sessions.most_common(1)
+        return _running_pids(hosted, hosted.worker_at(address))
+
+    return select
+
+
+async def busiest_replica(hosted: Hosted) -> list[int]:
+    """Select the router replica with the most running requests, waiting until one has any."""
+    num_running: dict[int, int] = {}
+
+    async def any_running() -> bool:
+        statuses = await hosted.statuses(wanted=1)
+        num_running.update({pid: int(status["stats"]["under_way"]) for pid, status in statuses.items()})
+        return any(num_running.values())
+
+    await until(any_running, "a replica to have a running request", hosted.tails)
+    return [max(num_running, key=lambda pid: num_running[pid])]
+
+
+def all_of(*services: str) -> SelectPids:
+    """Select every process of these services. For the router, that is the process that hosts the replicas."""
+
+    async def select(hosted: Hosted) -> list[int]:
+        return _running_pids(hosted, *(name for name in hosted.cluster.processes if name.partition("-")[0] in services))
+
+    return select
+
+
+def combined(*selectors: SelectPids) -> SelectPids:
+    async def select(hosted: Hosted) -> list[int]:
+        return [pid for selector in selectors for pid in await selector(hosted)]
+
+    return select
+
+
+def _running_pids(hosted: Hosted, *names: str) -> list[int]:
+    return [info.pid for name, info in hosted.cluster.processes.items() if name in names and info.pid is not None]
+
+
+# Actions --------------------------------------------------------------------------------------------------------------
+
+
+async def kill(hosted: Hosted, pids: Sequence[int]) -> None:
+    signal_all(pids, signal.SIGKILL)
+    await _wait_until_replaced(hosted, pids)
+
+
+async def terminate(hosted: Hosted, pids: Sequence[int]) -> None:
+    """Send SIGTERM. Workers first hand their sessions over, if other workers have capacity."""
+    signal_all(pids, signal.SIGTERM)
+    await _wait_until_replaced(hosted, pids)
+
+
+async def rolling_drain(hosted: Hosted, pids: Sequence[int]) -> None:
+    """Run `paceline drain` on each worker in turn, then terminate it."""
+    for pid in pids:
+        await hosted.drain(next(name for name, info in hosted.cluster.processes.items() if info.pid == pid))
+        await terminate(hosted, [pid])
+
+
+async def pause(hosted: Hosted, pids: Sequence[int], *, duration_s: float) -> None:
+    signal_all(pids, signal.SIGSTOP)
+    try:
+        await asyncio.sleep(duration_s)
+    finally:
+        signal_all(pids, signal.SIGCONT)
+    await hosted.until_whole()
+
+
+def signal_all(pids: Collection[int], signum: signal.Signals) -> None:
+    """Send a signal to each process, skipping those that have exited."""
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signum)
+
+
+async def _wait_until_replaced(hosted: Hosted, pids: Collection[int]) -> None:
+    def replaced() -> bool:
+        # A killed process stays READY under its old pid until the supervisor notices its exit.
+        infos = hosted.cluster.processes.values()
+        all_ready = all(info.state is ChildState.READY and info.pid not in (None, *pids) for info in infos)
+        return all_ready and not any(map(running, pids))
+
+    await until(replaced, f"processes {pids} to be replaced", hosted.tails)
+    await hosted.until_whole()
+
+
+def all_faults(pause_s: float) -> list[Fault]:
+    """Return every fault. ``pause_s`` is the time from SIGSTOP to SIGCONT."""
+    sigstop = f"SIGSTOP {pause_s:g} s"
+    actions: dict[str, Action] = {"kill -9": kill, sigstop: partial(pause, duration_s=pause_s), "SIGTERM": terminate}
+    one_of_each = {
+        "a draft worker": busiest_worker("draft"),
+        "a verifier": busiest_worker("verifier"),
+        "a router replica": busiest_replica,
+    }
+    # SIGTERM to the router drains all its replicas at once.
+    selectors = {**one_of_each, "the router": all_of("router")}
+    return [
+        *(Fault(f"{how}: {whom}", selectors[whom], actions[how]) for how in actions for whom in selectors),
+        Fault("kill -9: one of each", combined(*one_of_each.values()), kill),
+        Fault("kill -9: all processes", all_of("draft", "verifier", "router"), kill),
+        Fault(f"{sigstop}: all verifiers", all_of("verifier"), actions[sigstop]),
+        Fault("SIGTERM: all verifiers and draft workers", all_of("draft", "verifier"), terminate),
+        Fault("rolling drain: draft workers", all_of("draft"), rolling_drain),
+        Fault("rolling drain: verifiers", all_of("verifier"), rolling_drain),
+    ]

@@ -1,4 +1,4 @@
-"""The clients of ``bench chaos`` notice what its bars are about."""
+"""The clients of ``bench chaos`` detect lost, different and truncated responses, and its bars can fail."""
 
 from __future__ import annotations
 
@@ -7,9 +7,13 @@ from typing import Any
 
 import httpx
 import pytest
+from paceline.config.router import RouterConfig
 from paceline_client import UnavailableError
 
-from tests.acceptance.chaos.riders import Answer, Ask, End, Rider, over_http
+from tests.acceptance.chaos.__main__ import CLUSTER, QUICK_PAUSE_S
+from tests.acceptance.chaos.faults import Fault, combined, kill
+from tests.acceptance.chaos.probes import ProbeClient, ResponseOutcome, ResponseRecord, SendRequest, http_sender
+from tests.acceptance.chaos.workload import FAILURES, check_response_bars
 
 
 def event(**changes: Any) -> str:
@@ -20,50 +24,67 @@ DONE = "data: [DONE]\n\n"
 ERROR = event(error={"message": "about to stop"})
 
 
-async def asked(ask: Ask, expected: object) -> Answer:
-    """One answer of a rider."""
-    rider = Rider("rider", ask, expected)
-    await rider.ride(lambda: bool(rider.answers))
-    return rider.answers[0]
+async def one_response(send: SendRequest, expected: object) -> ResponseRecord:
+    probe = ProbeClient("probe", send, expected)
+    await probe.repeat_until(lambda: bool(probe.responses))
+    return probe.responses[0]
 
 
 @pytest.mark.parametrize(
-    ("body", "stream", "end"),
+    ("body", "stream", "outcome"),
     [
-        (event() + event() + DONE, True, End.SAME),
-        (event() + DONE, True, End.DIFFERENT),
-        (event() + event(), True, End.TRUNCATED),
-        (event() + ERROR, True, End.TOLD),
-        (event().removeprefix("data: "), False, End.DIFFERENT),
-        (event().removeprefix("data: ")[:-9], False, End.TRUNCATED),
+        (event() + event() + DONE, True, ResponseOutcome.IDENTICAL),
+        (event() + DONE, True, ResponseOutcome.DIFFERENT),
+        (event() + event(), True, ResponseOutcome.TRUNCATED),
+        (event() + ERROR, True, ResponseOutcome.HTTP_ERROR),
+        (event().removeprefix("data: "), False, ResponseOutcome.DIFFERENT),
+        (event().removeprefix("data: ")[:-9], False, ResponseOutcome.TRUNCATED),
     ],
 )
-async def test_over_http_a_part_is_told_from_the_whole(body: str, stream: bool, end: End) -> None:
+async def test_http_responses_are_classified(body: str, stream: bool, outcome: ResponseOutcome) -> None:
     transport = httpx.MockTransport(lambda _: httpx.Response(200, text=body))
-    async with httpx.AsyncClient(base_url="http://router", transport=transport) as web:
-        answer = await asked(over_http(web, "Hi", {}, stream=stream), expected=("aa", None))
-    assert answer.end is end, answer.words
+    async with httpx.AsyncClient(base_url="http://router", transport=transport) as client:
+        response = await one_response(http_sender(client, "Hi", {}, stream=stream), expected=("aa", None))
+    assert response.outcome is outcome, response.detail
 
 
-async def test_a_refusal_and_a_lost_connection_are_told() -> None:
-    def breaks(request: httpx.Request) -> httpx.Response:
+async def test_an_error_status_and_a_broken_connection_are_http_errors() -> None:
+    def disconnect(request: httpx.Request) -> httpx.Response:
         raise httpx.RemoteProtocolError("peer closed the connection", request=request)
 
-    for handler in (breaks, lambda _: httpx.Response(503, text="about to stop")):
-        async with httpx.AsyncClient(base_url="http://router", transport=httpx.MockTransport(handler)) as web:
-            answer = await asked(over_http(web, "Hi", {}, stream=True), expected=None)
-        assert answer.end is End.TOLD
+    for handler in (disconnect, lambda _: httpx.Response(503, text="about to stop")):
+        async with httpx.AsyncClient(base_url="http://router", transport=httpx.MockTransport(handler)) as client:
+            response = await one_response(http_sender(client, "Hi", {}, stream=True), expected=None)
+        assert response.outcome is ResponseOutcome.HTTP_ERROR
 
 
-async def test_an_answer_that_the_sdk_gives_up_is_lost() -> None:
-    async def gives_up(_: Answer) -> object:
-        raise UnavailableError("no server took the request")
-
-    answer = await asked(gives_up, expected=None)
-    assert (answer.end, answer.words) == (End.LOST, "UnavailableError: no server took the request")
+async def give_up(_: ResponseRecord) -> object:
+    raise UnavailableError("no server took the request")
 
 
-def test_a_stall_counts_as_far_as_it_falls_into_a_time() -> None:
-    answer = Answer([1.0, 2.0, 5.0, 6.0])
-    stalls = [answer.stall_s(*between) for between in ((0, 9), (3, 4), (3, 9), (0, 3), (7, 9))]
-    assert stalls == [3, 1, 2, 1, 0]
+async def test_a_response_is_lost_if_the_sdk_gives_up() -> None:
+    response = await one_response(give_up, expected=None)
+    assert response.outcome is ResponseOutcome.LOST
+    assert response.detail == "UnavailableError: no server took the request"
+
+
+def test_a_stall_is_clipped_to_the_interval() -> None:
+    response = ResponseRecord([1.0, 2.0, 5.0, 6.0])
+    stalls_s = [response.stall_s(*interval) for interval in ((0, 9), (3, 4), (3, 9), (0, 3), (7, 9))]
+    assert stalls_s == [3, 1, 2, 1, 0]
+
+
+@pytest.mark.parametrize("outcome", ResponseOutcome)
+def test_one_failed_response_misses_the_bars(outcome: ResponseOutcome) -> None:
+    probe = ProbeClient("probe", give_up, responses=[ResponseRecord([0.0]), ResponseRecord([0.0], outcome)])
+    assert check_response_bars([probe], 1, 1, all_injected=True) == (outcome not in FAILURES)
+
+
+async def test_a_fault_that_hits_no_process_is_an_error() -> None:
+    with pytest.raises(LookupError, match="no running process"):
+        await Fault("kill nothing", combined(), kill).inject(None)
+
+
+def test_the_quick_pause_outlasts_the_heartbeat_timeout() -> None:
+    assert not any("heartbeat" in setting for setting in CLUSTER.settings)
+    assert RouterConfig.model_fields["heartbeat_timeout_ms"].default < 1e3 * QUICK_PAUSE_S
