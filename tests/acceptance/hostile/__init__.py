@@ -1,1 +1,1 @@
-"""Requests nobody means well with, and what must hold while they come."""
+"""Acceptance run: malformed and abusive requests affect no other client."""

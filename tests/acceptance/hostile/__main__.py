@@ -1,21 +1,21 @@
-"""Does the fleet stand whatever is sent to it, and do others notice?
+"""Checks that malformed and abusive requests neither break a cluster nor affect its other clients.
 
-Generated requests come over HTTP, gRPC and at the workers' own ports: options over the whole range of their types, all
-pairs of them; broken JSON and protobuf; odd heads, huge bodies, slow, silent and vanishing clients. Canaries, good
-questions whose answers are known, are asked beside them by a process of its own, and beside valid requests that come at
-the same rate, in turns. The fleet serves a tiny model made for this, with the real kernels.
+The run starts a local cluster with a tiny random model on the real kernels. It sends generated requests to the HTTP and
+gRPC frontends and to the workers' ports: options over the whole range of their types and in all pairs, malformed JSON
+and protobuf, unusual headers, huge bodies, and clients that are slow, silent or disconnect. Batches of these alternate
+with batches of valid requests at the same rate. Throughout, a separate process sends canaries: valid requests with
+known responses.
 
-The bars: no process dies, nothing is told or logged as a bug, no request outlives its deadline, every canary gets its
-answer to the bit, and the 99th percentile of their times is at most twice that beside valid requests.
+Bars: no process dies, no internal error is returned or logged, no request outlives its deadline, every canary response
+is bitwise as expected, and the canaries' p99 latency during hostile batches is at most twice that during valid ones.
 
-Each request is a function of the seed and its number; ``--only NUMBER`` sends it again and prints all of it.
+Each request is a function of the seed and its index. --only INDEX sends it again and prints it in full.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import multiprocessing
 import signal
 import statistics
 import sys
@@ -25,183 +25,189 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 
-from bench.lib.arguments import base_parser
+from bench.lib import stats
+from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import progress
 from bench.lib.report import benchmark_run
-from tests.acceptance.hostile import tiny
-from tests.acceptance.hostile.canaries import Heard, sing_apart
-from tests.acceptance.hostile.fleet import Standing, facts_of, fleet_of, processes_of
-from tests.acceptance.hostile.requests import request, valid
-from tests.acceptance.hostile.sending import HANG, Came, Fleet, Sender, distinct_faults
+from tests.acceptance.hostile import tiny_model
+from tests.acceptance.hostile.canaries import CanaryResult, canary_process
+from tests.acceptance.hostile.cluster import HealthMonitor, describe_workers, endpoints_of, pids_by_name
+from tests.acceptance.hostile.mix import hostile_request, valid_request
+from tests.acceptance.hostile.sender import HANG, RequestResult, Sender, describe_failures
 
-PHASE = 2000
-"""Hostile requests in a row; half as many valid ones follow."""
-RATIO_BAR = 2.0
-TOLD = 25
-"""Distinct lines of the logs that are printed."""
-LEARNING_S = 60.0
+BATCH_SIZE = 2000
+"""Hostile requests per batch. Half as many valid requests follow each batch."""
+QUICK_REQUESTS = BATCH_SIZE
+MAX_TOKENS_LIMIT = 512
+"""The router's limit, which ends a request whose own ``max_tokens`` was removed by a mutation."""
+P99_RATIO_BAR = 2.0
+MAX_MISMATCHES_PRINTED = 5
+MAX_LOG_LINES_PRINTED = 25
 
 
 @dataclass(slots=True)
-class Phases:
-    """What was seen while hostile requests came, or valid ones."""
+class Traffic:
+    """The results of either the hostile or the valid requests, and the intervals in which they were sent."""
 
-    came: list[Came] = field(default_factory=list)
-    spans: list[tuple[float, float]] = field(default_factory=list)
-    """From when to when they were being sent."""
+    results: list[RequestResult] = field(default_factory=list)
+    intervals: list[tuple[float, float]] = field(default_factory=list)
 
     @contextmanager
-    def span(self) -> Iterator[None]:
-        """They are sent while the block runs."""
-        began = time.monotonic()
+    def record_interval(self) -> Iterator[None]:
+        started_at = time.monotonic()
         yield
-        self.spans.append((began, time.monotonic()))
+        self.intervals.append((started_at, time.monotonic()))
 
-    def during(self, heard: Sequence[Heard]) -> list[float]:
-        """Seconds of the canaries that sang then."""
-        return [each.seconds for each in heard if any(start <= each.began < end for start, end in self.spans)]
-
-
-@contextmanager
-def singing(fleet: Fleet) -> Iterator[list[Heard]]:
-    """Canaries while the block runs; the list holds what was heard once it has ended."""
-    out: list[Heard] = []
-    context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    process = context.Process(target=sing_apart, args=(fleet, theirs), daemon=True)
-    process.start()
-    if not ours.poll(LEARNING_S):
-        raise TimeoutError(f"expected the canaries' first answers within {LEARNING_S:g} s")
-    ours.recv()
-    yield out
-    ours.send(None)
-    out += ours.recv()
-    process.join()
+    def canary_latencies_s(self, canaries: Sequence[CanaryResult]) -> list[float]:
+        """Return the latencies of the canaries that started during this traffic."""
+        return [
+            canary.latency_s
+            for canary in canaries
+            if any(start <= canary.started_at < end for start, end in self.intervals)
+        ]
 
 
 @contextmanager
-def stoppable() -> Iterator[Callable[[object], bool]]:
-    """Ctrl-C ends the sending, not the bench; a second one ends that too. Yields whether to go on."""
-    loop, stopped = asyncio.get_running_loop(), asyncio.Event()
+def until_interrupted() -> Iterator[Callable[[object], bool]]:
+    """Yield a predicate for ``takewhile`` that turns false at the first Ctrl-C. A second Ctrl-C ends the run."""
+    loop = asyncio.get_running_loop()
+    interrupted = asyncio.Event()
 
-    def stop() -> None:
-        stopped.set()
+    def interrupt() -> None:
+        interrupted.set()
         loop.remove_signal_handler(signal.SIGINT)
 
-    loop.add_signal_handler(signal.SIGINT, stop)
+    loop.add_signal_handler(signal.SIGINT, interrupt)
     try:
-        yield lambda _: not stopped.is_set()
+        yield lambda _: not interrupted.is_set()
     finally:
         loop.remove_signal_handler(signal.SIGINT)
 
 
 async def measure(arguments: argparse.Namespace, cluster: LocalCluster) -> bool:
-    """Send everything, and say whether the bars are met. Interrupted, it judges what came until then."""
-    fleet = fleet_of(cluster)
-    facts = await facts_of(fleet)
-    standing = Standing.of(cluster.log_dir, processes_of(cluster))
-    hostile, good = Phases(), Phases()
-    with singing(fleet) as heard, progress("requests", arguments.requests) as done, stoppable() as going_on:
-        async with Sender(fleet) as sender:
-            for first in takewhile(going_on, range(0, arguments.requests, PHASE)):
-                numbers = range(first, min(first + PHASE, arguments.requests))
-                wanted = ((number, request(arguments.seed, number, facts)) for number in takewhile(going_on, numbers))
-                with hostile.span():
-                    await sender.send_all(wanted, hostile.came, rate=arguments.rate, done=done)
-                wanted = ((number, valid(arguments.seed, number)) for number in takewhile(going_on, numbers[::2]))
-                with good.span():
-                    await sender.send_all(wanted, good.came, rate=arguments.rate)
-    print(f"{len(hostile.came)} of {arguments.requests} hostile requests, {len(good.came)} valid ones")
-    for told, count in Counter(each.told.partition(" ")[0] for each in hostile.came).most_common():
-        print(f"{count:7} {told}")
-    for line in distinct_faults(hostile.came, lambda number: request(arguments.seed, number, facts)):
+    """Return whether the bars are met. After Ctrl-C, the results so far are printed and the run fails."""
+    endpoints = endpoints_of(cluster)
+    request_at = partial(hostile_request, arguments.seed, workers=await describe_workers(endpoints))
+    monitor = HealthMonitor(cluster.log_dir, pids_by_name(cluster))
+    hostile = Traffic()
+    valid = Traffic()
+    num_valid = (arguments.requests + 1) // 2
+    with (
+        canary_process(endpoints) as canaries,
+        progress("hostile and valid requests", arguments.requests + num_valid) as step,
+        until_interrupted() as keep_going,
+    ):
+        async with Sender(endpoints) as sender:
+            for first in takewhile(keep_going, range(0, arguments.requests, BATCH_SIZE)):
+                indices = range(first, min(first + BATCH_SIZE, arguments.requests))
+                batch = ((index, request_at(index)) for index in takewhile(keep_going, indices))
+                with hostile.record_interval():
+                    await sender.send_all(batch, hostile.results, rate=arguments.rate, on_done=step)
+                batch = ((index, valid_request(arguments.seed, index)) for index in takewhile(keep_going, indices[::2]))
+                with valid.record_interval():
+                    await sender.send_all(batch, valid.results, rate=arguments.rate, on_done=step)
+    print(f"{len(hostile.results)} of {arguments.requests} hostile requests, {len(valid.results)} valid ones")
+    for status, count in Counter(result.status.partition(" ")[0] for result in hostile.results).most_common():
+        print(f"{count:7} {status}")
+    for line in describe_failures(hostile.results, request_at):
         print(line)
-    return judge(hostile, good, heard, standing) and len(hostile.came) == arguments.requests
+    return check_bars(hostile, valid, canaries, monitor) and len(hostile.results) == arguments.requests
 
 
-def judge(hostile: Phases, good: Phases, heard: Sequence[Heard], standing: Standing) -> bool:
-    """Print the bars, and say whether all are met."""
-    wrong = [each.wrong for each in heard if each.wrong]
-    errors, dead = standing.errors(), standing.dead()
-    for line in [*wrong[:5], *(f"logged {count} ×: {line}" for line, count in errors.most_common(TOLD))]:
-        print(line)
+def check_bars(hostile: Traffic, valid: Traffic, canaries: Sequence[CanaryResult], monitor: HealthMonitor) -> bool:
+    """Print the first failures and the bars. Return whether all bars are met."""
+    mismatches = [canary.mismatch for canary in canaries if canary.mismatch]
+    for mismatch in mismatches[:MAX_MISMATCHES_PRINTED]:
+        print(mismatch)
+    logged_errors = monitor.logged_errors()
+    for line, count in logged_errors.most_common(MAX_LOG_LINES_PRINTED):
+        print(f"logged {count} ×: {line}")
+    dead = monitor.dead_processes()
     counts = {
         " ".join(["dead processes", *dead]): len(dead),
-        "requests that hung": sum(each.fault == HANG for each in hostile.came),
-        "bugs or losses told": sum(each.fault not in ("", HANG) for each in hostile.came),
-        "bugs logged": errors.total(),
-        f"wrong canaries of {len(heard)}": len(wrong),
-        "faults of valid requests": sum(bool(each.fault) for each in good.came),
+        "hung requests": sum(result.failure == HANG for result in hostile.results),
+        "server errors or missing responses": sum(result.failure not in ("", HANG) for result in hostile.results),
+        "internal errors in the logs": logged_errors.total(),
+        f"wrong responses to {len(canaries)} canaries": len(mismatches),
+        "failed valid requests": sum(bool(result.failure) for result in valid.results),
     }
-    for name, count in counts.items():
-        print(f"bar: no {name}: {count} {'MISSED' if count else 'met'}")
-    return undisturbed(hostile.during(heard), good.during(heard)) and not any(counts.values())
+    met = stats.bars({f"no {name}: {count}": not count for name, count in counts.items()})
+    return check_canary_latency(hostile.canary_latencies_s(canaries), valid.canary_latencies_s(canaries)) and met
 
 
-def undisturbed(beside: Sequence[float], usual: Sequence[float]) -> bool:
-    """Print how long canaries took beside hostile requests and valid ones, and say whether the bar is met."""
-    if min(len(beside), len(usual)) < 2:
-        print("bar: canaries' times: too few to compare, MISSED")
-        return False
-    for name, seconds in (("hostile", beside), ("valid", usual)):
-        median, slowest = 1e3 * statistics.median(seconds), 1e3 * p99(seconds)
-        print(f"{len(seconds)} canaries beside {name} requests: median {median:.1f} ms, p99 {slowest:.1f} ms")
-    ratio = p99(beside) / p99(usual)
-    met = ratio <= RATIO_BAR
-    print(f"bar: their p99 at most {RATIO_BAR:g} times as long: {ratio:.2f} {'met' if met else 'MISSED'}")
-    return met
+def check_canary_latency(during_hostile_s: Sequence[float], during_valid_s: Sequence[float]) -> bool:
+    if min(len(during_hostile_s), len(during_valid_s)) < 2:
+        return stats.bars({"canary latency: too few canaries to compare": False})
+    for name, latencies_s in (("hostile", during_hostile_s), ("valid", during_valid_s)):
+        print(
+            f"{len(latencies_s)} canaries during {name} requests: "
+            f"median {1e3 * statistics.median(latencies_s):.1f} ms, p99 {1e3 * p99(latencies_s):.1f} ms"
+        )
+    ratio = p99(during_hostile_s) / p99(during_valid_s)
+    return stats.bars(
+        {f"canary p99, hostile over valid, at most {P99_RATIO_BAR:g}: {ratio:.2f}": ratio <= P99_RATIO_BAR}
+    )
 
 
 def p99(values: Sequence[float]) -> float:
-    """The 99th percentile."""
     return statistics.quantiles(values, n=100, method="inclusive")[-1]
 
 
 async def replay(arguments: argparse.Namespace, cluster: LocalCluster) -> bool:
-    """Send single requests again, one after the other, and print them and what came."""
-    fleet = fleet_of(cluster)
-    facts = await facts_of(fleet)
-    standing, fine = Standing.of(cluster.log_dir, processes_of(cluster)), True
-    for number in arguments.only:
-        sent = request(arguments.seed, number, facts)
-        async with Sender(fleet) as sender:
-            came = await sender.send(number, sent)
-        print(f"{sent!r}\n{sent}\n    came {came.told} after {came.seconds:.3f} s {came.fault}", flush=True)
-        fine &= not came.fault
-    for line, count in standing.errors().items():
+    """Send the ``--only`` requests one at a time and print each with its result. Return whether none did harm."""
+    endpoints = endpoints_of(cluster)
+    workers = await describe_workers(endpoints)
+    monitor = HealthMonitor(cluster.log_dir, pids_by_name(cluster))
+    any_failed = False
+    for index in arguments.only:
+        request = hostile_request(arguments.seed, index, workers)
+        async with Sender(endpoints) as sender:
+            result = await sender.send(index, request)
+        print(f"{request!r}\n{request}")
+        print(f"    got {result.status} after {result.duration_s:.3f} s {result.failure}", flush=True)
+        any_failed |= bool(result.failure)
+    logged_errors = monitor.logged_errors()
+    for line, count in logged_errors.items():
         print(f"logged {count} ×: {line}")
-    return fine and not standing.dead()
+    return not (any_failed or logged_errors or monitor.dead_processes())
 
 
 async def run(arguments: argparse.Namespace) -> bool:
+    print("creating the model and starting the cluster", file=sys.stderr, flush=True)
     with tempfile.TemporaryDirectory() as folder:
-        model, drafter = tiny.make(Path(folder))
+        model, drafter = tiny_model.create(Path(folder))
         spec = ClusterSpec(
-            verifiers=2, model=str(model), draft_model=str(model), drafter_checkpoint=drafter, threads=1,
-            settings=(f"router.max_tokens_limit={MAX_TOKENS}",),
-        )  # fmt: skip
+            verifiers=2,
+            model=str(model),
+            draft_model=str(model),
+            drafter_checkpoint=drafter,
+            threads=1,
+            settings=(f"router.max_tokens_limit={MAX_TOKENS_LIMIT}",),
+        )
         async with LocalCluster(spec) as cluster:
             return await (replay if arguments.only else measure)(arguments, cluster)
 
 
-MAX_TOKENS = 512
-"""Of an answer: where a hostile request lost its own limit, this ends it."""
-
-
 def main() -> int:
     options = base_parser(__doc__)
-    options.add_argument("--requests", type=int, default=100_000, help="hostile requests (default: %(default)s)")
     options.add_argument(
-        "--rate", type=float, default=100, help="requests a second, of either sort (default: %(default)s)"
+        "--requests",
+        type=int,
+        default=SampleSize(100_000, quick=QUICK_REQUESTS),
+        help="number of hostile requests (default: %(default)s)",
     )
-    options.add_argument("--seed", type=int, default=0, help="which requests there are (default: %(default)s)")
-    options.add_argument("--only", type=int, nargs="+", metavar="NUMBER", help="send these again and nothing else")
+    options.add_argument(
+        "--rate", type=float, default=100, help="requests per second, hostile or valid (default: %(default)s)"
+    )
+    options.add_argument("--seed", type=int, default=0, help="seed of the generated requests (default: %(default)s)")
+    options.add_argument("--only", type=int, nargs="+", metavar="INDEX", help="replay only these hostile requests")
     with benchmark_run(options) as arguments:
         met = asyncio.run(run(arguments))
     return 0 if met or not arguments.check else 1

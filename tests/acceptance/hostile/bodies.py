@@ -1,4 +1,4 @@
-"""JSON bodies made from the product's own request models, so that a new option is covered as soon as it is there."""
+"""Random JSON bodies, generated from the router's request models so that new options are covered automatically."""
 
 from __future__ import annotations
 
@@ -12,16 +12,15 @@ from paceline.router.http.requests import ChatBody, CompletionBody
 from pydantic import BaseModel
 
 from tests.acceptance.hostile import values
-from tests.acceptance.hostile.values import some
+from tests.acceptance.hostile.values import list_of
 
 MODELS: dict[str, type[BaseModel]] = {"/v1/completions": CompletionBody, "/v1/chat/completions": ChatBody}
 NEUTRAL: dict[str, Mapping[str, Sequence[object]]] = {
     "/v1/completions": COMPLETION_NEUTRAL,
     "/v1/chat/completions": CHAT_NEUTRAL,
 }
-INPUTS = {"prompt", "messages"}
-_ALWAYS = {*INPUTS, "max_tokens", "max_completion_tokens"}
-Maker = Callable[[random.Random], Any]
+_ALWAYS_SET = {"prompt", "messages", "max_tokens", "max_completion_tokens"}
+ValueGenerator = Callable[[random.Random], Any]
 
 
 def _schema(rng: random.Random) -> object:
@@ -39,9 +38,9 @@ def _structured_outputs(rng: random.Random) -> object:
 
 
 def _tools(rng: random.Random) -> object:
-    """Mostly well formed, with schemas of all sorts."""
+    """Draw tools that are usually well formed, with all kinds of schemas."""
     if rng.randrange(10) == 0:
-        return values.anything(rng)
+        return values.json_value(rng)
     return [_tool(rng, name) for name in rng.sample(("f", "get_weather", "a-b.c", "", "x y"), rng.randint(1, 3))]
 
 
@@ -56,108 +55,111 @@ def _tool_choice(rng: random.Random) -> object:
 
 
 def _biases(rng: random.Random) -> object:
-    return {str(token): values.double(rng) * rng.choice((1, 1, 100)) for token in some(rng, values.token)}
+    return {str(token): values.double(rng) * rng.choice((1, 1, 100)) for token in list_of(rng, values.token_id)}
 
 
-def _choices(rng: random.Random) -> int:
+def _num_choices(rng: random.Random) -> int:
     return rng.choice((0, -1, 128, 129, 2**70)) if rng.randrange(20) == 0 else rng.randint(1, 4)
 
 
 def _texts(rng: random.Random) -> list[str]:
-    return some(rng, values.text)
+    return list_of(rng, values.text)
 
 
-_GUIDED: dict[str, Maker] = {
+_GUIDED: dict[str, ValueGenerator] = {
     "json": _schema,
     "regex": values.grammar("regex"),
     "choice": _texts,
     "grammar": values.grammar("lark"),
 }
-_BESIDE: dict[str, dict[str, Any]] = {
+_COMPANION_OPTIONS: dict[str, dict[str, Any]] = {
     "stream_options": {"stream": True},
     "top_logprobs": {"logprobs": True},
     "best_of": {"n": 1},
     "tool_choice": {"tools": [{"type": "function", "function": {"name": "f"}}]},
 }
-"""Options that are refused alone, and with what."""
-# Fields whose type says less than what they take. Others are made by their type.
-_NAMED: dict[str, Maker] = {
+"""Options that are rejected on their own, and the options that make them valid."""
+# Fields that need more specific values than their type implies.
+_BY_NAME: dict[str, ValueGenerator] = {
     "best_of": lambda rng: rng.choice((1, 1, 1, 2)),
-    "min_tokens": values.length,
-    "n": _choices,
+    "min_tokens": values.max_tokens,
+    "n": _num_choices,
     "logit_bias": _biases,
     "stop": lambda rng: rng.choice((values.text, _texts))(rng),
     "bad_words": _texts,
-    "stop_token_ids": lambda rng: some(rng, values.token),
+    "stop_token_ids": lambda rng: list_of(rng, values.token_id),
     "tools": _tools,
     "tool_choice": _tool_choice,
     "response_format": _response_format,
     "structured_outputs": _structured_outputs,
-    **{f"guided_{kind}": make for kind, make in _GUIDED.items()},
+    **{f"guided_{kind}": generate for kind, generate in _GUIDED.items()},
     "model": lambda rng: "" if rng.randrange(10) else values.text(rng),
 }
 
 
-def options(path: str) -> list[str]:
-    """Names of all that the body of an endpoint may hold, but for what it is asked about and for how long."""
-    return sorted((MODELS[path].model_fields.keys() | NEUTRAL[path].keys()) - _ALWAYS)
+def option_names(path: str) -> list[str]:
+    """Return the fields that a route accepts, except for the prompt and the token limit."""
+    return sorted((MODELS[path].model_fields.keys() | NEUTRAL[path].keys()) - _ALWAYS_SET)
 
 
-def body(rng: random.Random, path: str) -> dict[str, Any]:
-    """A body with a few options, seldom with all; each is drawn for itself."""
-    names = options(path)
+def random_body(rng: random.Random, path: str) -> dict[str, Any]:
+    """Generate a body with a few options, or rarely all of them. Each value is drawn independently."""
+    names = option_names(path)
     chosen = rng.sample(names, rng.choice((1, 2, 2, 3, 3, 4, 6)) if rng.randrange(30) else len(names))
-    out = plain(rng, path)
+    body = minimal_body(rng, path)
     for name in chosen:
-        out.update({**_BESIDE.get(name, {}), name: option(rng, path, name)})
-    return out
+        body.update({**_COMPANION_OPTIONS.get(name, {}), name: random_option(rng, path, name)})
+    return body
 
 
-def plain(rng: random.Random, path: str) -> dict[str, Any]:
-    """A short question for a short answer."""
-    asked = values.text(rng) if rng.randrange(3) == 0 else values.LOREM[: rng.randint(1, 60)]
+def minimal_body(rng: random.Random, path: str) -> dict[str, Any]:
+    """Generate a body with only a short prompt and a token limit."""
+    text = values.text(rng) if rng.randrange(3) == 0 else values.LOREM[: rng.randint(1, 60)]
     if path == "/v1/completions":
-        prompt = [values.token(rng) for _ in range(rng.randint(1, 12))] if rng.randrange(5) == 0 else asked
-        return {"prompt": prompt, "max_tokens": values.length(rng)}
+        prompt = [values.token_id(rng) for _ in range(rng.randint(1, 12))] if rng.randrange(5) == 0 else text
+        return {"prompt": prompt, "max_tokens": values.max_tokens(rng)}
     roles = [rng.choice(("system", "user", "assistant", "developer")) for _ in range(rng.randrange(3))]
-    content = asked if rng.randrange(4) else [{"type": "text", "text": asked}] * rng.randrange(4)
+    content = text if rng.randrange(4) else [{"type": "text", "text": text}] * rng.randrange(4)
     messages = [{"role": role, "content": content} for role in (*roles, "user")]
-    return {"messages": messages, rng.choice(("max_tokens", "max_completion_tokens")): values.length(rng)}
+    return {"messages": messages, rng.choice(("max_tokens", "max_completion_tokens")): values.max_tokens(rng)}
 
 
-def option(rng: random.Random, path: str, name: str) -> object:
-    """A value of an option, by its name or its type."""
+def random_option(rng: random.Random, path: str, name: str) -> object:
+    """Draw a value for an option, by its name if it has a generator and otherwise by its type."""
     neutral = NEUTRAL[path].get(name)
     if neutral is not None:
-        return rng.choice(neutral) if rng.randrange(10) else values.anything(rng)
-    make = _NAMED.get(name)
-    return make(rng) if make else _of(rng, MODELS[path].model_fields[name].annotation)
+        return rng.choice(neutral) if rng.randrange(10) else values.json_value(rng)
+    generate = _BY_NAME.get(name)
+    return generate(rng) if generate else _random_of_type(rng, MODELS[path].model_fields[name].annotation)
 
 
-def fields_of(rng: random.Random, model: type[BaseModel]) -> dict[str, Any]:
-    """About half of a model's fields, drawn by their types."""
-    return {name: _of(rng, field.annotation) for name, field in model.model_fields.items() if rng.randrange(2)}
+def random_fields(rng: random.Random, model: type[BaseModel]) -> dict[str, Any]:
+    """Draw about half of a model's fields by their types."""
+    return {
+        name: _random_of_type(rng, field.annotation) for name, field in model.model_fields.items() if rng.randrange(2)
+    }
 
 
-def _of(rng: random.Random, kind: Any) -> object:
-    """A value of a type. What isn't known here may be anything."""
-    origin, arguments = get_origin(kind), get_args(kind)
+def _random_of_type(rng: random.Random, kind: Any) -> object:
+    """Draw a value of a type, or any JSON value if the type has no generator."""
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin is Annotated:
-        return _of(rng, arguments[0])
+        return _random_of_type(rng, arguments[0])
     if origin in (Union, types.UnionType):
-        given = [each for each in arguments if each is not type(None)]
-        return _of(rng, rng.choice(given)) if rng.randrange(20) else None
+        members = [member for member in arguments if member is not type(None)]
+        return _random_of_type(rng, rng.choice(members)) if rng.randrange(20) else None
     if origin is dict:
-        return {values.text(rng): values.anything(rng) for _ in range(rng.randrange(3))}
+        return {values.text(rng): values.json_value(rng) for _ in range(rng.randrange(3))}
     if origin is Literal:
         return rng.choice(arguments)
     if isinstance(kind, type) and issubclass(kind, BaseModel):
-        return fields_of(rng, kind)
-    make = _TYPES.get(kind, values.anything)
-    return make(rng)
+        return random_fields(rng, kind)
+    generate = _BY_TYPE.get(kind, values.json_value)
+    return generate(rng)
 
 
-_TYPES: dict[Any, Maker] = {
+_BY_TYPE: dict[Any, ValueGenerator] = {
     float: values.double,
     int: values.integer,
     str: values.text,
@@ -165,8 +167,8 @@ _TYPES: dict[Any, Maker] = {
 }
 
 
-# Deep bodies ----------------------------------------------------------------------------------------------------------
-# What is drawn by types is refused long before its inner parts are read. These are sound but for a part or two.
+# Nested bodies --------------------------------------------------------------------------------------------------------
+# A body drawn by type is usually rejected before its nested parts are read, so these valid ones get a single defect.
 
 
 _FUNCTION = {"name": "f", "description": "d", "parameters": {"type": "object", "properties": {"x": {"const": 1}}}}
@@ -181,7 +183,7 @@ _ITEMS = [
     {"type": "function_call", "call_id": "c", **_CALL},
     {"type": "function_call_output", "call_id": "c", "output": "b"},
 ]
-SOUND: tuple[tuple[str, dict[str, Any]], ...] = (
+VALID_BODIES: tuple[tuple[str, dict[str, Any]], ...] = (
     ("/v1/completions", {"prompt": ["a", [1, 2]], "echo": True, "logprobs": 1, "max_tokens": 0}),
     ("/v1/chat/completions", {
         "messages": _HISTORY, "tools": [{"type": "function", "function": _FUNCTION}], "max_tokens": 2, "stream": True,
@@ -202,13 +204,13 @@ SOUND: tuple[tuple[str, dict[str, Any]], ...] = (
 )  # fmt: skip
 
 
-def spoiled(rng: random.Random, value: object) -> object:
-    """A copy in which one part, at any depth, is anything or missing."""
+def corrupt(rng: random.Random, value: object) -> object:
+    """Return a copy in which one element, at any depth, is missing or replaced by a random JSON value."""
     if isinstance(value, dict) and value and rng.randrange(8):
         key = rng.choice(list(value))
-        others = {name: each for name, each in value.items() if name != key}
-        return others | {key: spoiled(rng, value[key])} if rng.randrange(8) else others
+        others = {name: item for name, item in value.items() if name != key}
+        return others | {key: corrupt(rng, value[key])} if rng.randrange(8) else others
     if isinstance(value, list) and value and rng.randrange(8):
-        at = rng.randrange(len(value))
-        return [*value[:at], spoiled(rng, value[at]), *value[at + 1 :]]
-    return values.anything(rng)
+        index = rng.randrange(len(value))
+        return [*value[:index], corrupt(rng, value[index]), *value[index + 1 :]]
+    return values.json_value(rng)

@@ -1,6 +1,6 @@
-"""Values over the whole range of their types, their limits and what lies just beyond them more often than the rest.
+"""Random values over the whole range of their types, biased towards boundaries and values just beyond them.
 
-Most of them are legal for most options: what the door refuses never reaches the arithmetic behind it.
+Most values are valid for most options, because a value that the frontend rejects never reaches the sampler.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _DOUBLES = (
     0.0, -0.0, 5e-324, 2.2250738585072014e-308, 1e-300, 1.4e-45, 1e-45, 1.1754944e-38, 1e-38, 1e-20, 1e-7, 0.5, 0.9,
     math.nextafter(1, 0), 1.0, math.nextafter(1, 2), 2.0, 10.0, 100.0,
 )  # fmt: skip
-_BEYOND = (math.nextafter(100, 101), 65504.0, 3.4028235e38, 3.5e38, 1.7976931348623157e308, math.inf, math.nan)
+_OUT_OF_RANGE = (math.nextafter(100, 101), 65504.0, 3.4028235e38, 3.5e38, 1.7976931348623157e308, math.inf, math.nan)
 _INTEGERS = (
     2**7,
     2**15,
@@ -60,10 +60,10 @@ _GRAMMARS = {"regex": REGEXES, "json_schema": SCHEMAS, "lark": LARKS}
 
 
 def double(rng: random.Random) -> float:
-    """Subnormal numbers, zeros and numbers of every size; one of ten beyond what options allow."""
+    """Draw a float of any magnitude, including zeros and subnormals. One in ten is extreme, infinite or NaN."""
     match rng.randrange(10):
         case 0:
-            return rng.choice((1, -1)) * rng.choice(_BEYOND)
+            return rng.choice((1, -1)) * rng.choice(_OUT_OF_RANGE)
         case 1:
             (any_bits,) = struct.unpack("<d", rng.randbytes(8))
             return float(any_bits)
@@ -78,25 +78,25 @@ def double(rng: random.Random) -> float:
 
 
 def integer(rng: random.Random) -> int:
-    """Mostly small; else around the limits of the machine's types."""
+    """Draw an integer that is usually small, and otherwise near the limit of a fixed-width type."""
     kind = rng.randrange(10)
     if kind == 0:
         return rng.choice((1, -1)) * rng.choice(_INTEGERS)
     return rng.randrange(-1, 300) if kind == 1 else rng.randrange(0, 21)
 
 
-def token(rng: random.Random) -> int:
-    """A token id, which one of fifty models doesn't have."""
+def token_id(rng: random.Random) -> int:
+    """Draw a token id. One in fifty comes from ``integer`` and may lie outside the vocabulary."""
     return integer(rng) % 2**32 if rng.randrange(50) == 0 else rng.randrange(0, 250)
 
 
-def length(rng: random.Random) -> int:
-    """``max_tokens`` or ``min_tokens``: 1 to 4, or a number that is refused; what lies between would only take long."""
+def max_tokens(rng: random.Random) -> int:
+    """Draw ``max_tokens`` or ``min_tokens``: 1 to 4, or an invalid value. Larger valid ones would only take longer."""
     return rng.choice((0, -1, 2**31, 2**32 - 1, 2**64)) if rng.randrange(50) == 0 else rng.randint(1, 4)
 
 
 def text(rng: random.Random) -> str:
-    """Something short, odd or both; one of a hundred is long."""
+    """Draw a string that is short, unusual or both. One in a hundred is long."""
     kind = rng.randrange(100)
     if kind == 0:
         return rng.choice((LOREM, "a", "é", "\ufffd", " ")) * rng.randrange(1, 400)
@@ -106,56 +106,54 @@ def text(rng: random.Random) -> str:
 
 
 def _code_point(rng: random.Random) -> int:
-    found = rng.randrange(0x110000 if rng.randrange(4) else 0x80)
-    return found if not 0xD800 <= found < 0xE000 else 0xFFFD
+    code_point = rng.randrange(0x110000 if rng.randrange(4) else 0x80)
+    return code_point if not 0xD800 <= code_point < 0xE000 else 0xFFFD
 
 
 def grammar(kind: str) -> Callable[[random.Random], str]:
-    """Sources of a kind of grammar: sound, broken, and costly ones."""
+    """Return a generator of grammars of one kind: valid, invalid and expensive ones."""
     return lambda rng: rng.choice(_GRAMMARS[kind]) if rng.randrange(10) else text(rng)
 
 
-def count(rng: random.Random) -> int:
-    """Of values in a list: a few, seldom many."""
+def list_length(rng: random.Random) -> int:
+    """Draw a length that is usually small and rarely huge."""
     return rng.choice((0, 1, 1, 1, 2, 3, 5)) if rng.randrange(50) else 2000
 
 
-def some(rng: random.Random, make: Callable[[random.Random], T]) -> list[T]:
-    """A list of values."""
-    return [make(rng) for _ in range(count(rng))]
+def list_of(rng: random.Random, generate: Callable[[random.Random], T]) -> list[T]:
+    return [generate(rng) for _ in range(list_length(rng))]
 
 
-def anything(rng: random.Random, depth: int = 0) -> object:
-    """Any value that JSON has."""
-    kinds: Sequence[Callable[[random.Random], object]] = (
+def json_value(rng: random.Random, depth: int = 0) -> object:
+    generators: Sequence[Callable[[random.Random], object]] = (
         double, integer, text, lambda rng: rng.choice((None, True, False)), lambda rng: rng.choice(LONE_SURROGATES),
     )  # fmt: skip
     if depth < 3 and rng.randrange(3) == 0:
-        inner = [anything(rng, depth + 1) for _ in range(rng.randrange(4))]
-        return inner if rng.randrange(2) else {text(rng): value for value in inner}
-    return rng.choice(kinds)(rng)
+        items = [json_value(rng, depth + 1) for _ in range(rng.randrange(4))]
+        return items if rng.randrange(2) else {text(rng): value for value in items}
+    return rng.choice(generators)(rng)
 
 
-def mutated(rng: random.Random, content: bytes) -> bytes:
-    """With a few bytes changed, lost, doubled, put in, or with its end cut off."""
-    out = bytearray(content)
+def mutate(rng: random.Random, content: bytes) -> bytes:
+    """Replace, delete, duplicate or insert a few bytes, or truncate the content."""
+    mutated = bytearray(content)
     for _ in range(rng.randint(1, 4)):
-        at = rng.randrange(len(out) + 1)
+        offset = rng.randrange(len(mutated) + 1)
         match rng.randrange(5):
             case 0:
-                out[at : at + 1] = rng.randbytes(1)
+                mutated[offset : offset + 1] = rng.randbytes(1)
             case 1:
-                del out[at : at + rng.randint(1, 8)]
+                del mutated[offset : offset + rng.randint(1, 8)]
             case 2:
-                out[at:at] = out[max(0, at - rng.randint(1, 64)) : at]
+                mutated[offset:offset] = mutated[max(0, offset - rng.randint(1, 64)) : offset]
             case 3:
-                out[at:at] = rng.randbytes(rng.randint(1, 8))
+                mutated[offset:offset] = rng.randbytes(rng.randint(1, 8))
             case _:
                 if rng.randrange(4) == 0:
-                    del out[at:]
-    return bytes(out)
+                    del mutated[offset:]
+    return bytes(mutated)
 
 
-def dumped(value: object) -> str:
-    """JSON, with the numbers that only Python's has."""
+def to_json(value: object) -> str:
+    """Serialise to JSON, including Python's non-standard NaN and Infinity."""
     return json.dumps(value, ensure_ascii=True)

@@ -1,64 +1,93 @@
-"""Hostile requests: each can be sent again, and nothing that a request may hold is left out."""
+"""``bench hostile`` generates reproducible requests that cover every field, and detects the product's real errors."""
 
 from __future__ import annotations
 
+import logging
+import os
 import random
+from contextlib import closing
+from unittest.mock import AsyncMock
 
 import pytest
+from google.protobuf import descriptor_pool
+from paceline.rounds import rounds
+from paceline.router import __main__ as router_main
+from paceline.runtime import calls, command
+from paceline.runtime.http.errors import dump, error_body
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.errors import InvalidRequest, Unavailable
 from paceline.v1 import common_pb2 as common
 from pydantic import BaseModel, ConfigDict, FiniteFloat
 
-from tests.acceptance.hostile import bodies, messages, over_grpc
-from tests.acceptance.hostile.requests import KINDS, request, valid
-from tests.acceptance.hostile.sent import Calls, Facts, Maker, Octets
+from tests.acceptance.hostile import bodies, grpc_requests, messages
+from tests.acceptance.hostile.__main__ import QUICK_REQUESTS
+from tests.acceptance.hostile.cluster import HealthMonitor
+from tests.acceptance.hostile.mix import GENERATORS, choose_generator, hostile_request, valid_request
+from tests.acceptance.hostile.payloads import Endpoint, GrpcRequest, RawRequest, RequestGenerator, WorkerInfo
+from tests.acceptance.hostile.sender import classify_response
+from tests.scripts.test_rounds import Router
 
-NOBODY = Facts()
-
-
-def test_a_number_is_a_request() -> None:
-    first = [request(1, number, NOBODY) for number in range(200)]
-    assert [request(1, number, NOBODY) for number in range(200)] == first
-    assert [request(2, number, NOBODY) for number in range(200)] != first
-    assert valid(1, 5) == valid(1, 5)
+NO_WORKERS = WorkerInfo()
 
 
-@pytest.mark.parametrize("make", KINDS, ids=lambda make: f"{make.__module__}.{make.__name__}")
-def test_every_kind_can_be_sent_and_shown(make: Maker) -> None:
+def test_the_seed_and_the_index_determine_a_request() -> None:
+    first = [hostile_request(1, index, NO_WORKERS) for index in range(200)]
+    assert [hostile_request(1, index, NO_WORKERS) for index in range(200)] == first
+    assert [hostile_request(2, index, NO_WORKERS) for index in range(200)] != first
+    assert valid_request(1, 5) == valid_request(1, 5)
+
+
+def test_a_quick_run_has_every_kind_of_request() -> None:
+    assert {choose_generator(0, index)[0] for index in range(QUICK_REQUESTS)} == set(GENERATORS)
+
+
+@pytest.mark.parametrize("generate", GENERATORS, ids=lambda generate: f"{generate.__module__}.{generate.__name__}")
+def test_every_kind_of_request_can_be_generated_and_printed(generate: RequestGenerator) -> None:
     for seed in range(40):
-        sent = make(random.Random(seed), "name", NOBODY)
-        assert isinstance(sent, Octets | Calls)
-        assert str(sent).startswith(sent.door.name)
+        request = generate(random.Random(seed), "name", NO_WORKERS)
+        assert isinstance(request, RawRequest | GrpcRequest)
+        assert str(request).startswith(request.endpoint.name)
 
 
 @pytest.mark.parametrize("path", bodies.MODELS)
-def test_every_option_goes_with_every_other_over_http(path: str) -> None:
-    rng, names = random.Random(3), bodies.options(path)
-    drawn = [body.keys() for body in (bodies.body(rng, path) for _ in range(200))]
+def test_every_http_option_is_combined_with_every_other(path: str) -> None:
+    rng = random.Random(3)
+    names = bodies.option_names(path)
+    drawn = [bodies.random_body(rng, path).keys() for _ in range(200)]
     assert {"temperature", "stream_options", "store", "guided_json"} <= set(names)
     assert any(body >= set(names) for body in drawn)
-    assert len([body for body in drawn if 3 <= len(body) <= 6]) > 100, "most have few, so that they are not refused"
+    assert len([body for body in drawn if 3 <= len(body) <= 6]) > 100, "most need few options, or they are rejected"
 
 
-def test_every_option_is_drawn_over_grpc() -> None:
-    rng, options = random.Random(3), common.SamplingOptions()
+def test_every_grpc_option_is_drawn() -> None:
+    rng = random.Random(3)
+    options = common.SamplingOptions()
     drawn = set()
     for _ in range(50):
-        messages.alter(rng, options, messages.names(options))
+        messages.randomise_fields(rng, options, messages.field_names(options))
         drawn |= {field.name for field, _ in options.ListFields()}
-    assert drawn == set(messages.names(options))
+    assert drawn == set(messages.field_names(options))
+
+
+def test_generators_by_name_refer_to_existing_fields() -> None:
+    for name in messages._BY_NAME:
+        descriptor_pool.Default().FindFieldByName(f"paceline.v1.{name}")
+    assert set(bodies._BY_NAME) <= {name for path in bodies.MODELS for name in bodies.option_names(path)}
 
 
 def test_every_method_of_every_process_is_called() -> None:
-    rng, called = random.Random(3), set()
+    rng = random.Random(3)
+    called = set()
     for _ in range(600):
-        sent = over_grpc.any_method(rng, "name", NOBODY)
-        assert isinstance(sent, Calls)
-        called |= {(sent.door, call.method.rpartition("/")[2]) for call in sent.calls}
-    assert called == {(door, method.name) for door, methods in over_grpc.METHODS.items() for method in methods}
+        request = grpc_requests.any_method(rng, "name", NO_WORKERS)
+        assert isinstance(request, GrpcRequest)
+        called |= {(request.endpoint, call.method.rpartition("/")[2]) for call in request.calls}
+    served = {(endpoint, method.name) for endpoint, methods in grpc_requests.METHODS.items() for method in methods}
+    assert called == served
 
 
-class Tomorrow(BaseModel):
-    """What a request may hold one day."""
+class FutureOptions(BaseModel):
+    """Options that the generators have never seen."""
 
     model_config = ConfigDict(strict=True)
 
@@ -69,8 +98,84 @@ class Tomorrow(BaseModel):
 
 def test_a_new_option_is_drawn_by_its_type() -> None:
     rng = random.Random(3)
-    kinds = {name: set[type]() for name in Tomorrow.model_fields}
+    types = {name: set[type]() for name in FutureOptions.model_fields}
     for _ in range(200):
-        for name, value in bodies.fields_of(rng, Tomorrow).items():
-            kinds[name].add(type(value))
-    assert kinds == {"warmth": {float, type(None)}, "depth": {int, type(None)}, "gently": {bool, type(None)}}
+        for name, value in bodies.random_fields(rng, FutureOptions).items():
+            types[name].add(type(value))
+    assert types == {"warmth": {float, type(None)}, "depth": {int, type(None)}, "gently": {bool, type(None)}}
+
+
+# Detection of errors --------------------------------------------------------------------------------------------------
+# These tests make the product itself report an error, so they fail if its wording and the run's patterns diverge.
+
+
+@pytest.fixture(params=[command._LOG_FORMAT, router_main._LOG_FORMAT], ids=["worker", "router"])
+def monitor(request, tmp_path):
+    """A monitor of a file that receives this process's log in a service's format."""
+    logger = logging.getLogger("paceline")
+    with closing(logging.FileHandler(tmp_path / "service.log", encoding="utf-8")) as handler:
+        handler.setFormatter(logging.Formatter(request.param))
+        logger.addHandler(handler)
+        yield HealthMonitor(tmp_path, {"self": os.getpid()})
+        logger.removeHandler(handler)
+
+
+def raised(error: Exception) -> Exception:
+    """Give an exception a traceback."""
+    with pytest.raises(type(error)):
+        raise error
+    return error
+
+
+def assert_message_and_exception_found(monitor: HealthMonitor, exception: str) -> None:
+    message, last_line = monitor.logged_errors()
+    assert " ERROR " in message
+    assert last_line.startswith(exception)
+
+
+def test_an_internal_error_in_a_round_is_found_in_the_log(monitor, monkeypatch) -> None:
+    router = Router()
+    for step in ("verifier v", "submit s mode=off", "opened s"):
+        router.play(step)
+    monkeypatch.setattr(rounds, "_is_valid_verdict", None)
+    router.play("verdict s 4")
+    assert_message_and_exception_found(monitor, "TypeError")
+
+
+def test_an_internal_error_in_an_http_handler_is_found_in_the_log(monitor) -> None:
+    error_body(raised(KeyError("x")))
+    assert_message_and_exception_found(monitor, "KeyError")
+
+
+async def test_an_internal_error_in_a_grpc_handler_is_found_in_the_log(monitor) -> None:
+    context = AsyncMock(**{"abort.side_effect": ConnectionAbortedError})
+    with pytest.raises(ConnectionAbortedError):
+        await calls.abort(context, raised(KeyError("x")))
+    assert_message_and_exception_found(monitor, "KeyError")
+
+
+def test_a_traceback_is_found_whatever_its_message_and_exception_class(monitor) -> None:
+    RateLimitedLogger(logging.getLogger("paceline.test"))("step failed", cause=raised(Unavailable("no worker")))
+    assert monitor.logged_errors() == {"paceline.types.errors.Unavailable: no worker": 1}
+
+
+def test_rejections_and_warnings_are_not_internal_errors(monitor) -> None:
+    error_body(raised(InvalidRequest("top_k", expected="an integer", got="x")))
+    RateLimitedLogger(logging.getLogger("paceline.test"))("drafter failed: %r", FloatingPointError("NaN"))
+    assert not monitor.logged_errors()
+    assert not monitor.dead_processes()
+
+
+def test_a_folder_without_logs_is_an_error(tmp_path) -> None:
+    with pytest.raises(FileNotFoundError, match="logs"):
+        HealthMonitor(tmp_path, {})
+
+
+def test_an_internal_error_in_a_stream_is_a_failure_and_a_rejection_is_not() -> None:
+    request = RawRequest(Endpoint.HTTP, ())
+    event = dump(error_body(KeyError("x")))
+    status, failure = classify_response(request, b"HTTP/1.1 200 OK\r\n\r\ndata: " + event)
+    assert status == "200"
+    assert failure
+    rejection = dump(error_body(InvalidRequest("top_k", expected="an integer", got="x")))
+    assert classify_response(request, b"HTTP/1.1 400 Bad Request\r\n\r\n" + rejection) == ("400 top_k", "")

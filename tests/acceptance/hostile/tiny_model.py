@@ -1,5 +1,7 @@
-"""A language model so small that a step costs next to nothing, with all that serves a real one around it: the demo
-model's tokenizer and chat template, the engine's own kernels, a draft model and a drafter on hidden states."""
+"""A random model so small that a step takes almost no time, and a hidden-state drafter for it.
+
+It has the demo model's tokenizer and chat template and runs on the real kernels, so it exercises the whole stack.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from paceline.engine.loader import resolver
 from paceline.training.initialisation import config_for, init_drafter
 from paceline.training.recipe import DrafterShape
 
-_LAYERS = (-1, 0, 1)
+_FEATURE_LAYERS = (-1, 0, 1)
 _SHAPE = {
     "hidden_size": 64,
     "intermediate_size": 128,
@@ -27,9 +29,10 @@ _SHAPE = {
 }
 
 
-def make(folder: Path) -> tuple[Path, Path]:
-    """Write the model and a drafter for it, untrained both; their folders."""
-    model, drafter = folder / "tiny", folder / "tiny-dspark"
+def create(folder: Path) -> tuple[Path, Path]:
+    """Write the untrained model and drafter, and return their folders."""
+    model = folder / "tiny"
+    drafter = folder / "tiny-dspark"
     demo = resolver.fetch(resolver.DEMO)
     config: Any = transformers.AutoConfig.from_pretrained(str(demo))
     config.update(_SHAPE)
@@ -41,7 +44,7 @@ def make(folder: Path) -> tuple[Path, Path]:
             shutil.copy(path, model)
     target = resolver.resolve(str(model))
     shape = DrafterShape(layers=1, draft_vocab=4096, markov_rank=16)
-    asked = config_for(target, shape, _LAYERS, mask_token_id=0)
-    vocabulary = DraftVocabulary(torch.arange(asked.draft_vocab_size), asked.vocab_size)
-    checkpoint.save(drafter, init_drafter(asked, vocabulary, target, copied=None, seed=0))
+    drafter_config = config_for(target, shape, _FEATURE_LAYERS, mask_token_id=0)
+    vocabulary = DraftVocabulary(torch.arange(drafter_config.draft_vocab_size), drafter_config.vocab_size)
+    checkpoint.save(drafter, init_drafter(drafter_config, vocabulary, target, copied=None, seed=0))
     return model, drafter
