@@ -1,4 +1,4 @@
-"""What every test relies on, on whatever machine and however pytest was started."""
+"""Shared pytest setup that makes tests independent of the machine and of how pytest was started."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from paceline.runtime.compute import limit_openmp_spinning
 from tests import signals
 
 signals.restore_for_children()
-limit_openmp_spinning()  # as the services do, before torch loads: spinning threads starve those they wait for
+limit_openmp_spinning()  # before torch loads, as in the services: spinning threads starve working ones
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -40,17 +40,17 @@ def seed_torch(request: pytest.FixtureRequest) -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """See ``tests/scripts``, ``tests/sim`` and ``tests/deploy``."""
-    parser.addoption("--seeds", type=int, default=32, help="how many clusters are simulated (default: 32)")
-    parser.addoption("--examples", type=int, default=100, help="per property test, unless it sets its own number")
-    parser.addoption("--fleet", action="store_true", help="run the tests marked `fleet` too, which take minutes")
-    parser.addoption("--crds", metavar="FOLDER", help="JSON schemas of custom resources, to hold the chart to")
-    parser.addoption("--rewrite", action="store_true", help="write the transcripts of interaction scripts anew")
+    """Add the options of the simulation, property, deployment and interaction-script tests."""
+    parser.addoption("--seeds", type=int, default=32, help="number of clusters to simulate (default: 32)")
+    parser.addoption("--examples", type=int, default=100, help="default number of examples per property test")
+    parser.addoption("--fleet", action="store_true", help="also run the tests marked `fleet`, which take minutes")
+    parser.addoption("--crds", metavar="FOLDER", help="JSON schemas of custom resources for validating the chart")
+    parser.addoption("--rewrite", action="store_true", help="regenerate the transcripts of interaction scripts")
 
 
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the marks in the same hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Tests that share fixtures run in one process of ``make test``: a file's, and all that are end to end."""
+    """Deselect fleet tests, and group tests that share fixtures on one xdist worker: by file, and all e2e tests."""
     if not config.getoption("fleet"):
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("fleet")])
         items[:] = [item for item in items if not item.get_closest_marker("fleet")]
@@ -59,7 +59,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """What end-to-end tests measured; see their fixture ``tell``."""
+    """Print the measurements that end-to-end tests recorded in ``user_properties``."""
     for report in terminalreporter.stats.get("passed", ()):
         for name, line in report.user_properties:
             terminalreporter.line(f"{name}: {line}")

@@ -1,4 +1,4 @@
-"""Prometheus' own programs, where they are installed."""
+"""Runs the Prometheus binaries. The tests are skipped if they are not installed."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ import pytest
 
 
 def program(name: str) -> str:
-    """The path of ``promtool`` or ``prometheus``; without it the test is skipped."""
-    found = shutil.which(name)
-    if found is None:
+    """Return the path of ``promtool`` or ``prometheus``, or skip the test."""
+    path = shutil.which(name)
+    if path is None:
         pytest.skip(f"{name} is not installed (Debian: prometheus)")
-    return found
+    return path
 
 
-def checked(*arguments: str, stdin: str = "") -> None:
-    """Have promtool check something; what it says is the message of a failure."""
-    ran = subprocess.run(
+def run_promtool(*arguments: str, stdin: str = "") -> None:
+    """Run promtool, and fail the test with its output if it exits with an error."""
+    result = subprocess.run(
         [program("promtool"), *arguments], input=stdin, check=False, capture_output=True, text=True, timeout=60
     )
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert result.returncode == 0, result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""Signals that whoever started pytest ignores: nohup ignores SIGHUP, a shell SIGINT in its background jobs."""
+"""Handles signals that pytest inherits as ignored: SIGHUP under nohup, and SIGINT in a shell's background jobs."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ os.execv(sys.argv[2], sys.argv[2:])
 
 
 def restore_for_children() -> None:
-    """Let children be stopped though pytest isn't.
+    """Give child processes default signal handling even if pytest ignores a signal.
 
-    Ignored signals are inherited, and a Python that finds SIGINT ignored has no KeyboardInterrupt. A handler is not
-    inherited: one that does nothing leaves pytest as deaf as it was started, and children as if from a terminal.
+    Children inherit SIG_IGN, and Python raises no KeyboardInterrupt if it starts with SIGINT ignored. Handlers are not
+    inherited, so a no-op handler keeps pytest ignoring the signal while children start as if from a terminal.
     """
-    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-        if signal.getsignal(number) is signal.SIG_IGN:
-            signal.signal(number, lambda *_: None)
+    for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
+        if signal.getsignal(signum) is signal.SIG_IGN:
+            signal.signal(signum, lambda *_: None)
 
 
-def ignoring(number: signal.Signals, command: Sequence[str]) -> list[str]:
-    """A command that runs another with a signal ignored."""
-    return [sys.executable, "-I", "-S", "-c", _IGNORE, str(int(number)), *command]
+def ignoring(signum: signal.Signals, command: Sequence[str]) -> list[str]:
+    """Wrap ``command`` so that it starts with the signal ignored."""
+    return [sys.executable, "-I", "-S", "-c", _IGNORE, str(int(signum)), *command]

@@ -20,21 +20,21 @@ Serve = Callable[[StreamReader, StreamWriter], Awaitable[None]]
 @asynccontextmanager
 async def listening(serve: Serve, start: Callable[[Serve], Awaitable[Server]]) -> AsyncIterator[Server]:
     """Run a server, and wait for its connections to close on exit."""
-    served = []
+    handlers = []
 
-    async def one(reader: StreamReader, writer: StreamWriter) -> None:
+    async def handle(reader: StreamReader, writer: StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        served.append(task)
+        handlers.append(task)
         with suppress(OSError):
             await serve(reader, writer)
         writer.close()
         with suppress(OSError):
             await writer.wait_closed()
 
-    async with await start(one) as server:
+    async with await start(handle) as server:
         yield server
-        await bounded(asyncio.gather(*served))
+        await bounded(asyncio.gather(*handlers))
 
 
 def self_signed(folder: Path) -> Path:

@@ -1,8 +1,8 @@
-"""How tests wait: for what happens instead of for time to pass.
+"""Helpers that wait for a condition instead of sleeping for a fixed time.
 
-``PATIENCE_S`` is the one limit of whatever must happen. It only ends what hangs, so it is far more than a slow machine
-with a lot to do takes, and no test passes or fails by how soon something happened. A test that is about a deadline
-sets that deadline itself: a tiny one if it has to pass, ``FOREVER_S`` if nothing may wait it out.
+``PATIENCE_S`` is the single timeout for anything that must happen. It only catches hangs, so it is far longer than a
+slow, loaded machine needs, and no test depends on timing. A test of a deadline sets that deadline itself: a tiny one if
+it must expire, or ``FOREVER_S`` if it must not.
 """
 
 from __future__ import annotations
@@ -16,47 +16,48 @@ from typing import TypeVar
 import psutil
 
 PATIENCE_S = 240.0
-"""Below the tests' own limit (``timeout`` in pyproject.toml), so that what was waited for is told."""
+"""Shorter than pytest's ``timeout`` in pyproject.toml, so that a failure names the condition that was awaited."""
 FOREVER_S = 4 * PATIENCE_S
-"""How long what has to be ended goes on by itself."""
+"""A duration that outlasts every wait, for work that the test expects to be interrupted."""
 POLL_S = 0.02
 PATIENT_ROUTER = {"draft_deadline_ms": 1e3 * PATIENCE_S, "heartbeat_timeout_ms": 1e3 * PATIENCE_S}
-"""Settings of routers where drafts and verdicts are to be lost by faults, and not by a machine that is slow."""
+"""Router settings under which only injected faults, never a slow machine, make drafts and verdicts time out."""
 
 T = TypeVar("T")
 
 
-def nothing_to_tell() -> str:
-    """Nothing beside what was waited for."""
+def _no_details() -> str:
     return ""
 
 
 async def until(
-    holds: Callable[[], object] | Callable[[], Awaitable[object]],
-    what: str = "it to come true",
-    tell: Callable[[], str] = nothing_to_tell,
+    condition: Callable[[], object] | Callable[[], Awaitable[object]],
+    description: str = "the condition",
+    details: Callable[[], str] = _no_details,
 ) -> None:
-    """Wait until something holds; ``what`` it is and what ``tell`` says are in the message of a failure."""
+    """Poll until ``condition`` is true. On timeout, fail with ``description`` and the result of ``details()``."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
-        found = holds()
-        if await found if isawaitable(found) else found:
+        result = condition()
+        if await result if isawaitable(result) else result:
             return
-        assert time.monotonic() < deadline, f"waited {PATIENCE_S:g} s for {what}\n{tell()}"
+        assert time.monotonic() < deadline, f"waited {PATIENCE_S:g} s for {description}\n{details()}"
         await asyncio.sleep(POLL_S)
 
 
-def until_blocking(holds: Callable[[], object], what: str) -> None:
+def until_blocking(condition: Callable[[], object], description: str) -> None:
     """``until`` for tests without an event loop."""
     deadline = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < deadline, f"waited {PATIENCE_S:g} s for {what}"
+    while not condition():
+        assert time.monotonic() < deadline, f"waited {PATIENCE_S:g} s for {description}"
         time.sleep(POLL_S)
 
 
-def longer_and_longer() -> Iterator[float]:
-    """Deadlines in seconds, each twice the one before, for tests in which something has to happen before one passes:
-    those go on to the next until it did."""
+def doubling_deadlines() -> Iterator[float]:
+    """Yield doubling deadlines in seconds.
+
+    A test that needs an event to precede a deadline retries with the next one until the event does.
+    """
     seconds = 0.25
     while seconds < PATIENCE_S:
         yield seconds
@@ -64,20 +65,20 @@ def longer_and_longer() -> Iterator[float]:
 
 
 async def bounded(work: Awaitable[T]) -> T:
-    """What must come to an end, awaited. Raises TimeoutError if it hangs."""
-    async with asyncio.timeout(PATIENCE_S):  # Python 3.11's wait_for forgets a cancellation once the work is done
+    """Await ``work``. Raises TimeoutError if it takes longer than ``PATIENCE_S``."""
+    async with asyncio.timeout(PATIENCE_S):  # Python 3.11's wait_for loses a cancellation once the work is done
         return await work
 
 
 def running(pid: int) -> bool:
-    """Whether a process runs, and doesn't merely wait for its parent to look."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
 
 
-def until_gone(pids: Iterable[int]) -> None:
-    """Wait until none of some processes runs."""
-    left = list(pids)
-    until_blocking(lambda: not any(map(running, left)), f"processes to end: {left}")
+def until_exited(pids: Iterable[int]) -> None:
+    """Wait until all of the processes have exited."""
+    remaining = list(pids)
+    until_blocking(lambda: not any(map(running, remaining)), f"processes to exit: {remaining}")

@@ -1,4 +1,4 @@
-"""Tiny, randomly initialised models of several architectures, and plans to run on them."""
+"""Tiny, randomly initialised models of several architectures, and helpers that build step plans for them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.params import SamplingParams
 
-VOCAB = 301  # odd, as nothing promises otherwise
+VOCAB = 301  # odd on purpose: real vocabularies need not be aligned
 GREEDY = SamplingParams(temperature=0.0)
 
 COMMON: dict[str, Any] = {
@@ -38,8 +38,11 @@ COMMON: dict[str, Any] = {
 
 
 def configs() -> dict[str, Any]:
-    """One configuration per kind of attention: grouped, one KV head and odd sizes, normed, soft-capped in windows,
-    learned positions with transposed weights, and low-rank with keys wider than values."""
+    """Return one configuration per kind of attention.
+
+    They cover GQA, MQA with odd sizes, QK norm, soft-capping with a sliding window, learned positions with transposed
+    weights, and MLA with keys wider than values.
+    """
     gpt2: dict[str, Any] = {"vocab_size": VOCAB, "n_embd": 48, "n_layer": 2, "n_head": 4, "initializer_range": 0.15}
     return {
         "llama": transformers.LlamaConfig(**COMMON),
@@ -64,7 +67,7 @@ def configs() -> dict[str, Any]:
 
 
 def tiny_model(config: Any, dtype: torch.dtype) -> Any:
-    """A model with weights that are the same each time."""
+    """Build a model with seeded random weights."""
     with torch.random.fork_rng():
         torch.manual_seed(0)
         auto: Any = transformers.AutoModelForCausalLM
@@ -76,48 +79,49 @@ def tiny_engine(
     dtype: torch.dtype = torch.float32,
     *,
     native: bool = True,
-    multiplies: bool = True,
+    native_matmul: bool = True,
     variant: str = "",
     projectors: Sequence[Projector] = (),
     **options: Any,
 ) -> TorchEngine:
-    """An engine over ``tiny_model``; over torch alone if not ``native``, with oneDNN's products if not ``multiplies``,
-    as on a processor with matrix units; by one variant of the kernels if it is named."""
+    """Build an engine for ``tiny_model``.
+
+    ``native=False`` selects the torch backend. ``native_matmul=False`` keeps the CPU kernels but uses oneDNN matmuls,
+    as on a CPU with matrix units. ``variant`` selects a kernel variant.
+    """
     options = {"kv_tokens": 8192, **options}
     model = tiny_model(config, dtype)
     with pytest.MonkeyPatch.context() as patch:
         if not native or variant:
             patch.setenv(KERNELS_ENV, variant or "torch")
-        if not multiplies:
+        if not native_matmul:
             patch.setattr(Kernels, "preferred_for_matmul", False)
         return TorchEngine(
             model, model_id="tiny", fingerprint="tiny", options=TorchOptions(**options), projectors=projectors
         )
 
 
-def kernels_of(variant: str, dtype: torch.dtype) -> Kernels:
-    """The kernels of a variant that this processor runs. Skips the test if there is no compiler to build them with."""
+def variant_kernels(variant: str, dtype: torch.dtype) -> Kernels:
+    """Load a kernel variant that this CPU supports. Skips the test if there is no compiler."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(KERNELS_ENV, variant)
-        found = find(dtype, torch.device("cpu"))
-    if isinstance(found, FallbackReason) and shutil.which(os.environ.get("CXX", "c++")) is None:
-        pytest.skip(found.why)
-    assert isinstance(found, Kernels), found
-    return found
+        kernels = find(dtype, torch.device("cpu"))
+    if isinstance(kernels, FallbackReason) and shutil.which(os.environ.get("CXX", "c++")) is None:
+        pytest.skip(kernels.why)
+    assert isinstance(kernels, Kernels), kernels
+    return kernels
 
 
-def tokens_of(seed: int, count: int, vocab: int = VOCAB) -> tuple[int, ...]:
-    """Some tokens."""
+def random_tokens(seed: int, count: int, vocab: int = VOCAB) -> tuple[int, ...]:
     generator = torch.Generator().manual_seed(seed)
     return tuple(torch.randint(0, vocab, (count,), generator=generator).tolist())
 
 
-def piece(session_id: str, start: int, tokens: Sequence[int], samples: int | None = None) -> Slice:
-    """A greedy slice; all of its rows are sampled unless told otherwise."""
+def greedy_slice(session_id: str, start: int, tokens: Sequence[int], samples: int | None = None) -> Slice:
+    """Build a slice with greedy sampling. By default every row is sampled."""
     count = len(tokens) if samples is None else samples
     return Slice(session_id, start, tuple(tokens), samples=count, sampling=GREEDY, prompt_len=1)
 
 
 def plan(*slices: Slice) -> StepPlan:
-    """A step."""
     return StepPlan(0, slices)

@@ -1,4 +1,4 @@
-"""A target, a draft worker, a router and its two ingresses over fake engines, all in this process, on real sockets."""
+"""An in-process cluster on real sockets: a verifier, a draft worker, and a router with gRPC and HTTP frontends."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
-from paceline.draft import assembly as drafting
+from paceline.draft import assembly as draft_assembly
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
@@ -24,7 +24,7 @@ from paceline.runtime import trust
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.trust import Connect
 from paceline.runtime.worker import WorkerService
-from paceline.verifier import assembly as verifying
+from paceline.verifier import assembly as verifier_assembly
 from paceline.verifier import service as verifier_service
 from paceline_client import AsyncClient
 
@@ -32,7 +32,7 @@ from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until
 
 
 def _silent(line: str) -> None:
-    """Progress is told to nobody."""
+    """Discard a progress message."""
 
 
 @asynccontextmanager
@@ -42,7 +42,10 @@ async def small_cluster(
     *,
     connect: Connect = trust.OPEN.channel,
 ) -> AsyncIterator[tuple[httpx.AsyncClient, AsyncClient]]:
-    """Both kinds of clients of a cluster of two models. ``connect`` is how the target reaches the draft worker."""
+    """Run a cluster and yield an HTTP client and an SDK client.
+
+    ``connect`` opens the verifier's channel to the draft worker.
+    """
     async with AsyncExitStack() as stack:
         verifier = await stack.enter_async_context(_target(_target_config(target), connect))
         drafter = await stack.enter_async_context(_draft(_draft_config(draft)))
@@ -61,7 +64,7 @@ async def small_cluster(
 
 
 async def connected(config: RouterConfig, rng: random.Random) -> Router:
-    """A router that has reached all of its workers."""
+    """Start a router and wait until it has connected to all of its workers."""
     router = await Router.connect(config, rng=rng, timeout_s=PATIENCE_S)
     await until(lambda: all(worker.up for worker in router.snapshot().workers), "every worker to be up")
     return router
@@ -83,13 +86,17 @@ def _draft_config(draft: str | EngineConfig | DraftConfig) -> DraftConfig:
 
 @asynccontextmanager
 async def _target(config: VerifierConfig, connect: Connect) -> AsyncIterator[str]:
-    loaded = await asyncio.to_thread(verifying.load, config, _silent)
-    verifier = verifying.build_verifier(config, loaded, "verifier-1")
-    description = verifying.describe(verifier, loaded)
+    loaded = await asyncio.to_thread(verifier_assembly.load, config, _silent)
+    verifier = verifier_assembly.build_verifier(config, loaded, "verifier-1")
+    description = verifier_assembly.describe(verifier, loaded)
     service = verifier_service.VerifierService(
-        verifier, loaded.engine, description, loaded.tokenizer_files,
-        connect=connect, tiers=verifying.build_cache_tiers(config.cache),
-    )  # fmt: skip
+        verifier,
+        loaded.engine,
+        description,
+        loaded.tokenizer_files,
+        connect=connect,
+        tiers=verifier_assembly.build_cache_tiers(config.cache),
+    )
     server = WorkerServer(
         "127.0.0.1", 0, services=(verifier_service.SERVICE_NAME,), add=verifier_service.add_to(service)
     )
@@ -99,11 +106,13 @@ async def _target(config: VerifierConfig, connect: Connect) -> AsyncIterator[str
 
 @asynccontextmanager
 async def _draft(config: DraftConfig) -> AsyncIterator[str]:
-    offered = await asyncio.to_thread(drafting.assemble, config, _silent)
-    drafters, wait_s = [each.drafter for each in offered], config.hidden.wait_ms / 1e3
+    offered = await asyncio.to_thread(draft_assembly.assemble, config, _silent)
+    drafters, wait_s = [offer.drafter for offer in offered], config.hidden.wait_ms / 1e3
     worker = DraftWorker(drafters, default_drafter(config), incarnation="draft-1", feature_wait_s=wait_s)
     service = draft_service.DraftService(
-        worker, drafting.describe(config, offered, "draft-1"), background_tasks=drafting.background_tasks_of(offered)
+        worker,
+        draft_assembly.describe(config, offered, "draft-1"),
+        background_tasks=draft_assembly.background_tasks_of(offered),
     )
     server = WorkerServer("127.0.0.1", 0, services=(draft_service.SERVICE_NAME,), add=draft_service.add_to(service))
     async with serving(server, service) as address:
@@ -112,7 +121,7 @@ async def _draft(config: DraftConfig) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def serving(server: WorkerServer, service: WorkerService) -> AsyncIterator[str]:
-    """A service that works and answers; its address."""
+    """Run a worker service and yield its address."""
     port = await server.start()
     service.start()
     try:

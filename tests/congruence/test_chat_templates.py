@@ -1,6 +1,6 @@
-"""A chat is rendered as transformers renders it: every construct, from whatever file templates and tokens come.
+"""Chat rendering matches transformers, for every template construct and every source of templates and tokens.
 
-The templates are our own; they use what those of the ten most used model families do.
+The templates were written for these tests and use the constructs of the ten most used model families.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ CHATS: list[Chat] = [
 PARTS = {"role": "user", "content": [{"type": "text", "text": " one "}, {"type": "text", "text": "two"}]}
 TOKENS = {"bos_token": "<|im_start|>", "eos_token": "<|im_end|>"}
 ADDED = {"__type": "AddedToken", "content": "<|im_end|>", "lstrip": False, "normalized": False, "special": True}
-SHOWN = (
+SPECIAL_TOKENS_TEMPLATE = (
     "{% for name in [bos_token, eos_token, pad_token, unk_token, image_token, cls_token] %}{{ name }}"
     "{{ name is defined }};{% endfor %}"
 )
 
 
-def rendered(folder: Path, chat: Chat) -> tuple[str | None, str | None]:
-    """By transformers and by us; None if it was refused."""
+def render_both(folder: Path, chat: Chat) -> tuple[str | None, str | None]:
+    """Return the prompts that transformers and Paceline render, with None for a rejected chat."""
     tokenizer: Any = PreTrainedTokenizerFast.from_pretrained(folder)
     theirs: str | None
     ours: str | None
     try:
         theirs = tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
-    except Exception:  # noqa: BLE001 - whatever it was
+    except Exception:  # noqa: BLE001 - any error counts as a rejection
         theirs = None
     try:
         ours = TextCodec(tokenizer_files(folder)).render_chat(chat)
@@ -54,8 +54,8 @@ def rendered(folder: Path, chat: Chat) -> tuple[str | None, str | None]:
     return theirs, ours
 
 
-def write(folder: Path, files: Mapping[str, Any]) -> Path:
-    """A model folder with the fake's tokenizer and these files."""
+def write_model_folder(folder: Path, files: Mapping[str, Any]) -> Path:
+    """Write a model folder with the fake tokenizer and the given files."""
     contents = {"tokenizer.json": fake_tokenizer_files()["tokenizer.json"].decode(), **files}
     for name, content in contents.items():
         (folder / name).parent.mkdir(exist_ok=True)
@@ -64,35 +64,35 @@ def write(folder: Path, files: Mapping[str, Any]) -> Path:
 
 
 @pytest.mark.parametrize("family", FAMILIES, ids=lambda path: path.stem)
-def test_templates_of_the_most_used_families(family: Path, tmp_path: Path) -> None:
-    write(tmp_path, {"tokenizer_config.json": TOKENS, "chat_template.jinja": family.read_text()})
-    texts = [rendered(tmp_path, chat) for chat in CHATS]
+def test_popular_template_families_match_transformers(family: Path, tmp_path: Path) -> None:
+    write_model_folder(tmp_path, {"tokenizer_config.json": TOKENS, "chat_template.jinja": family.read_text()})
+    texts = [render_both(tmp_path, chat) for chat in CHATS]
     assert [ours for _, ours in texts] == [theirs for theirs, _ in texts]
     assert texts[0][0]
 
 
 @pytest.mark.parametrize("family", ["gemma-3", "gpt-oss", "qwen"])
-def test_other_fields_of_messages(family: str, tmp_path: Path) -> None:
-    """The service takes none but role and content; a template may be shown more."""
+def test_extra_message_fields_reach_the_template(family: str, tmp_path: Path) -> None:
+    """The API accepts only role and content here, but the renderer must pass other fields to the template."""
     source = FAMILIES[0].with_name(f"{family}.jinja").read_text()
-    write(tmp_path, {"tokenizer_config.json": TOKENS, "chat_template.jinja": source + "{{ messages }}"})
+    write_model_folder(tmp_path, {"tokenizer_config.json": TOKENS, "chat_template.jinja": source + "{{ messages }}"})
     for field in ("reasoning", "thinking", "reasoning_content"):
-        answer = {"role": "assistant", "content": "x", field: "hm", "tool_calls": None, "name": None}
-        theirs, ours = rendered(tmp_path, [USER, answer, USER])
+        message = {"role": "assistant", "content": "x", field: "hm", "tool_calls": None, "name": None}
+        theirs, ours = render_both(tmp_path, [USER, message, USER])
         assert ours == theirs
         assert theirs
 
 
 def test_content_in_parts(tmp_path: Path) -> None:
-    """A template that reads them gets them, as from transformers; others get one text."""
+    """A template that handles content parts receives them, as in transformers. Others receive the joined text."""
     for family in FAMILIES:
-        write(tmp_path, {"tokenizer_config.json": TOKENS, "chat_template.jinja": family.read_text()})
-        theirs, ours = rendered(tmp_path, [PARTS])
+        write_model_folder(tmp_path, {"tokenizer_config.json": TOKENS, "chat_template.jinja": family.read_text()})
+        theirs, ours = render_both(tmp_path, [PARTS])
         if family.stem == "gemma-3":
             assert ours == theirs
             assert "onetwo" in (ours or "")
         else:
-            assert ours == rendered(tmp_path, [{"role": "user", "content": " one \ntwo"}])[0]
+            assert ours == render_both(tmp_path, [{"role": "user", "content": " one \ntwo"}])[0]
 
 
 @pytest.mark.parametrize(
@@ -119,15 +119,15 @@ def test_content_in_parts(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("padded", [False, True])
-def test_special_tokens_come_from_every_file(files: dict[str, Any], padded: bool, tmp_path: Path) -> None:
+def test_special_tokens_are_read_from_every_tokenizer_file(files: dict[str, Any], padded: bool, tmp_path: Path) -> None:
     tokenizer = json.loads(fake_tokenizer_files()["tokenizer.json"])
     if padded:
         tokenizer["padding"] = {
             "strategy": "BatchLongest", "direction": "Right", "pad_to_multiple_of": None, "pad_id": 257,
             "pad_type_id": 0, "pad_token": "<|im_end|>",
         }  # fmt: skip
-    write(tmp_path, {"tokenizer.json": tokenizer, "chat_template.jinja": SHOWN, **files})
-    theirs, ours = rendered(tmp_path, [USER])
+    write_model_folder(tmp_path, {"tokenizer.json": tokenizer, "chat_template.jinja": SPECIAL_TOKENS_TEMPLATE, **files})
+    theirs, ours = render_both(tmp_path, [USER])
     assert ours == theirs
     assert theirs
 
@@ -152,23 +152,25 @@ def test_special_tokens_come_from_every_file(files: dict[str, Any], padded: bool
         ({}, None),
     ],
 )  # fmt: skip
-def test_templates_come_from_every_file(files: dict[str, Any], expected: str | None, tmp_path: Path) -> None:
-    assert rendered(write(tmp_path, files), [USER]) == (expected, expected)
+def test_templates_are_read_from_every_tokenizer_file(
+    files: dict[str, Any], expected: str | None, tmp_path: Path
+) -> None:
+    assert render_both(write_model_folder(tmp_path, files), [USER]) == (expected, expected)
 
 
-def test_a_template_that_cannot_be_compiled_refuses_chats_and_nothing_else(tmp_path: Path) -> None:
-    codec = TextCodec(tokenizer_files(write(tmp_path, {"chat_template.jinja": "{% generate %}"})))
+def test_an_invalid_template_fails_only_chat_requests(tmp_path: Path) -> None:
+    codec = TextCodec(tokenizer_files(write_model_folder(tmp_path, {"chat_template.jinja": "{% generate %}"})))
     assert codec.decode(codec.encode("hi")) == "hi"
     with pytest.raises(Unsupported, match=r"chat template cannot be compiled.*'generate'.*send plain text"):
         codec.render_chat([USER])
 
 
-def test_a_template_that_only_a_processor_reads_is_better_than_none(tmp_path: Path) -> None:
-    """As of models that also see: their processors render with it."""
+def test_the_processor_template_is_the_fallback(tmp_path: Path) -> None:
+    """Multimodal models keep their template in the processor's chat_template.json."""
     files = {"chat_template.json": {"chat_template": "processor"}}
-    assert rendered(write(tmp_path, files), [USER]) == (None, "processor")
+    assert render_both(write_model_folder(tmp_path, files), [USER]) == (None, "processor")
     files["tokenizer_config.json"] = {"chat_template": "config"}
-    assert rendered(write(tmp_path, files), [USER]) == ("config", "config")
+    assert render_both(write_model_folder(tmp_path, files), [USER]) == ("config", "config")
 
 
 @pytest.mark.parametrize(
@@ -186,8 +188,8 @@ def test_a_template_that_only_a_processor_reads_is_better_than_none(tmp_path: Pa
         {"tokenizer_config.json": {"added_tokens_decoder": {"97": {**ADDED, "content": "a"}}}},
     ],
 )  # fmt: skip
-def test_tokens_are_those_of_every_file(files: dict[str, Any], tmp_path: Path) -> None:
-    tokenizer: Any = PreTrainedTokenizerFast.from_pretrained(write(tmp_path, files))
+def test_added_tokens_from_every_file_match_transformers(files: dict[str, Any], tmp_path: Path) -> None:
+    tokenizer: Any = PreTrainedTokenizerFast.from_pretrained(write_model_folder(tmp_path, files))
     codec = TextCodec(tokenizer_files(tmp_path))
     ids = tokenizer.encode("a <tool> <b><|im_end|><unk>", add_special_tokens=False)
     assert codec.encode("a <tool> <b><|im_end|><unk>", special=False) == ids

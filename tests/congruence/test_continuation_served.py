@@ -1,4 +1,4 @@
-"""Answers that come again, through both clients, router, draft worker and target: fewer rounds, the same tokens."""
+"""The continuation drafter in a cluster: a repeated output takes fewer rounds and has the same tokens."""
 
 from __future__ import annotations
 
@@ -16,53 +16,58 @@ from tests.waiting import PATIENCE_S, until
 TARGET, POOR_MODEL = "fake:seed=7,eos=0", "fake:seed=7,eos=0,quality=0.1"
 PROMPT = [*range(40, 90), 72, 101, 108]
 TOKENS, K = 60, 8
-ASKED: dict[str, Any] = {"seed": 5, "max_tokens": TOKENS}
-FEW = TOKENS // (K + 1) + 5  # rounds; a draft worker may open a session later than its verifier does
+REQUEST: dict[str, Any] = {"seed": 5, "max_tokens": TOKENS}
+FEW_ROUNDS = TOKENS // (K + 1) + 5  # with slack, as the draft worker may open a session after the verifier
 
 
 @pytest.mark.parametrize("drafter", ["continuation", "auto"])
-async def test_an_answer_that_comes_again_takes_few_rounds_and_has_the_same_tokens(drafter: str) -> None:
+async def test_a_repeated_output_takes_few_rounds_and_has_the_same_tokens(drafter: str) -> None:
     drafting = Speculation("fixed", K, drafter)
     async with small_cluster(TARGET, DraftConfig(engine=EngineConfig(model=POOR_MODEL))) as (http, client):
-        plain = await client.generate(PROMPT, speculation=Speculation("off"), **ASKED)
-        first = await client.generate(PROMPT, speculation=drafting, **ASKED)
-        assert first.speculation.rounds > 2 * FEW
+        plain = await client.generate(PROMPT, speculation=Speculation("off"), **REQUEST)
+        first = await client.generate(PROMPT, speculation=drafting, **REQUEST)
+        assert first.speculation.rounds > 2 * FEW_ROUNDS
 
-        async def again() -> bool:  # it is learnt soon after it was given
-            repeated = await client.generate(PROMPT, speculation=drafting, **ASKED)
+        async def repeat_is_fast() -> bool:  # an output is indexed shortly after it completes
+            repeated = await client.generate(PROMPT, speculation=drafting, **REQUEST)
             assert repeated.token_ids == first.token_ids == plain.token_ids
-            return repeated.speculation.rounds <= FEW
+            return repeated.speculation.rounds <= FEW_ROUNDS
 
-        await until(again, "an answer in few rounds")
-        wanted = {"mode": "fixed", "max_draft_tokens": K, "drafter": drafter, "continuations": False}
-        answer = await http.post("/v1/completions", json={"prompt": PROMPT, "speculation": wanted, **ASKED})
-        assert answer.status_code == 200, answer.text
-        assert answer.json()["choices"][0]["text"] == plain.text
-        assert answer.json()["paceline"]["rounds"] > 2 * FEW
-        opted_out = await client.generate(PROMPT, speculation=Speculation("fixed", K, drafter, False), **ASKED)
-        assert opted_out.speculation.rounds > 2 * FEW
+        await until(repeat_is_fast, "a repeated output to take few rounds")
+        speculation = {"mode": "fixed", "max_draft_tokens": K, "drafter": drafter, "continuations": False}
+        response = await http.post("/v1/completions", json={"prompt": PROMPT, "speculation": speculation, **REQUEST})
+        assert response.status_code == 200, response.text
+        assert response.json()["choices"][0]["text"] == plain.text
+        assert response.json()["paceline"]["rounds"] > 2 * FEW_ROUNDS
+        opted_out = await client.generate(PROMPT, speculation=Speculation("fixed", K, drafter, False), **REQUEST)
+        assert opted_out.speculation.rounds > 2 * FEW_ROUNDS
 
 
 @pytest.mark.e2e
-async def test_a_draft_worker_drafts_what_another_one_saw_answered() -> None:
+async def test_draft_workers_share_outputs_through_redis() -> None:
     target, drafting = f"{TARGET},step_ms=5", Speculation("fixed", K, "continuation")
-    async with redis_server() as server, redis_client(server.url) as shards:
+    async with redis_server() as server, redis_client(server.url) as redis:
         draft = DraftConfig(
-            engine=None, drafters=("continuation",), default_drafter="continuation",
+            engine=None,
+            drafters=("continuation",),
+            default_drafter="continuation",
             continuation=ContinuationConfig(redis=server.url, redis_budget_ms=1e3 * PATIENCE_S),
-        )  # fmt: skip
-        async with small_cluster(target, draft) as (_, near), small_cluster(target, draft) as (_, far):
+        )
+        async with (
+            small_cluster(target, draft) as (_, first_client),
+            small_cluster(target, draft) as (_, second_client),
+        ):
             prompts = ([*PROMPT, *b"question ", number] for number in range(48, 120))
 
-            async def at_first_sight() -> bool:  # as soon as the machine lets it come within a few rounds
-                prompt, known = next(prompts), await run_command(shards, "DBSIZE")
-                first = await near.generate(prompt, speculation=drafting, **ASKED)
-                await until(lambda: changed(known), "the answer to be told")
-                again = await far.generate(prompt, speculation=drafting, **ASKED)
-                assert first.token_ids == again.token_ids
-                return again.speculation.rounds <= FEW < first.speculation.rounds / 2
+            async def drafted_from_redis() -> bool:  # retried, as the lookup may be slow on a busy machine
+                prompt, num_keys = next(prompts), await run_command(redis, "DBSIZE")
+                first = await first_client.generate(prompt, speculation=drafting, **REQUEST)
+                await until(lambda: changed(num_keys), "the output to be published to Redis")
+                repeated = await second_client.generate(prompt, speculation=drafting, **REQUEST)
+                assert first.token_ids == repeated.token_ids
+                return repeated.speculation.rounds <= FEW_ROUNDS < first.speculation.rounds / 2
 
-            async def changed(known: object) -> bool:
-                return await run_command(shards, "DBSIZE") != known
+            async def changed(num_keys: object) -> bool:
+                return await run_command(redis, "DBSIZE") != num_keys
 
-            await until(at_first_sight, "an answer in few rounds")
+            await until(drafted_from_redis, "a repeated output to take few rounds")

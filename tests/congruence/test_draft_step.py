@@ -1,11 +1,11 @@
-"""The native draft step against the engine's general one."""
+"""The fused native draft step matches the engine's general step."""
 
 import pytest
 import torch
 from paceline.engine.interface import DraftSequence, Slice
 from paceline.types.params import SamplingParams
 
-from tests.congruence.engine_tiny import GREEDY, configs, plan, tiny_engine, tokens_of
+from tests.congruence.engine_tiny import GREEDY, configs, plan, random_tokens, tiny_engine
 
 SAMPLINGS = (GREEDY, SamplingParams(temperature=0.8, seed=2**40 + 1), SamplingParams(temperature=1, top_p=0.7, seed=3))
 
@@ -14,7 +14,7 @@ SAMPLINGS = (GREEDY, SamplingParams(temperature=0.8, seed=2**40 + 1), SamplingPa
 def test_fused_step_samples_the_same_tokens(dtype, weights):
     engine = tiny_engine(configs()["llama"], dtype, weights=weights)
     stepper = engine.draft_stepper(128)
-    texts = [list(tokens_of(length, length)) for length in (1, 14, 62)]  # they grow across a page and a block
+    texts = [list(random_tokens(length, length)) for length in (1, 14, 62)]  # they grow across a page and a block
     sequences = [
         DraftSequence(str(choice), sampling, len(text), choice, 0, list(text))
         for choice, (sampling, text) in enumerate(zip(SAMPLINGS, texts, strict=True))

@@ -66,7 +66,9 @@ async def test_a_resaved_and_padded_tokenizer_pairs(tmp_path: Path) -> None:
         assert unused_drafter_lines((await http.get(STATUS_PATH)).json()) == []
 
 
-async def test_lookups_draft_when_the_model_does_not_fit(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_lookup_drafters_take_over_when_the_draft_model_is_incompatible(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     engine = EngineConfig(model=draft_model(tmp_path, swapped=True))
     async with small_cluster(TARGET, DraftConfig(engine=engine)) as (http, client):
         await until_drafted_by(client, "continuation")

@@ -1,4 +1,4 @@
-"""What is read from GGUF files and pickles is the model that was written to them, or nothing."""
+"""GGUF and pickled checkpoints either load as exactly the model that was written, or are rejected."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from paceline.engine.loader.gguf_settings import gguf_eos_token_ids
 from paceline.engine.loader.hugging_face import load_model
 from paceline.types.errors import InvalidRequest
 
-from tests.congruence.engine_tiny import COMMON, VOCAB, configs, tiny_model, tokens_of
+from tests.congruence.engine_tiny import COMMON, VOCAB, configs, random_tokens, tiny_model
 from tests.congruence.gguf_kit import Tensors, write_gguf
 
 _ROPES = {
@@ -52,20 +52,19 @@ MODELS: dict[str, tuple[str, Any]] = {
 
 
 @torch.inference_mode()
-def logits_of(model: Any) -> torch.Tensor:
-    """Of enough tokens that windows and rotations matter."""
-    logits: torch.Tensor = model(torch.tensor([tokens_of(3, 200)])).logits[0]
+def compute_logits(model: Any) -> torch.Tensor:
+    """Return the logits of a sequence long enough for sliding windows and RoPE scaling to matter."""
+    logits: torch.Tensor = model(torch.tensor([random_tokens(3, 200)])).logits[0]
     return logits
 
 
 @pytest.fixture(scope="module")
 def llama() -> Any:
-    """A tiny model to write."""
     return tiny_model(configs()["llama"], torch.float32)
 
 
 def pickle_model(model: Any, folder: Path, size: str) -> None:
-    """Write a model's folder as older versions of transformers did, in files of at most this size."""
+    """Write a pickled checkpoint as older versions of transformers did, in shards of at most ``size``."""
     model.save_pretrained(folder)
     (folder / model_files.SAFETENSORS).unlink()
     split = split_torch_state_dict_into_shards(
@@ -78,39 +77,39 @@ def pickle_model(model: Any, folder: Path, size: str) -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_models_are_read_as_they_were_written(name: str, tmp_path: Path) -> None:
+def test_gguf_round_trip_preserves_the_model(name: str, tmp_path: Path) -> None:
     architecture, config = MODELS[name]
     model = tiny_model(config, torch.float32)
     write_gguf(tmp_path / "model.gguf", model, architecture)
-    found, tokenizer = read_gguf([tmp_path / "model.gguf"], tmp_path)
-    torch.testing.assert_close(logits_of(found), logits_of(model), atol=1e-4, rtol=0)
-    assert found.config.max_position_embeddings == model.config.max_position_embeddings
-    assert found.generation_config.eos_token_id == [2]
+    loaded, tokenizer = read_gguf([tmp_path / "model.gguf"], tmp_path)
+    torch.testing.assert_close(compute_logits(loaded), compute_logits(model), atol=1e-4, rtol=0)
+    assert loaded.config.max_position_embeddings == model.config.max_position_embeddings
+    assert loaded.generation_config.eos_token_id == [2]
     assert tokenizer("ab ab")["input_ids"]
 
 
-def test_split_models_are_read_whole(llama: Any, tmp_path: Path) -> None:
+def test_sharded_gguf_loads_only_with_all_shards_in_order(llama: Any, tmp_path: Path) -> None:
     write_gguf(tmp_path / "tiny.gguf", llama, "llama", split=5)
     files = sorted(tmp_path.iterdir())
     assert len(files) > 2
     assert resolver.parse(str(files[0])).model_id == "tiny"
-    for named in (files[0], files[2]):
-        assert resolver.gguf_shards(named) == files
-    found, _ = read_gguf(files, tmp_path)
-    torch.testing.assert_close(logits_of(found), logits_of(llama), atol=1e-4, rtol=0)
+    for shard in (files[0], files[2]):
+        assert resolver.gguf_shards(shard) == files
+    loaded, _ = read_gguf(files, tmp_path)
+    torch.testing.assert_close(compute_logits(loaded), compute_logits(llama), atol=1e-4, rtol=0)
     (tmp_path / "elsewhere").mkdir()
     link = tmp_path / "elsewhere" / "model.gguf"
     link.symlink_to(files[0])
     assert resolver.gguf_shards(link) == files
-    for some in (files[:1], files[:2], [files[1], files[0], *files[2:]]):
+    for shards in (files[:1], files[:2], [files[1], files[0], *files[2:]]):
         with pytest.raises(InvalidRequest, match=r"split\.count"):
-            read_gguf(some, tmp_path)
+            read_gguf(shards, tmp_path)
     files[1].unlink()
     with pytest.raises(InvalidRequest, match=rf"all {len(files)} files of tiny, got 'no {files[1].name}'"):
         resolver.fetch(str(files[0]))
 
 
-def test_a_files_neighbours_and_namesakes_are_no_part_of_it(
+def test_gguf_loading_ignores_sibling_files_and_the_working_directory(
     llama: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = tiny_model(MODELS["tied"][1], torch.float32)
@@ -118,27 +117,27 @@ def test_a_files_neighbours_and_namesakes_are_no_part_of_it(
         (tmp_path / name).mkdir()
         write_gguf(tmp_path / name / "model.gguf", model, "llama")
     monkeypatch.chdir(tmp_path / "here")
-    _, alone = read_gguf([tmp_path / "there" / "model.gguf"], tmp_path)
+    _, isolated = read_gguf([tmp_path / "there" / "model.gguf"], tmp_path)
     for name, content in fake_tokenizer_files().items():
         (tmp_path / "there" / name).write_bytes(content)
-    found, tokenizer = read_gguf([tmp_path / "there" / "model.gguf"], tmp_path)
-    torch.testing.assert_close(logits_of(found), logits_of(llama), atol=1e-4, rtol=0)
-    assert tokenizer("ab ab")["input_ids"] == alone("ab ab")["input_ids"]
+    loaded, tokenizer = read_gguf([tmp_path / "there" / "model.gguf"], tmp_path)
+    torch.testing.assert_close(compute_logits(loaded), compute_logits(llama), atol=1e-4, rtol=0)
+    assert tokenizer("ab ab")["input_ids"] == isolated("ab ab")["input_ids"]
     assert tokenizer.chat_template is None
 
 
-def test_numbers_are_kept_whatever_a_file_says_of_itself(llama: Any, tmp_path: Path) -> None:
-    for said in (None, 1, 7):
-        write_gguf(tmp_path / "model.gguf", llama, "llama", settings={"general.file_type": said})
-        found, _ = read_gguf([tmp_path / "model.gguf"], tmp_path)
-        assert found.dtype == torch.float32
+def test_the_dtype_follows_the_tensors_and_not_the_declared_file_type(llama: Any, tmp_path: Path) -> None:
+    for file_type in (None, 1, 7):
+        write_gguf(tmp_path / "model.gguf", llama, "llama", settings={"general.file_type": file_type})
+        loaded, _ = read_gguf([tmp_path / "model.gguf"], tmp_path)
+        assert loaded.dtype == torch.float32
 
-    def halve(kept: Sequence[str], tensors: Tensors) -> None:
-        matrices = [name for name, data in tensors.items() if data.ndim > 1 and name not in kept]
+    def halve(float32_names: Sequence[str], tensors: Tensors) -> None:
+        matrices = [name for name, data in tensors.items() if data.ndim > 1 and name not in float32_names]
         tensors |= {name: tensors[name].astype("float16") for name in matrices}
 
-    for kept, dtype in (((), torch.float16), (("output.weight",), torch.float32)):
-        write_gguf(tmp_path / "model.gguf", llama, "llama", change=partial(halve, kept))
+    for float32_names, dtype in (((), torch.float16), (("output.weight",), torch.float32)):
+        write_gguf(tmp_path / "model.gguf", llama, "llama", change=partial(halve, float32_names))
         assert read_gguf([tmp_path / "model.gguf"], tmp_path)[0].dtype == dtype
 
 
@@ -154,7 +153,7 @@ def _with(name: str, like: str, rows: int | None = None) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
         (_without("blk.1.ffn_up.weight"), r"none for model\.layers\.1\.mlp\.up_proj\.weight"),
         (_without("output_norm.weight"), r"none for model\.norm\.weight"),
@@ -168,9 +167,11 @@ def _with(name: str, like: str, rows: int | None = None) -> Any:
         (_with("rope_freqs.weight", "blk.0.ffn_up.weight", 6), "factors that are not Llama 3's"),
     ],
 )
-def test_tensors_that_are_not_the_models_are_named(change: Any, words: str, llama: Any, tmp_path: Path) -> None:
+def test_missing_extra_or_misshapen_tensors_are_named_in_the_error(
+    change: Any, message: str, llama: Any, tmp_path: Path
+) -> None:
     write_gguf(tmp_path / "model.gguf", llama, "llama", change=change)
-    with pytest.raises(InvalidRequest, match=words):
+    with pytest.raises(InvalidRequest, match=message):
         read_gguf([tmp_path / "model.gguf"], tmp_path)
 
 
@@ -192,7 +193,7 @@ def test_tensors_that_are_not_the_models_are_named(change: Any, words: str, llam
         ("llama.final_logit_softcapping", 30.0),
         ("llama.what_comes_next", 1),
         ("tokenizer.ggml.pre", "what-comes-next"),
-        ("tokenizer.ggml.pre", None),  # which leaves open how text is cut up
+        ("tokenizer.ggml.pre", None),  # the pre-tokenizer would be ambiguous
         ("tokenizer.ggml.add_space_prefix", True),
         ("tokenizer.ggml.remove_extra_whitespaces", True),
         ("tokenizer.ggml.what_comes_next", 1),
@@ -201,7 +202,7 @@ def test_tensors_that_are_not_the_models_are_named(change: Any, words: str, llam
         ("split.count", 3),
     ],
 )
-def test_settings_that_are_not_carried_over_are_named(name: str, value: Any, llama: Any, tmp_path: Path) -> None:
+def test_unsupported_metadata_is_named_in_the_error(name: str, value: Any, llama: Any, tmp_path: Path) -> None:
     architecture = "bert" if name == "general.architecture" else "llama"
     path = tmp_path / "model.gguf"
     if architecture == "bert":
@@ -216,39 +217,46 @@ def test_settings_that_are_not_carried_over_are_named(name: str, value: Any, lla
         read_gguf([path], tmp_path)
 
 
-def test_layers_without_weights_are_not_made_up(llama: Any, tmp_path: Path) -> None:
+def test_a_layer_count_beyond_the_weights_is_rejected(llama: Any, tmp_path: Path) -> None:
     write_gguf(tmp_path / "model.gguf", llama, "llama", settings={"llama.block_count": 2**32 - 1})
     with pytest.raises(InvalidRequest, match="weights for all that its configuration describes"):
         read_gguf([tmp_path / "model.gguf"], tmp_path)
 
 
-def test_digits_are_cut_apart_where_the_tokenizer_says_so(llama: Any, tmp_path: Path) -> None:
+def test_digit_splitting_follows_the_pre_tokenizer(llama: Any, tmp_path: Path) -> None:
     tokens = {}
     for pre in ("gpt-2", "smollm"):
         write_gguf(tmp_path / f"{pre}.gguf", llama, "llama", settings={"tokenizer.ggml.pre": pre})
         _, tokenizer = read_gguf([tmp_path / f"{pre}.gguf"], tmp_path)
-        cut = tokenizer.backend_tokenizer.pre_tokenizer.pre_tokenize_str("a  20")
-        tokens[pre] = [piece for piece, _ in cut]
+        words = tokenizer.backend_tokenizer.pre_tokenizer.pre_tokenize_str("a  20")
+        tokens[pre] = [word for word, _ in words]
     assert tokens == {"gpt-2": ["a", "Ġ", "Ġ20"], "smollm": ["a", "ĠĠ", "2", "0"]}
 
 
-def test_text_begins_and_tokens_win_where_llama_cpp_has_it_so(llama: Any, tmp_path: Path) -> None:
-    for pre, said, begins, whole in (("gpt-2", None, 0, 0), ("llama-bpe", None, 1, 1), ("llama-bpe", False, 0, 1)):
-        settings = {"tokenizer.ggml.pre": pre, "tokenizer.ggml.add_bos_token": said}
+def test_add_bos_and_ignore_merges_follow_llama_cpp(llama: Any, tmp_path: Path) -> None:
+    for pre, add_bos, expects_bos, ignore_merges in (
+        ("gpt-2", None, 0, 0),
+        ("llama-bpe", None, 1, 1),
+        ("llama-bpe", False, 0, 1),
+    ):
+        settings = {"tokenizer.ggml.pre": pre, "tokenizer.ggml.add_bos_token": add_bos}
         write_gguf(tmp_path / "model.gguf", llama, "llama", settings=settings)
         _, tokenizer = read_gguf([tmp_path / "model.gguf"], tmp_path)
-        assert (tokenizer("ab")["input_ids"][0] == 1) == begins
-        assert tokenizer.backend_tokenizer.model.ignore_merges == whole
+        assert (tokenizer("ab")["input_ids"][0] == 1) == expects_bos
+        assert tokenizer.backend_tokenizer.model.ignore_merges == ignore_merges
 
 
-def test_the_end_of_a_turn_is_known_by_its_text_if_need_be() -> None:
-    given = {"tokenizer.ggml.tokens": ["a", "<s>", "<|eot_id|>", "<|end|>"], "tokenizer.ggml.token_type": [1, 3, 3, 1]}
-    given |= {"tokenizer.ggml.eos_token_id": 1}
-    assert gguf_eos_token_ids(given) == [1, 2]
-    assert gguf_eos_token_ids(given | {"tokenizer.ggml.eot_token_id": 0}) == [0, 1]
+def test_the_end_of_turn_token_falls_back_to_known_token_texts() -> None:
+    metadata = {
+        "tokenizer.ggml.tokens": ["a", "<s>", "<|eot_id|>", "<|end|>"],
+        "tokenizer.ggml.token_type": [1, 3, 3, 1],
+    }
+    metadata |= {"tokenizer.ggml.eos_token_id": 1}
+    assert gguf_eos_token_ids(metadata) == [1, 2]
+    assert gguf_eos_token_ids(metadata | {"tokenizer.ggml.eot_token_id": 0}) == [0, 1]
 
 
-def test_later_files_have_no_say(llama: Any, tmp_path: Path) -> None:
+def test_model_metadata_in_a_later_shard_is_rejected(llama: Any, tmp_path: Path) -> None:
     write_gguf(tmp_path / "tiny.gguf", llama, "llama", split=12)
     first, second = sorted(tmp_path.iterdir())
     reader = gguf.GGUFReader(second)
@@ -277,27 +285,29 @@ def test_pickled_weights_are_converted(family: str, size: str, tmp_path: Path, m
     (pickled / templates).write_text("{{ tools }}")
     assert main(["pickled", str(pickled), str(converted)]) == 0
     assert (converted / templates).read_text() == "{{ tools }}"
-    torch.testing.assert_close(logits_of(load_model(converted, dtype=torch.float32)), logits_of(model), atol=0, rtol=0)
+    torch.testing.assert_close(
+        compute_logits(load_model(converted, dtype=torch.float32)), compute_logits(model), atol=0, rtol=0
+    )
 
 
-def test_damaged_pickles_are_refused_by_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_pickles_are_rejected_with_the_file_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "pickled"
     pickle_model(tiny_model(configs()["llama"], torch.float32), folder, "20KB")
     first, second = sorted(folder.glob("*.bin"))[:2]
-    whole = first.read_bytes()
-    for number, (content, words) in enumerate(
-        [(whole[:-100], first.name), (b"", first.name), (second.read_bytes(), "in one file"), (None, first.name)]
+    original = first.read_bytes()
+    for index, (content, message) in enumerate(
+        [(original[:-100], first.name), (b"", first.name), (second.read_bytes(), "in one file"), (None, first.name)]
     ):
         first.unlink() if content is None else first.write_bytes(content)
-        assert main(["pickled", str(folder), str(tmp_path / str(number))]) != 0
+        assert main(["pickled", str(folder), str(tmp_path / str(index))]) != 0
         err = capsys.readouterr().err
-        assert words in err, err
-    torch.save({"a": Path("/")}, folder / "pytorch_model.bin")  # any other object could do anything
+        assert message in err, err
+    torch.save({"a": Path("/")}, folder / "pytorch_model.bin")  # unpickling other objects could run code
     assert main(["pickled", str(folder), str(tmp_path / "other")]) != 0
     assert "a pickle of only tensors" in capsys.readouterr().err
 
 
-def test_a_refusal_is_one_line(
+def test_a_conversion_error_is_one_line(
     llama: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
@@ -305,9 +315,9 @@ def test_a_refusal_is_one_line(
     assert main(["gguf", str(tmp_path / "good.gguf"), str(tmp_path / "good")]) == 0
     engine = load_engine(EngineSpec(str(tmp_path / "good"), kv_tokens=512)).engine
     assert engine.info.vocab_size == VOCAB
-    whole = (tmp_path / "good.gguf").read_bytes()
+    original = (tmp_path / "good.gguf").read_bytes()
     capsys.readouterr()
-    for name, content in (("cut", whole[:-5000]), ("head", whole[:700]), ("other", b"GGUF, but not really")):
+    for name, content in (("cut", original[:-5000]), ("head", original[:700]), ("other", b"GGUF, but not really")):
         (tmp_path / f"{name}.gguf").write_bytes(content)
         assert main(["gguf", str(tmp_path / f"{name}.gguf"), str(tmp_path / name)]) != 0
         assert len(capsys.readouterr().err.strip().splitlines()) == 1, name

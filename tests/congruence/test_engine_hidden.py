@@ -1,4 +1,4 @@
-"""Hidden states come out of a step as transformers computes them, and nothing else changes for it."""
+"""A step returns the same hidden states as transformers, and requesting them changes nothing else."""
 
 from __future__ import annotations
 
@@ -13,71 +13,71 @@ from paceline.engine.interface import HiddenStates, HiddenStatesSpec, Slice, Ste
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest, Unsupported
 
-from tests.congruence.engine_tiny import GREEDY, configs, piece, tiny_engine, tiny_model, tokens_of
+from tests.congruence.engine_tiny import GREEDY, configs, greedy_slice, random_tokens, tiny_engine, tiny_model
 
 ALL = HiddenStatesSpec((-1, 0, 1), last=True)
-HOW: list[dict[str, Any]] = [{"native": True}, {"native": True, "multiplies": False}, {"native": False}]
-TOKENS = tokens_of(3, 150)
+BACKENDS: list[dict[str, Any]] = [{"native": True}, {"native": True, "native_matmul": False}, {"native": False}]
+TOKENS = random_tokens(3, 150)
 
 
-def asking(*slices: Slice, wanted: HiddenStatesSpec = ALL) -> StepPlan:
-    """A step all of whose slices want hidden states."""
-    return StepPlan(0, tuple(replace(each, hidden=True) for each in slices), wanted)
+def plan_with_hidden(*slices: Slice, spec: HiddenStatesSpec = ALL) -> StepPlan:
+    """Build a step in which every slice requests hidden states."""
+    return StepPlan(0, tuple(replace(step_slice, hidden=True) for step_slice in slices), spec)
 
 
-def hidden_of(engine: TorchEngine, plan: StepPlan) -> list[HiddenStates]:
-    found = [each.hidden for each in engine.step(plan).by_slice()]
-    assert all(each is not None for each in found)
-    return [each for each in found if each is not None]
+def step_hidden_states(engine: TorchEngine, plan: StepPlan) -> list[HiddenStates]:
+    states = [item.hidden for item in engine.step(plan).by_slice()]
+    assert all(item is not None for item in states)
+    return [item for item in states if item is not None]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("how", HOW)
+@pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("name", ["llama", "gemma2"])
-def test_they_are_what_transformers_computes(name: str, how: dict[str, Any], dtype: torch.dtype) -> None:
+def test_hidden_states_match_transformers(name: str, backend: dict[str, Any], dtype: torch.dtype) -> None:
     config = configs()[name]
     with torch.no_grad():
         out = tiny_model(config, dtype)(torch.tensor([TOKENS]), output_hidden_states=True)
     embedded, first, last = (states[0].float() for states in out.hidden_states)
-    engine = tiny_engine(config, dtype, **how)
+    engine = tiny_engine(config, dtype, **backend)
     assert (engine.info.layers, engine.info.hidden_size) == (2, 48)
     assert engine.reserve("a", 150)
-    [hidden] = hidden_of(engine, asking(piece("a", 0, TOKENS)))
+    [hidden] = step_hidden_states(engine, plan_with_hidden(greedy_slice("a", 0, TOKENS)))
     assert hidden.last is not None
     assert hidden.layers.dtype == dtype
     assert hidden.layers.shape == (150, 3 * 48)
     assert torch.equal(hidden.layers[:, :48].float(), embedded)
-    # Rows of a deep model in bfloat16 drift by rounding; what is told apart here are layers, rows and norms.
-    for ours, theirs in ((hidden.layers[:, 48:96], first), (hidden.last, last)):
-        off = (ours.float() - theirs).square().mean().sqrt() / theirs.square().mean().sqrt()
-        assert off < (1e-5 if dtype == torch.float32 else 0.03), off
+    # The tolerance allows for bfloat16 rounding but still catches a wrong layer, row or norm.
+    for actual, expected in ((hidden.layers[:, 48:96], first), (hidden.last, last)):
+        relative_error = (actual.float() - expected).square().mean().sqrt() / expected.square().mean().sqrt()
+        assert relative_error < (1e-5 if dtype == torch.float32 else 0.03), relative_error
     normed = engine._model.model.norm(hidden.layers[None, :, 96:])[0]
     torch.testing.assert_close(normed, hidden.last, rtol=2**-7, atol=1e-2 if dtype == torch.bfloat16 else 1e-6)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("how", HOW)
-def test_no_logit_changes_a_bit_for_it(how: dict[str, Any], dtype: torch.dtype) -> None:
-    engine = tiny_engine(configs()["llama"], dtype, **how)
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_requesting_hidden_states_does_not_change_the_logits(backend: dict[str, Any], dtype: torch.dtype) -> None:
+    engine = tiny_engine(configs()["llama"], dtype, **backend)
     assert engine.reserve("a", 150)
     assert engine.reserve("b", 20)
-    slices = piece("a", 0, TOKENS), piece("b", 0, TOKENS[:20])
-    alone = engine.forward(StepPlan(0, slices))
-    for wanted in (ALL, HiddenStatesSpec((1,)), HiddenStatesSpec((-1,))):
-        assert torch.equal(engine.forward(asking(*slices, wanted=wanted)), alone)
+    slices = greedy_slice("a", 0, TOKENS), greedy_slice("b", 0, TOKENS[:20])
+    expected = engine.forward(StepPlan(0, slices))
+    for spec in (ALL, HiddenStatesSpec((1,)), HiddenStatesSpec((-1,))):
+        assert torch.equal(engine.forward(plan_with_hidden(*slices, spec=spec)), expected)
 
 
-@pytest.mark.parametrize("how", HOW)
-def test_their_bits_do_not_depend_on_chunks_and_neighbours(how: dict[str, Any]) -> None:
-    engine = tiny_engine(configs()["llama"], torch.bfloat16, **how)
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_hidden_states_are_batch_invariant(backend: dict[str, Any]) -> None:
+    engine = tiny_engine(configs()["llama"], torch.bfloat16, **backend)
     assert engine.reserve("a", 150)
     assert engine.reserve("b", 40)
-    [whole] = hidden_of(engine, asking(piece("a", 0, TOKENS)))
+    [whole] = step_hidden_states(engine, plan_with_hidden(greedy_slice("a", 0, TOKENS)))
     assert whole.last is not None
-    beside = piece("b", 0, tokens_of(4, 31))
-    for start, end in ((0, 70), (70, 71), (71, 150)):  # without and with rows whose logits are wanted
-        chunk = replace(piece("a", start, TOKENS[start:end], samples=start % 2), hidden=True)
-        step = engine.step(StepPlan(0, (beside, chunk), ALL))
+    other_slice = greedy_slice("b", 0, random_tokens(4, 31))
+    for start, end in ((0, 70), (70, 71), (71, 150)):  # chunks with and without sampled rows
+        chunk = replace(greedy_slice("a", start, TOKENS[start:end], samples=start % 2), hidden=True)
+        step = engine.step(StepPlan(0, (other_slice, chunk), ALL))
         assert step.hidden[0] is None
         part = step.by_slice()[1].hidden
         assert part is not None
@@ -86,27 +86,29 @@ def test_their_bits_do_not_depend_on_chunks_and_neighbours(how: dict[str, Any]) 
         assert torch.equal(part.last, whole.last[start:end])
 
 
-def test_layers_that_are_not_there_are_refused_by_name() -> None:
+def test_invalid_layer_indices_are_rejected() -> None:
     engine = tiny_engine(configs()["llama"])
     assert engine.reserve("a", 4)
     for layers in ((), (2,), (-2,), (1, 0), (0, 0)):
         with pytest.raises(InvalidRequest, match=r"layers: expected .* -1 \(the embedding\) and 1"):
-            engine.step(asking(piece("a", 0, TOKENS[:4]), wanted=HiddenStatesSpec(layers)))
+            engine.step(plan_with_hidden(greedy_slice("a", 0, TOKENS[:4]), spec=HiddenStatesSpec(layers)))
         with pytest.raises(InvalidRequest, match="layers"):
-            FakeEngine().step(asking(piece("a", 0, TOKENS[:4]), wanted=HiddenStatesSpec((LAYERS,))))
+            FakeEngine().step(plan_with_hidden(greedy_slice("a", 0, TOKENS[:4]), spec=HiddenStatesSpec((LAYERS,))))
     other = tiny_engine(configs()["gpt2"])
     assert other.reserve("a", 4)
     with pytest.raises(Unsupported, match="hidden states of GPT2Model"):
-        other.step(asking(piece("a", 0, TOKENS[:4])))
+        other.step(plan_with_hidden(greedy_slice("a", 0, TOKENS[:4])))
 
 
-def test_a_fakes_hidden_states_are_a_function_of_the_last_tokens() -> None:
+def test_fake_engine_hidden_states_depend_only_on_the_last_tokens() -> None:
     engine = FakeEngine(FakeOptions(order=2))
     assert engine.reserve("a", 20)
     tokens = tuple(b"once upon a time")
     engine.step(StepPlan(0, (Slice("a", 0, tokens[:10], 0, GREEDY, 1),)))
-    step = engine.step(asking(Slice("a", 10, tokens[10:], 1, GREEDY, 1), wanted=HiddenStatesSpec((0, 2), last=True)))
-    [hidden] = [each.hidden for each in step.by_slice()]
+    step = engine.step(
+        plan_with_hidden(Slice("a", 10, tokens[10:], 1, GREEDY, 1), spec=HiddenStatesSpec((0, 2), last=True))
+    )
+    [hidden] = [result.hidden for result in step.by_slice()]
     assert hidden is not None
     assert hidden.last is not None
     assert hidden.layers.shape == (6, 2 * HIDDEN_SIZE)

@@ -1,4 +1,4 @@
-"""The engine computes what Hugging Face computes."""
+"""The engine's logits and greedy outputs match Hugging Face transformers."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ import torch
 import transformers
 from paceline.types.errors import InvalidRequest
 
-from tests.congruence.engine_tiny import VOCAB, configs, piece, plan, tiny_engine, tiny_model, tokens_of
+from tests.congruence.engine_tiny import VOCAB, configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
 
 ARCHITECTURES = sorted(configs())
 
 
 @pytest.mark.parametrize("native", [True, False])
 @pytest.mark.parametrize("arch", ARCHITECTURES)
-def test_logits_are_close_to_its_own_forward(arch: str, native: bool) -> None:
+def test_logits_match_the_transformers_forward_pass(arch: str, native: bool) -> None:
     config = configs()[arch]
-    tokens = tokens_of(3, 200)
+    tokens = random_tokens(3, 200)
     with torch.no_grad():
         expected = tiny_model(config, torch.float32)(torch.tensor([tokens])).logits[0]
     engine = tiny_engine(config, native=native)
     assert engine.reserve("a", 200)
-    logits = engine.forward(plan(piece("a", 0, tokens)))
+    logits = engine.forward(plan(greedy_slice("a", 0, tokens)))
     assert expected.std() > 0.1
     torch.testing.assert_close(logits, expected, atol=1e-4, rtol=0)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_the_other_mode_computes_the_same_up_to_rounding_and_is_a_class_of_its_own(dtype: torch.dtype) -> None:
-    config, tokens = configs()["llama"], tokens_of(3, 200)
+def test_non_deterministic_mode_matches_up_to_rounding_and_has_its_own_numerics_class(dtype: torch.dtype) -> None:
+    config, tokens = configs()["llama"], random_tokens(3, 200)
     engines = [tiny_engine(config, dtype=dtype, deterministic=deterministic) for deterministic in (True, False)]
     logits = []
     for engine in engines:
         assert engine.reserve("a", 200)
-        logits.append(engine.forward(plan(piece("a", 0, tokens))).float())
+        logits.append(engine.forward(plan(greedy_slice("a", 0, tokens))).float())
     torch.testing.assert_close(logits[1], logits[0], atol=1e-4 if dtype is torch.float32 else 0.1, rtol=0)
     assert engines[0].info.numerics_class != engines[1].info.numerics_class
     assert engines[1].info.numerics["matmul"] == "free"
@@ -44,23 +44,23 @@ def test_the_other_mode_computes_the_same_up_to_rounding_and_is_a_class_of_its_o
 
 @pytest.mark.parametrize("native", [True, False])
 @pytest.mark.parametrize("context", [16, 17, 20, 64, 128, 299])
-def test_a_context_may_be_shorter_than_what_is_tried_out(context: int, native: bool) -> None:
+def test_the_context_may_be_shorter_than_the_startup_probes(context: int, native: bool) -> None:
     config = copy.deepcopy(configs()["gpt2"])
     config.n_positions = context
-    tokens = tokens_of(3, context)
+    tokens = random_tokens(3, context)
     with torch.no_grad():
         expected = tiny_model(config, torch.float32)(torch.tensor([tokens])).logits[0]
     engine = tiny_engine(config, native=native)
     assert len(engine.cost_curve()) >= 2
     assert engine.reserve("a", context)
-    torch.testing.assert_close(engine.forward(plan(piece("a", 0, tokens))), expected, atol=1e-4, rtol=0)
+    torch.testing.assert_close(engine.forward(plan(greedy_slice("a", 0, tokens))), expected, atol=1e-4, rtol=0)
 
 
 @pytest.mark.parametrize("native", [True, False])
 @pytest.mark.parametrize("arch", ARCHITECTURES)
-def test_greedy_answers_are_those_of_generate(arch: str, native: bool) -> None:
+def test_greedy_output_matches_transformers_generate(arch: str, native: bool) -> None:
     config = configs()[arch]
-    prompt = tokens_of(4, 12)
+    prompt = random_tokens(4, 12)
     model = tiny_model(config, torch.float32)
     model.generation_config.eos_token_id = None
     with torch.no_grad():
@@ -75,14 +75,14 @@ def test_greedy_answers_are_those_of_generate(arch: str, native: bool) -> None:
     assert engine.reserve("a", 60)
     tokens, start = list(prompt), 0
     while len(tokens) < out.shape[1]:
-        result = engine.step(plan(piece("a", start, tokens[start:], 1)))
+        result = engine.step(plan(greedy_slice("a", start, tokens[start:], 1)))
         start = len(tokens)
         tokens += result.samples[0]
     assert tokens == out[0].tolist()
 
 
 @pytest.mark.parametrize(
-    ("config", "named"),
+    ("config", "message"),
     [
         (
             transformers.Qwen3MoeConfig(
@@ -116,6 +116,6 @@ def test_greedy_answers_are_those_of_generate(arch: str, native: bool) -> None:
         ),
     ],
 )  # fmt: skip
-def test_models_whose_bits_cannot_be_kept_are_refused_by_name(config: Any, named: str) -> None:
-    with pytest.raises(InvalidRequest, match=named):
+def test_models_that_cannot_be_batch_invariant_are_rejected(config: Any, message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message):
         tiny_engine(config)

@@ -1,4 +1,4 @@
-"""Real engines: whatever goes wrong for one session of a step, the others' results and KV state keep their bits."""
+"""Fault isolation: when one session in a step fails, the others' results and KV cache stay bitwise unchanged."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paceline.types.errors import Unsupported
 from paceline.types.params import SamplingParams
 from torch import Tensor
 
-from tests.congruence.engine_tiny import VOCAB, configs, piece, plan, tiny_engine, tiny_model, tokens_of
+from tests.congruence.engine_tiny import VOCAB, configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
 
 POISON = VOCAB - 1  # a token that only the poisoned session has
 NAMES = ("a", "b", "c", "d", "e")
@@ -25,110 +25,114 @@ ENGINES: dict[str, dict[str, Any]] = {"kernels": {}, "torch": {"native": False}}
 
 
 @dataclass(frozen=True)
-class Raising:
-    """Options whose arithmetic fails."""
+class RaisingProcessor:
+    """A logits processor that raises."""
 
     def apply(self, logits: Tensor) -> Tensor:
         raise ZeroDivisionError("options")
 
 
 def tokens(name: str, length: int) -> tuple[int, ...]:
-    return tuple(token % POISON for token in tokens_of(ord(name), length))
+    return tuple(token % POISON for token in random_tokens(ord(name), length))
 
 
-def step_of(starts: int, width: int, sampled: SamplingParams, names: Sequence[str] = NAMES) -> StepPlan:
-    """Each session goes on by ``width`` of its tokens, all rows sampled."""
+def make_step(start: int, width: int, sampling: SamplingParams, names: Sequence[str] = NAMES) -> StepPlan:
+    """Build a step that advances each session by ``width`` tokens and samples every row."""
     return plan(
-        *(replace(piece(name, starts, tokens(name, starts + width)[starts:]), sampling=sampled) for name in names)
+        *(replace(greedy_slice(name, start, tokens(name, start + width)[start:]), sampling=sampling) for name in names)
     )
 
 
 def poisoned(step: StepPlan, **changes: Any) -> StepPlan:
-    """The third session with something else in its slice."""
-    slices = [replace(each, **changes) if each.session_id == "c" else each for each in step.slices]
+    """Apply ``changes`` to the slice of session "c"."""
+    slices = [
+        replace(step_slice, **changes) if step_slice.session_id == "c" else step_slice for step_slice in step.slices
+    ]
     return replace(step, slices=tuple(slices))
 
 
 def break_weights(engine: TorchEngine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The embedding of one token is no number."""
+    """Set the embedding of the POISON token to NaN."""
     with torch.no_grad():
         engine._model.get_input_embeddings().weight[POISON] = torch.nan
 
 
-def break_pass(engine: TorchEngine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The forward pass raises once all KV state is written, where that token is."""
+def break_forward(engine: TorchEngine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a forward pass that contains the POISON token raise after it has written the KV cache."""
     logits = engine._logits
 
     def raising(batch: Any, tapped: Any = None) -> Tensor:
-        found = logits(batch, tapped)
+        output = logits(batch, tapped)
         if bool((batch.input_ids == POISON).any()):
             raise IndexError("a bad index")
-        return found
+        return output
 
     monkeypatch.setattr(engine, "_logits", raising)
 
 
-def leave(engine: TorchEngine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is wrong with the engine."""
+def no_fault(engine: TorchEngine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave the engine intact, for faults that are in the slice."""
 
 
 WIDTH = 4
-WRONG = (1, POISON, 3, 4)
-KINDS: dict[str, tuple[Callable[[TorchEngine, pytest.MonkeyPatch], None], dict[str, Any]]] = {
-    "logits that are no numbers": (break_weights, {"tokens": WRONG}),
-    "a forward pass that raises": (break_pass, {"tokens": WRONG}),
-    "a token the model doesn't have": (leave, {"tokens": (1, 2**31, 3, 4)}),
-    "a start beyond what it holds": (leave, {"start": 29}),
-    "options whose arithmetic raises": (leave, {"logits_processors": (Raising(),) * WIDTH}),
-    "a choice that no noise has": (leave, {"choice": 2**70}),
-    "a prompt token that can't be scored": (leave, {"samples": 1, "scored": (2**31,)}),
+POISONED_TOKENS = (1, POISON, 3, 4)
+FAULTS: dict[str, tuple[Callable[[TorchEngine, pytest.MonkeyPatch], None], dict[str, Any]]] = {
+    "NaN logits": (break_weights, {"tokens": POISONED_TOKENS}),
+    "a forward pass that raises": (break_forward, {"tokens": POISONED_TOKENS}),
+    "a token outside the vocabulary": (no_fault, {"tokens": (1, 2**31, 3, 4)}),
+    "a start beyond the computed tokens": (no_fault, {"start": 29}),
+    "a logits processor that raises": (no_fault, {"logits_processors": (RaisingProcessor(),) * WIDTH}),
+    "a choice index out of range": (no_fault, {"choice": 2**70}),
+    "a prompt token that can't be scored": (no_fault, {"samples": 1, "scored": (2**31,)}),
 }
 
 
-def results(engine: TorchEngine, step: StepPlan) -> dict[str, SliceResult]:
-    found = isolation.step(engine, step).by_slice()
-    return {piece.session_id: each for piece, each in zip(step.slices, found, strict=True)}
+def run_step(engine: TorchEngine, step: StepPlan) -> dict[str, SliceResult]:
+    by_slice = isolation.step(engine, step).by_slice()
+    return {step_slice.session_id: result for step_slice, result in zip(step.slices, by_slice, strict=True)}
 
 
-@pytest.mark.parametrize("by", ENGINES)
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_session_that_breaks_a_step_breaks_no_bit_of_another(
-    by: str, kind: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("backend", ENGINES)
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_failing_session_does_not_affect_the_rest_of_the_batch(
+    backend: str, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    break_it, changes = KINDS[kind]
-    engine = tiny_engine(configs()["llama"], kv_tokens=1024, **ENGINES[by])
-    sampled = SamplingParams(temperature=0.9, seed=5, logprobs=3)
+    inject_fault, changes = FAULTS[fault]
+    engine = tiny_engine(configs()["llama"], kv_tokens=1024, **ENGINES[backend])
+    sampling = SamplingParams(temperature=0.9, seed=5, logprobs=3)
     others = [name for name in NAMES if name != "c"]
     for name in (*NAMES, *(f"{name} alone" for name in others)):
         assert engine.reserve(name, 64)
 
-    def alone(step: StepPlan) -> dict[str, SliceResult]:
-        """The same without the third session, by sessions of other names."""
-        rest = [each for each in step.slices if each.session_id != "c"]
-        slices = [replace(each, session_id=f"{each.session_id} alone") for each in rest]
-        return {name.removesuffix(" alone"): each for name, each in results(engine, plan(*slices)).items()}
+    def run_without_poisoned(step: StepPlan) -> dict[str, SliceResult]:
+        """Run the step without session "c", on separate reference sessions."""
+        rest = [item for item in step.slices if item.session_id != "c"]
+        slices = [replace(item, session_id=f"{item.session_id} alone") for item in rest]
+        return {name.removesuffix(" alone"): item for name, item in run_step(engine, plan(*slices)).items()}
 
-    before = step_of(0, 20, sampled)
-    assert {name: each for name, each in results(engine, before).items() if name != "c"} == alone(before)
-    break_it(engine, monkeypatch)
-    broken = step_of(20, WIDTH, sampled)
-    found = results(engine, poisoned(broken, **changes))
-    assert found["c"].error is not None
-    assert NO_TOKEN in found["c"].samples
-    assert {name: found[name] for name in others} == alone(broken)
+    before = make_step(0, 20, sampling)
+    assert {name: item for name, item in run_step(engine, before).items() if name != "c"} == run_without_poisoned(
+        before
+    )
+    inject_fault(engine, monkeypatch)
+    broken = make_step(20, WIDTH, sampling)
+    outcomes = run_step(engine, poisoned(broken, **changes))
+    assert outcomes["c"].error is not None
+    assert NO_TOKEN in outcomes["c"].samples
+    assert {name: outcomes[name] for name in others} == run_without_poisoned(broken)
     engine.free("c", keep=False)
     assert engine.reserve("new", 64)
-    after = step_of(24, 9, sampled, others)  # what the broken step wrote is read here
-    fresh = replace(piece("new", 0, tokens("n", 9)), sampling=sampled)
-    together = results(engine, replace(after, slices=(*after.slices, fresh)))
-    assert {name: together[name] for name in others} == alone(after)
+    after = make_step(24, 9, sampling, others)  # reads the KV entries that the failed step wrote
+    fresh = replace(greedy_slice("new", 0, tokens("n", 9)), sampling=sampling)
+    together = run_step(engine, replace(after, slices=(*after.slices, fresh)))
+    assert {name: together[name] for name in others} == run_without_poisoned(after)
     assert together["new"].error is None
     engine.check_integrity()
 
 
-@pytest.mark.parametrize("by", ENGINES)
-def test_an_engine_that_is_broken_is_nobodys_fault(by: str) -> None:
-    engine = tiny_engine(configs()["llama"], kv_tokens=1024, **ENGINES[by])
+@pytest.mark.parametrize("backend", ENGINES)
+def test_a_broken_engine_raises_instead_of_blaming_a_session(backend: str) -> None:
+    engine = tiny_engine(configs()["llama"], kv_tokens=1024, **ENGINES[backend])
     assert engine.reserve("a", 8)
     engine.check()
     with torch.no_grad():
@@ -137,7 +141,7 @@ def test_an_engine_that_is_broken_is_nobodys_fault(by: str) -> None:
     with pytest.raises(FloatingPointError, match="NaN"):
         engine.check()
     with pytest.raises(FloatingPointError, match="NaN"):
-        isolation.step(engine, plan(piece("a", 0, (1, 2))))
+        isolation.step(engine, plan(greedy_slice("a", 0, (1, 2))))
 
 
 @pytest.mark.parametrize("deterministic", [True, False])
@@ -150,13 +154,13 @@ def test_a_model_whose_every_row_is_nan_does_not_start(deterministic: bool) -> N
         TorchEngine(model, model_id="nan", fingerprint="nan", options=options).cost_curve()
 
 
-def test_what_follows_a_wrong_draft_is_of_no_interest() -> None:
-    """Rows before one that fails are as good as ever: a draft can't end an answer."""
+def test_a_failed_row_leaves_the_other_rows_of_its_slice_valid() -> None:
+    """Rows before the failed one stay valid, so a bad draft cannot fail a request."""
     engine = tiny_engine(configs()["llama"], kv_tokens=1024)
     assert engine.reserve("a", 8)
-    logits_processors: Any = (None, Raising(), None)
-    step = plan(replace(piece("a", 0, (1, 2, 3)), logits_processors=logits_processors))
-    (found,) = isolation.step(engine, step).by_slice()
-    whole = results(engine, plan(piece("a", 0, (1, 2, 3))))["a"].samples
-    assert found.samples == (whole[0], NO_TOKEN, whole[2])
-    assert isinstance(found.error, ZeroDivisionError)
+    logits_processors: Any = (None, RaisingProcessor(), None)
+    step = plan(replace(greedy_slice("a", 0, (1, 2, 3)), logits_processors=logits_processors))
+    (result,) = isolation.step(engine, step).by_slice()
+    expected = run_step(engine, plan(greedy_slice("a", 0, (1, 2, 3))))["a"].samples
+    assert result.samples == (expected[0], NO_TOKEN, expected[2])
+    assert isinstance(result.error, ZeroDivisionError)

@@ -1,4 +1,4 @@
-"""Llama models loaded without transformers are those of transformers, to the bit."""
+"""The built-in Llama implementation is bitwise identical to the one in transformers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from paceline.engine.probe import ShapeProbe
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
 
-from tests.congruence.engine_tiny import configs, piece, plan, tiny_model, tokens_of
+from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_model
 
 SHAPES = {
     **{name: configs()[name] for name in ("llama", "odd")},
@@ -25,22 +25,24 @@ SHAPES = {
 }
 
 
-def folder_of(config: Any, folder: Path) -> Path:
-    """A model's folder, as transformers writes it."""
+def save_model(config: Any, folder: Path) -> Path:
+    """Save a tiny model with transformers and return its folder."""
     tiny_model(config, torch.bfloat16).save_pretrained(folder)
     return folder
 
 
 def load(folder: Path, *, dtype: torch.dtype = torch.bfloat16, layers: int | None = None) -> llama.Llama:
-    """A folder's model, which must be one of those loaded without transformers."""
+    """Load a model that the built-in Llama implementation must support."""
     config = llama.config_of(folder)
     assert config is not None
     return llama.load(folder, config, dtype=dtype, layers=layers)
 
 
 @torch.inference_mode()
-def logits_of(model: Any, tokens: tuple[int, ...], keep: list[int]) -> tuple[torch.Tensor, dict[int, dict[str, Any]]]:
-    """Logits of the rows to keep, and what the layers asked of attention."""
+def compute_logits(
+    model: Any, tokens: tuple[int, ...], keep: list[int]
+) -> tuple[torch.Tensor, dict[int, dict[str, Any]]]:
+    """Return the logits of the rows in ``keep``, and the options that each layer passed to attention."""
     probe = ShapeProbe()
     with attention.use_attention(probe):
         out = model.eval()(
@@ -54,24 +56,26 @@ def logits_of(model: Any, tokens: tuple[int, ...], keep: list[int]) -> tuple[tor
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("shape", sorted(SHAPES))
-def test_it_computes_the_same_bits(shape: str, dtype: torch.dtype, tmp_path: Path) -> None:
-    folder = folder_of(SHAPES[shape], tmp_path)
+def test_logits_match_transformers_bitwise(shape: str, dtype: torch.dtype, tmp_path: Path) -> None:
+    folder = save_model(SHAPES[shape], tmp_path)
     theirs, ours = load_model(folder, dtype=dtype), load(folder, dtype=dtype)
     assert ours.dtype == dtype
     attention.register()
     theirs.set_attn_implementation(attention.NAME)
-    tokens, keep = tokens_of(3, 70), [0, 40, 69]
-    (expected, asked), (got, also_asked) = (logits_of(model, tokens, keep) for model in (theirs, ours))
+    tokens, keep = random_tokens(3, 70), [0, 40, 69]
+    (expected, expected_options), (actual, actual_options) = (
+        compute_logits(model, tokens, keep) for model in (theirs, ours)
+    )
     assert expected.std() > 0.1
-    assert torch.equal(got, expected)
-    assert also_asked == asked
+    assert torch.equal(actual, expected)
+    assert actual_options == expected_options
     assert ours.generation_config.eos_token_id == theirs.generation_config.eos_token_id
     for name in ("vocab_size", "hidden_size", "max_position_embeddings", "num_hidden_layers"):
         assert getattr(ours.config, name) == getattr(theirs.config, name), name
 
 
-def test_an_engine_makes_the_same_of_both(tmp_path: Path) -> None:
-    folder = folder_of(SHAPES["tied"], tmp_path)
+def test_engines_built_from_either_implementation_are_identical(tmp_path: Path) -> None:
+    folder = save_model(SHAPES["tied"], tmp_path)
     options = TorchOptions(kv_tokens=512)
     engines = [
         TorchEngine(model, model_id="tiny", fingerprint="tiny", options=options)
@@ -81,16 +85,16 @@ def test_an_engine_makes_the_same_of_both(tmp_path: Path) -> None:
     logits = []
     for engine in engines:
         assert engine.reserve("a", 200)
-        logits.append(engine.forward(plan(piece("a", 0, tokens_of(3, 200)))))
+        logits.append(engine.forward(plan(greedy_slice("a", 0, random_tokens(3, 200)))))
     assert torch.equal(*logits)
 
 
-def test_fewer_layers_are_kept(tmp_path: Path) -> None:
-    folder = folder_of(SHAPES["llama"], tmp_path)
-    expected, _ = logits_of(load(folder, layers=1), tokens_of(3, 20), [19])
+def test_loading_only_the_first_layers(tmp_path: Path) -> None:
+    folder = save_model(SHAPES["llama"], tmp_path)
+    expected, _ = compute_logits(load(folder, layers=1), random_tokens(3, 20), [19])
     theirs = load_model(folder, dtype=torch.bfloat16, layers=1)
     theirs.set_attn_implementation(attention.NAME)
-    assert torch.equal(expected, logits_of(theirs, tokens_of(3, 20), [19])[0])
+    assert torch.equal(expected, compute_logits(theirs, random_tokens(3, 20), [19])[0])
     with pytest.raises(InvalidRequest, match="expected at most @layers=2, got '@layers=3'"):
         load(folder, layers=3)
 
@@ -111,24 +115,24 @@ def test_fewer_layers_are_kept(tmp_path: Path) -> None:
         {"hidden_size": None},
     ],
 )
-def test_what_is_not_known_is_left_to_transformers(change: dict[str, Any], tmp_path: Path) -> None:
-    folder = folder_of(SHAPES["llama"], tmp_path)
+def test_unsupported_configurations_fall_back_to_transformers(change: dict[str, Any], tmp_path: Path) -> None:
+    folder = save_model(SHAPES["llama"], tmp_path)
     data = json.loads((folder / "config.json").read_text()) | change
     data = {key: value for key, value in data.items() if value is not None}
     (folder / "config.json").write_text(json.dumps(data))
     assert llama.config_of(folder) is None
 
 
-def test_the_older_form_of_a_configuration_means_the_same(tmp_path: Path) -> None:
-    folder = folder_of(SHAPES["llama"], tmp_path)
+def test_the_legacy_config_format_is_equivalent(tmp_path: Path) -> None:
+    folder = save_model(SHAPES["llama"], tmp_path)
     data = json.loads((folder / "config.json").read_text())
     older = {key: value for key, value in data.items() if key != "rope_parameters"}
     older |= {"rope_theta": data["rope_parameters"]["rope_theta"], "rope_scaling": None, "torch_dtype": "bfloat16"}
     assert llama.LlamaConfig.from_json(older) == llama.LlamaConfig.from_json(data) is not None
 
 
-def test_a_head_that_is_there_is_not_tied(tmp_path: Path) -> None:
-    folder = folder_of(SHAPES["llama"], tmp_path)
+def test_an_lm_head_in_the_checkpoint_overrides_tied_embeddings(tmp_path: Path) -> None:
+    folder = save_model(SHAPES["llama"], tmp_path)
     data = json.loads((folder / "config.json").read_text()) | {"tie_word_embeddings": True}
     (folder / "config.json").write_text(json.dumps(data))
     theirs, ours = load_model(folder, dtype=torch.float32), load(folder, dtype=torch.float32)
@@ -137,7 +141,7 @@ def test_a_head_that_is_there_is_not_tied(tmp_path: Path) -> None:
 
 
 def test_missing_weights_are_named(tmp_path: Path) -> None:
-    folder = folder_of(SHAPES["llama"], tmp_path)
+    folder = save_model(SHAPES["llama"], tmp_path)
     data = json.loads((folder / "config.json").read_text()) | {"num_hidden_layers": 3}
     (folder / "config.json").write_text(json.dumps(data))
     with pytest.raises(InvalidRequest, match=r"expected weights for every layer, got 'none for model\.layers\.2\."):

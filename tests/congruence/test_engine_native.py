@@ -20,7 +20,16 @@ from paceline.types.errors import InvalidRequest, Unsupported
 from torch import Tensor
 from torch.nn import functional
 
-from tests.congruence.engine_tiny import COMMON, VOCAB, configs, piece, plan, tiny_engine, tiny_model, tokens_of
+from tests.congruence.engine_tiny import (
+    COMMON,
+    VOCAB,
+    configs,
+    greedy_slice,
+    plan,
+    random_tokens,
+    tiny_engine,
+    tiny_model,
+)
 
 CPU = torch.device("cpu")
 DTYPES = [torch.float32, torch.bfloat16]
@@ -33,21 +42,21 @@ def kernels_or_skip(dtype: torch.dtype) -> Kernels:
     return kernels
 
 
-def noise(*shape: int, dtype: torch.dtype = torch.bfloat16, seed: int = 0) -> Tensor:
+def randn(*shape: int, dtype: torch.dtype = torch.bfloat16, seed: int = 0) -> Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed)).to(dtype)
 
 
 @pytest.mark.parametrize(("outputs", "inputs"), [(70, 50), (32, 2), (1, 64), (301, 576)])
 def test_matmuls_are_correct_and_batch_invariant(outputs: int, inputs: int) -> None:
     kernels = kernels_or_skip(torch.bfloat16)
-    weight, bias, rows = noise(outputs, inputs), noise(outputs, seed=1), noise(61, inputs, seed=2)
+    weight, bias, rows = randn(outputs, inputs), randn(outputs, seed=1), randn(61, inputs, seed=2)
     linear = NativeLinear(weight, bias, kernels=kernels)
     out = linear(rows)
     expected = rows.float() @ weight.float().T + bias.float()
     torch.testing.assert_close(out.float(), expected, rtol=2**-8, atol=1e-4 * inputs)
     for count in range(1, 61):
         assert torch.equal(linear(rows[count:]), out[count:]), count
-    residual = noise(61, outputs, seed=3)
+    residual = randn(61, outputs, seed=3)
     assert torch.equal(linear.forward_add(rows, residual), residual + out)
 
 
@@ -55,13 +64,15 @@ def test_matmuls_are_correct_and_batch_invariant(outputs: int, inputs: int) -> N
 @pytest.mark.parametrize("width", [48, 60, 576])
 def test_norms_and_gates_round_as_torch_does(dtype: torch.dtype, width: int) -> None:
     kernels = kernels_or_skip(dtype)
-    rows, weight = 5 * noise(9, width, dtype=dtype), noise(width, dtype=dtype, seed=1)
+    rows, weight = 5 * randn(9, width, dtype=dtype), randn(width, dtype=dtype, seed=1)
     scaled = rows.float() * torch.rsqrt(rows.float().square().mean(-1, keepdim=True) + 1e-5)
-    one_bit = 2**-7 if dtype == torch.bfloat16 else 1e-6
-    close: dict[str, Any] = {"rtol": one_bit, "atol": 1e-6}
-    torch.testing.assert_close(kernels.norm(rows, weight, 1e-5), weight * scaled.to(dtype), **close)
-    both = 30 * noise(9, 2 * width, dtype=dtype, seed=2)
-    torch.testing.assert_close(kernels.gate(both), functional.silu(both[:, :width]) * both[:, width:], **close)
+    one_ulp = 2**-7 if dtype == torch.bfloat16 else 1e-6
+    tolerance: dict[str, Any] = {"rtol": one_ulp, "atol": 1e-6}
+    torch.testing.assert_close(kernels.norm(rows, weight, 1e-5), weight * scaled.to(dtype), **tolerance)
+    gate_up = 30 * randn(9, 2 * width, dtype=dtype, seed=2)
+    torch.testing.assert_close(
+        kernels.gate(gate_up), functional.silu(gate_up[:, :width]) * gate_up[:, width:], **tolerance
+    )
 
 
 def test_gate_handles_extreme_values() -> None:
@@ -77,30 +88,32 @@ def test_no_kernels_if_disabled_or_unsupported(monkeypatch: pytest.MonkeyPatch) 
     assert native.kernels(torch.float16, CPU) is None
     assert native.kernels(torch.float32, torch.device("meta")) is None
     monkeypatch.setenv(native.KERNELS_ENV, "torch")
-    found = native.find(torch.float32, CPU)
-    assert isinstance(found, native.FallbackReason)
-    assert "disables the CPU kernels" in found.why
+    result = native.find(torch.float32, CPU)
+    assert isinstance(result, native.FallbackReason)
+    assert "disables the CPU kernels" in result.why
     monkeypatch.setenv(native.KERNELS_ENV, "no-such-variant")
-    found = native.find(torch.float32, CPU)
-    assert isinstance(found, native.FallbackReason)
-    assert found.why.startswith("PACELINE_KERNELS=no-such-variant: this processor supports ")
+    result = native.find(torch.float32, CPU)
+    assert isinstance(result, native.FallbackReason)
+    assert result.why.startswith("PACELINE_KERNELS=no-such-variant: this processor supports ")
     with pytest.raises(InvalidRequest, match="numerics"):
         native.find(torch.float32, CPU, "exact")
 
 
-@pytest.mark.parametrize(("compiler", "why"), [("no-such-compiler", "no C\\+\\+ compiler"), ("false", "cannot build")])
+@pytest.mark.parametrize(
+    ("compiler", "reason"), [("no-such-compiler", "no C\\+\\+ compiler"), ("false", "cannot build")]
+)
 def test_without_a_compiler_the_engine_runs_on_torch(
-    compiler: str, why: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Any
+    compiler: str, reason: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Any
 ) -> None:
     kernels_or_skip(torch.float32)
     monkeypatch.setenv("CXX", compiler)
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path))
     native.load.cache_clear()
     try:
-        found = native.find(torch.float32, CPU)
-        assert isinstance(found, native.FallbackReason)
-        assert re.search(why, found.why)
-        with pytest.raises(Unsupported, match=why):
+        result = native.find(torch.float32, CPU)
+        assert isinstance(result, native.FallbackReason)
+        assert re.search(reason, result.why)
+        with pytest.raises(Unsupported, match=reason):
             tiny_engine(configs()["llama"], numerics="portable")
         assert tiny_engine(configs()["llama"]).info.numerics["native"] == "none"
     finally:
@@ -108,7 +121,7 @@ def test_without_a_compiler_the_engine_runs_on_torch(
 
 
 @pytest.mark.parametrize("exposed", ["kernels.so", "its folder", "the cache"])
-def test_code_that_others_could_have_planted_is_not_loaded(
+def test_a_library_that_other_users_can_write_is_not_loaded(
     exposed: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     kernels_or_skip(torch.float32)
@@ -119,21 +132,21 @@ def test_code_that_others_could_have_planted_is_not_loaded(
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "cache"))
     umask = os.umask(0)
     try:
-        assert why_not_loaded().endswith("file too short"), "a build is private regardless of the umask"
+        assert fallback_reason().endswith("file too short"), "a build is private regardless of the umask"
         [library] = (tmp_path / "cache").glob("*/kernels.so")
         paths = {"kernels.so": library, "its folder": library.parent, "the cache": library.parent.parent}
         paths[exposed].chmod(0o777)
-        assert why_not_loaded().startswith(f"refusing to load code from {paths[exposed]}, ")
+        assert fallback_reason().startswith(f"refusing to load code from {paths[exposed]}, ")
     finally:
         os.umask(umask)
         native.load.cache_clear()
 
 
-def why_not_loaded() -> str:
+def fallback_reason() -> str:
     native.load.cache_clear()
-    found = native.load(native.variants()[0])
-    assert isinstance(found, native.FallbackReason)
-    return found.why
+    result = native.load(native.variants()[0])
+    assert isinstance(result, native.FallbackReason)
+    return result.why
 
 
 def test_backend_is_part_of_the_numerics_class() -> None:
@@ -157,28 +170,28 @@ def test_llamas_layers_are_fused(dtype: torch.dtype) -> None:
 def test_fused_layers_work_with_torch_matmuls() -> None:
     kernels_or_skip(torch.bfloat16)
     cpu = tiny_engine(configs()["llama"], torch.bfloat16)
-    mixed = tiny_engine(configs()["llama"], torch.bfloat16, multiplies=False)
+    mixed = tiny_engine(configs()["llama"], torch.bfloat16, native_matmul=False)
     assert mixed.info.numerics["matmul"] != "native"
     assert mixed.info.numerics["fused_layers"] == "2"
     logits = []
     for engine in (cpu, mixed):
         assert engine.reserve("a", 100)
-        logits.append(engine.forward(plan(piece("a", 0, tokens_of(1, 90)))).float())
-    assert (logits[0] - logits[1]).std() < 0.02 * logits[0].std()  # bfloat16 rounds at different paths
+        logits.append(engine.forward(plan(greedy_slice("a", 0, random_tokens(1, 90)))).float())
+    assert (logits[0] - logits[1]).std() < 0.02 * logits[0].std()  # the two paths round to bfloat16 differently
 
 
 @pytest.mark.parametrize("rows", [1, 3, 8, 9, 90])
-@pytest.mark.parametrize("inner", [80, 96])
-def test_stack_matches_its_layers_bitwise(inner: int, rows: int) -> None:
+@pytest.mark.parametrize("intermediate_size", [80, 96])
+def test_stack_matches_its_layers_bitwise(intermediate_size: int, rows: int) -> None:
     """Covers few rows, and widths at which gate and up are and are not multiplied together."""
     if not kernels_or_skip(torch.bfloat16).preferred_for_matmul:
         pytest.skip("matmuls use oneDNN here")
     config = configs()["llama"]
-    config.intermediate_size = inner
+    config.intermediate_size = intermediate_size
     engine = tiny_engine(config, torch.bfloat16)
     for session in ("a", "b"):
         assert engine.reserve(session, 100)
-    step = plan(piece("a", 0, tokens_of(1, rows)), piece("b", 0, tokens_of(2, rows)))
+    step = plan(greedy_slice("a", 0, random_tokens(1, rows)), greedy_slice("b", 0, random_tokens(2, rows)))
     assert engine.prepared.fused_model is not None
     stacked = engine.forward(step)
     engine.prepared = replace(engine.prepared, fused_model=None)  # now it runs as transformers would
@@ -186,32 +199,39 @@ def test_stack_matches_its_layers_bitwise(inner: int, rows: int) -> None:
     assert torch.equal(engine.forward(step), stacked)
 
 
-_LATE = {"rope_type": "default", "rope_theta": 1e4, "llama_4_scaling_beta": 0.5, "original_max_position_embeddings": 32}
+_LATE_SCALING_ROPE = {
+    "rope_type": "default",
+    "rope_theta": 1e4,
+    "llama_4_scaling_beta": 0.5,
+    "original_max_position_embeddings": 32,
+}
 
 
 @pytest.mark.parametrize(
     "config",
     [
         transformers.GraniteConfig(**COMMON, residual_multiplier=0.3, attention_multiplier=0.2),
-        transformers.Ministral3Config(**COMMON, head_dim=12, rope_parameters=_LATE),  # differs only from position 32
+        transformers.Ministral3Config(
+            **COMMON, head_dim=12, rope_parameters=_LATE_SCALING_ROPE
+        ),  # differs only from position 32
     ],
 )
 def test_llama_lookalikes_are_not_fused(config: Any) -> None:
     kernels_or_skip(torch.float32)
-    tokens = tokens_of(5, 80)
+    tokens = random_tokens(5, 80)
     with torch.no_grad():
         expected = tiny_model(config, torch.float32)(torch.tensor([tokens])).logits[0]
     engine = tiny_engine(config)
     assert engine.info.numerics["fused_layers"] == "0"
     assert engine.reserve("a", 80)
-    torch.testing.assert_close(engine.forward(plan(piece("a", 0, tokens))), expected, atol=1e-4, rtol=0)
+    torch.testing.assert_close(engine.forward(plan(greedy_slice("a", 0, tokens))), expected, atol=1e-4, rtol=0)
 
 
 def test_differences_smaller_than_rounding_prevent_fusion() -> None:
     kernels_or_skip(torch.bfloat16)
     fused = [
-        tiny_engine(transformers.GraniteConfig(**COMMON, residual_multiplier=by), torch.bfloat16).info.numerics
-        for by in (1.0, 0.98)
+        tiny_engine(transformers.GraniteConfig(**COMMON, residual_multiplier=multiplier), torch.bfloat16).info.numerics
+        for multiplier in (1.0, 0.98)
     ]
     assert [facts["fused_layers"] for facts in fused] == ["2", "0"]
 
@@ -223,10 +243,10 @@ def test_fused_layers_apply_the_sliding_window() -> None:
         num_key_value_heads=2, sliding_window=70, initializer_range=0.15, bos_token_id=1, eos_token_id=2,
         pad_token_id=0,
     )  # fmt: skip
-    tokens = tokens_of(6, 200)
+    tokens = random_tokens(6, 200)
     with torch.no_grad():
         expected = tiny_model(config, torch.float32)(torch.tensor([tokens])).logits[0]
     engine = tiny_engine(config)
     assert engine.info.numerics["fused_layers"] == "2"
     assert engine.reserve("a", 200)
-    torch.testing.assert_close(engine.forward(plan(piece("a", 0, tokens))), expected, atol=1e-4, rtol=0)
+    torch.testing.assert_close(engine.forward(plan(greedy_slice("a", 0, tokens))), expected, atol=1e-4, rtol=0)

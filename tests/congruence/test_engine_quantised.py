@@ -1,4 +1,4 @@
-"""Quantised weights: products of integers are those of the numbers they stand for, and a row's bits are its own."""
+"""Quantised matmuls match the dequantised weights and are batch-invariant."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from paceline.engine.torch_engine import TorchEngine
 from paceline_client import Speculation
 from torch import Tensor
 
-from tests.congruence.engine_tiny import configs, piece, plan, tiny_engine, tiny_model, tokens_of
+from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
 from tests.congruence.small_cluster import small_cluster
 
-TOKENS = tokens_of(1, 90)
+TOKENS = random_tokens(1, 90)
 
 
 def kernels_or_skip() -> Kernels:
     kernels = native.kernels(torch.bfloat16, torch.device("cpu"))
     if kernels is None:
-        pytest.skip("no products of integers on this machine")
+        pytest.skip("no integer matmul kernels on this machine")
     return kernels
 
 
-def noise(*shape: int, seed: int = 0) -> Tensor:
+def randn(*shape: int, seed: int = 0) -> Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed)).to(torch.bfloat16)
 
 
 @pytest.mark.parametrize("bits", [8, 4])
 @pytest.mark.parametrize(("outputs", "inputs"), [(70, 52), (32, 4), (1, 64), (301, 576), (96, 32)])
-def test_products_are_right_and_rows_do_not_mind_their_number_or_place(bits: int, outputs: int, inputs: int) -> None:
+def test_quantised_matmuls_are_correct_and_batch_invariant(bits: int, outputs: int, inputs: int) -> None:
     kernels = kernels_or_skip()
-    weight, bias, rows = noise(outputs, inputs), noise(outputs, seed=1), noise(61, inputs, seed=2)
+    weight, bias, rows = randn(outputs, inputs), randn(outputs, seed=1), randn(61, inputs, seed=2)
     quantised = quantise(weight, bits)
     linear = NativeLinear(quantised, bias, kernels=kernels)
     out = linear(rows)
@@ -48,46 +48,46 @@ def test_products_are_right_and_rows_do_not_mind_their_number_or_place(bits: int
     for count in range(1, 61):
         assert torch.equal(linear(rows[count:]), out[count:]), count
         assert torch.equal(linear(rows[:count]), out[:count]), count
-    residual = noise(61, outputs, seed=3)
+    residual = randn(61, outputs, seed=3)
     assert torch.equal(linear.forward_add(rows, residual), residual + out)
 
 
 @pytest.mark.parametrize("bits", [8, 4])
-def test_every_integer_is_packed_where_it_belongs(bits: int) -> None:
-    """Rows with a single one in them pick single weights."""
+def test_weight_packing_preserves_every_element(bits: int) -> None:
+    """One-hot input rows select individual weights."""
     kernels = kernels_or_skip()
-    quantised = quantise(noise(45, 72), bits)
+    quantised = quantise(randn(45, 72), bits)
     out = NativeLinear(quantised, None, kernels=kernels)(torch.eye(72).to(torch.bfloat16))
     torch.testing.assert_close(out.T.float(), quantised.dequantised(torch.float32), rtol=2**-8, atol=1e-6)
 
 
-def logits(engine: TorchEngine) -> Tensor:
+def prefill_logits(engine: TorchEngine) -> Tensor:
     assert engine.reserve("a", len(TOKENS))
-    out = engine.forward(plan(piece("a", 0, TOKENS))).float()
+    out = engine.forward(plan(greedy_slice("a", 0, TOKENS))).float()
     engine.free("a")
     return out
 
 
 @pytest.mark.parametrize("weights", ["int8", "int4", "w8a8"])
 @pytest.mark.parametrize("arch", ["llama", "qwen3", "gpt2"])
-def test_without_such_kernels_an_engine_runs_on_the_same_weights(arch: str, weights: str) -> None:
+def test_the_torch_backend_runs_the_same_quantised_weights(arch: str, weights: str) -> None:
     kernels_or_skip()
-    ours = tiny_engine(configs()[arch], torch.bfloat16, weights=weights)
-    torchs = tiny_engine(configs()[arch], torch.bfloat16, weights=weights, native=False)
-    plain = logits(tiny_engine(configs()[arch], torch.bfloat16))
-    mine, theirs = logits(ours), logits(torchs)
-    assert ours.info.numerics["matmul"] == f"native {weights}"
-    assert torchs.info.numerics["matmul"] in {"packed", "plain"}
-    assert ours.info.numerics["quantisation"] == torchs.info.numerics["quantisation"]
-    assert ours.info.numerics_class != torchs.info.numerics_class
-    rounding = (mine - theirs).std() / plain.std()
-    quantising = (mine - plain).std() / plain.std()
-    assert rounding < (0.05 if weights == "w8a8" else 0.03)  # rows that were rounded are rounded to bfloat16 there
+    cpu = tiny_engine(configs()[arch], torch.bfloat16, weights=weights)
+    fallback = tiny_engine(configs()[arch], torch.bfloat16, weights=weights, native=False)
+    baseline = prefill_logits(tiny_engine(configs()[arch], torch.bfloat16))
+    cpu_logits, fallback_logits = prefill_logits(cpu), prefill_logits(fallback)
+    assert cpu.info.numerics["matmul"] == f"native {weights}"
+    assert fallback.info.numerics["matmul"] in {"packed", "plain"}
+    assert cpu.info.numerics["quantisation"] == fallback.info.numerics["quantisation"]
+    assert cpu.info.numerics_class != fallback.info.numerics_class
+    rounding_error = (cpu_logits - fallback_logits).std() / baseline.std()
+    quantisation_error = (cpu_logits - baseline).std() / baseline.std()
+    assert rounding_error < (0.05 if weights == "w8a8" else 0.03)  # torch also rounds quantised activations to bfloat16
     if weights == "int4":
-        assert 0.03 < quantising < 0.5  # it is the quantised model that runs, in both
+        assert 0.03 < quantisation_error < 0.5  # shows that the quantised weights are really in use
 
 
-def test_quantised_layers_run_as_one_stack_too() -> None:
+def test_quantised_layers_run_as_a_fused_stack() -> None:
     kernels_or_skip()
     engine = tiny_engine(configs()["llama"], torch.bfloat16, weights="int4")
     assert engine.info.numerics["fused_layers"] == "2"
@@ -96,20 +96,22 @@ def test_quantised_layers_run_as_one_stack_too() -> None:
     layer, head = stack._layers[0]._down_proj, engine._model.lm_head
     assert isinstance(layer, NativeLinear)
     assert (layer.arguments.bits, head.arguments.bits) == (4, 8)
-    whole = logits(engine)
+    stacked = prefill_logits(engine)
     engine.prepared = replace(engine.prepared, fused_model=None)
     engine._model.model.layers = torch.nn.ModuleList(stack._layers)
-    assert torch.equal(logits(engine), whole)
+    assert torch.equal(prefill_logits(engine), stacked)
 
 
-def test_the_other_mode_takes_quantised_weights() -> None:
-    exact = logits(tiny_engine(configs()["llama"], torch.bfloat16, weights="int8"))
-    free = logits(tiny_engine(configs()["llama"], torch.bfloat16, weights="int8", deterministic=False))
-    assert (exact - free).std() < 0.03 * exact.std()
+def test_non_deterministic_mode_supports_quantised_weights() -> None:
+    deterministic = prefill_logits(tiny_engine(configs()["llama"], torch.bfloat16, weights="int8"))
+    non_deterministic = prefill_logits(
+        tiny_engine(configs()["llama"], torch.bfloat16, weights="int8", deterministic=False)
+    )
+    assert (deterministic - non_deterministic).std() < 0.03 * deterministic.std()
 
 
 @pytest.mark.parametrize(("verifier", "draft"), [("", "int4"), ("int8", ""), ("int8", "int4")])
-async def test_the_draft_models_weights_change_no_token(verifier: str, draft: str, tmp_path: Path) -> None:
+async def test_quantising_the_draft_model_does_not_change_the_output(verifier: str, draft: str, tmp_path: Path) -> None:
     folder = tmp_path / "tiny-model"
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(folder)
     for name, content in fake_tokenizer_files().items():
@@ -121,13 +123,13 @@ async def test_the_draft_models_weights_change_no_token(verifier: str, draft: st
     prompt = [72, 101, 108, 108, 111]
     async with small_cluster(*models) as (_, client):
         for temperature in (0.0, 0.8):
-            drafted, plain = [
+            drafted, baseline = [
                 await client.generate(
                     prompt, seed=5, max_tokens=40, temperature=temperature, ignore_eos=True, speculation=speculation
                 )
                 for speculation in (drafting, Speculation(mode="off"))
             ]
-            assert drafted.token_ids == plain.token_ids
+            assert drafted.token_ids == baseline.token_ids
             assert drafted.speculation.accepted_tokens > 0
             verifiers = {token.verifier_model_id for token in drafted.tokens}
             proposers = {token.proposer_model_id for token in drafted.tokens}

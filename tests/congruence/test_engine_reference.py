@@ -1,4 +1,4 @@
-"""Every engine is held against transformers' logits when it is loaded, and most without importing transformers."""
+"""Loading checks every engine against reference logits from transformers, usually without importing transformers."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ _OTHERS: dict[str, Any] = {
 FAMILIES = {**configs(), **_OTHERS}
 
 
-def engine_of(model: Any, weights: str = "") -> TorchEngine:
-    """An engine that takes the model over."""
+def make_engine(model: Any, weights: str = "") -> TorchEngine:
+    """Build an engine, which takes ownership of the model."""
     options = TorchOptions(kv_tokens=512, weights=weights)
     return TorchEngine(model, model_id="tiny", fingerprint="tiny", options=options)
 
@@ -47,34 +47,34 @@ def engine_of(model: Any, weights: str = "") -> TorchEngine:
 def test_engines_agree_with_transformers(family: str, weights: str) -> None:
     model = tiny_model(FAMILIES[family], torch.bfloat16)
     expected = reference.compute_logits(model)
-    require_agreement(engine_of(model, weights), expected, quantised=bool(weights))
+    require_agreement(make_engine(model, weights), expected, quantised=bool(weights))
 
 
 def _zeroed(model: Any) -> None:
     model.model.layers[1].mlp.down_proj.weight.zero_()
 
 
-def _made_up(model: Any) -> None:
+def _randomised(model: Any) -> None:
     model.model.layers[1].self_attn.v_proj.weight.normal_(std=0.15)
 
 
-def _turned(model: Any) -> None:
+def _flipped(model: Any) -> None:
     model.model.layers[0].self_attn.q_proj.weight.copy_(model.model.layers[0].self_attn.q_proj.weight.flip(0))
 
 
 @pytest.mark.parametrize(
-    ("change", "weights"), [(_zeroed, ""), (_made_up, ""), (_turned, ""), (_made_up, "int4"), (_turned, "int4")]
+    ("change", "weights"), [(_zeroed, ""), (_randomised, ""), (_flipped, ""), (_randomised, "int4"), (_flipped, "int4")]
 )
-def test_one_wrong_tensor_is_noticed(change: Callable[[Any], None], weights: str) -> None:
+def test_one_wrong_tensor_is_detected(change: Callable[[Any], None], weights: str) -> None:
     model = tiny_model(configs()["llama"], torch.bfloat16)
     expected = reference.compute_logits(model)
     with torch.no_grad():
         change(model)
     with pytest.raises(InvalidRequest, match="expected the logits transformers computes"):
-        require_agreement(engine_of(model, weights), expected, quantised=bool(weights))
+        require_agreement(make_engine(model, weights), expected, quantised=bool(weights))
 
 
-def test_logits_that_are_kept_spare_the_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_reference_logits_avoid_importing_transformers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(tmp_path)
     for name, content in fake_tokenizer_files().items():
@@ -86,31 +86,33 @@ def test_logits_that_are_kept_spare_the_import(tmp_path: Path, monkeypatch: pyte
         "print([name for name in sys.modules if name in ('transformers.modeling_utils', 'torch._dynamo')])\n"
         f"assert engine.info.vocab_size == {VOCAB}\n"
     )
-    environment = {**os.environ, native.KERNELS_ENV: "torch"}  # which spares building kernels for this home
-    done = subprocess.run(
+    environment = {**os.environ, native.KERNELS_ENV: "torch"}  # avoids building kernels in the new home
+    result = subprocess.run(
         [sys.executable, "-c", code, str(tmp_path)], env=environment, capture_output=True, text=True, check=True
     )
-    assert done.stdout == "[]\n"
+    assert result.stdout == "[]\n"
 
 
-def test_damaged_logits_are_made_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_reference_logits_are_recomputed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(tmp_path)
     expected = reference.cached_logits(tmp_path, dtype=torch.bfloat16, layers=None)
     (file,) = (tmp_path / "home" / "references").iterdir()
-    whole = file.read_bytes()
-    for content in (whole, whole[:-50], b"", b"not numpy's"):
+    original = file.read_bytes()
+    for content in (original, original[:-50], b"", b"not numpy's"):
         file.write_bytes(content)
         assert torch.equal(reference.cached_logits(tmp_path, dtype=torch.bfloat16, layers=None), expected)
-        assert file.read_bytes() == whole
+        assert file.read_bytes() == original
 
 
-def test_a_first_load_refuses_a_damaged_model_in_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_first_load_rejects_a_corrupt_model_with_a_one_line_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(tmp_path)
     tensors = load_file(tmp_path / "model.safetensors")
     del tensors["model.norm.weight"]
     save_file(tensors, tmp_path / "model.safetensors", metadata={"format": "pt"})
-    with pytest.raises(InvalidRequest, match=r"^.*none for model\.norm\.weight.*$") as told:
+    with pytest.raises(InvalidRequest, match=r"^.*none for model\.norm\.weight.*$") as raised:
         resolver.run_reader("reference", tmp_path, [str(tmp_path), "bfloat16", "all", str(tmp_path / "logits.npy")])
-    assert "\n" not in str(told.value)
+    assert "\n" not in str(raised.value)

@@ -21,7 +21,7 @@ from paceline.types.errors import Unsupported
 from paceline.types.params import SamplingParams
 from torch import Tensor
 
-from tests.congruence.engine_tiny import configs, kernels_of, piece, plan, tiny_engine, tokens_of
+from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine, variant_kernels
 
 CPU = torch.device("cpu")
 DTYPES = [torch.float32, torch.bfloat16]
@@ -33,36 +33,36 @@ def portable(request: pytest.FixtureRequest) -> list[Kernels]:
     """Every portable variant's kernels."""
     if not NAMES:
         pytest.skip("no kernels for this processor")
-    found = [kernels_of(name, request.param) for name in NAMES]
-    assert len({kernels.variant.name for kernels in found}) == len(found) > 1
-    assert len({kernels.identity for kernels in found}) == 1
-    return found
+    loaded = [variant_kernels(name, request.param) for name in NAMES]
+    assert len({kernels.variant.name for kernels in loaded}) == len(loaded) > 1
+    assert len({kernels.identity for kernels in loaded}) == 1
+    return loaded
 
 
-def noise(*shape: int, like: Kernels, seed: int = 0, spread: float = 1.0) -> Tensor:
+def randn(*shape: int, like: Kernels, seed: int = 0, spread: float = 1.0) -> Tensor:
     return (spread * torch.randn(*shape, generator=torch.Generator().manual_seed(seed))).to(like.dtype)
 
 
-def bits(tensor: Tensor) -> Tensor:
+def as_bytes(tensor: Tensor) -> Tensor:
     """View as bytes, so that NaN equals itself and 0 differs from -0."""
     return tensor.contiguous().view(torch.uint8)
 
 
-def same(results: list[Tensor]) -> bool:
-    return all(torch.equal(bits(result), bits(results[0])) for result in results[1:])
+def bitwise_equal(results: list[Tensor]) -> bool:
+    return all(torch.equal(as_bytes(result), as_bytes(results[0])) for result in results[1:])
 
 
 @pytest.mark.parametrize("weights", [0, 8, 4])
 @pytest.mark.parametrize(("outputs", "inputs"), [(70, 52), (32, 4), (1, 64), (301, 576)])
 def test_matmuls(portable: list[Kernels], weights: int, outputs: int, inputs: int) -> None:
     first = portable[0]
-    weight, bias = noise(outputs, inputs, like=first), noise(outputs, like=first, seed=1)
+    weight, bias = randn(outputs, inputs, like=first), randn(outputs, like=first, seed=1)
     stored = quantise(weight, weights) if weights else weight
     linears = [NativeLinear(stored, bias, kernels=kernels) for kernels in portable]
     for rows in (1, 2, 3, 5, 6, 13, 64):
-        activations, residual = noise(rows, inputs, like=first, seed=rows), noise(rows, outputs, like=first, seed=99)
+        activations, residual = randn(rows, inputs, like=first, seed=rows), randn(rows, outputs, like=first, seed=99)
         results = [linear.forward_add(activations, residual) for linear in linears]
-        assert same(results), rows
+        assert bitwise_equal(results), rows
         effective = weight if isinstance(stored, Tensor) else stored.dequantised(torch.float32)
         expected = activations.double() @ effective.double().T + bias.double() + residual.double()
         rtol, atol = (2**-7, 2e-2) if first.dtype == torch.bfloat16 else (1e-4, 1e-4)
@@ -86,13 +86,13 @@ def test_integer_matmuls_are_exact(portable: list[Kernels], inputs: int) -> None
 
 
 def test_activation_rounding_matches_torch(portable: list[Kernels]) -> None:
-    weight, rows = noise(70, 576, like=portable[0], spread=0.1), noise(9, 576, like=portable[0], seed=1)
+    weight, rows = randn(70, 576, like=portable[0], spread=0.1), randn(9, 576, like=portable[0], seed=1)
     rows[3] = 0
     rows[4] *= 1e-42 if rows.dtype == torch.float32 else 1e-39
     rows[5, 7], rows[6, 8] = math.nan, math.inf
     stored = quantise(weight, 8)
     results = [NativeLinear(stored, None, kernels=kernels, activation_bits=8)(rows) for kernels in portable]
-    assert same(results)
+    assert bitwise_equal(results)
     assert results[0][5].isnan().all()
     assert results[0][6].isnan().all()
     finite = [0, 1, 2, 3, 7, 8]
@@ -104,18 +104,18 @@ def test_activation_rounding_matches_torch(portable: list[Kernels]) -> None:
 @pytest.mark.parametrize("spread", [1e-41, 1e-20, 1.0, 30.0, 1e30])
 def test_extreme_magnitudes(portable: list[Kernels], spread: float) -> None:
     """Denormal numbers, infinities and NaN included."""
-    rows = noise(9, 2 * 75, like=portable[0], spread=spread)
+    rows = randn(9, 2 * 75, like=portable[0], spread=spread)
     rows[0, :3] = torch.tensor([math.inf, -math.inf, math.nan])
     rows[1, :3] = torch.tensor([0.0, -0.0, 3e38])
-    assert same([kernels.gate(rows) for kernels in portable])
-    assert same([kernels.norm(rows[1:], rows[1], 1e-5) for kernels in portable])
+    assert bitwise_equal([kernels.gate(rows) for kernels in portable])
+    assert bitwise_equal([kernels.norm(rows[1:], rows[1], 1e-5) for kernels in portable])
 
 
 def test_rotary_embedding(portable: list[Kernels]) -> None:
     positions = torch.tensor([0, 1, 2, 15, 4095, 131_071, 1_000_000])
     frequencies = 1.0 / (10_000 ** (torch.arange(0, 60, 2) / 60))
     results = [torch.cat(kernels.rotary(positions, frequencies, 1.25), 1) for kernels in portable]
-    assert same(results)
+    assert bitwise_equal(results)
     angles = (positions[:, None].float() * frequencies).double()
     expected = torch.cat([angles.cos()] * 2 + [angles.sin()] * 2, 1) * 1.25
     torch.testing.assert_close(
@@ -125,7 +125,7 @@ def test_rotary_embedding(portable: list[Kernels]) -> None:
 
 @pytest.mark.parametrize("options", [{}, {"top_p": 0.9}, {"top_k": 40, "top_p": 0.8}, {"min_p": 0.05}], ids=str)
 def test_sampling(portable: list[Kernels], options: dict[str, float]) -> None:
-    logits = noise(30, 5003, like=portable[0], spread=2.0)
+    logits = randn(30, 5003, like=portable[0], spread=2.0)
     logits[::4, :4000] = -math.inf
     rows = [Row(SamplingParams(temperature=0.2 * i, seed=i, **options), 7 * i) for i in range(30)]  # type: ignore[arg-type]
     tokens = [NativeSampler(kernels)(logits, rows).tolist() for kernels in portable]
@@ -138,7 +138,7 @@ def test_sampling(portable: list[Kernels], options: dict[str, float]) -> None:
 def test_engines_share_a_class_and_their_logits(arch: str, dtype: torch.dtype, weights: str) -> None:
     if not NAMES:
         pytest.skip("no kernels for this processor")
-    tokens = tokens_of(3, 300)
+    tokens = random_tokens(3, 300)
     engines = [tiny_engine(configs()[arch], dtype, variant=name, weights=weights) for name in NAMES]
     assert len({engine.info.numerics_class for engine in engines}) == 1
     results = []
@@ -147,11 +147,11 @@ def test_engines_share_a_class_and_their_logits(arch: str, dtype: torch.dtype, w
         torch.set_num_threads(1 + index % 2)
         try:  # neither the thread count nor the chunking matters
             cut = 100 + 61 * index
-            engine.forward(plan(piece("a", 0, tokens[:cut], 0)))
-            results.append(engine.forward(plan(piece("a", cut, tokens[cut:], 20))))
+            engine.forward(plan(greedy_slice("a", 0, tokens[:cut], 0)))
+            results.append(engine.forward(plan(greedy_slice("a", cut, tokens[cut:], 20))))
         finally:
             torch.set_num_threads(2)
-    assert same(results)
+    assert bitwise_equal(results)
 
 
 def test_portable_class_omits_machine_facts(portable: list[Kernels], monkeypatch: pytest.MonkeyPatch) -> None:

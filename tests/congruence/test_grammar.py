@@ -1,4 +1,4 @@
-"""Speculation changes no token under a grammar: verifier and drafters against plain decoding of the same model."""
+"""Speculation does not change grammar-constrained output, compared with plain decoding of the same model."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from paceline.types.messages import (
 )
 from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
 
-from tests.congruence.answer_kit import Run
+from tests.congruence.generation_kit import GenerationRun
 from tests.unit.draft.draft_kit import RecordingEngine
 
-TABLE = FakeOptions(seed=4, order=2, spread=2.0, eos=0.2)
-EOS = TABLE.eos_token_id
+TARGET = FakeOptions(seed=4, order=2, spread=2.0, eos=0.2)
+EOS = TARGET.eos_token_id
 PROMPT = tuple(b'say it as {"rider": "ada", "places": [1, 2, 3]}, say it again: ')
 LENGTH = 60
 DRAFTERS = ("off", "ngram", "model", "free model")
@@ -75,18 +75,21 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @cache
 def grammars() -> Grammars:
-    return make_grammars(fake_tokenizer_files(), eos=[EOS], vocab_size=TABLE.vocab_size)
+    return make_grammars(fake_tokenizer_files(), eos=[EOS], vocab_size=TARGET.vocab_size)
 
 
-def sampling_of(grammar: str, options: str) -> SamplingParams:
+def make_params(grammar: str, options: str) -> SamplingParams:
     chosen: dict[str, Any] = {"max_tokens": LENGTH, "grammar": GRAMMARS[grammar]}
     return SamplingParams(**(chosen | OPTIONS[options]))
 
 
 @cache
-def plain(grammar: str, options: str) -> tuple[tuple[int, ...], bool]:
-    """The model alone, with the mask of a state made anew for every token; and whether nothing more was possible."""
-    params, engine, output = sampling_of(grammar, options), FakeEngine(TABLE, sleep=None), list[int]()
+def reference_output(grammar: str, options: str) -> tuple[tuple[int, ...], bool]:
+    """Decode without speculation, rebuilding the grammar state for every token.
+
+    Returns the output and whether it reached a dead end, where no token is allowed.
+    """
+    params, engine, output = make_params(grammar, options), FakeEngine(TARGET, sleep=None), list[int]()
     assert params.grammar is not None
     while len(output) < params.max_tokens:
         mask = grammars().state(params.grammar, output).allowed(())
@@ -108,125 +111,126 @@ def plain(grammar: str, options: str) -> tuple[tuple[int, ...], bool]:
     return tuple(output), False
 
 
-def run_of(params: SamplingParams, drafter: Drafter | None, k: int, **options: Any) -> Run:
-    """An answer under a grammar."""
+def make_run(params: SamplingParams, drafter: Drafter | None, k: int, **options: Any) -> GenerationRun:
     opening = SessionOpen("s", 1, "r", PROMPT, len(PROMPT), params)
-    return Run(TABLE, opening, drafter, k, grammars=grammars(), **options)
+    return GenerationRun(TARGET, opening, drafter, k, grammars=grammars(), **options)
 
 
-def drafter_of(name: str) -> Drafter | None:
-    """``free model`` knows nothing of grammars, so some of what it drafts is cut."""
-    guess = replace(TABLE, quality=0.7)
+def make_drafter(name: str) -> Drafter | None:
+    """``free model`` ignores the grammar, so some of its proposals are truncated."""
+    draft_options = replace(TARGET, quality=0.7)
     make: dict[str, Callable[[], Drafter | None]] = {
         "off": lambda: None,
         "ngram": lambda: NgramDrafter(1, 3),
-        "model": lambda: ModelDrafter(FakeEngine(guess, sleep=None), grammars=grammars()),
-        "free model": lambda: ModelDrafter(FakeEngine(guess, sleep=None)),
+        "model": lambda: ModelDrafter(FakeEngine(draft_options, sleep=None), grammars=grammars()),
+        "free model": lambda: ModelDrafter(FakeEngine(draft_options, sleep=None)),
     }
     return make[name]()
 
 
 @pytest.mark.parametrize("options", OPTIONS)
 @pytest.mark.parametrize("grammar", GRAMMARS)
-def test_no_drafter_and_no_k_changes_a_token(grammar: str, options: str) -> None:
-    expected, dead_end = plain(grammar, options)
+def test_output_is_independent_of_drafter_and_draft_length(grammar: str, options: str) -> None:
+    expected, dead_end = reference_output(grammar, options)
     for drafter in DRAFTERS:
         for k in (1, 4, 8) if drafter != "off" else (0,):
-            run = run_of(sampling_of(grammar, options), drafter_of(drafter), k, step_tokens=5 if k == 8 else 64)
-            assert run.all() == expected, (drafter, k)
+            run = make_run(make_params(grammar, options), make_drafter(drafter), k, step_tokens=5 if k == 8 else 64)
+            assert run.generate() == expected, (drafter, k)
             assert run.dead_end == dead_end, (drafter, k)
 
 
 @pytest.mark.parametrize("drafter", ["off", "ngram", "model"])
 @pytest.mark.parametrize("grammar", GRAMMARS)
-def test_no_move_changes_a_token(grammar: str, drafter: str) -> None:
-    expected, _ = plain(grammar, "sampled")
-    for move_after in range(1, len(expected), 9):
-        run = run_of(sampling_of(grammar, "sampled"), drafter_of(drafter), 4)
-        assert run.all(move_after=move_after) == expected, move_after
+def test_failover_does_not_change_the_output(grammar: str, drafter: str) -> None:
+    expected, _ = reference_output(grammar, "sampled")
+    for fail_over_after in range(1, len(expected), 9):
+        run = make_run(make_params(grammar, "sampled"), make_drafter(drafter), 4)
+        assert run.generate(fail_over_after=fail_over_after) == expected, fail_over_after
 
 
 @pytest.mark.parametrize("options", ["greedy", "sampled", "cut"])
-def test_answers_are_what_their_grammar_says(options: str) -> None:
-    tokens, _ = plain("schema", options)
+def test_output_matches_the_grammar(options: str) -> None:
+    tokens, _ = reference_output("schema", options)
     value = json.loads(bytes(tokens[:-1]))
     assert tokens[-1] == EOS
     assert set(value) <= {"rider", "places", "note"}
     assert value["rider"] in ("ada", "adam", "grace")
-    tokens, _ = plain("regex", options)
+    tokens, _ = reference_output("regex", options)
     assert re.fullmatch(GRAMMARS["regex"].source, bytes(tokens[:-1]).decode())
 
 
 @pytest.mark.parametrize("drafter", ["ngram", "model", "free model"])
-def test_rejected_in_place_answers_are_what_their_grammar_says(drafter: str) -> None:
-    """Rejection mode: nothing is cut, and forbidden drafts lose to what the grammar leaves."""
+def test_rejection_mode_output_matches_the_grammar(drafter: str) -> None:
+    """Rejection mode does not truncate proposals. It rejects forbidden drafts and samples an allowed token."""
     accepted = 0
     for seed in range(8):
-        params = replace(sampling_of("regex", "sampled"), seed=seed, verification_mode=VerificationMode.REJECTION)
-        run = run_of(params, drafter_of(drafter), 4)
-        tokens = run.all()
+        params = replace(make_params("regex", "sampled"), seed=seed, verification_mode=VerificationMode.REJECTION)
+        run = make_run(params, make_drafter(drafter), 4)
+        tokens = run.generate()
         assert tokens[-1] == EOS
         assert re.fullmatch(GRAMMARS["regex"].source, bytes(tokens[:-1]).decode())
         accepted += run.accepted
     assert accepted > 0
 
 
-def test_a_limit_inside_the_grammar_ends_the_answer_there() -> None:
-    run = run_of(sampling_of("schema", "short"), drafter_of("model"), 8)
-    assert len(run.all()) == 9
+def test_max_tokens_ends_the_output_inside_the_grammar() -> None:
+    run = make_run(make_params("schema", "short"), make_drafter("model"), 8)
+    assert len(run.generate()) == 9
     assert run.finish == Finish(FinishReason.LENGTH)
-    full, _ = plain("schema", "sampled")
+    full, _ = reference_output("schema", "sampled")
     assert grammars().state(GRAMMARS["schema"], run.output).num_valid_tokens(full[9:]) <= len(full) - 9
 
 
-def test_min_tokens_beyond_what_the_grammar_has_is_a_dead_end() -> None:
+def test_min_tokens_beyond_the_longest_match_is_a_dead_end() -> None:
     params = SamplingParams(max_tokens=20, min_tokens=10, grammar=Grammar(GrammarKind.REGEX, "abc"))
-    run = run_of(params, drafter_of("model"), 4)
-    assert run.all() == tuple(b"abc")
+    run = make_run(params, make_drafter("model"), 4)
+    assert run.generate() == tuple(b"abc")
     assert run.dead_end
 
 
-def test_a_drafter_that_knows_the_grammar_is_right_more_often_and_nothing_forbidden_is_verified() -> None:
+def test_a_grammar_aware_drafter_has_more_accepted_tokens_per_round() -> None:
     rates = {}
     for name in ("model", "free model"):
-        runs = [run_of(replace(sampling_of("schema", "sampled"), seed=seed), drafter_of(name), 4) for seed in range(6)]
+        runs = [
+            make_run(replace(make_params("schema", "sampled"), seed=seed), make_drafter(name), 4) for seed in range(6)
+        ]
         for run in runs:
-            run.all()
+            run.generate()
         rates[name] = sum(run.accepted - run.forced for run in runs) / sum(run.rounds for run in runs)
     assert rates["model"] > 1.5 * rates["free model"], rates
 
 
-def test_what_a_grammar_forces_is_drafted_without_asking_the_model() -> None:
-    engine = RecordingEngine(TABLE)
+def test_forced_tokens_are_drafted_without_running_the_model() -> None:
+    engine = RecordingEngine(TARGET)
     drafter = ModelDrafter(engine, grammars=grammars())
     params = SamplingParams(grammar=Grammar(GrammarKind.REGEX, "place: (first|second) of all"), temperature=0)
     drafter.open(DraftSession.opened(SessionOpen("s", 1, "r", PROMPT, len(PROMPT), params), ""))
     (proposal,) = drafter.propose([DraftRequest("s", len(PROMPT), 16)])
     assert re.fullmatch("place: (first of |second of)", bytes(proposal.tokens).decode())
-    assert len(engine.plans) == 1, "one choice was the model's"
-    run = run_of(params, drafter_of("model"), 20)
-    run.all()
+    assert len(engine.plans) == 1, "the model should run only for the one unforced token"
+    run = make_run(params, make_drafter("model"), 20)
+    run.generate()
     assert run.accepted >= len(run.output) - run.rounds
 
 
 @pytest.mark.parametrize("mode", VerificationMode)
-def test_a_verifier_that_gets_no_drafts_verifies_what_the_grammar_forces(mode: VerificationMode) -> None:
-    """In fewer rounds than tokens, saying who drafted them; a drafter's own drafts are verified instead."""
+def test_a_verifier_without_drafts_proposes_the_forced_tokens_itself(mode: VerificationMode) -> None:
+    """Forced tokens take few rounds and are attributed to the grammar. A drafter's proposal takes precedence."""
     regex = Grammar(GrammarKind.REGEX, "place: (first|second) of all the riders")
     params = SamplingParams(max_tokens=LENGTH, grammar=regex, temperature=1, seed=3, verification_mode=mode)
-    run = run_of(params, None, 0)
-    text = bytes(run.all()[:-1]).decode()
+    run = make_run(params, None, 0)
+    text = bytes(run.generate()[:-1]).decode()
     assert re.fullmatch(regex.source, text)
     assert run.rounds <= 5
     assert run.accepted == run.forced >= len(text) - run.rounds
     if mode is VerificationMode.AGREEMENT:
-        drafted = run_of(params, drafter_of("model"), 4)
-        assert bytes(drafted.all()[:-1]).decode() == text
+        drafted = make_run(params, make_drafter("model"), 4)
+        assert bytes(drafted.generate()[:-1]).decode() == text
         assert drafted.forced < drafted.accepted
 
 
 @pytest.mark.parametrize("mode", VerificationMode)
-def test_a_grammar_that_grows_too_dear_ends_the_answer_at_the_same_token_whatever_is_drafted(
+def test_the_grammar_complexity_limit_ends_the_output_at_the_same_token_for_every_drafter(
     mode: VerificationMode,
 ) -> None:
     limited = Grammars(
@@ -239,15 +243,15 @@ def test_a_grammar_that_grows_too_dear_ends_the_answer_at_the_same_token_whateve
     outputs = []
     for drafter in DRAFTERS:
         opening = SessionOpen("s", 1, "r", PROMPT, len(PROMPT), params)
-        run = Run(TABLE, opening, drafter_of(drafter), 4, grammars=limited)
-        outputs.append(run.all())
+        run = GenerationRun(TARGET, opening, make_drafter(drafter), 4, grammars=limited)
+        outputs.append(run.generate())
         assert run.dead_end, drafter
     assert 3 < len(outputs[0]) < LENGTH
     assert set(outputs) == {outputs[0]}
 
 
-def test_drafts_that_break_the_grammar_are_cut_before_they_are_verified() -> None:
-    run = run_of(SamplingParams(max_tokens=9, grammar=Grammar(GrammarKind.REGEX, "abc+d")), None, 0, step_tokens=256)
+def test_drafts_that_violate_the_grammar_are_truncated_before_verification() -> None:
+    run = make_run(SamplingParams(max_tokens=9, grammar=Grammar(GrammarKind.REGEX, "abc+d")), None, 0, step_tokens=256)
     fence = Fence("s", "i", run.opening.lease_epoch, 1, len(PROMPT), PrefixDigest(PROMPT).value)
     run.verifier.submit("r", VerifyTask(fence, Proposal(tuple(b"abxcd"))), 0.0)
     plan = run.verifier.plan(0.0)

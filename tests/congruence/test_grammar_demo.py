@@ -16,7 +16,7 @@ from paceline.types.params import Grammar, GrammarKind
 pytestmark = pytest.mark.model
 
 VOCAB = 49152
-END = 2  # <|im_end|>
+EOS = 2  # <|im_end|>
 SCHEMA = {
     "type": "object",
     "properties": {
@@ -39,47 +39,47 @@ def codec() -> TextCodec:
 
 @pytest.fixture(scope="module")
 def grammars() -> Grammars:
-    return make_grammars(tokenizer_files(resolve("demo").folder), eos=[END], vocab_size=VOCAB)
+    return make_grammars(tokenizer_files(resolve("demo").folder), eos=[EOS], vocab_size=VOCAB)
 
 
-def written(grammars: Grammars, grammar: Grammar, rng: random.Random) -> list[int]:
-    """An answer drawn at random; every mask is compared with that of a state that never looked ahead."""
+def random_output(grammars: Grammars, grammar: Grammar, rng: random.Random) -> list[int]:
+    """Sample a random valid output, comparing every mask with that of a fresh state that never looked ahead."""
     state, tokens = grammars.state(grammar), list[int]()
     while len(tokens) < 200:
-        ahead = grammars.state(grammar, tokens).allowed(())
+        fresh_mask = grammars.state(grammar, tokens).allowed(())
         mask = state.allowed(())
         assert mask is not None
-        assert ahead is not None
-        assert mask.equal(ahead), tokens
+        assert fresh_mask is not None
+        assert mask.equal(fresh_mask), tokens
         allowed = mask.nonzero().flatten().tolist()
-        token = END if END in allowed else rng.choice(allowed)
-        state.allowed([token, rng.choice(allowed)])  # a draft that is then taken back
+        token = EOS if EOS in allowed else rng.choice(allowed)
+        state.allowed([token, rng.choice(allowed)])  # look ahead over drafts that are then rolled back
         tokens.append(token)
         state.commit([token])
-        if token == END:
+        if token == EOS:
             return tokens[:-1]
-    raise AssertionError("the answer never ended")
+    raise AssertionError("the output never ended")
 
 
-def test_answers_have_the_schemas_form(grammars: Grammars, codec: TextCodec) -> None:
+def test_outputs_match_the_json_schema(grammars: Grammars, codec: TextCodec) -> None:
     rng = random.Random(2)
     grammar = Grammar(GrammarKind.JSON_SCHEMA, json.dumps(SCHEMA))
     for _ in range(12):
-        value = json.loads(codec.decode(written(grammars, grammar, rng)))
+        value = json.loads(codec.decode(random_output(grammars, grammar, rng)))
         assert {"name", "age", "kind"} <= set(value) <= set(SCHEMA["properties"])  # type: ignore[call-overload]
         assert value["kind"] in ("alpha", "alpine", "beta")
         assert 0 <= value["age"] <= 150
         assert len(value["name"]) <= 16
 
 
-def test_answers_match_their_expression(grammars: Grammars, codec: TextCodec) -> None:
+def test_outputs_match_the_regex(grammars: Grammars, codec: TextCodec) -> None:
     rng = random.Random(3)
     for _ in range(12):
-        text = codec.decode(written(grammars, Grammar(GrammarKind.REGEX, PATTERN), rng))
+        text = codec.decode(random_output(grammars, Grammar(GrammarKind.REGEX, PATTERN), rng))
         assert re.fullmatch(PATTERN, text), text
 
 
-def test_a_text_that_is_forced_comes_in_its_usual_tokens(grammars: Grammars, codec: TextCodec) -> None:
+def test_forced_text_uses_its_canonical_tokenization(grammars: Grammars, codec: TextCodec) -> None:
     text = "constitutional rights of people"
-    tokens = written(grammars, Grammar(GrammarKind.REGEX, text), random.Random(4))
+    tokens = random_output(grammars, Grammar(GrammarKind.REGEX, text), random.Random(4))
     assert tokens == codec.encode(text)

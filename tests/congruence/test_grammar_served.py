@@ -1,4 +1,4 @@
-"""Grammars from a client's call to its answer, through the real SDK and HTTP, router, draft worker and target."""
+"""Structured output through the SDK and the HTTP API, on a real router, draft worker and verifier."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def target() -> AsyncIterator[str]:
 async def draft() -> AsyncIterator[str]:
     config = DraftConfig(engine=EngineConfig(model=f"{MODEL},quality=0.8"))
     offered = draft_assembly.assemble(config, quiet)
-    worker = DraftWorker([each.drafter for each in offered], "ngram", incarnation="d-1")
+    worker = DraftWorker([offer.drafter for offer in offered], "ngram", incarnation="d-1")
     service = draft_service.DraftService(worker, draft_assembly.describe(config, offered, "d-1"))
     server = WorkerServer("127.0.0.1", 0, services=(draft_service.SERVICE_NAME,), add=draft_service.add_to(service))
     async with serving(server, service) as address:
@@ -76,7 +76,7 @@ async def draft() -> AsyncIterator[str]:
 
 
 @dataclass
-class Served:
+class Clients:
     http: httpx.AsyncClient
     sdk: AsyncClient
 
@@ -85,8 +85,8 @@ class Served:
 
 
 @contextlib.asynccontextmanager
-async def cluster(**settings: Any) -> AsyncIterator[Served]:
-    """One of each, and its router's settings."""
+async def cluster(**settings: Any) -> AsyncIterator[Clients]:
+    """Run a verifier, a draft worker and a router. ``settings`` go to the router."""
     async with target() as verifier_address, draft() as draft_address:
         config = RouterConfig(verifiers=(verifier_address,), drafts=(draft_address,), **PATIENT_ROUTER, **settings)
         router = await connected(config, random.Random(7))
@@ -98,7 +98,7 @@ async def cluster(**settings: Any) -> AsyncIterator[Served]:
                 httpx.AsyncClient(transport=transport, base_url="http://test", timeout=PATIENCE_S) as http,
                 AsyncClient(f"127.0.0.1:{port}", timeout=PATIENCE_S) as sdk,
             ):
-                yield Served(http, sdk)
+                yield Clients(http, sdk)
         finally:
             await ingress.stop(0)
             await router.close()
@@ -110,10 +110,12 @@ SPECULATION: list[dict[str, Any]] = [
 ]
 
 
-async def test_answers_over_http_are_of_the_schema_and_the_same_however_they_are_drafted() -> None:
-    async with cluster() as served:
-        answers = await asyncio.gather(*(served.chat(speculation=asked, **AS_SCHEMA) for asked in SPECULATION))
-    bodies = [answer.json() for answer in answers]
+async def test_http_output_matches_the_schema_and_is_independent_of_speculation() -> None:
+    async with cluster() as clients:
+        responses = await asyncio.gather(
+            *(clients.chat(speculation=speculation, **AS_SCHEMA) for speculation in SPECULATION)
+        )
+    bodies = [response.json() for response in responses]
     texts = {body["choices"][0]["message"]["content"] for body in bodies}
     assert len(texts) == 1
     value = json.loads(texts.pop())
@@ -121,39 +123,41 @@ async def test_answers_over_http_are_of_the_schema_and_the_same_however_they_are
     assert 1 <= value["place"] <= 40
     assert {body["choices"][0]["finish_reason"] for body in bodies} == {"stop"}
     accepted = [body["metrics"]["speculative_decoding"]["num_accepted_draft_tokens"] for body in bodies]
-    assert bodies[0]["paceline"]["models"]["proposers"] == ["grammar"], "with no drafter, what is forced is drafted"
+    assert bodies[0]["paceline"]["models"]["proposers"] == ["grammar"], "forced tokens need no drafter"
     assert max(accepted) > accepted[0], accepted
 
 
-async def test_rejection_mode_keeps_to_the_grammar() -> None:
-    async with cluster() as served:
-        asked = {"mode": "fixed", "max_draft_tokens": 4, "drafter": "model"}
-        answer = await served.chat(speculation=asked, verification_mode="rejection", temperature=0.9, **AS_SCHEMA)
-    assert json.loads(answer.json()["choices"][0]["message"]["content"]).keys() == {"rider", "place"}
+async def test_rejection_mode_follows_the_grammar() -> None:
+    async with cluster() as clients:
+        speculation = {"mode": "fixed", "max_draft_tokens": 4, "drafter": "model"}
+        response = await clients.chat(
+            speculation=speculation, verification_mode="rejection", temperature=0.9, **AS_SCHEMA
+        )
+    assert json.loads(response.json()["choices"][0]["message"]["content"]).keys() == {"rider", "place"}
 
 
-async def test_answers_over_the_sdk_match() -> None:
+async def test_sdk_output_matches_regex_lark_and_json_schema() -> None:
     speculation = Speculation("fixed", 4, "model")
-    async with cluster() as served:
-        by_regex = await served.sdk.generate("who?", regex="(ada|grace) is [0-9]{1,3}", speculation=speculation)
-        by_lark = await served.sdk.generate("who?", grammar='start: ("ada" | "grace") " is " /[0-9]{1,3}/', seed=2)
-        by_schema = await served.sdk.generate("who?", json_schema=SCHEMA, max_tokens=80)
+    async with cluster() as clients:
+        by_regex = await clients.sdk.generate("who?", regex="(ada|grace) is [0-9]{1,3}", speculation=speculation)
+        by_lark = await clients.sdk.generate("who?", grammar='start: ("ada" | "grace") " is " /[0-9]{1,3}/', seed=2)
+        by_schema = await clients.sdk.generate("who?", json_schema=SCHEMA, max_tokens=80)
     assert re.fullmatch("(ada|grace) is [0-9]{1,3}", by_regex.text)
     assert re.fullmatch("(ada|grace) is [0-9]{1,3}", by_lark.text)
     assert json.loads(by_schema.text)["rider"] in ("ada", "grace")
 
 
-async def test_a_bad_grammar_is_an_error_by_name_through_every_door_and_the_next_answer_comes() -> None:
-    async with cluster() as served:
+async def test_an_invalid_grammar_is_rejected_on_both_frontends_and_later_requests_succeed() -> None:
+    async with cluster() as clients:
         bad = {"type": "json_schema", "json_schema": {"name": "n", "schema": {"type": "nope"}}}
-        answer = await served.chat(response_format=bad)
-        told = answer.json()["error"]
-        assert (answer.status_code, told["param"]) == (400, "grammar.json_schema")
-        assert "Invalid type: nope" in told["message"]
+        response = await clients.chat(response_format=bad)
+        error = response.json()["error"]
+        assert (response.status_code, error["param"]) == (400, "grammar.json_schema")
+        assert "Invalid type: nope" in error["message"]
         with pytest.raises(InvalidRequestError, match=r"grammar\.regex: expected a grammar that compiles.*unclosed"):
-            await served.sdk.generate("who?", regex="(")
+            await clients.sdk.generate("who?", regex="(")
         with pytest.raises(InvalidRequestError, match="ignore_eos: expected False with a grammar"):
-            await served.sdk.generate("who?", regex="a", ignore_eos=True)
+            await clients.sdk.generate("who?", regex="a", ignore_eos=True)
         with pytest.raises(InvalidRequestError, match="sampling: expected options that leave a token"):
-            await served.sdk.generate("who?", regex="abc", min_tokens=10, max_tokens=20)
-        assert (await served.sdk.generate("who?", regex="abc")).text == "abc"
+            await clients.sdk.generate("who?", regex="abc", min_tokens=10, max_tokens=20)
+        assert (await clients.sdk.generate("who?", regex="abc")).text == "abc"

@@ -1,6 +1,6 @@
-"""A hidden-state drafter the whole way: features by their own stream, drafts through the router, the target's tokens.
+"""Hidden-state drafters in a cluster: features use their own stream, drafts go via the router, output is unchanged.
 
-The drafter's weights are random: what it drafts is judged and rejected, which is the harder half of being lossless.
+The drafters' weights are random, so their drafts are rejected, which is the harder case for losslessness.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OFF = Speculation(mode="off")
 PROMPTS = ("Once upon a time there was", "Count: one, two, three, four, one, two, three,")
 TOKENS = 24
 
-LONG_WAIT_MS = 1000.0  # features that are on their way come, though a CPU is seldom free; some rounds wait in vain
+LONG_WAIT_MS = 1000.0  # long enough for features to arrive on a busy machine; some rounds wait in vain
 
 
 @pytest.fixture(scope="module")
@@ -53,11 +53,11 @@ def configs(
     return target, DraftConfig(engine=None, drafters=drafters, default_drafter=name, hidden=hidden)
 
 
-async def answers(client: AsyncClient, **options: Any) -> list[Any]:
-    """Of all prompts, at once; the second is prefilled in several steps."""
+async def generate_all(client: AsyncClient, **options: Any) -> list[Any]:
+    """Generate for both prompts concurrently. The second needs chunked prefill."""
     prompts = [PROMPTS[0], " ".join(PROMPTS[1:] * 12)]
-    asked = [client.generate(prompt, max_tokens=TOKENS, seed=11, ignore_eos=True, **options) for prompt in prompts]
-    return list(await asyncio.gather(*asked))
+    requests = [client.generate(prompt, max_tokens=TOKENS, seed=11, ignore_eos=True, **options) for prompt in prompts]
+    return list(await asyncio.gather(*requests))
 
 
 def drafting(drafter: str = "dspark") -> Speculation:
@@ -65,66 +65,68 @@ def drafting(drafter: str = "dspark") -> Speculation:
 
 
 def unreachable(address: str) -> AbstractAsyncContextManager[grpc.aio.Channel]:
-    """Nobody listens there: features never come."""
+    """Connect to a closed port, so that features never arrive."""
     del address
     return OPEN.channel("127.0.0.1:1")
 
 
 @asynccontextmanager
-async def fleeting(address: str) -> AsyncIterator[grpc.aio.Channel]:
-    """A connection that is cut again and again."""
+async def flaky(address: str) -> AsyncIterator[grpc.aio.Channel]:
+    """Open a channel that closes after 150 ms, on every reconnect."""
     async with OPEN.channel(address) as channel:
         asyncio.get_running_loop().call_later(0.15, lambda: asyncio.ensure_future(channel.close()))
         yield channel
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
-async def test_the_text_is_plain_decodings_and_drafts_are_made(folder: Path, temperature: float) -> None:
+async def test_dspark_drafts_and_the_output_matches_plain_decoding(folder: Path, temperature: float) -> None:
     async with small_cluster(*configs(folder)) as (_, client):
-        plain = await answers(client, temperature=temperature, speculation=OFF)
+        plain = await generate_all(client, temperature=temperature, speculation=OFF)
         for drafter in ("dspark", "auto", ""):
-            drafted = await answers(client, temperature=temperature, speculation=drafting(drafter))
-            assert [each.token_ids for each in drafted] == [each.token_ids for each in plain]
-            if drafter != "auto":  # which may not think much of it
-                assert all(each.speculation.drafted_tokens > TOKENS for each in drafted)
-        auto = await answers(client, temperature=temperature)  # the defaults
-        assert [each.token_ids for each in auto] == [each.token_ids for each in plain]
-        rejection = await answers(
+            drafted = await generate_all(client, temperature=temperature, speculation=drafting(drafter))
+            assert [output.token_ids for output in drafted] == [output.token_ids for output in plain]
+            if drafter != "auto":  # auto may prefer another drafter
+                assert all(output.speculation.drafted_tokens > TOKENS for output in drafted)
+        auto = await generate_all(client, temperature=temperature)  # the defaults
+        assert [output.token_ids for output in auto] == [output.token_ids for output in plain]
+        rejection = await generate_all(
             client, temperature=temperature, verification_mode="rejection", speculation=drafting()
         )
-        assert all(each.speculation.drafted_tokens > TOKENS and len(each.token_ids) == TOKENS for each in rejection)
+        assert all(
+            output.speculation.drafted_tokens > TOKENS and len(output.token_ids) == TOKENS for output in rejection
+        )
 
 
-async def test_eagle3_drafts_and_changes_no_token(eagle: Path) -> None:
+async def test_eagle3_drafts_and_the_output_matches_plain_decoding(eagle: Path) -> None:
     async with small_cluster(*configs(eagle, name="eagle3")) as (_, client):
         for temperature in (0.0, 1.0):
-            plain = await answers(client, temperature=temperature, speculation=OFF)
-            drafted = await answers(client, temperature=temperature, speculation=drafting("eagle3"))
-            assert [each.token_ids for each in drafted] == [each.token_ids for each in plain]
-            assert all(each.speculation.drafted_tokens > TOKENS for each in drafted)
+            plain = await generate_all(client, temperature=temperature, speculation=OFF)
+            drafted = await generate_all(client, temperature=temperature, speculation=drafting("eagle3"))
+            assert [output.token_ids for output in drafted] == [output.token_ids for output in plain]
+            assert all(output.speculation.drafted_tokens > TOKENS for output in drafted)
 
 
-@pytest.mark.parametrize("connect", [unreachable, fleeting])
-async def test_features_that_never_come_or_break_off_change_no_token(folder: Path, connect: Connect) -> None:
+@pytest.mark.parametrize("connect", [unreachable, flaky])
+async def test_missing_or_interrupted_features_do_not_change_the_output(folder: Path, connect: Connect) -> None:
     async with small_cluster(*configs(folder, wait_ms=1.0), connect=connect) as (_, client):
-        plain = await answers(client, temperature=1.0, speculation=OFF)
-        drafted = await answers(client, temperature=1.0, speculation=drafting())
-    assert [each.token_ids for each in drafted] == [each.token_ids for each in plain]
+        plain = await generate_all(client, temperature=1.0, speculation=OFF)
+        drafted = await generate_all(client, temperature=1.0, speculation=drafting())
+    assert [output.token_ids for output in drafted] == [output.token_ids for output in plain]
     if connect is unreachable:
-        assert not any(each.speculation.drafted_tokens for each in drafted)
+        assert not any(output.speculation.drafted_tokens for output in drafted)
 
 
-async def test_a_target_that_keeps_no_features_is_drafted_for_without_them(folder: Path) -> None:
+async def test_a_verifier_without_features_uses_another_drafter(folder: Path) -> None:
     async with small_cluster(*configs(folder, projector=False)) as (_, client):
-        plain = await answers(client, temperature=0.0, speculation=OFF)
-        drafted = await answers(client, temperature=0.0, speculation=Speculation(mode="fixed", max_draft_tokens=4))
+        plain = await generate_all(client, temperature=0.0, speculation=OFF)
+        drafted = await generate_all(client, temperature=0.0, speculation=Speculation(mode="fixed", max_draft_tokens=4))
         models = await client.models()
-    assert [each.token_ids for each in drafted] == [each.token_ids for each in plain]
+    assert [output.token_ids for output in drafted] == [output.token_ids for output in plain]
     assert models[0].drafters == ("auto", "ngram")
-    assert drafted[1].speculation.accepted_tokens  # the repeated prompt is looked up
+    assert drafted[1].speculation.accepted_tokens  # n-gram lookup matches the repetitive prompt
 
 
-def test_a_drafter_of_another_target_is_refused_by_name(folder: Path) -> None:
+def test_a_drafter_trained_for_another_target_is_rejected(folder: Path) -> None:
     target, _ = configs(folder)
     other = target.model_copy(update={"engine": EngineConfig(model="demo@layers=3", kv_tokens=256)})
     with pytest.raises(InvalidRequest, match=r"projectors: expected drafters for .*trained for another target"):

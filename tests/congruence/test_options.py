@@ -1,4 +1,4 @@
-"""Speculation changes no token under any option: verifier and drafters against plain decoding of the same model."""
+"""Speculation does not change the output under any sampling option, compared with plain decoding."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from paceline.types.messages import (
 )
 from paceline.types.params import SamplingParams
 
-from tests.congruence.answer_kit import Run
+from tests.congruence.generation_kit import GenerationRun
 from tests.unit.sampling.logits_processors_reference import shaped_slowly
 
-TABLE = FakeOptions(seed=2, order=1, spread=0.8, eos=0.05)
-EOS = TABLE.eos_token_id
+TARGET = FakeOptions(seed=2, order=1, spread=0.8, eos=0.05)
+EOS = TARGET.eos_token_id
 PROMPT = tuple(b"once upon a time, upon a hill")
 LENGTH = 40
 
@@ -42,81 +42,86 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 
 
-def opening_of(options: dict[str, Any], **changes: Any) -> SessionOpen:
+def make_opening(options: dict[str, Any], **changes: Any) -> SessionOpen:
     sampling = SamplingParams(**({"max_tokens": LENGTH, "seed": 11, "temperature": 0.8} | options))
     fields: dict[str, Any] = {"session_id": "s", "lease_epoch": 1, "router_id": "r", "tokens": PROMPT, "choice": 2}
     return SessionOpen(**(fields | {"prompt_len": len(PROMPT), "sampling": sampling} | changes))
 
 
 @cache
-def plain(name: str, temperature: float) -> tuple[int, ...]:
-    """The model alone: its next logits, shaped the slow way, sampled."""
-    opening = opening_of(OPTIONS[name] | {"temperature": temperature})
-    params, engine, output = opening.sampling, FakeEngine(TABLE, sleep=None), list[int]()
+def reference_output(name: str, temperature: float) -> tuple[int, ...]:
+    """Decode without speculation, using the reference implementation of the logits processors."""
+    opening = make_opening(OPTIONS[name] | {"temperature": temperature})
+    params, engine, output = opening.sampling, FakeEngine(TARGET, sleep=None), list[int]()
     while len(output) < params.max_tokens:
         logits = engine.next_logits([*PROMPT, *output])
-        shaped = torch.from_numpy(shaped_slowly(logits.tolist(), params, PROMPT, output, eos=EOS))
-        output.append(int(sample(shaped[None], [Row(params, len(output), opening.choice)])[0]))
+        processed = torch.from_numpy(shaped_slowly(logits.tolist(), params, PROMPT, output, eos=EOS))
+        output.append(int(sample(processed[None], [Row(params, len(output), opening.choice)])[0]))
         if output[-1] in {EOS, *params.stop_token_ids}:
             break
     return tuple(output)
 
 
-def drafter_of(name: str) -> Drafter | None:
+def make_drafter(name: str) -> Drafter | None:
     if name == "model":
-        return ModelDrafter(FakeEngine(replace(TABLE, quality=0.85), sleep=None))
+        return ModelDrafter(FakeEngine(replace(TARGET, quality=0.85), sleep=None))
     return NgramDrafter() if name == "ngram" else None
 
 
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
 @pytest.mark.parametrize("name", OPTIONS)
 @pytest.mark.parametrize(("drafter", "k"), [("off", 0), ("ngram", 4), ("model", 1), ("model", 4), ("model", 8)])
-def test_an_option_means_the_same_with_drafts_and_without(name: str, drafter: str, k: int, temperature: float) -> None:
-    expected = plain(name, temperature)
-    run = Run(TABLE, opening_of(OPTIONS[name] | {"temperature": temperature}), drafter_of(drafter), k)
-    assert run.all() == expected
+def test_output_is_the_same_with_and_without_speculation(name: str, drafter: str, k: int, temperature: float) -> None:
+    expected = reference_output(name, temperature)
+    run = GenerationRun(TARGET, make_opening(OPTIONS[name] | {"temperature": temperature}), make_drafter(drafter), k)
+    assert run.generate() == expected
     assert (run.accepted > 0) == (drafter != "off") or drafter == "ngram"
 
 
 @pytest.mark.parametrize("name", OPTIONS)
-@pytest.mark.parametrize("move_after", [1, 7, 13])
-def test_an_option_survives_a_failover(name: str, move_after: int) -> None:
-    """Another verifier knows prompt, output and how much of it is which."""
-    run = Run(TABLE, opening_of(OPTIONS[name]), drafter_of("model"), 4)
-    assert run.all(move_after=move_after) == plain(name, 0.8)
+@pytest.mark.parametrize("fail_over_after", [1, 7, 13])
+def test_an_option_survives_a_failover(name: str, fail_over_after: int) -> None:
+    """The new verifier receives all tokens and the prompt length, from which it rebuilds the options' state."""
+    run = GenerationRun(TARGET, make_opening(OPTIONS[name]), make_drafter("model"), 4)
+    assert run.generate(fail_over_after=fail_over_after) == reference_output(name, 0.8)
 
 
-def test_the_options_matter() -> None:
-    """Each changes the answer, so the tests above would notice if it were left out."""
-    answers = [plain(name, 0.8) for name in OPTIONS]
-    assert len(set(answers)) == len(answers)
+def test_every_option_changes_the_output() -> None:
+    """The tests above would therefore notice if an option were ignored."""
+    outputs = [reference_output(name, 0.8) for name in OPTIONS]
+    assert len(set(outputs)) == len(outputs)
 
 
 def test_min_tokens_and_bad_words_hold() -> None:
-    free, text = plain("none", 0.8), bytes(token for token in plain("bad words", 0.8) if token != EOS)
-    assert len(free) < 20 <= len(plain("min_tokens", 0.8)) - 1
+    unconstrained, text = (
+        reference_output("none", 0.8),
+        bytes(token for token in reference_output("bad words", 0.8) if token != EOS),
+    )
+    assert len(unconstrained) < 20 <= len(reference_output("min_tokens", 0.8)) - 1
     assert not any(bytes(word) in b"l" + text for word in OPTIONS["bad words"]["bad_words"])
 
 
-def test_the_model_drafter_needs_the_options_too() -> None:
-    """The same drafts without them would agree less often."""
+def test_the_model_drafter_applies_the_sampling_options() -> None:
+    """A drafter that ignores the penalty has fewer drafts accepted."""
     options = {"repetition_penalty": 2.0, "temperature": 0.8, "ignore_eos": True}
-    with_them = Run(TABLE, opening_of(options), drafter_of("model"), 4)
-    without = Run(TABLE, opening_of(options), drafter_of("model"), 4)
-    without.session.sampling = replace(without.session.sampling, repetition_penalty=1.0)
-    assert with_them.all() == without.all()
-    assert with_them.accepted > without.accepted
+    with_options = GenerationRun(TARGET, make_opening(options), make_drafter("model"), 4)
+    without_options = GenerationRun(TARGET, make_opening(options), make_drafter("model"), 4)
+    without_options.session.sampling = replace(without_options.session.sampling, repetition_penalty=1.0)
+    assert with_options.generate() == without_options.generate()
+    assert with_options.accepted > without_options.accepted
 
 
 @pytest.mark.parametrize(("drafter", "k"), [("off", 0), ("model", 1), ("model", 4)])
-def test_options_that_contradict_each_other_end_the_answer_where_they_do(drafter: str, k: int) -> None:
-    """Two letters are left, of which neither may come twice, nor again after the other: two tokens, then none."""
+def test_contradictory_options_end_the_output_at_the_dead_end(drafter: str, k: int) -> None:
+    """Only x and y are allowed, and xx, yy, xyx and yxy are banned, so no token can follow the second."""
     x, y = b"xy"
-    others = [token for token in range(TABLE.vocab_size) if token not in {x, y}]
+    others = [token for token in range(TARGET.vocab_size) if token not in {x, y}]
     words = (*((token,) for token in others[64:]), (x, x), (y, y), (x, y, x), (y, x, y))
     stops = {"stop_token_ids": tuple(others[:64]), "min_tokens": LENGTH}
-    run = Run(TABLE, opening_of({"bad_words": words, "temperature": 0.0, **stops}), drafter_of(drafter), k)
-    output = run.all()
+    run = GenerationRun(
+        TARGET, make_opening({"bad_words": words, "temperature": 0.0, **stops}), make_drafter(drafter), k
+    )
+    output = run.generate()
     assert run.dead_end
     assert sorted(output) == [x, y]
     assert (run.accepted > 0) == (drafter == "model")
@@ -124,30 +129,30 @@ def test_options_that_contradict_each_other_end_the_answer_where_they_do(drafter
 
 @pytest.mark.parametrize(("drafter", "k"), [("off", 0), ("model", 4)])
 @pytest.mark.parametrize("step_tokens", [64, 5])
-def test_log_probabilities_are_the_models_own(drafter: str, k: int, step_tokens: int) -> None:
-    """Of every committed token and of the prompt, prefilled whole or in chunks: before temperature and options."""
+def test_logprobs_come_from_the_raw_logits(drafter: str, k: int, step_tokens: int) -> None:
+    """Output and prompt logprobs precede temperature and penalties, with or without chunked prefill."""
     options = OPTIONS["all"] | {"logprobs": 3, "prompt_logprobs": 2}
-    run = Run(TABLE, opening_of(options), drafter_of(drafter), k, step_tokens=step_tokens)
-    output = run.all()
-    assert output == plain("all", 0.8)
+    run = GenerationRun(TARGET, make_opening(options), make_drafter(drafter), k, step_tokens=step_tokens)
+    output = run.generate()
+    assert output == reference_output("all", 0.8)
     text = (*PROMPT, *output)
     reported = [*run.prompt_logprobs, *run.logprobs]
     assert [len(run.prompt_logprobs), len(run.logprobs)] == [len(PROMPT) - 1, len(output)]
-    model = FakeEngine(TABLE, sleep=None)
-    for place, each in enumerate(reported, start=1):
-        expected = torch.log_softmax(model.next_logits(text[:place]).double(), dim=0)
+    model = FakeEngine(TARGET, sleep=None)
+    for position, entry in enumerate(reported, start=1):
+        expected = torch.log_softmax(model.next_logits(text[:position]).double(), dim=0)
         order = sorted(range(len(expected)), key=lambda token: (-float(expected[token]), token))
-        count = 2 if place < len(PROMPT) else 3
-        assert each.logprob == pytest.approx(float(expected[text[place]]), abs=1e-5)
-        assert each.top_ids == tuple(order[:count])
-        assert each.top_logprobs == pytest.approx([float(expected[token]) for token in order[:count]], abs=1e-5)
-        assert each.rank == order.index(text[place]) + 1
+        count = 2 if position < len(PROMPT) else 3
+        assert entry.logprob == pytest.approx(float(expected[text[position]]), abs=1e-5)
+        assert entry.top_ids == tuple(order[:count])
+        assert entry.top_logprobs == pytest.approx([float(expected[token]) for token in order[:count]], abs=1e-5)
+        assert entry.rank == order.index(text[position]) + 1
 
 
-def test_a_prompts_log_probabilities_come_once() -> None:
-    """Not again after a move, but still after one that came before any output."""
-    run = Run(TABLE, opening_of({"prompt_logprobs": 0}), None, 0)
-    run.move()
-    run.all(move_after=5)
+def test_prompt_logprobs_are_returned_once() -> None:
+    """A failover before the first output token still returns them, and a later one does not repeat them."""
+    run = GenerationRun(TARGET, make_opening({"prompt_logprobs": 0}), None, 0)
+    run.fail_over()
+    run.generate(fail_over_after=5)
     assert len(run.prompt_logprobs) == len(PROMPT) - 1
     assert run.logprobs == []

@@ -10,7 +10,7 @@ from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.roofline import DEMO_SHAPES, ROW_COUNTS, PeakRates, measure
 from paceline.engine.loader import resolver
 
-from tests.congruence.engine_tiny import kernels_of
+from tests.congruence.engine_tiny import variant_kernels
 from tests.waiting import until_blocking
 
 NAMES = [variant.name for variant in native.variants()]
@@ -18,7 +18,7 @@ NAMES = [variant.name for variant in native.variants()]
 
 @pytest.mark.parametrize("name", NAMES)
 def test_every_variant_is_compared_with_the_roofline(name: str) -> None:
-    rates = measure(kernels_of(name, torch.bfloat16), ((96, 64), (32, 128)), repeats=2)
+    rates = measure(variant_kernels(name, torch.bfloat16), ((96, 64), (32, 128)), repeats=2)
     assert [timing.rows for timing in rates.matmuls] == list(ROW_COUNTS)
     assert all(timing.seconds > 0 for timing in rates.matmuls)
     memory_s = (96 * 64 + 32 * 128) * 2 / rates.read_bytes_s
@@ -30,17 +30,17 @@ def test_every_variant_is_compared_with_the_roofline(name: str) -> None:
 
 @pytest.mark.skipif(len(NAMES) < 2, reason="no kernels for this processor")
 def test_wider_registers_have_a_higher_peak() -> None:
-    data, limits = torch.ones(1 << 20, dtype=torch.uint8), []
+    data, peaks = torch.ones(1 << 20, dtype=torch.uint8), []
     for variant in native.variants():
-        limits.append(PeakRates(kernels_of(variant.name, torch.bfloat16).library, 1))
-        assert limits[-1].read_rate(data) > 0
-    rates = [0.0] * len(limits)
+        peaks.append(PeakRates(variant_kernels(variant.name, torch.bfloat16).library, 1))
+        assert peaks[-1].read_rate(data) > 0
+    rates = [0.0] * len(peaks)
 
-    def wider() -> bool:
-        rates[:] = [max(rate, peak.operation_rate()) for rate, peak in zip(rates, limits, strict=True)]
+    def widest_is_faster() -> bool:
+        rates[:] = [max(rate, peak.operation_rate()) for rate, peak in zip(rates, peaks, strict=True)]
         return rates[0] > 2 * rates[-1]
 
-    until_blocking(wider, "the best variant to have had a CPU to itself")
+    until_blocking(widest_is_faster, "an uncontended measurement of the widest variant")
 
 
 @pytest.mark.model

@@ -1,4 +1,4 @@
-"""Kernels on a held team of threads against the same kernels on teams of their own."""
+"""Kernels give the same results on a held thread team as when each starts its own team."""
 
 import time
 
@@ -10,17 +10,17 @@ from paceline.engine.backends.cpu.linear import NativeLinear
 
 @pytest.fixture(params=[1, 2, 3])
 def kernels(request):
-    found = native.kernels(torch.bfloat16, torch.device("cpu"))
-    if found is None:
+    loaded = native.kernels(torch.bfloat16, torch.device("cpu"))
+    if loaded is None:
         pytest.skip("no native kernels on this machine")
-    before = torch.get_num_threads()
+    num_threads = torch.get_num_threads()
     torch.set_num_threads(request.param)
-    yield found
-    torch.set_num_threads(before)
+    yield loaded
+    torch.set_num_threads(num_threads)
 
 
 def pipeline(kernels):
-    """Serial and parallel kernels, with torch operations and a pause in which the workers fall asleep."""
+    """Return a function that mixes serial and parallel kernels, torch operations and a pause that idles the team."""
     generator = torch.Generator().manual_seed(0)
     weight, rows = (torch.randn(count, 64, generator=generator).bfloat16() for count in (256, 9))
     linear = NativeLinear(weight, None, kernels=kernels)

@@ -1,6 +1,6 @@
-"""Chats with tools: as transformers renders them where a template knows tools, and in words of our own elsewhere.
+"""Tool prompts match transformers if the template supports tools, and use Paceline's fallback text otherwise.
 
-The templates are our own; they treat tools, calls and results as those of four families do.
+The templates were written for these tests and handle tools, calls and results like those of four model families.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from paceline.text.codec import TextCodec
 from paceline.types.requests import Toolbox, ToolCall, ToolCalls, ToolResult
 from transformers import PreTrainedTokenizerFast
 
-from tests.congruence.test_chat_templates import TOKENS, write
+from tests.congruence.test_chat_templates import TOKENS, write_model_folder
 
 HERMES = """\
 {%- if tools %}<s>system
@@ -90,107 +90,111 @@ WEATHER: dict[str, Any] = {"type": "function", "function": {
     },
 }}  # fmt: skip
 CALL = ToolCall("call_1f", "get_weather", '{"city": "Tromsø", "n": [1]}')
-ASKED = ("user", "What's it like?")
-ANSWERED = ("tool", ToolResult("5 °C", "call_1f"))
-CHAT = (ASKED, ("assistant", ToolCalls("", (CALL,))), ANSWERED)
+USER_MESSAGE = ("user", "What's it like?")
+TOOL_MESSAGE = ("tool", ToolResult("5 °C", "call_1f"))
+CHAT = (USER_MESSAGE, ("assistant", ToolCalls("", (CALL,))), TOOL_MESSAGE)
 
 
-def codec_of(folder: Path, template: str) -> TextCodec:
-    return TextCodec(tokenizer_files(write(folder, {"tokenizer_config.json": TOKENS, "chat_template.jinja": template})))
+def make_codec(folder: Path, template: str) -> TextCodec:
+    return TextCodec(
+        tokenizer_files(write_model_folder(folder, {"tokenizer_config.json": TOKENS, "chat_template.jinja": template}))
+    )
 
 
-def rendered(codec: TextCodec, chat: Any, functions: Any = (WEATHER,), form: str | None = None) -> str:
-    """A chat with tools as the service renders it, in the format of its template or another."""
-    toolbox = Toolbox(json.dumps(functions, ensure_ascii=False), form or codec.tool_format)
-    return codec.render_chat([to_template_message(*each) for each in chat], toolbox)
+def render(codec: TextCodec, chat: Any, functions: Any = (WEATHER,), tool_format: str | None = None) -> str:
+    """Render a chat with tools as the server does, by default in the template's own tool format."""
+    toolbox = Toolbox(json.dumps(functions, ensure_ascii=False), tool_format or codec.tool_format)
+    return codec.render_chat([to_template_message(*message) for message in chat], toolbox)
 
 
 @pytest.mark.parametrize(
     ("template", "family", "call_id"),
     [(HERMES, "hermes", "call_1f"), (LLAMA, "llama", "call_1f"), (MISTRAL, "mistral", "9CharsIdX")],
 )
-def test_a_template_that_knows_tools_is_rendered_as_by_transformers(
+def test_a_template_with_tool_support_matches_transformers(
     template: str, family: str, call_id: str, tmp_path: Path
 ) -> None:
-    codec = codec_of(tmp_path, template)
+    codec = make_codec(tmp_path, template)
     assert codec.tool_format == family
     tokenizer: Any = PreTrainedTokenizerFast.from_pretrained(tmp_path)
-    called = {
+    tool_call = {
         "id": call_id,
         "type": "function",
         "function": {"name": CALL.name, "arguments": json.loads(CALL.arguments)},
     }
-    theirs = [
-        {"role": "user", "content": ASKED[1]},
-        {"role": "assistant", "tool_calls": [called]},
+    hf_chat = [
+        {"role": "user", "content": USER_MESSAGE[1]},
+        {"role": "assistant", "tool_calls": [tool_call]},
         {"role": "tool", "tool_call_id": call_id, "name": CALL.name, "content": "5 °C"},
     ]
     call = ToolCall(call_id, CALL.name, CALL.arguments)
-    ours = (ASKED, ("assistant", ToolCalls("", (call,))), ("tool", ToolResult("5 °C", call_id)))
+    chat = (USER_MESSAGE, ("assistant", ToolCalls("", (call,))), ("tool", ToolResult("5 °C", call_id)))
     for length in (1, 3):
         for tools in ([WEATHER], None):
-            expected = tokenizer.apply_chat_template(theirs[:length], tools=tools, tokenize=False)
-            assert rendered(codec, ours[:length], tools or ()) == expected
+            expected = tokenizer.apply_chat_template(hf_chat[:length], tools=tools, tokenize=False)
+            assert render(codec, chat[:length], tools or ()) == expected
     assert '"city": "Tromsø"' in expected
 
 
-def test_ids_that_a_template_refuses_are_replaced_alike_in_call_and_result(tmp_path: Path) -> None:
-    text = rendered(codec_of(tmp_path, MISTRAL), CHAT)
+def test_call_ids_that_a_template_rejects_are_replaced(tmp_path: Path) -> None:
+    text = render(make_codec(tmp_path, MISTRAL), CHAT)
     (call_id,) = {text.split('"call_id": "')[1][:9]}
     assert call_id.isalnum()
 
 
-def test_a_template_that_shows_no_tools_gets_a_section_in_the_familys_words(tmp_path: Path) -> None:
-    codec = codec_of(tmp_path, DEEPSEEK)
-    text = rendered(codec, (("system", "Be brief."), *CHAT))
+def test_a_template_that_omits_tool_definitions_gets_a_section_in_its_own_format(tmp_path: Path) -> None:
+    codec = make_codec(tmp_path, DEEPSEEK)
+    text = render(codec, (("system", "Be brief."), *CHAT))
     assert text.startswith("Be brief.\n\nYou can call functions.")
     assert json.dumps(WEATHER["function"], ensure_ascii=False) in text
     assert '<｜tool▁sep｜>{"argument": "value"}<｜tool▁call▁end｜>' in text
     assert f"get_weather<｜tool▁sep｜>{CALL.arguments}<｜tool▁call▁end｜>" in text, (
-        "arguments are text to this template"
+        "this template expects the arguments as a string"
     )
 
 
-def test_several_calls_are_put_into_words_where_a_template_writes_one(tmp_path: Path) -> None:
+def test_parallel_calls_are_rendered_as_text_if_the_template_allows_only_one(tmp_path: Path) -> None:
     both = ("assistant", ToolCalls("", (CALL, ToolCall("call_2", "get_weather", ""))))
-    text = rendered(codec_of(tmp_path, LLAMA), (ASKED, both, ANSWERED))
+    text = render(make_codec(tmp_path, LLAMA), (USER_MESSAGE, both, TOOL_MESSAGE))
     assert '{"name": "get_weather", "parameters": {"city": "Tromsø", "n": [1]}}; {"name"' in text
 
 
-def test_a_template_without_tools_gets_everything_in_words(tmp_path: Path) -> None:
-    codec = codec_of(tmp_path, PLAIN)
+def test_a_template_without_tool_support_gets_the_fallback_text(tmp_path: Path) -> None:
+    codec = make_codec(tmp_path, PLAIN)
     assert codec.tool_format == "json"
     chat = (*CHAT, ("tool", ToolResult(("a", "b"), "x", "other")), ("user", "Well?"))
-    text = rendered(codec, chat)
+    text = render(codec, chat)
     assert text.startswith("<s>system\nYou can call functions.")
     assert '<s>assistant\n[{"name": "get_weather", "arguments": {"city": "Tromsø", "n": [1]}}]</s>' in text
     assert text.endswith("<s>user\nget_weather returned:\n5 °C\n\nother returned:\na\nb\n\nWell?</s>")
-    assert "You can call" not in rendered(codec, CHAT, ())
+    assert "You can call" not in render(codec, CHAT, ())
 
 
-def test_a_template_without_a_system_role_has_the_section_in_the_first_message(tmp_path: Path) -> None:
-    codec = codec_of(tmp_path, PLAIN.replace('"system", ', ""))
-    assert rendered(codec, (ASKED,)).startswith("<s>user\nYou can call functions.")
+def test_without_a_system_role_the_tool_section_goes_in_the_first_message(tmp_path: Path) -> None:
+    codec = make_codec(tmp_path, PLAIN.replace('"system", ', ""))
+    assert render(codec, (USER_MESSAGE,)).startswith("<s>user\nYou can call functions.")
 
 
-def test_another_format_than_the_templates_is_all_in_our_words(tmp_path: Path) -> None:
-    """As for answers that a schema holds, or calls in JSON."""
-    text = rendered(codec_of(tmp_path, HERMES), CHAT, form="json")
+def test_overriding_the_tool_format_uses_the_fallback_text(tmp_path: Path) -> None:
+    """This happens when a schema constrains the output, or when calls use the JSON format."""
+    text = render(make_codec(tmp_path, HERMES), CHAT, tool_format="json")
     assert "<tool_call>" not in text
     assert '[{"name": "function_name", "arguments": {"argument": "value"}}]' in text
 
 
-def test_a_template_for_chats_with_tools_is_taken_for_them(tmp_path: Path) -> None:
+def test_the_tool_use_template_is_selected_for_chats_with_tools(tmp_path: Path) -> None:
     named = [{"name": "default", "template": PLAIN}, {"name": "tool_use", "template": HERMES}]
-    codec = TextCodec(tokenizer_files(write(tmp_path, {"tokenizer_config.json": {**TOKENS, "chat_template": named}})))
+    codec = TextCodec(
+        tokenizer_files(write_model_folder(tmp_path, {"tokenizer_config.json": {**TOKENS, "chat_template": named}}))
+    )
     assert codec.tool_format == "hermes"
-    assert '"name": "get_weather"' in rendered(codec, (ASKED,))
-    assert codec.render_chat([to_template_message(*ASKED)]) == f"<s>user\n{ASKED[1]}</s>"
+    assert '"name": "get_weather"' in render(codec, (USER_MESSAGE,))
+    assert codec.render_chat([to_template_message(*USER_MESSAGE)]) == f"<s>user\n{USER_MESSAGE[1]}</s>"
 
 
-def test_arguments_that_are_no_json_are_shown_as_they_are(tmp_path: Path) -> None:
-    """Another model may have written them."""
+def test_invalid_json_arguments_are_rendered_verbatim(tmp_path: Path) -> None:
+    """Another model may have generated them earlier in the conversation."""
     broken = ToolCall("call_1f", "get_weather", '{"city": ')
-    assert '{\\"city\\": ' in rendered(
-        codec_of(tmp_path, HERMES), (ASKED, ("assistant", ToolCalls("", (broken,))), ANSWERED)
+    assert '{\\"city\\": ' in render(
+        make_codec(tmp_path, HERMES), (USER_MESSAGE, ("assistant", ToolCalls("", (broken,))), TOOL_MESSAGE)
     )

@@ -1,4 +1,4 @@
-"""Calls of tools through router, draft worker and target, whose model is a table: it calls what it is made to call."""
+"""Tool calls in a cluster. The fake model calls a tool only when the grammar forces it to."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from tests.congruence.test_grammar_served import SCHEMA, SPECULATION, cluster
 
 PARAMETERS = {name: value for name, value in SCHEMA.items() if name != "x-guidance"}
-SEEDS = 9  # with two ways to force and six to draft, 108 calls under speculation
+SEEDS = 9  # times two tool choices and six speculation settings: 108 calls with speculation
 KEYS: dict[str, set[str]] = {"report": {"rider", "place"}, "stop": set()}
 TOOLS = [
     {"type": "function", "function": {"name": "report", "parameters": PARAMETERS}},
@@ -18,29 +18,35 @@ TOOLS = [
 ]
 
 
-async def test_forced_calls_fit_their_schemas_and_are_the_same_however_they_are_drafted() -> None:
-    async with cluster() as served:
+async def test_forced_calls_match_their_schemas_and_are_independent_of_speculation() -> None:
+    async with cluster() as clients:
         for seed, choice in product(range(SEEDS), ("required", {"type": "function", "function": {"name": "report"}})):
-            asked: dict[str, Any] = {"tools": TOOLS, "tool_choice": choice, "parallel_tool_calls": False}
-            asked |= {"seed": seed, "max_tokens": 400}
-            answers = await asyncio.gather(*(served.chat(speculation=each, **asked) for each in SPECULATION))
-            choices = [answer.json()["choices"][0] for answer in answers]
+            fields: dict[str, Any] = {"tools": TOOLS, "tool_choice": choice, "parallel_tool_calls": False}
+            fields |= {"seed": seed, "max_tokens": 400}
+            responses = await asyncio.gather(
+                *(clients.chat(speculation=speculation, **fields) for speculation in SPECULATION)
+            )
+            choices = [response.json()["choices"][0] for response in responses]
             assert {choice["finish_reason"] for choice in choices} == {"tool_calls"}
-            called = {json.dumps([call["function"] for call in choice["message"]["tool_calls"]]) for choice in choices}
-            ((function,),) = map(json.loads, called)
+            distinct_calls = {
+                json.dumps([call["function"] for call in choice["message"]["tool_calls"]]) for choice in choices
+            }
+            ((function,),) = map(json.loads, distinct_calls)
             arguments = json.loads(function["arguments"])
             assert arguments.keys() == KEYS[function["name"]]
             assert arguments.get("place", 1) in range(1, 41)
             assert arguments.get("rider", "ada") in {"ada", "grace"}
 
 
-async def test_an_answer_read_token_by_token_is_the_text_of_its_tokens() -> None:
-    """The end token, and whatever a character lacks at the end, are no part of it."""
-    for form in ("hermes", "llama"):
-        async with cluster(tool_format=form) as served:
-            answers = await asyncio.gather(*(served.chat(tools=TOOLS, logprobs=True, seed=seed) for seed in range(8)))
-        for answer in answers:
-            (choice,) = answer.json()["choices"]
-            written = b"".join(bytes(token["bytes"] or ()) for token in choice["logprobs"]["content"])
-            text = written.decode(errors="replace").removesuffix("<|im_end|>")
+async def test_message_content_matches_the_bytes_in_the_logprobs() -> None:
+    """The comparison ignores the EOS token and an incomplete trailing UTF-8 sequence."""
+    for tool_format in ("hermes", "llama"):
+        async with cluster(tool_format=tool_format) as clients:
+            responses = await asyncio.gather(
+                *(clients.chat(tools=TOOLS, logprobs=True, seed=seed) for seed in range(8))
+            )
+        for response in responses:
+            (choice,) = response.json()["choices"]
+            token_bytes = b"".join(bytes(token["bytes"] or ()) for token in choice["logprobs"]["content"])
+            text = token_bytes.decode(errors="replace").removesuffix("<|im_end|>")
             assert choice["message"]["content"].rstrip("\ufffd") == text.rstrip("\ufffd")

@@ -1,4 +1,4 @@
-"""Two processes that share a run's steps learn what one alone learns."""
+"""Data-parallel training on two processes matches single-process training."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from tests.unit.training.training_kit import recipe_for, write_cache
 from tests.waiting import PATIENCE_S
 
 
-def _run(arguments: list[str], home: Path, world: int) -> None:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+def _run(arguments: list[str], home: Path, world_size: int) -> None:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
     children = []
-    for rank in range(world):
+    for rank in range(world_size):
         environment = os.environ | {
             "RANK": str(rank),
-            "WORLD_SIZE": str(world),
+            "WORLD_SIZE": str(world_size),
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(port),
             "PACELINE_HOME": str(home),
@@ -32,21 +32,21 @@ def _run(arguments: list[str], home: Path, world: int) -> None:
         command = [sys.executable, "-m", "paceline.training", *arguments]
         children.append(subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True))
     for child in children:
-        _, said = child.communicate(timeout=PATIENCE_S)
-        assert child.returncode == 0, said
+        _, stderr = child.communicate(timeout=PATIENCE_S)
+        assert child.returncode == 0, stderr
 
 
-def test_two_processes_learn_what_one_does(tmp_path: Path) -> None:
+def test_two_processes_match_the_losses_of_one(tmp_path: Path) -> None:
     recipe_for(tmp_path)
     cache = write_cache(tmp_path / "cache")
     options = ["--cache", str(cache), "--model", str(tmp_path / "target"), "--steps", "6", "--batch-size", "4"]
     options += ["--block-size", "3", "--draft-vocab", "24", "--mask-token-id", "63", "--anchors", "8"]
-    found = {}
-    for world in (1, 2):
-        out = tmp_path / f"run{world}"
-        _run([*options, "--out", str(out)], tmp_path / "home", world)
-        found[world] = [json.loads(line) for line in (out / "log.jsonl").read_text().splitlines()]
-    assert len(found[1]) == len(found[2]) == 6
-    for one, two in zip(found[1], found[2], strict=True):
-        assert one["rows"] == two["rows"]
-        assert one["loss"] == pytest.approx(two["loss"], rel=2e-2)  # sums in another order, in bfloat16
+    logs = {}
+    for world_size in (1, 2):
+        out = tmp_path / f"run{world_size}"
+        _run([*options, "--out", str(out)], tmp_path / "home", world_size)
+        logs[world_size] = [json.loads(line) for line in (out / "log.jsonl").read_text().splitlines()]
+    assert len(logs[1]) == len(logs[2]) == 6
+    for single, distributed in zip(logs[1], logs[2], strict=True):
+        assert single["rows"] == distributed["rows"]
+        assert single["loss"] == pytest.approx(distributed["loss"], rel=2e-2)  # bfloat16 sums in a different order

@@ -1,4 +1,4 @@
-"""Every noun survives the wire: serialised, parsed and translated back it is the same; nonsense is refused."""
+"""Every message type round-trips through protobuf, and invalid messages are rejected."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier
 
-Noun = TypeVar("Noun")
+Value = TypeVar("Value")
 
 names = st.text(max_size=12)
 u32, u64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
@@ -103,10 +103,10 @@ floats32 = st.floats(0, 1, width=32)  # the wire's precision
 
 @st.composite
 def distributions(draw: st.DrawFn, token: int) -> SparseDistribution:
-    """Of some tokens, the given one among them, all equally likely."""
+    """Draw a uniform distribution over a few tokens that include ``token``."""
     ids = tuple(draw(st.sets(u32, max_size=3)) | {token})
-    share = float(np.float32(1 / len(ids)))
-    return SparseDistribution(ids, (share,) * len(ids))
+    probability = float(np.float32(1 / len(ids)))
+    return SparseDistribution(ids, (probability,) * len(ids))
 
 
 @st.composite
@@ -120,8 +120,8 @@ def logprobs(draw: st.DrawFn) -> TokenLogprobs:
 @st.composite
 def proposals(draw: st.DrawFn) -> Proposal:
     ids = draw(tokens)
-    sure = draw(st.booleans())
-    confidence = draw(st.lists(floats32, min_size=len(ids), max_size=len(ids)).map(tuple)) if sure else ()
+    has_confidence = draw(st.booleans())
+    confidence = draw(st.lists(floats32, min_size=len(ids), max_size=len(ids)).map(tuple)) if has_confidence else ()
     drawn_from = tuple(draw(distributions(token)) for token in ids) if draw(st.booleans()) else ()
     return Proposal(ids, draw(names), draw(names), confidence, drawn_from)
 
@@ -148,12 +148,12 @@ def verdicts(draw: st.DrawFn) -> Verdict:
 
 draft_tasks = st.builds(DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, st.lists(u64).map(tuple))
 draft_results = st.builds(DraftResult, fences, proposals() | resyncs, timings)
-# Confidences stay with the router, which decided with them what to send.
-sent = proposals().map(lambda proposal: replace(proposal, confidence=()))
+# Confidences are not sent to the verifier. The router uses them to choose which drafts to send.
+sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=()))
 feeds = st.builds(Feed, st.text(min_size=1), names, u64, names)
 wants = st.builds(FeatureWant, names, u64, u32, st.booleans())
 caches = st.lists(st.builds(CacheTier, names, names, names)).map(tuple)
-verify_tasks = st.builds(VerifyTask, fences, sent, traces, st.none() | feeds, st.booleans())
+verify_tasks = st.builds(VerifyTask, fences, sent_proposals, traces, st.none() | feeds, st.booleans())
 
 
 @st.composite
@@ -191,38 +191,38 @@ PAIRS: list[Any] = [
 ]
 
 
-@pytest.mark.parametrize(("nouns", "to", "back"), PAIRS)
-def test_a_noun_survives_the_wire(
-    nouns: st.SearchStrategy[Noun], to: Callable[[Noun], Message], back: Callable[[Any], Noun]
+@pytest.mark.parametrize(("strategy", "encode", "decode"), PAIRS)
+def test_round_trip(
+    strategy: st.SearchStrategy[Value], encode: Callable[[Value], Message], decode: Callable[[Any], Value]
 ) -> None:
     @settings(max_examples=100)
-    @given(nouns)
-    def survives(noun: Noun) -> None:
-        message = to(noun)
+    @given(strategy)
+    def round_trips(value: Value) -> None:
+        message = encode(value)
         received = type(message).FromString(message.SerializeToString())
-        assert back(received) == noun
+        assert decode(received) == value
 
-    survives()
+    round_trips()
 
 
-def test_every_pair_is_tested() -> None:
-    known = vars(wire)
-    pairs = {name[3:] for name in known if name.startswith("to_")}
-    pairs -= {"draft_batch", "verify_batch"}  # read task by task, so that a broken one costs the others nothing
-    told = {"verifier_description", "draft_description"}  # workers write them, routers read them
-    assert pairs == {name[5:] for name in known if name.startswith("from_")} - told
-    inside = {"trace", "grammar", "distributions", "logprobs"}  # tested as parts of the others
-    assert pairs - inside == {str(pair.id) for pair in PAIRS}
+def test_every_converter_pair_is_tested() -> None:
+    wire_names = vars(wire)
+    pairs = {name[3:] for name in wire_names if name.startswith("to_")}
+    pairs -= {"draft_batch", "verify_batch"}  # decoded task by task, so that an invalid task fails alone
+    decode_only = {"verifier_description", "draft_description"}  # workers write them, routers read them
+    assert pairs == {name[5:] for name in wire_names if name.startswith("from_")} - decode_only
+    nested = {"trace", "grammar", "distributions", "logprobs"}  # tested as parts of the others
+    assert pairs - nested == {str(pair.id) for pair in PAIRS}
 
 
 @given(st.builds(Trace, st.text(min_size=1), names))
-def test_a_trace_survives_the_wire(trace: Trace) -> None:
+def test_trace_round_trip(trace: Trace) -> None:
     message = wire.to_trace(trace)
     assert message is not None
     assert wire.from_trace(common.TraceContext.FromString(message.SerializeToString())) == trace
 
 
-def test_no_trace_is_no_message() -> None:
+def test_an_empty_trace_is_not_sent() -> None:
     assert wire.to_trace(NO_TRACE) is None
     assert wire.from_trace(common.TraceContext()) == NO_TRACE
     assert wire.to_trace(Trace("", "alone=1")) is None
@@ -241,7 +241,7 @@ def verdict(**fields: Any) -> verifier.VerifyResult:
 
 
 @pytest.mark.parametrize(
-    ("back", "message", "field"),
+    ("decode", "message", "field"),
     [
         (wire.from_fence, common.Fence(prefix_digest=b"12345678"), "fence.session_id"),
         (wire.from_fence, common.Fence(session_id="s", prefix_digest=b"short"), "fence.prefix_digest"),
@@ -276,15 +276,15 @@ def verdict(**fields: Any) -> verifier.VerifyResult:
         (wire.from_chunk, draft.FeatureChunk(session_id="s", data=b"12"), "data"),
     ],
 )
-def test_a_message_that_breaks_an_invariant_is_refused_by_field(
-    back: Callable[[Any], Any], message: Message, field: str
+def test_an_invalid_message_is_rejected_with_the_field_name(
+    decode: Callable[[Any], Any], message: Message, field: str
 ) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        back(message)
+        decode(message)
     assert caught.value.field == field
 
 
-def test_a_mode_left_open_is_agreement() -> None:
+def test_the_default_verification_mode_is_agreement() -> None:
     assert wire.from_sampling(common.SamplingOptions()).verification_mode is VerificationMode.AGREEMENT
     rejection = common.SamplingOptions(verification_mode=common.VERIFICATION_MODE_REJECTION)
     assert wire.from_sampling(rejection).verification_mode is VerificationMode.REJECTION

@@ -1,4 +1,4 @@
-"""The rounds of a router, event by event: see ``tests/scripts/rounds``."""
+"""Runs the interaction scripts in ``tests/scripts/rounds`` against the router's round state machine."""
 
 from __future__ import annotations
 
@@ -75,19 +75,19 @@ class Router:
     def play(self, command: str) -> list[str]:
         """Run one command and return its transcript lines."""
         name, *arguments = shlex.split(command)
-        given = dict(each.split("=") for each in arguments if "=" in each)
-        words = [each for each in arguments if "=" not in each]
-        act: Callable[..., list[str] | None] = getattr(self, "do_" + name.replace("-", "_"))
-        return [*(act(*words, **given) or ()), *self.drain_actions()]
+        options = dict(argument.split("=") for argument in arguments if "=" in argument)
+        words = [argument for argument in arguments if "=" not in argument]
+        handler: Callable[..., list[str] | None] = getattr(self, "do_" + name.replace("-", "_"))
+        return [*(handler(*words, **options) or ()), *self.drain_actions()]
 
     def drain_actions(self) -> list[str]:
         lines = []
         while actions := self.rounds.take_actions():
             for call in actions.opens:
                 self.openings[call.opening.session_id, call.side] = call
-                held = len(call.opening.tokens)
+                size = len(call.opening.tokens)
                 lines.append(
-                    f"open {call.opening.session_id} on {call.address}, epoch {call.opening.lease_epoch}, {held} tokens"
+                    f"open {call.opening.session_id} on {call.address}, epoch {call.opening.lease_epoch}, {size} tokens"
                 )
             for address, draft_requests in actions.drafts.items():
                 for draft_request in draft_requests:
@@ -100,17 +100,24 @@ class Router:
                 lines.append(f"verify on {address}: " + ", ".join(map(_task, tasks)))
             lines += [f"{session_id}: {_event(event)}" for session_id, event in actions.events]
             lines += [
-                f"release {each.session_id} on {each.address}, epoch {each.lease_epoch}" for each in actions.releases
+                f"release {release.session_id} on {release.address}, epoch {release.lease_epoch}"
+                for release in actions.releases
             ]
         return lines
 
     # Workers.
 
-    def do_verifier(self, name: str, max_sessions: str = "0", **known: str) -> None:
+    def do_verifier(self, name: str, max_sessions: str = "0", **options: str) -> None:
         info = VerifierInfo(
-            f"{name}#1", MODEL, "f", known.get("class", "c"), vocab_size=100, context_length=200,
-            tokenizer_fingerprint="", max_sessions=int(max_sessions),
-        )  # fmt: skip
+            f"{name}#1",
+            MODEL,
+            "f",
+            options.get("class", "c"),
+            vocab_size=100,
+            context_length=200,
+            tokenizer_fingerprint="",
+            max_sessions=int(max_sessions),
+        )
         self.connections += 1
         self.rounds.verifier_up(name, info, f"r.{self.connections}", self.now)
 
@@ -128,20 +135,20 @@ class Router:
         down = self.rounds.verifier_down if name in self.rounds.workers.verifiers else self.rounds.draft_worker_down
         down(name, self.now)
 
-    def do_heartbeat(self, name: str, *held: str) -> None:
-        self.rounds.heartbeat(name, held, self.now)
+    def do_heartbeat(self, name: str, *session_ids: str) -> None:
+        self.rounds.heartbeat(name, session_ids, self.now)
 
     # Clients.
 
-    def do_submit(self, session_id: str, **given: str) -> None:
+    def do_submit(self, session_id: str, **options: str) -> None:
         spec = SessionSpec(
             session_id,
-            _tokens(given.get("prompt", "1,2,3")),
-            SamplingParams(max_tokens=int(given.get("max_tokens", 100))),
-            SpeculationParams(SpeculationMode[given.get("mode", "fixed").upper()], int(given.get("k", 3))),
-            committed=_tokens(given.get("committed", "")),
-            lease_epoch=int(given.get("epoch", 0)),
-            deadline=float(given.get("deadline", 1000)),
+            _tokens(options.get("prompt", "1,2,3")),
+            SamplingParams(max_tokens=int(options.get("max_tokens", 100))),
+            SpeculationParams(SpeculationMode[options.get("mode", "fixed").upper()], int(options.get("k", 3))),
+            committed=_tokens(options.get("committed", "")),
+            lease_epoch=int(options.get("epoch", 0)),
+            deadline=float(options.get("deadline", 1000)),
         )
         self.rounds.submit(spec, self.rounds.workers.resolve(MODEL), self.now)
 
@@ -160,14 +167,14 @@ class Router:
         call = self.openings[session_id, Side(side)]
         self.rounds.opened(call, f"{call.address}#1", self.now)
 
-    def do_refused(self, session_id: str, why: str, side: str = "verifier") -> None:
-        self.rounds.open_failed(self.openings[session_id, Side(side)], REFUSALS[why], self.now)
+    def do_refused(self, session_id: str, reason: str, side: str = "verifier") -> None:
+        self.rounds.open_failed(self.openings[session_id, Side(side)], REFUSALS[reason], self.now)
 
     def do_drafts(self, session_id: str, *response: str) -> None:
         address, draft_request = self.draft_requests[session_id]
         outcome: Proposal | Resync = Resync(ResyncReason.UNKNOWN_SESSION)
         if response != ("resync",):
-            outcome = Proposal(tuple(int(each) for each in response if each != "none"), "ngram", "copies")
+            outcome = Proposal(tuple(int(word) for word in response if word != "none"), "ngram", "copies")
         self.rounds.on_drafts(address, [DraftResult(draft_request.fence, outcome)], self.now)
 
     def do_verdict(self, session_id: str, *response: str) -> None:
@@ -192,16 +199,16 @@ class Router:
         return lines
 
     def do_phases(self) -> list[str]:
-        return [f"{name} is {each.phase.value}" for name, each in self.rounds.sessions.items()]
+        return [f"{name} is {session.phase.value}" for name, session in self.rounds.sessions.items()]
 
 
 def _tokens(text: str) -> tuple[int, ...]:
-    return tuple(int(each) for each in text.split(",") if each)
+    return tuple(int(word) for word in text.split(",") if word)
 
 
 def _verdict(task: VerifyTask, words: tuple[str, ...]) -> Verdict:
     """Build the verdict of a target that generates these tokens. ``end`` finishes; ``grammar`` marks them as forced."""
-    tokens = tuple(int(each) for each in words if each.isdigit())
+    tokens = tuple(int(word) for word in words if word.isdigit())
     finish = Finish(FinishReason.STOP) if "end" in words else None
     if not tokens:
         return Verdict((), (), 0, 0)
@@ -233,8 +240,8 @@ def _event(event: Event | PacelineError) -> str:
             return f"{','.join(map(str, event.verdict.tokens))} at {event.index}, {sources}"
         case Completed():
             stats = event.stats
-            took = f"{stats.rounds} rounds, {stats.missed_drafts} drafts missed"
-            return f"complete: {event.completion_tokens} tokens in {took}"
+            summary = f"{stats.rounds} rounds, {stats.missed_drafts} drafts missed"
+            return f"complete: {event.completion_tokens} tokens in {summary}"
         case _:
             return f"{type(event).__name__}: {event}"
 

@@ -1,4 +1,4 @@
-"""A whole cluster in one thread: the router's rounds, real worker cores, a simulated network, seeded trouble."""
+"""A single-threaded cluster: the real router and worker cores, a simulated network and seeded faults."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import Member, Side
 from paceline.verifier.service import Heartbeats
 
-from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureLine
+from tests.sim.features import PROJECTOR, CheckedDrafter, FeatureStream
 from tests.sim.network import Connection
 from tests.sim.scenario import Outcome, Scenario
-from tests.sim.workers import CONTEXT, SimDraft, SimVerifier, fake_verifier
+from tests.sim.workers import CONTEXT_LENGTH, SimDraft, SimVerifier, fake_target_engine
 from tests.sim.world import World
 
 LIMIT_S = 600.0
 HEARTBEAT_S = 0.2
-LEAVE_S = 1.0
+DRAIN_TIMEOUT_S = 1.0
 
 
 class Cluster:
@@ -38,43 +38,53 @@ class Cluster:
         workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=policy.retry_max_s)
         self.rounds = Rounds(policy, workers)
         self.outcomes: dict[str, Outcome] = {}
-        self._members: set[tuple[Side, str]] = set()  # whom the router calls
+        self._members: set[tuple[Side, str]] = set()  # the workers that the router connects to
         self._tick_at: float | None = None
         self.links: dict[tuple[Side, str], Connection] = {}
         for index in range(scenario.verifiers):
-            send = partial(self._verdicts, f"t{index}")
-            projectors = (PROJECTOR,) if scenario.features and index < scenario.feature_targets else ()
+            send = partial(self._send_verdicts, f"t{index}")
+            projectors = (PROJECTOR,) if scenario.features and index < scenario.feature_verifiers else ()
             target = SimVerifier(
-                self.world, f"t{index}", send, scenario.cost, scenario.broken_steps,
-                room=scenario.verifier_room, projectors=projectors, kv_tokens=scenario.kv_tokens,
-            )  # fmt: skip
+                self.world,
+                f"t{index}",
+                send,
+                scenario.cost,
+                scenario.step_failure_rate,
+                max_sessions=scenario.verifier_max_sessions,
+                projectors=projectors,
+                kv_tokens=scenario.kv_tokens,
+            )
             self._add(Side.VERIFIER, target)
-        self.readers: list[CheckedDrafter] = []  # of all lives of all draft workers
+        self.feature_drafters: list[CheckedDrafter] = []  # of every draft worker, across restarts
         for index in range(scenario.drafts):
-            reader = self._reader if scenario.features else None
-            send_drafts = partial(self._drafts, f"d{index}")
-            self._add(Side.DRAFT, SimDraft(self.world, f"d{index}", send_drafts, self._pause, reader))
+            make_feature_drafter = self._new_feature_drafter if scenario.features else None
+            send_drafts = partial(self._send_drafts, f"d{index}")
+            self._add(
+                Side.DRAFT, SimDraft(self.world, f"d{index}", send_drafts, self._draft_duration_s, make_feature_drafter)
+            )
         if scenario.features:
-            self._lay_feature_lines()
+            self._create_feature_streams()
 
     def run(self, listed: str | None = None) -> list[Outcome]:
-        """Returns what each client saw; all workers are ``listed`` at first. Raises AssertionError if anything
-        hangs."""
+        """Run the scenario and return each request's outcome. Raises AssertionError if a request hangs.
+
+        ``listed`` is the registry's initial content in the format of ``register``, by default all workers.
+        """
         if self.scenario.startup_s:
             self._delay_starts()
         self.register(listed)
         for side, address in self.links:
             if side is Side.VERIFIER:
-                self._beat(address)
-        self._plan_requests()
-        self.world.after(self.scenario.busy_at, self._plan_trouble)
+                self._send_heartbeat(address)
+        self._schedule_requests()
+        self.world.after(self.scenario.busy_at, self._schedule_faults)
         self.world.run(self._done, LIMIT_S)
         unfinished = [outcome.spec.session_id for outcome in self.outcomes.values() if not outcome.ended]
         assert not unfinished, f"never ended: {unfinished}"
         return list(self.outcomes.values())
 
     def settle(self) -> None:
-        """Let releases and restarts still under way happen."""
+        """Advance the clock so that pending releases and restarts complete."""
         until = self.world.now + 10.0
         self.world.after(10.0, lambda: None)
         self.world.run(lambda: self.world.now >= until, LIMIT_S + 20)
@@ -84,17 +94,19 @@ class Cluster:
 
     # Clients ----------------------------------------------------------------------------------------------------
 
-    def _plan_requests(self) -> None:
+    def _schedule_requests(self) -> None:
         scenario = self.scenario
         for index in range(scenario.sessions):
             start = scenario.busy_at if index else scenario.busy_at - scenario.idle_s / 2
-            self.world.after(start + self.world.rng.uniform(0, scenario.arrivals_s), partial(self._ask, f"s{index}"))
+            self.world.after(start + self.world.rng.uniform(0, scenario.arrivals_s), partial(self._submit, f"s{index}"))
 
-    def _ask(self, session_id: str) -> None:
+    def _submit(self, session_id: str) -> None:
         rng = self.world.rng
         prompt = tuple(rng.randrange(97, 123) for _ in range(rng.randrange(1, 60)))
         sampling = SamplingParams(
-            temperature=rng.choice((0.0, 0.0, 0.0, 1.0)),  # noise is costly to draw, and the protocol does not care
+            temperature=rng.choice(
+                (0.0, 0.0, 0.0, 1.0)
+            ),  # mostly greedy: sampling is slow and the protocol is the same
             seed=rng.getrandbits(64),
             max_tokens=rng.randrange(*self.scenario.output),
             stop=rng.choice(((), (), ("ab",))),
@@ -104,14 +116,14 @@ class Cluster:
         spec = SessionSpec(session_id, prompt, sampling, speculation, drafter=speculation.drafter, deadline=deadline)
         if len(self.world.poison) < self.scenario.poisoned:
             self.world.poison[session_id] = len(prompt) + rng.randrange(30)
-        outcome = self.outcomes[session_id] = Outcome(spec, asked_at=self.world.now)
-        if rng.random() < self.scenario.cancels:
-            self.world.after(rng.uniform(0, 0.4), partial(self._leave, outcome))
+        outcome = self.outcomes[session_id] = Outcome(spec, submitted_at=self.world.now)
+        if rng.random() < self.scenario.cancel_rate:
+            self.world.after(rng.uniform(0, 0.4), partial(self._cancel, outcome))
         model = self.rounds.workers.resolve("")
         self.rounds.submit(spec, model, self.world.now)
         self._flush()
 
-    def _leave(self, outcome: Outcome) -> None:
+    def _cancel(self, outcome: Outcome) -> None:
         if not outcome.ended:
             outcome.cancelled = True
             self.rounds.cancel(outcome.spec.session_id, self.world.now)
@@ -120,14 +132,14 @@ class Cluster:
     def _deliver(self, session_id: str, event: Event | PacelineError) -> None:
         outcome = self.outcomes[session_id]
         assert not outcome.ended, f"{session_id}: {event} after the end"
-        self.world.note(f"{session_id} {_brief(event)}")
+        self.world.log(f"{session_id} {_describe(event)}")
         if isinstance(event, PacelineError):
             outcome.error, outcome.error_at = event, self.world.now
         else:
             outcome.events.append(event)
-            outcome.moments.append(self.world.now)
+            outcome.event_times.append(self.world.now)
 
-    # What is ready ----------------------------------------------------------------------------------------------
+    # Router actions ---------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
         while ready := self.rounds.take_actions():
@@ -143,7 +155,7 @@ class Cluster:
                 self.links[release.side, release.address].call(work, 1.0, lambda _: None, lambda _: None)
             for session_id, event in ready.events:
                 self._deliver(session_id, event)
-        self._arm()
+        self._schedule_tick()
 
     def _open(self, call: Open) -> None:
         worker = self.links[call.side, call.address].worker
@@ -156,10 +168,10 @@ class Cluster:
             self.rounds.open_failed(call, error, self.world.now)
             self._flush()
 
-        self.world.note(f"open {call.opening.session_id} on {call.address} epoch {call.opening.lease_epoch}")
+        self.world.log(f"open {call.opening.session_id} on {call.address} epoch {call.opening.lease_epoch}")
         self.links[call.side, call.address].call(partial(worker.open, call.opening), call.timeout_s, opened, failed)
 
-    def _arm(self) -> None:
+    def _schedule_tick(self) -> None:
         deadline = self.rounds.next_deadline()
         if deadline is None or self._tick_at == deadline:
             return
@@ -173,70 +185,72 @@ class Cluster:
 
         self.world.after(deadline - self.world.now, tick)
 
-    def _verdicts(self, address: str, router_id: str, results: list[VerifyResult], step: StepReport) -> None:
+    def _send_verdicts(self, address: str, router_id: str, results: list[VerifyResult], step: StepReport) -> None:
         def arrive() -> None:
             self.rounds.on_verdicts(address, results, step, self.world.now)
             self._flush()
 
         self.links[Side.VERIFIER, address].to_router(router_id, arrive)
 
-    def _beat(self, address: str) -> None:
-        """A verifier's heartbeat, as long as the world turns."""
+    def _send_heartbeat(self, address: str) -> None:
+        """Send a verifier's heartbeat and schedule the next one."""
         link = self.links[Side.VERIFIER, address]
         worker, router_id = link.worker, link.router_id
         if link.up and isinstance(worker, SimVerifier) and worker.alive:
             Heartbeats(link.streams, worker.verifier).beat()
             for message in link.stream.take():
-                link.to_router(router_id, partial(self._heartbeat, address, message.heartbeat.session_ids))
-        self.world.after(HEARTBEAT_S, partial(self._beat, address))
+                link.to_router(router_id, partial(self._on_heartbeat, address, message.heartbeat.session_ids))
+        self.world.after(HEARTBEAT_S, partial(self._send_heartbeat, address))
 
-    def _heartbeat(self, address: str, session_ids: Sequence[str]) -> None:
+    def _on_heartbeat(self, address: str, session_ids: Sequence[str]) -> None:
         self.rounds.heartbeat(address, session_ids, self.world.now)
         self._flush()
 
-    def _drafts(self, address: str, router_id: str, results: list[DraftResult]) -> None:
+    def _send_drafts(self, address: str, router_id: str, results: list[DraftResult]) -> None:
         def arrive() -> None:
             self.rounds.on_drafts(address, results, self.world.now)
             self._flush()
 
         self.links[Side.DRAFT, address].to_router(router_id, arrive)
 
-    def _pause(self) -> float:
-        """How long a draft worker's run takes."""
+    def _draft_duration_s(self) -> float:
+        """Draw the duration of one draft batch."""
         rng = self.world.rng
-        slow = rng.random() < self.scenario.slow_drafts
+        slow = rng.random() < self.scenario.slow_draft_rate
         return rng.uniform(0.06, 0.4) if slow else rng.uniform(*self.scenario.draft_run_s)
 
-    # Connections and trouble ------------------------------------------------------------------------------------
+    # Connections and faults -------------------------------------------------------------------------------------
 
-    def _reader(self) -> CheckedDrafter:
-        self.readers.append(CheckedDrafter(fake_verifier((PROJECTOR,)), self.scenario.feature_room))
-        return self.readers[-1]
+    def _new_feature_drafter(self) -> CheckedDrafter:
+        self.feature_drafters.append(CheckedDrafter(fake_target_engine((PROJECTOR,)), self.scenario.feature_capacity))
+        return self.feature_drafters[-1]
 
-    def _lay_feature_lines(self) -> None:
-        """One from every target to every draft worker."""
+    def _create_feature_streams(self) -> None:
+        """Create a feature stream from every verifier to every draft worker."""
         workers = [link.worker for link in self.links.values()]
         targets = [worker for worker in workers if isinstance(worker, SimVerifier)]
         drafts = [worker for worker in workers if isinstance(worker, SimDraft)]
-        breaks = self.scenario.feature_breaks
-        lines = [FeatureLine(self.world, target, draft, breaks) for target in targets for draft in drafts]
+        break_rate = self.scenario.feature_break_rate
+        streams = [FeatureStream(self.world, target, draft, break_rate) for target in targets for draft in drafts]
         for target in targets:
-            target.pump = partial(_each, [line.pump for line in lines if line.target is target])
+            target.pump = partial(_call_all, [stream.pump for stream in streams if stream.target is target])
         for draft in drafts:
-            draft.answer_feeds = partial(_each, [line.answer for line in lines if line.draft is draft])
+            draft.send_feature_replies = partial(
+                _call_all, [stream.send_reply for stream in streams if stream.draft is draft]
+            )
 
     def _add(self, side: Side, worker: SimVerifier | SimDraft) -> None:
-        self.links[side, worker.address] = Connection(self.world, worker, self.scenario.weather, "router")
+        self.links[side, worker.address] = Connection(self.world, worker, self.scenario.network, "router")
 
     def register(self, listed: str | None = None) -> None:
-        """The registry lists all workers, or those named, with ! after who drains."""
+        """Set the registry's content to all workers, or to those in ``listed``, where "!" marks a draining one."""
         names = [address for _, address in self.links] if listed is None else listed.split()
-        self.world.note(f"listed: {' '.join(names)}")
+        self.world.log(f"listed: {' '.join(names)}")
         sides = {address: side for side, address in self.links}
         members = (Member(sides[name.rstrip("!")], name.rstrip("!"), name.endswith("!")) for name in names)
-        self._change(self.rounds.workers.membership.update(members))
+        self._apply_membership(self.rounds.workers.membership.update(members))
 
-    def _change(self, change: MembershipChange) -> None:
+    def _apply_membership(self, change: MembershipChange) -> None:
         for key in change.forget:
             self._members.remove(key)
             self.rounds.forget(*key)
@@ -251,43 +265,43 @@ class Cluster:
             return
         self.rounds.workers.membership.up((side, address))
         router_id = link.connect()
-        self.world.note(f"{address} up as {router_id}, {link.worker.info.incarnation}")
+        self.world.log(f"{address} up as {router_id}, {link.worker.info.incarnation}")
         if isinstance(link.worker, SimVerifier):
             self.rounds.verifier_up(address, link.worker.info, router_id, self.world.now)
         else:
             self.rounds.draft_worker_up(address, link.worker.info, router_id, self.world.now)
         self._flush()
-        if link.worker.leaving:
-            self._say_leaving(side, address)
+        if link.worker.draining:
+            self._announce_draining(side, address)
 
-    def _break(self, side: Side, address: str, away_s: float) -> None:
-        """The stream ends: the router knows at once, the worker later, perhaps after the next stream began."""
+    def _disconnect(self, side: Side, address: str, outage_s: float) -> None:
+        """Break a stream. The router notices at once and the worker later, possibly after the reconnect."""
         link = self.links[side, address]
         if not link.up:
             return
         link.up = False
-        self.world.note(f"{address} stream broken")
-        life, router_id, worker = link.worker.life, link.router_id, link.worker
+        self.world.log(f"{address} stream broken")
+        generation, router_id, worker = link.worker.generation, link.router_id, link.worker
 
         def clean_up() -> None:
-            if worker.life == life:
+            if worker.generation == generation:
                 worker.drop_router(router_id)
 
-        self.world.after(self.world.rng.uniform(0, 2 * away_s), clean_up)
+        self.world.after(self.world.rng.uniform(0, 2 * outage_s), clean_up)
         down = self.rounds.verifier_down if side is Side.VERIFIER else self.rounds.draft_worker_down
         down(address, self.world.now)
         self._flush()
-        self._change(self.rounds.workers.membership.down((side, address)))
-        self.world.after(away_s, partial(self._connect, side, address))
+        self._apply_membership(self.rounds.workers.membership.down((side, address)))
+        self.world.after(outage_s, partial(self._connect, side, address))
 
     def _crash(self, side: Side, address: str) -> None:
         rng, link = self.world.rng, self.links[side, address]
         if not link.worker.alive:
             return
-        self.world.note(f"{address} crashed")
+        self.world.log(f"{address} crashed")
         link.worker.crash()
         outage = rng.uniform(0.05, self.scenario.outage_max_s)
-        self.world.after(rng.uniform(0, 0.05), partial(self._break, side, address, outage + 0.05))
+        self.world.after(rng.uniform(0, 0.05), partial(self._disconnect, side, address, outage + 0.05))
         self.world.after(outage, partial(self._restart, side, address))
 
     def _delay_starts(self) -> None:
@@ -303,70 +317,72 @@ class Cluster:
             link.worker.start()
             self.world.after(0.05, partial(self._connect, side, address))
 
-    def _depart(self, side: Side, address: str) -> None:
-        """A worker is told to leave. It ends when it is empty, or its grace is over."""
+    def _drain(self, side: Side, address: str) -> None:
+        """Start draining a worker. It exits once it has no sessions, or at the drain timeout."""
         worker = self.links[side, address].worker
-        if worker.alive and not worker.leaving:
-            self.world.note(f"{address} is leaving with {worker.sessions} sessions")
-            worker.leaving = True
-            self._say_leaving(side, address)
-            self._end_empty(side, address, worker.life, self.world.now + LEAVE_S)
+        if worker.alive and not worker.draining:
+            self.world.log(f"{address} is draining with {worker.sessions} sessions")
+            worker.draining = True
+            self._announce_draining(side, address)
+            self._exit_when_drained(side, address, worker.generation, self.world.now + DRAIN_TIMEOUT_S)
 
-    def _say_leaving(self, side: Side, address: str) -> None:
+    def _announce_draining(self, side: Side, address: str) -> None:
         link = self.links[side, address]
-        leaving = self.rounds.verifier_draining if side is Side.VERIFIER else self.rounds.draft_worker_draining
+        on_draining = self.rounds.verifier_draining if side is Side.VERIFIER else self.rounds.draft_worker_draining
 
         def arrive() -> None:
-            leaving(address, self.world.now)
+            on_draining(address, self.world.now)
             self._flush()
 
         link.to_router(link.router_id, arrive)
 
-    def _end_empty(self, side: Side, address: str, life: int, deadline: float) -> None:
+    def _exit_when_drained(self, side: Side, address: str, generation: int, deadline: float) -> None:
         worker = self.links[side, address].worker
-        if worker.life != life:
+        if worker.generation != generation:
             return
         if worker.sessions and self.world.now < deadline:
-            self.world.after(0.01, partial(self._end_empty, side, address, life, deadline))
+            self.world.after(0.01, partial(self._exit_when_drained, side, address, generation, deadline))
             return
-        self.world.note(f"{address} has left with {worker.sessions} sessions")
+        self.world.log(f"{address} has left with {worker.sessions} sessions")
         self._crash(side, address)
 
-    def _plan_trouble(self) -> None:
+    def _schedule_faults(self) -> None:
         rng = self.world.rng
-        for _ in range(self.scenario.lists):
+        for _ in range(self.scenario.registry_updates):
             listed = " ".join(rng.choice(("", address, f"{address}!")) for _, address in self.links)
-            self.world.after(rng.uniform(0, self.scenario.trouble_s), partial(self.register, listed))
-        if self.scenario.lists:
-            self.world.after(self.scenario.trouble_s, self.register)
-        for _ in range(self.scenario.departures):
+            self.world.after(rng.uniform(0, self.scenario.fault_window_s), partial(self.register, listed))
+        if self.scenario.registry_updates:
+            self.world.after(self.scenario.fault_window_s, self.register)
+        for _ in range(self.scenario.drains):
             side, address = rng.choice(list(self.links))
-            self.world.after(rng.uniform(0, self.scenario.trouble_s), partial(self._depart, side, address))
-        for _ in range(self.scenario.amnesia):
+            self.world.after(rng.uniform(0, self.scenario.fault_window_s), partial(self._drain, side, address))
+        for _ in range(self.scenario.session_losses):
             worker = self.links[rng.choice(list(self.links))].worker
-            self.world.after(rng.uniform(0, self.scenario.trouble_s), partial(self._forget, worker))
+            self.world.after(rng.uniform(0, self.scenario.fault_window_s), partial(self._lose_sessions, worker))
         for side, faults in ((Side.VERIFIER, self.scenario.verifier_faults), (Side.DRAFT, self.scenario.draft_faults)):
             addresses = [address for kind, address in self.links if kind is side]
             for _ in range(faults if addresses else 0):
-                self.world.after(rng.uniform(0, self.scenario.trouble_s), self._trouble(side, rng.choice(addresses)))
+                self.world.after(
+                    rng.uniform(0, self.scenario.fault_window_s), self._random_fault(side, rng.choice(addresses))
+                )
 
-    def _forget(self, worker: SimVerifier | SimDraft) -> None:
-        self.world.note(f"{worker.address} forgets its sessions")
+    def _lose_sessions(self, worker: SimVerifier | SimDraft) -> None:
+        self.world.log(f"{worker.address} forgets its sessions")
         for session_id in self.outcomes:
             worker.release(session_id, 2**63)
 
-    def _trouble(self, side: Side, address: str) -> Callable[[], None]:
+    def _random_fault(self, side: Side, address: str) -> Callable[[], None]:
         if self.world.rng.random() < 0.6:
             return partial(self._crash, side, address)
-        return partial(self._break, side, address, self.world.rng.uniform(0.01, 0.3))
+        return partial(self._disconnect, side, address, self.world.rng.uniform(0.01, 0.3))
 
 
-def _each(acts: Sequence[Callable[[], None]]) -> None:
-    for act in acts:
-        act()
+def _call_all(actions: Sequence[Callable[[], None]]) -> None:
+    for action in actions:
+        action()
 
 
-def _brief(event: Event | PacelineError) -> str:
+def _describe(event: Event | PacelineError) -> str:
     if isinstance(event, Committed):
         sources = "".join("_ACBT"[source] for source in event.verdict.sources)
         return f"round {event.round_id} commits {list(event.verdict.tokens)} {sources} at {event.index}"
@@ -377,4 +393,4 @@ def _brief(event: Event | PacelineError) -> str:
     return f"failed: {event}"
 
 
-assert CONTEXT > 120  # prompts and answers of _ask fit
+assert CONTEXT_LENGTH > 120  # room for the prompts and outputs of _submit

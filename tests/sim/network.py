@@ -1,4 +1,4 @@
-"""The router's connections to workers, simulated: delays, losses, repetitions, reordering, streams that break."""
+"""Simulated router-to-worker connections with delay, loss, duplication, reordering and disconnects."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.sim.world import World
 
 
 @dataclass(frozen=True, slots=True)
-class Weather:
-    """What the network does to messages and calls. Probabilities are per message."""
+class NetworkConditions:
+    """Network delays and fault rates. Probabilities are per message."""
 
     delay_min_s: float = 0.0001
     delay_max_s: float = 0.003  # drawn per message, so messages overtake each other
     drop: float = 0.0
     duplicate: float = 0.0
-    call_loss: float = 0.0  # a unary call's request or answer is lost
+    call_loss: float = 0.0  # probability of losing a unary call's request, and likewise its response
 
 
 class SimStream(RouterStream):
@@ -36,10 +36,10 @@ class SimStream(RouterStream):
 
 
 class Connection:
-    """One router's link to one worker: up under a router id of its own, or down."""
+    """The link between a router and a worker. Every connect gets a new router id."""
 
-    def __init__(self, world: World, worker: SimVerifier | SimDraft, weather: Weather, router: str) -> None:
-        self.world, self.worker, self.weather = world, worker, weather
+    def __init__(self, world: World, worker: SimVerifier | SimDraft, network: NetworkConditions, router: str) -> None:
+        self.world, self.worker, self.network = world, worker, network
         self.up = False
         self._router = router
         self._connects = 0
@@ -59,21 +59,21 @@ class Connection:
         return self.router_id
 
     def to_worker(self, tasks: list[Any]) -> None:
-        router_id, life = self.router_id, self.worker.life
+        router_id, generation = self.router_id, self.worker.generation
 
         def arrive() -> None:
-            if self.worker.alive and self.worker.life == life and self.router_id == router_id:
+            if self.worker.alive and self.worker.generation == generation and self.router_id == router_id:
                 self.stream.name(router_id)
                 self.worker.receive(router_id, tasks)
 
-        self._carry(f"▶ {self.worker.address} {len(tasks)}", arrive)
+        self._transmit(f"▶ {self.worker.address} {len(tasks)}", arrive)
 
-    def to_router(self, router_id: str, act: Callable[[], None]) -> None:
+    def to_router(self, router_id: str, action: Callable[[], None]) -> None:
         def arrive() -> None:
             if self.up and self.router_id == router_id:
-                act()
+                action()
 
-        self._carry(f"◀ {self.worker.address}", arrive)
+        self._transmit(f"◀ {self.worker.address}", arrive)
 
     def call(
         self,
@@ -82,36 +82,36 @@ class Connection:
         done: Callable[[Any], None],
         failed: Callable[[PacelineError], None],
     ) -> None:
-        """A unary call: the worker does the work and answers, or something is lost on the way."""
-        rng, life = self.world.rng, self.worker.life
-        lost_there, lost_back = (rng.random() < self.weather.call_loss for _ in range(2))
-        there, back = self._delay(), self._delay()
+        """Make a unary call. It times out if its request or response is lost."""
+        rng, generation = self.world.rng, self.worker.generation
+        request_lost, response_lost = (rng.random() < self.network.call_loss for _ in range(2))
+        request_delay_s, response_delay_s = self._delay(), self._delay()
 
         def serve() -> None:
-            if not self.worker.alive or self.worker.life != life:
-                self.world.after(back, partial(failed, Unavailable("connection refused")))
+            if not self.worker.alive or self.worker.generation != generation:
+                self.world.after(response_delay_s, partial(failed, Unavailable("connection refused")))
                 return
             try:
-                answer = work()
+                response = work()
             except PacelineError as error:
-                self.world.after(back, partial(failed, error))
+                self.world.after(response_delay_s, partial(failed, error))
                 return
-            if not lost_back:
-                self.world.after(back, partial(done, answer))
+            if not response_lost:
+                self.world.after(response_delay_s, partial(done, response))
 
-        if not lost_there:
-            self.world.after(there, serve)
-        if lost_there or lost_back:
-            self.world.after(timeout_s, partial(failed, DeadlineExceeded("no answer")))
+        if not request_lost:
+            self.world.after(request_delay_s, serve)
+        if request_lost or response_lost:
+            self.world.after(timeout_s, partial(failed, DeadlineExceeded("no response")))
 
     def _delay(self) -> float:
-        return self.world.rng.uniform(self.weather.delay_min_s, self.weather.delay_max_s)
+        return self.world.rng.uniform(self.network.delay_min_s, self.network.delay_max_s)
 
-    def _carry(self, what: str, arrive: Callable[[], None]) -> None:
-        if self.world.rng.random() < self.weather.drop:
-            self.world.note(f"{what} dropped")
+    def _transmit(self, label: str, arrive: Callable[[], None]) -> None:
+        if self.world.rng.random() < self.network.drop:
+            self.world.log(f"{label} dropped")
             return
-        self.world.note(what)
+        self.world.log(label)
         self.world.after(self._delay(), arrive)
-        if self.world.rng.random() < self.weather.duplicate:
+        if self.world.rng.random() < self.network.duplicate:
             self.world.after(self._delay(), arrive)

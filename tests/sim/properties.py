@@ -1,4 +1,4 @@
-"""What must hold of every simulated run, whatever went wrong in it."""
+"""Invariants of every simulated run, whatever faults were injected."""
 
 from __future__ import annotations
 
@@ -10,51 +10,51 @@ from paceline.types.requests import Completed, Started
 
 from tests.sim.cluster import Cluster
 from tests.sim.scenario import Outcome
-from tests.sim.workers import plain
+from tests.sim.workers import decode_without_speculation
 
 
 def check(cluster: Cluster, outcomes: Sequence[Outcome]) -> None:
-    """Raises AssertionError naming the session and what is wrong."""
+    """Check all invariants. Raises AssertionError with the session and the violation."""
     for outcome in outcomes:
         if outcome.refused:
             continue
-        name = f"{outcome.spec.session_id}: "
+        prefix = f"{outcome.spec.session_id}: "
         poisoned = outcome.spec.session_id in cluster.world.poison and isinstance(outcome.error, InvalidRequest)
-        assert outcome.error is None or poisoned, name + f"failed with {outcome.error!r}"
-        _check_tokens(outcome, name)
+        assert outcome.error is None or poisoned, prefix + f"failed with {outcome.error!r}"
+        _check_tokens(outcome, prefix)
         if not (outcome.cancelled or poisoned):
-            _check_whole(outcome, name)
+            _check_completed(outcome, prefix)
     assert not cluster.rounds.sessions, "sessions are left in the router"
     assert all(len(cohorts) == 0 for cohorts in cluster.rounds.cohorts.values()), "sessions are left in cohorts"
 
 
-def _check_tokens(outcome: Outcome, name: str) -> None:
-    """What was delivered is the beginning of the target's own answer, without gap or repetition."""
+def _check_tokens(outcome: Outcome, prefix: str) -> None:
+    """Check that the delivered tokens are a prefix of the target's own output, without gaps or duplicates."""
     spec = outcome.spec
     opening = SessionOpen(spec.session_id, 1, "plain", spec.prompt, len(spec.prompt), spec.sampling)
-    tokens, text = plain(opening)
+    tokens, text = decode_without_speculation(opening)
     delivered = outcome.tokens
-    assert delivered == tokens[: len(delivered)], name + f"expected {tokens}, got {delivered}"
-    assert text.startswith(outcome.text), name + f"expected {text!r}, got {outcome.text!r}"
+    assert delivered == tokens[: len(delivered)], prefix + f"expected {tokens}, got {delivered}"
+    assert text.startswith(outcome.text), prefix + f"expected {text!r}, got {outcome.text!r}"
     index = 0
     for commit in outcome.commits:
-        assert commit.index == index, name + f"round {commit.round_id} starts at {commit.index}, expected {index}"
-        assert len(commit.verdict.sources) == len(commit.verdict.tokens), name + "each token has one source"
+        assert commit.index == index, prefix + f"round {commit.round_id} starts at {commit.index}, expected {index}"
+        assert len(commit.verdict.sources) == len(commit.verdict.tokens), prefix + "expected one source per token"
         accepted = commit.verdict.sources.count(TokenSource.ACCEPTED)
         assert accepted <= commit.verdict.accepted <= commit.verdict.verify_len <= commit.drafted, (
-            name + f"round {commit}"
+            prefix + f"round {commit}"
         )
         index += len(commit.verdict.tokens)
     if not outcome.cancelled and outcome.error is None:
-        assert (delivered, outcome.text) == (tokens, text), name + "the answer is not whole"
+        assert (delivered, outcome.text) == (tokens, text), prefix + "the output is incomplete"
 
 
-def _check_whole(outcome: Outcome, name: str) -> None:
+def _check_completed(outcome: Outcome, prefix: str) -> None:
     first, last = outcome.events[0], outcome.events[-1]
-    assert isinstance(first, Started), name + f"begins with {first}"
-    assert isinstance(last, Completed), name + f"ends with {last}"
-    assert last.completion_tokens == len(outcome.tokens) == last.stats.committed, name + f"{last}"
+    assert isinstance(first, Started), prefix + f"begins with {first}"
+    assert isinstance(last, Completed), prefix + f"ends with {last}"
+    assert last.completion_tokens == len(outcome.tokens) == last.stats.committed, prefix + f"{last}"
     epochs = [commit.lease_epoch for commit in outcome.commits]
     rounds = [commit.round_id for commit in outcome.commits]
-    assert epochs == sorted(epochs), name + f"lease epochs {epochs}"
-    assert rounds == sorted(set(rounds)), name + f"round ids {rounds}"
+    assert epochs == sorted(epochs), prefix + f"lease epochs {epochs}"
+    assert rounds == sorted(set(rounds)), prefix + f"round ids {rounds}"

@@ -6,12 +6,12 @@ import sys
 
 from tests.sim.cluster import Cluster
 from tests.sim.properties import check
-from tests.sim.scenario import scenario_of
+from tests.sim.scenario import scenario_for_seed
 
 
 def main(seed: int) -> None:
-    """Print everything that happened, then what is wrong with it, if anything is."""
-    cluster = Cluster(seed, scenario_of(seed))
+    """Print the transcript, followed by the violated invariant if there is one."""
+    cluster = Cluster(seed, scenario_for_seed(seed))
     try:
         check(cluster, cluster.run())
     finally:

@@ -13,7 +13,7 @@ from paceline.types.workers import Side
 from tests.sim.cluster import Cluster
 from tests.sim.properties import check
 from tests.sim.scenario import Scenario
-from tests.sim.workers import Cost
+from tests.sim.workers import StepCost
 
 BURST = Scenario(verifiers=4, sessions=17, arrivals_s=0.001, output=(10, 20))
 
@@ -34,7 +34,7 @@ def burst_opens(cluster: Cluster) -> Counter[str]:
 def test_a_burst_is_spread_over_all_workers(scenario: Scenario, reconnect: bool) -> None:
     cluster = Cluster(0, scenario)
     if reconnect:
-        cluster.world.after(scenario.busy_at - 1, partial(cluster._break, Side.VERIFIER, "t1", 0.1))
+        cluster.world.after(scenario.busy_at - 1, partial(cluster._disconnect, Side.VERIFIER, "t1", 0.1))
     check(cluster, cluster.run())
     opens = burst_opens(cluster)
     assert [opens[f"t{index}"] for index in range(4)] == [4, 4, 4, 4]
@@ -43,10 +43,10 @@ def test_a_burst_is_spread_over_all_workers(scenario: Scenario, reconnect: bool)
 
 def test_drain_moves_sessions_to_a_verifier_that_was_never_used(scenario: Scenario) -> None:
     plain = (SpeculationParams(SpeculationMode.OFF),)
-    slow = replace(scenario, verifiers=2, sessions=5, output=(60, 61), cost=Cost(step_s=0.03), speculation=plain)
+    slow = replace(scenario, verifiers=2, sessions=5, output=(60, 61), cost=StepCost(step_s=0.03), speculation=plain)
     cluster = Cluster(0, slow)
     cluster.world.after(slow.busy_at + 0.05, cluster.register)
-    cluster.world.after(slow.busy_at + 0.1, partial(cluster._depart, Side.VERIFIER, "t0"))
+    cluster.world.after(slow.busy_at + 0.1, partial(cluster._drain, Side.VERIFIER, "t0"))
     check(cluster, cluster.run("t0 t1!"))  # cordoned at first, so every session starts on t0
     assert any("t0 has left with 0 sessions" in line for line in cluster.world.transcript)
     assert burst_opens(cluster)["t1"] > 0

@@ -1,4 +1,4 @@
-"""The real cores of both workers under virtual time: no threads, no sockets, steps as long as they are told to be."""
+"""The real verifier and draft worker cores in virtual time: no threads or sockets, and configurable step times."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ from paceline.verifier.verifier import Verifier
 
 from tests.sim.world import World
 
-OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01)
-GUESS = FakeOptions(seed=3, spread=2.0, eos=0.01, quality=0.8)
-CONTEXT = 512
+TARGET_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01)
+DRAFT_OPTIONS = FakeOptions(seed=3, spread=2.0, eos=0.01, quality=0.8)
+CONTEXT_LENGTH = 512
 
 
 @functools.cache
@@ -49,8 +49,8 @@ def codec() -> TextCodec:
 
 
 @dataclass(frozen=True, slots=True)
-class Cost:
-    """What a verify step takes."""
+class StepCost:
+    """A linear model of a verify step's duration."""
 
     step_s: float = 0.004
     row_s: float = 0.0001
@@ -60,75 +60,75 @@ class Cost:
 
 
 class SimEngine(FakeEngine):
-    """The fake engine, remembering what it sampled: a row's sample is a function of its context and coordinates."""
+    """A fake engine that memoises samples, which depend only on the context, sampling options, position and choice."""
 
-    _drawn: ClassVar[dict[tuple[object, ...], int]] = {}
+    _sample_cache: ClassVar[dict[tuple[object, ...], int]] = {}
     poison: Mapping[str, int] = MappingProxyType({})  # see World
 
     def step(self, plan: StepPlan) -> StepResult:
         logits = self.forward(plan)
-        for piece in plan.slices:
-            if piece.end > self.poison.get(piece.session_id, CONTEXT):
-                raise ZeroDivisionError(piece.session_id)
+        for step_slice in plan.slices:
+            if step_slice.end > self.poison.get(step_slice.session_id, CONTEXT_LENGTH):
+                raise ZeroDivisionError(step_slice.session_id)
         keys, rows = [], []
-        for piece in plan.slices:
-            tokens = self.held(piece.session_id)
-            for index in range(piece.samples):
-                end, position = piece.end - piece.samples + 1 + index, piece.first_noise_position + index
+        for step_slice in plan.slices:
+            tokens = self.held(step_slice.session_id)
+            for index in range(step_slice.samples):
+                end, position = step_slice.end - step_slice.samples + 1 + index, step_slice.first_noise_position + index
                 context = tokens[max(0, end - self.options.order) : end]
-                keys.append((self.options, context, piece.sampling, position, piece.choice))
-                rows.append(Row(piece.sampling, position, piece.choice))
-        new = [index for index, key in enumerate(keys) if key not in self._drawn]
+                keys.append((self.options, context, step_slice.sampling, position, step_slice.choice))
+                rows.append(Row(step_slice.sampling, position, step_slice.choice))
+        new = [index for index, key in enumerate(keys) if key not in self._sample_cache]
         if new:
-            drawn = sample(logits[new], [rows[index] for index in new]).tolist()
-            self._drawn.update(zip((keys[index] for index in new), drawn, strict=True))
-        found = iter([self._drawn[key] for key in keys])
-        samples = tuple(tuple(next(found) for _ in range(piece.samples)) for piece in plan.slices)
+            sampled = sample(logits[new], [rows[index] for index in new]).tolist()
+            self._sample_cache.update(zip((keys[index] for index in new), sampled, strict=True))
+        tokens_by_row = iter([self._sample_cache[key] for key in keys])
+        samples = tuple(tuple(next(tokens_by_row) for _ in range(step_slice.samples)) for step_slice in plan.slices)
         return StepResult(samples, 0.0)
 
 
-def fake_verifier(projectors: Sequence[Projector] = (), kv_tokens: int = 65536) -> SimEngine:
-    return SimEngine(OPTIONS, kv_tokens=kv_tokens, sleep=None, projectors=projectors)
+def fake_target_engine(projectors: Sequence[Projector] = (), kv_tokens: int = 65536) -> SimEngine:
+    return SimEngine(TARGET_OPTIONS, kv_tokens=kv_tokens, sleep=None, projectors=projectors)
 
 
 class SimVerifier:
-    """A target verifier. ``send`` takes results for a router id."""
+    """A simulated verifier. ``send`` delivers results to a router id."""
 
     def __init__(
         self,
         world: World,
         address: str,
         send: Callable[[str, list[VerifyResult], StepReport], None],
-        cost: Cost,
-        broken_steps: float,
+        cost: StepCost,
+        step_failure_rate: float,
         *,
-        room: int = 64,
+        max_sessions: int = 64,
         projectors: Sequence[Projector] = (),
         kv_tokens: int = 65536,
     ) -> None:
-        """Args: room: sessions it takes; it says 64, for other routers may have the rest."""
+        """``max_sessions`` is the real limit. The verifier advertises 64, as if other routers used the rest."""
         self.world, self.address, self._send, self._cost = world, address, send, cost
-        self._room, self._projectors, self._kv_tokens = room, tuple(projectors), kv_tokens
-        self.pump: Callable[[], None] = lambda: None  # carries features on
-        self._broken_steps = broken_steps  # share of steps that fail
-        self.life = 0  # grows with every crash; things planned in an earlier life don't happen
+        self._max_sessions, self._projectors, self._kv_tokens = max_sessions, tuple(projectors), kv_tokens
+        self.pump: Callable[[], None] = lambda: None  # sends pending context features
+        self._step_failure_rate = step_failure_rate
+        self.generation = 0  # changes on every start and crash, which cancels the events scheduled before
         self.alive = False
         self.start()
 
     def start(self) -> None:
-        self.alive, self.life, self.leaving = True, self.life + 1, False
+        self.alive, self.generation, self.draining = True, self.generation + 1, False
         self._stepping = False
-        self.engine = fake_verifier(self._projectors, self._kv_tokens)
-        self._looks_again = False
+        self.engine = fake_target_engine(self._projectors, self._kv_tokens)
+        self._retry_scheduled = False
         self.engine.poison = self.world.poison
-        limits = VerifierLimits(max_sessions=self._room, step_tokens=128)
-        incarnation = f"{self.address}#{self.life}"
+        limits = VerifierLimits(max_sessions=self._max_sessions, step_tokens=128)
+        incarnation = f"{self.address}#{self.generation}"
         self.verifier = Verifier(
             self.engine, self.engine.info, limits=limits, incarnation=incarnation, detokenizer=codec().detokenizer
         )
 
     def crash(self) -> None:
-        self.alive, self.life = False, self.life + 1
+        self.alive, self.generation = False, self.generation + 1
 
     @property
     def info(self) -> VerifierInfo:
@@ -139,7 +139,7 @@ class SimVerifier:
             fingerprint=info.fingerprint,
             numerics_class=info.numerics_class,
             vocab_size=info.vocab_size,
-            context_length=CONTEXT,
+            context_length=CONTEXT_LENGTH,
             tokenizer_fingerprint=codec().fingerprint,
             eos_token_ids=info.eos_token_ids,
             max_sessions=64,
@@ -153,7 +153,7 @@ class SimVerifier:
         return self.verifier.sessions
 
     def open(self, opening: SessionOpen) -> str:
-        require_staying(self)
+        reject_if_draining(self)
         self.verifier.open(opening, self.world.now)
         return self.verifier.incarnation
 
@@ -165,40 +165,44 @@ class SimVerifier:
 
     def receive(self, router_id: str, tasks: Sequence[VerifyTask]) -> None:
         submitted = [self.verifier.submit(router_id, task, self.world.now) for task in tasks]
-        at_once = [result for result in submitted if result is not None]
-        if at_once:
-            self._send(router_id, at_once, StepReport())
+        immediate = [result for result in submitted if result is not None]
+        if immediate:
+            self._send(router_id, immediate, StepReport())
         self._step()
         self.pump()
 
     def _step(self) -> None:
         plan = None if self._stepping else self.verifier.plan(self.world.now)
-        if plan is None and self.verifier.num_waiting_rounds and not (self._stepping or self._looks_again):
-            self._looks_again = True  # somebody waits for KV space, perhaps that of sessions that are idle
-            self.world.after(PREEMPT_IDLE_S, functools.partial(self._look_again, self.life))
+        if plan is None and self.verifier.num_waiting_rounds and not (self._stepping or self._retry_scheduled):
+            self._retry_scheduled = True  # a round waits for KV pages, which preempting idle sessions may free
+            self.world.after(PREEMPT_IDLE_S, functools.partial(self._retry_step, self.generation))
         if plan is not None:
             self._stepping = True
-            rows = self.verifier.feeds.step_ranges(plan)
-            read = [self.engine.locate_features(each.session_id, each.feed.projector, *each[2:]) for each in rows]
-            done = functools.partial(self._complete, self.life, plan, list(zip(rows, read, strict=True)))
+            spans = self.verifier.feeds.step_ranges(plan)
+            located = [self.engine.locate_features(span.session_id, span.feed.projector, *span[2:]) for span in spans]
+            done = functools.partial(self._complete, self.generation, plan, list(zip(spans, located, strict=True)))
             self.world.after(self._cost.seconds(plan.rows), done)
 
-    def _look_again(self, life: int) -> None:
-        if life == self.life:
-            self._looks_again = False
+    def _retry_step(self, generation: int) -> None:
+        if generation == self.generation:
+            self._retry_scheduled = False
             self._step()
 
-    def _complete(self, life: int, plan: StepPlan, awaited: Sequence[tuple[FeatureRange, FeatureRows]]) -> None:
-        if life != self.life:
+    def _complete(
+        self, generation: int, plan: StepPlan, feature_reads: Sequence[tuple[FeatureRange, FeatureRows]]
+    ) -> None:
+        if generation != self.generation:
             return
         self._stepping = False
-        broken = self.world.rng.random() < self._broken_steps
+        broken = self.world.rng.random() < self._step_failure_rate
         now = self.world.now
         if broken:
             served = self.verifier.fail(plan, now)
         else:
             served = self.verifier.complete(plan, isolation.step(self.engine, plan), now)
-            for rows, data in zip(awaited, self.engine.read_features([each for _, each in awaited]), strict=True):
+            for rows, data in zip(
+                feature_reads, self.engine.read_features([located for _, located in feature_reads]), strict=True
+            ):
                 self.verifier.feeds.send_step_features(rows[0], data)
         self.verifier.check_integrity()
         report = self.verifier.report(plan, self._cost.seconds(plan.rows))
@@ -207,7 +211,7 @@ class SimVerifier:
             if item.result is not None:
                 outcome = item.result.outcome
                 if isinstance(outcome, Resync) and outcome.reason is ResyncReason.FAILED:
-                    self.world.note(f"{item.result.fence.session_id} fails on {self.address}")
+                    self.world.log(f"{item.result.fence.session_id} fails on {self.address}")
                 by_router.setdefault(item.router_id, []).append(item.result)
         for router_id, results in by_router.items():
             self._send(router_id, results, report)
@@ -216,48 +220,52 @@ class SimVerifier:
 
 
 class SimDraft:
-    """A draft worker with an n-gram and a model drafter. ``pause`` says how long its next run takes."""
+    """A simulated draft worker with an n-gram drafter and a model drafter."""
 
     def __init__(
         self,
         world: World,
         address: str,
         send: Callable[[str, list[DraftResult]], None],
-        pause: Callable[[], float],
-        reader: Callable[[], FeatureDrafter] | None = None,
+        batch_duration_s: Callable[[], float],
+        make_feature_drafter: Callable[[], FeatureDrafter] | None = None,
     ) -> None:
-        """Args: reader: makes a drafter that reads features, to be the default."""
-        self.world, self.address, self._send, self._pause = world, address, send, pause
-        self._reader = reader
-        self.answer_feeds: Callable[[], None] = lambda: None  # tells targets where to go on
-        self.asked: list[DraftTask] = []
-        self.life = 0
+        """``make_feature_drafter``, if given, creates an additional drafter that becomes the default."""
+        self.world, self.address, self._send, self._batch_duration_s = world, address, send, batch_duration_s
+        self._make_feature_drafter = make_feature_drafter
+        self.send_feature_replies: Callable[[], None] = lambda: None  # sends flow-control replies to verifiers
+        self.received_tasks: list[DraftTask] = []
+        self.generation = 0
         self.alive = False
         self.start()
 
     def start(self) -> None:
-        self.alive, self.life, self.leaving = True, self.life + 1, False
-        guess = SimEngine(GUESS, sleep=None, duration=lambda _: 0.0, model_id="guess")
-        guess.poison = self.world.poison
+        self.alive, self.generation, self.draining = True, self.generation + 1, False
+        draft_engine = SimEngine(DRAFT_OPTIONS, sleep=None, duration=lambda _: 0.0, model_id="guess")
+        draft_engine.poison = self.world.poison
         drafters: tuple[Drafter, ...] = (
-            create_auto_drafter(ModelDrafter(guess), NgramDrafter()),
+            create_auto_drafter(ModelDrafter(draft_engine), NgramDrafter()),
             NgramDrafter(),
         )
-        if self._reader is not None:
-            drafters = (self._reader(), *drafters)
-        self.readers = [drafter for drafter in drafters if isinstance(drafter, FeatureDrafter)]
-        self.worker = DraftWorker(drafters, drafters[0].name, incarnation=f"{self.address}#{self.life}")
+        if self._make_feature_drafter is not None:
+            drafters = (self._make_feature_drafter(), *drafters)
+        self.feature_drafters = [drafter for drafter in drafters if isinstance(drafter, FeatureDrafter)]
+        self.worker = DraftWorker(drafters, drafters[0].name, incarnation=f"{self.address}#{self.generation}")
 
     def crash(self) -> None:
-        self.alive, self.life = False, self.life + 1
+        self.alive, self.generation = False, self.generation + 1
 
     @property
     def info(self) -> DraftInfo:
         return DraftInfo(
             incarnation=self.worker.incarnation,
             drafters=(
-                *(DrafterInfo(each.name, "", True, each.projector) for each in self.readers),
-                *(DrafterInfo(name) for name in self.worker.names if name not in {each.name for each in self.readers}),
+                *(DrafterInfo(drafter.name, "", True, drafter.projector) for drafter in self.feature_drafters),
+                *(
+                    DrafterInfo(name)
+                    for name in self.worker.names
+                    if name not in {drafter.name for drafter in self.feature_drafters}
+                ),
             ),
             default_drafter=self.worker.default,
             max_sessions=64,
@@ -269,7 +277,7 @@ class SimDraft:
         return self.worker.sessions
 
     def open(self, opening: SessionOpen) -> str:
-        require_staying(self)
+        reject_if_draining(self)
         self.worker.open(opening, self.world.now)
         return self.worker.incarnation
 
@@ -280,69 +288,73 @@ class SimDraft:
         self.worker.drop_router(router_id)
 
     def receive(self, router_id: str, tasks: Sequence[DraftTask]) -> None:
-        self.asked += tasks
+        self.received_tasks += tasks
         submitted = [self.worker.submit(router_id, task, self.world.now) for task in tasks]
-        self._answer([(router_id, result) for result in submitted if result is not None])
-        self.answer_feeds()
+        self._send_results([(router_id, result) for result in submitted if result is not None])
+        self.send_feature_replies()
         self.work()
 
     def work(self) -> None:
-        """Start what there is to do."""
+        """Start a batch on every drafter that has pending requests."""
         for drafter in self.worker.drafters:
             self._start(drafter)
 
     def _start(self, drafter: str) -> None:
         batch = self.worker.plan(drafter, self.world.now)
         if batch is None:
-            until = self.worker.feature_wait_deadline(drafter)
-            if until is not None:
-                self.world.after(until - self.world.now, functools.partial(self._again, self.life))
+            deadline = self.worker.feature_wait_deadline(drafter)
+            if deadline is not None:
+                self.world.after(deadline - self.world.now, functools.partial(self._retry_work, self.generation))
             return
-        self._answer(batch.expired)
+        self._send_results(batch.expired)
         outcome = self.worker.run(batch, lambda: self.world.now)
-        life = self.life
+        generation = self.generation
 
         def complete() -> None:
-            if life == self.life:
-                self._answer(self.worker.complete(batch, outcome, self.world.now))
+            if generation == self.generation:
+                self._send_results(self.worker.complete(batch, outcome, self.world.now))
                 self.worker.check_integrity()
-                self.answer_feeds()
+                self.send_feature_replies()
                 self._start(drafter)
 
-        self.world.after(self._pause(), complete)
+        self.world.after(self._batch_duration_s(), complete)
 
-    def _again(self, life: int) -> None:
-        if life == self.life:
+    def _retry_work(self, generation: int) -> None:
+        if generation == self.generation:
             self.work()
 
-    def _answer(self, answers: Sequence[tuple[str, DraftResult]]) -> None:
+    def _send_results(self, routed_results: Sequence[tuple[str, DraftResult]]) -> None:
         by_router: dict[str, list[DraftResult]] = {}
-        for router_id, result in answers:
+        for router_id, result in routed_results:
             by_router.setdefault(router_id, []).append(result)
         for router_id, results in by_router.items():
             self._send(router_id, results)
 
 
-def require_staying(worker: SimVerifier | SimDraft) -> None:
-    """Raises Overloaded if it is leaving, as the services do."""
-    if worker.leaving:
-        raise Overloaded(f"{worker.address} is leaving", retry_after_s=1.0)
+def reject_if_draining(worker: SimVerifier | SimDraft) -> None:
+    """Raise Overloaded if the worker is draining, as the real services do."""
+    if worker.draining:
+        raise Overloaded(f"{worker.address} is draining", retry_after_s=1.0)
 
 
-def plain(opening: SessionOpen) -> tuple[tuple[int, ...], str]:
-    """What the fake target alone writes, token by token, for a session opened with its prompt; and its text."""
-    engine = fake_verifier()
+def decode_without_speculation(opening: SessionOpen) -> tuple[tuple[int, ...], str]:
+    """Return the reference tokens and text: the fake target decoding one token per step."""
+    engine = fake_target_engine()
     prompt, committed = opening.tokens[: opening.prompt_len], opening.tokens[opening.prompt_len :]
-    answer = resume(
-        opening.sampling, prompt, committed, context_length=CONTEXT, eos=engine.info.eos_token_ids,
+    output = resume(
+        opening.sampling,
+        prompt,
+        committed,
+        context_length=CONTEXT_LENGTH,
+        eos=engine.info.eos_token_ids,
         detokenizer=codec().detokenizer,
-    )  # fmt: skip
-    assert engine.reserve("s", CONTEXT)
+    )
+    assert engine.reserve("s", CONTEXT_LENGTH)
     tokens, texts, start = list(opening.tokens), [], 0
-    while answer.finish is None:
-        piece = Slice("s", start, tuple(tokens[start:]), 1, opening.sampling, opening.prompt_len, opening.choice)
-        ((token,),) = engine.step(StepPlan(len(tokens), (piece,))).samples
+    while output.finish is None:
+        step_slice = Slice("s", start, tuple(tokens[start:]), 1, opening.sampling, opening.prompt_len, opening.choice)
+        ((token,),) = engine.step(StepPlan(len(tokens), (step_slice,))).samples
         start = len(tokens)
         tokens.append(token)
-        texts.append(answer.push(token))
+        texts.append(output.push(token))
     return tuple(tokens[opening.prompt_len :]), "".join(texts)

@@ -1,4 +1,4 @@
-"""Virtual time: a heap of things to do, one seeded source of chance, and a transcript of what happened."""
+"""A discrete-event simulator: an event queue, one seeded random generator and a transcript."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ from collections.abc import Callable
 
 
 class World:
-    """Everything happens in one thread, in the order of virtual time; ties in the order they were planned.
+    """Runs events on one thread in order of virtual time, with ties in scheduling order.
 
-    Invariant: two worlds of the same seed and scenario write the same transcript.
+    Invariant: the same seed and scenario produce the same transcript.
     """
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.now = 0.0
         self.transcript: list[str] = []
-        self.poison: dict[str, int] = {}  # sessions that break every step they are in, from so many tokens on
+        self.poison: dict[str, int] = {}  # by session id, the length beyond which the session makes its steps fail
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
 
-    def after(self, delay_s: float, act: Callable[[], None]) -> None:
-        """Do something ``delay_s`` virtual seconds from now."""
+    def after(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Schedule ``action`` to run ``delay_s`` virtual seconds from now."""
         self._count += 1
-        heapq.heappush(self._heap, (self.now + max(0.0, delay_s), self._count, act))
+        heapq.heappush(self._heap, (self.now + max(0.0, delay_s), self._count, action))
 
-    def note(self, line: str) -> None:
-        """Write a line of the transcript."""
+    def log(self, line: str) -> None:
+        """Append a line to the transcript."""
         self.transcript.append(f"{self.now:10.6f} {line}")
 
     def run(self, done: Callable[[], bool], limit_s: float) -> None:
-        """Until ``done``, or nothing is left to do. Raises AssertionError past the limit: something hangs."""
+        """Run until ``done`` or until no event is left. Raises AssertionError after ``limit_s``, which means a hang."""
         while self._heap and not done():
-            at, _, act = heapq.heappop(self._heap)
+            at, _, action = heapq.heappop(self._heap)
             assert at <= limit_s, f"still busy after {limit_s} virtual seconds"
             self.now = at
-            act()
+            action()

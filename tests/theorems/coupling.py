@@ -21,7 +21,7 @@ def coupling(q: Distribution, p: Distribution) -> list[list[Fraction]]:
 
 
 def _same(q: Distribution, p: Distribution, i: int) -> Fraction:
-    """Both draw i: E_i / q_i and E_i / p_i least, so every E_k > E_i max(q_k / q_i, p_k / p_i)."""
+    """Probability that both draw i, which requires E_k > E_i max(q_k / q_i, p_k / p_i) for every other k."""
     if not q[i] or not p[i]:
         return Fraction(0)
     return 1 / sum((max(q[k] / q[i], p[k] / p[i]) for k in range(len(p))), Fraction(0))
@@ -33,15 +33,17 @@ def _different(q: Distribution, p: Distribution, i: int, j: int) -> Fraction:
     low = q[j] / q[i]
     others = [k for k in range(len(p)) if k not in (i, j)]
     slopes = [(q[k] / q[i], p[k] / p[j]) for k in others]
-    high = p[j] / p[i] if p[i] else None  # None: no upper end
+    high = p[j] / p[i] if p[i] else None  # None means unbounded
     if high is not None and high <= low:
         return Fraction(0)
-    inside = {a / b for a, b in slopes if b and a / b > low and (high is None or a / b < high)}
-    ends: list[Fraction | None] = [low, *sorted(inside), high]
-    return sum((_piece(slopes, start, end) for start, end in pairwise(ends) if start is not None), Fraction(0))
+    breakpoints = {a / b for a, b in slopes if b and a / b > low and (high is None or a / b < high)}
+    ends: list[Fraction | None] = [low, *sorted(breakpoints), high]
+    return sum(
+        (_integrate_segment(slopes, start, end) for start, end in pairwise(ends) if start is not None), Fraction(0)
+    )
 
 
-def _piece(slopes: list[tuple[Fraction, Fraction]], start: Fraction, end: Fraction | None) -> Fraction:
+def _integrate_segment(slopes: list[tuple[Fraction, Fraction]], start: Fraction, end: Fraction | None) -> Fraction:
     """∫ dr / (c + d r)² from start to end, where no max changes sides in between."""
     middle = (start + end) / 2 if end is not None else start + 1
     constant, slope = Fraction(1), Fraction(1)

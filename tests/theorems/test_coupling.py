@@ -1,4 +1,4 @@
-"""Claims about the shared-noise coupling, one test each, in exact arithmetic."""
+"""Properties of the shared-noise Gumbel coupling, checked in exact arithmetic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A session that starts on shared pages has bitwise the same logits as one that computed everything."""
+"""A prefix cache hit gives bitwise the same logits as computing the whole prompt."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from paceline.engine.kv_cache.pages import KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.torch_engine import TorchEngine
 
-from tests.congruence.engine_tiny import configs, piece, plan, tiny_engine, tokens_of
+from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine
 from tests.unit.engine.kv_machine import KvMachine, plan_of
 
 LENGTH = 290
-TOKENS = tokens_of(1, LENGTH)
+TOKENS = random_tokens(1, LENGTH)
 
 
 @pytest.fixture(scope="module", params=["llama", "gemma2", "deepseek"])
@@ -25,43 +25,45 @@ def engine(request: pytest.FixtureRequest) -> TorchEngine:
 
 
 def admit(engine: TorchEngine, name: str, tokens: tuple[int, ...], tenant: str = "") -> int:
-    reused = engine.admit(KvRequest(name, tokens, len(tokens) + 8, tenant))
-    assert reused is not None
-    return reused
+    num_cached_tokens = engine.admit(KvRequest(name, tokens, len(tokens) + 8, tenant))
+    assert num_cached_tokens is not None
+    return num_cached_tokens
 
 
-@pytest.mark.parametrize("common", [PAGE, 130, 289])
-def test_a_session_on_shared_pages(engine: TorchEngine, common: int) -> None:
-    tenant = f"of {common}"
-    whole = (*TOKENS[:common], *tokens_of(2, LENGTH - common))
-    assert admit(engine, "alone", whole) == 0
-    reference = engine.forward(plan(piece("alone", 0, whole)))
+@pytest.mark.parametrize("prefix_len", [PAGE, 130, 289])
+def test_a_prefix_cache_hit_matches_recomputation(engine: TorchEngine, prefix_len: int) -> None:
+    tenant = f"of {prefix_len}"
+    prompt = (*TOKENS[:prefix_len], *random_tokens(2, LENGTH - prefix_len))
+    assert admit(engine, "alone", prompt) == 0
+    reference = engine.forward(plan(greedy_slice("alone", 0, prompt)))
     engine.free("alone")
 
     assert admit(engine, "first", TOKENS, tenant) == 0
-    engine.forward(plan(piece("first", 0, TOKENS, 0)))
+    engine.forward(plan(greedy_slice("first", 0, TOKENS, 0)))
     engine.publish("first", TOKENS, LENGTH)
     for name in ("while it is held", "and when it is idle"):
-        start = admit(engine, name, whole, tenant)
-        assert start == common // PAGE * PAGE
-        assert torch.equal(engine.forward(plan(piece(name, start, whole[start:]))), reference[start:])
+        start = admit(engine, name, prompt, tenant)
+        assert start == prefix_len // PAGE * PAGE
+        assert torch.equal(engine.forward(plan(greedy_slice(name, start, prompt[start:]))), reference[start:])
         engine.free("first")
     for name in ("while it is held", "and when it is idle"):
         engine.free(name)
     engine.check_integrity()
 
 
-class Shared(KvMachine):
-    """Against an engine of the same weights that shares nothing."""
+class PrefixCacheMachine(KvMachine):
+    """Compares an engine that uses its prefix cache with one that has the same weights and recomputes everything."""
 
-    alone: TorchEngine | None = None
-    tiny: TorchEngine | None = None
+    uncached_engine: TorchEngine | None = None
+    caching_engine: TorchEngine | None = None
 
     @initialize(crowd=st.integers(0, 24))
     def begin(self, crowd: int) -> None:
-        if Shared.tiny is None or Shared.alone is None:
-            Shared.tiny, Shared.alone = (tiny_engine(configs()["llama"], kv_tokens=28 * PAGE) for _ in range(2))
-        self.engine, self.reference = Shared.tiny, Shared.alone
+        if PrefixCacheMachine.caching_engine is None or PrefixCacheMachine.uncached_engine is None:
+            PrefixCacheMachine.caching_engine, PrefixCacheMachine.uncached_engine = (
+                tiny_engine(configs()["llama"], kv_tokens=28 * PAGE) for _ in range(2)
+            )
+        self.engine, self.reference = PrefixCacheMachine.caching_engine, PrefixCacheMachine.uncached_engine
         self.table = self.engine._table
         for name in list(self.table._sessions):
             self.engine.free(name)
@@ -88,16 +90,16 @@ class Shared(KvMachine):
         self.engine.free(name, keep=keep)
 
     def check_held(self, name: str, tokens: tuple[int, ...]) -> None:
-        """Its logits show it, when it is fed."""
+        """Nothing to check here: wrong KV entries show up in the logits that ``feed`` compares."""
 
     @invariant()
     def sound(self) -> None:
         if not hasattr(self, "engine"):
             return
         self.engine.check_integrity()
-        held = {page for pages in self.table._sessions.values() for page in pages.pages}
-        assert self.table.free_tokens == self.table.tokens - len(held) * PAGE
+        used_pages = {page for pages in self.table._sessions.values() for page in pages.pages}
+        assert self.table.free_tokens == self.table.tokens - len(used_pages) * PAGE
 
 
-TestShared = Shared.TestCase
-TestShared.settings = settings(max_examples=15, stateful_step_count=30)
+TestPrefixCache = PrefixCacheMachine.TestCase
+TestPrefixCache.settings = settings(max_examples=15, stateful_step_count=30)

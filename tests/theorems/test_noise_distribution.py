@@ -1,4 +1,4 @@
-"""The two-level noise is a set of independent Exp(1) variables, and the race over it draws softmax exactly."""
+"""The two-level noise consists of independent Exp(1) variables, and the exponential race samples softmax exactly."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ DRAWS = 20_000
 
 
 @pytest.mark.parametrize("bounds", [(0.1, 0.5, 0.2, 0.9), (1.0, 0.0, 2.0, 0.3), (0.7, 0.7, 0.7, 0.7)])
-def test_least_then_memoryless_rest_is_the_law_of_independent_exponentials(bounds: tuple[float, ...]) -> None:
-    """P(E_1 > a_1, …, E_n > a_n) by integrating over the least, which is uniform among the n, equals exp(-Σ a)."""
+def test_a_minimum_plus_memoryless_excesses_gives_independent_exponentials(bounds: tuple[float, ...]) -> None:
+    """Integrating over the minimum, whose index is uniform, gives P(E_1 > a_1, …, E_n > a_n) = exp(-Σ a)."""
     n = len(bounds)
     total = 0.0
-    for holder in range(n):
+    for argmin in range(n):
 
-        def density(least: float, holder: int = holder) -> float:
-            rest = sum(max(0.0, bound - least) for j, bound in enumerate(bounds) if j != holder)
-            return n * math.exp(-n * least) * math.exp(-rest) / n
+        def density(minimum: float, argmin: int = argmin) -> float:
+            rest = sum(max(0.0, bound - minimum) for j, bound in enumerate(bounds) if j != argmin)
+            return n * math.exp(-n * minimum) * math.exp(-rest) / n
 
-        knots = sorted({bound for bound in bounds if bound > bounds[holder]})
-        for low, high in zip([bounds[holder], *knots], [*knots, math.inf], strict=True):
+        knots = sorted({bound for bound in bounds if bound > bounds[argmin]})
+        for low, high in zip([bounds[argmin], *knots], [*knots, math.inf], strict=True):
             total += integrate.quad(density, low, high)[0]
     assert total == pytest.approx(math.exp(-sum(bounds)), abs=1e-9)
 
@@ -65,7 +65,7 @@ OPTIONS = {
 @pytest.mark.parametrize("vocabulary", [5, 300])
 @pytest.mark.parametrize("name", OPTIONS)
 def test_samples_follow_the_exact_distribution(name: str, vocabulary: int) -> None:
-    """Chi-square over one draw per position; the seed is fixed, so this cannot flicker."""
+    """A chi-square test over one draw per position. The seed is fixed, so the test cannot be flaky."""
     params = OPTIONS[name]
     logits = 2 * torch.randn(vocabulary, generator=torch.Generator().manual_seed(vocabulary))
     draws = torch.cat(
@@ -77,9 +77,9 @@ def test_samples_follow_the_exact_distribution(name: str, vocabulary: int) -> No
     expected = probabilities(logits, params) * DRAWS
     counts = torch.bincount(draws, minlength=vocabulary).double()
     assert counts[expected == 0].sum() == 0
-    seen = expected >= 5
-    observed = torch.cat([counts[seen], counts[~seen].sum()[None]])
-    wanted = torch.cat([expected[seen], expected[~seen].sum()[None]])
-    keep = wanted > 0
+    frequent = expected >= 5
+    observed = torch.cat([counts[frequent], counts[~frequent].sum()[None]])
+    expected_bins = torch.cat([expected[frequent], expected[~frequent].sum()[None]])
+    keep = expected_bins > 0
     if keep.sum() > 1:
-        assert stats.chisquare(observed[keep].numpy(), wanted[keep].numpy()).pvalue > 1e-4
+        assert stats.chisquare(observed[keep].numpy(), expected_bins[keep].numpy()).pvalue > 1e-4

@@ -1,4 +1,4 @@
-"""One answer by verifiers and a drafter over fake engines, round by round, without any service around them."""
+"""Runs one request round by round on a verifier and a drafter with fake engines, without the services."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ CODEC = TextCodec(fake_tokenizer_files())
 
 
 @dataclass
-class Run:
-    """An answer, and what the verdicts said of it.
+class GenerationRun:
+    """One request's output and the statistics from its verdicts.
 
-    The opening's first prompt_len tokens are all its tokens: nothing is committed yet.
+    ``opening`` must hold only the prompt, with no committed tokens.
     """
 
-    table: FakeOptions
+    target_options: FakeOptions
     opening: SessionOpen
     drafter: Drafter | None
     k: int
@@ -46,27 +46,27 @@ class Run:
     logprobs: list[TokenLogprobs] = field(default_factory=list)
     prompt_logprobs: list[TokenLogprobs] = field(default_factory=list)
     accepted: int = 0
-    forced: int = 0  # of those, what the verifier drafted itself
+    forced: int = 0  # accepted tokens that the verifier drafted from the grammar
     finish: Finish | None = None
     dead_end: bool = False
     rounds: int = 0
 
     def __post_init__(self) -> None:
         self.prompt = self.opening.tokens
-        self.move()
+        self.fail_over()
         self.session = DraftSession.opened(self.opening, "")
         if self.drafter is not None:
             self.drafter.open(self.session)
 
     @property
     def tokens(self) -> tuple[int, ...]:
-        """Prompt and committed."""
+        """The prompt followed by the committed tokens."""
         return (*self.prompt, *self.output)
 
-    def move(self) -> None:
-        """The verifier, if there was one, is lost: another goes on from the tokens."""
+    def fail_over(self) -> None:
+        """Open the session on a new verifier with the tokens committed so far."""
         self.opening = replace(self.opening, tokens=self.tokens, lease_epoch=self.opening.lease_epoch + 1)
-        self.engine = FakeEngine(self.table, sleep=None)
+        self.engine = FakeEngine(self.target_options, sleep=None)
         limits = VerifierLimits(step_tokens=self.step_tokens)
         self.verifier = Verifier(
             self.engine, self.engine.info, limits=limits, incarnation="i", detokenizer=CODEC.detokenizer
@@ -76,31 +76,31 @@ class Run:
         self.verifier.open(self.opening, 0.0, state)
 
     def propose(self) -> Proposal:
-        """What the drafter says now."""
+        """Return the drafter's proposal for the next round."""
         if self.drafter is None or not self.k:
             return EMPTY_PROPOSAL
         return self.drafter.propose([DraftRequest(self.opening.session_id, len(self.tokens), self.k)])[0]
 
-    def round(self) -> None:
+    def run_round(self) -> None:
         """Draft, verify, commit."""
         self.rounds += 1
         digest = PrefixDigest(self.tokens).value
         fence = Fence(self.opening.session_id, "i", self.opening.lease_epoch, self.rounds, len(self.tokens), digest)
         assert self.verifier.submit("r", VerifyTask(fence, self.propose()), 0.0) is None
-        answer = None
-        while answer is None:
+        result = None
+        while result is None:
             plan = self.verifier.plan(0.0)
             assert plan is not None
             served = self.verifier.complete(plan, self.engine.step(plan), 0.0)
             self.verifier.check_integrity()
-            answer = served[0].result
-        if isinstance(answer.outcome, Resync):
-            assert answer.outcome.reason is ResyncReason.DEAD_END
+            result = served[0].result
+        if isinstance(result.outcome, Resync):
+            assert result.outcome.reason is ResyncReason.DEAD_END
             self.dead_end = True
         else:
-            self._take(answer.outcome)
+            self._commit(result.outcome)
 
-    def _take(self, verdict: Verdict) -> None:
+    def _commit(self, verdict: Verdict) -> None:
         self.output += verdict.tokens
         self.session.tokens.extend(verdict.tokens)
         self.session.digest.extend(verdict.tokens)
@@ -110,11 +110,11 @@ class Run:
         self.forced += verdict.accepted if verdict.drafter == GRAMMAR else 0
         self.finish = verdict.finish
 
-    def all(self, *, move_after: int | None = None) -> Sequence[int]:
-        """The whole answer, moved once when it has so many tokens."""
+    def generate(self, *, fail_over_after: int | None = None) -> Sequence[int]:
+        """Run to the end and return the output. Fail over once, after ``fail_over_after`` tokens, if that is given."""
         while self.finish is None and not self.dead_end:
-            self.round()
-            if move_after is not None and len(self.output) >= move_after and self.finish is None:
-                self.move()
-                move_after = None
+            self.run_round()
+            if fail_over_after is not None and len(self.output) >= fail_over_after and self.finish is None:
+                self.fail_over()
+                fail_over_after = None
         return tuple(self.output)

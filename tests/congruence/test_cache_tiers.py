@@ -1,4 +1,4 @@
-"""Where a verifier keeps computed prefixes: as it was configured, and as `paceline status` hears of it."""
+"""A verifier uses the configured prefix cache tiers, and `paceline status` reports them."""
 
 from __future__ import annotations
 
@@ -18,41 +18,45 @@ from tests.redis_servers import redis_server
 from tests.waiting import PATIENCE_S, until
 
 
-async def test_a_router_tells_what_is_used_and_why_not_all(tmp_path: Path) -> None:
-    nowhere = "redis://:secret@127.0.0.1:1"
-    cache = CacheConfig(redis=nowhere, folder=str(tmp_path / "kept"), folder_bytes=1 << 27)
+async def test_status_lists_the_active_tiers_and_why_one_is_unavailable(tmp_path: Path) -> None:
+    unreachable_url = "redis://:secret@127.0.0.1:1"
+    cache = CacheConfig(redis=unreachable_url, folder=str(tmp_path / "kept"), folder_bytes=1 << 27)
     target = VerifierConfig(engine=EngineConfig(model="fake"), cache=cache)
     async with small_cluster(target, "fake") as (http, _):
         line = ""
 
-        async def told() -> bool:
+        async def reported() -> bool:
             nonlocal line
             line = format_cache_tiers(parse_cache_tiers((await http.get(STATUS_PATH)).json()) or ())
             return "127.0.0.1:1 unavailable: " in line and "discovery in progress" not in line
 
-        await until(told, "the verifier to tell", lambda: line)
+        await until(reported, "the verifier to report its cache tiers", lambda: line)
     assert line.startswith(f"cache: memory, folder {tmp_path / 'kept'}; redis 127.0.0.1:1 unavailable: ")
     assert "secret" not in line
 
 
-async def test_all_folders_are_used_and_blocks_expire_there_and_in_redis(tmp_path: Path) -> None:
-    one, other = tmp_path / "one", tmp_path / "other"
+async def test_all_folders_are_used_and_blocks_expire_on_disk_and_in_redis(tmp_path: Path) -> None:
+    first, second = tmp_path / "one", tmp_path / "other"
     keys = [bytes([number]) * KEY_BYTES for number in range(1, 5)]
     async with redis_server() as server:
         config = CacheConfig(
-            redis=server.url, redis_budget_ms=1e3 * PATIENCE_S, folder=str(one), more_folders=(str(other),), ttl_s=0.5
+            redis=server.url,
+            redis_budget_ms=1e3 * PATIENCE_S,
+            folder=str(first),
+            more_folders=(str(second),),
+            ttl_s=0.5,
         )
         tiers = build_cache_tiers(config)
         assert tiers is not None
         try:
             for store in (tier._store for tier in tiers.tiers):
                 for key in keys:
-                    await until(partial(store.put, key, seal(key, [b"state"]), None), "a block to be kept")
-                await until(partial(gone, store, keys), "all blocks to expire")
+                    await until(partial(store.put, key, seal(key, [b"state"]), None), "a block to be stored")
+                await until(partial(all_expired, store, keys), "all blocks to expire")
         finally:
             await tiers.close()
-    assert [(folder / METADATA_FILE).exists() for folder in (one, other)] == [True, True]
+    assert [(folder / METADATA_FILE).exists() for folder in (first, second)] == [True, True]
 
 
-async def gone(store: Store, keys: list[bytes]) -> bool:
+async def all_expired(store: Store, keys: list[bytes]) -> bool:
     return not any(await store.fetch(keys))

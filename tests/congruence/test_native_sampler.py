@@ -27,13 +27,13 @@ def sampler(request: pytest.FixtureRequest) -> NativeSampler:
     return NativeSampler(kernels)
 
 
-def logits_of(sampler: NativeSampler, vocab: int, spread: float, seed: int) -> Tensor:
+def random_logits(sampler: NativeSampler, vocab: int, spread: float, seed: int) -> Tensor:
     generator = torch.Generator().manual_seed(seed)
     dtype = sampler._kernels.dtype
     return (torch.randn(ROWS, vocab, generator=generator) * spread).to(dtype)
 
 
-def rows_of(temperature: float) -> list[Row]:
+def make_rows(temperature: float) -> list[Row]:
     seeds = [2**64 - 1 - 977 * i for i in range(ROWS)]
     params = [SamplingParams(temperature=temperature, seed=seed) for seed in seeds]
     return [Row(sampling, position=31 * i, choice=i % 5) for i, sampling in enumerate(params)]
@@ -44,7 +44,7 @@ def rows_of(temperature: float) -> list[Row]:
     ("vocab", "spread"), [(1, 1.0), (100, 1.0), (128, 3.0), (1000, 0.0), (5003, 2.0), (40_000, 5.0)]
 )
 def test_matches_torch(sampler: NativeSampler, vocab: int, spread: float, temperature: float) -> None:
-    logits, rows = logits_of(sampler, vocab, spread, seed=vocab), rows_of(temperature)
+    logits, rows = random_logits(sampler, vocab, spread, seed=vocab), make_rows(temperature)
     assert sample(logits, rows, sampler).tolist() == sample(logits, rows).tolist()
 
 
@@ -60,19 +60,19 @@ TRUNCATIONS = [  # top-k, top-p, min-p
 def test_matches_torch_with_truncation(
     sampler: NativeSampler, vocab: int, spread: float, options: tuple[int, float, float]
 ) -> None:
-    logits = logits_of(sampler, vocab, spread, seed=vocab)
+    logits = random_logits(sampler, vocab, spread, seed=vocab)
     logits[::7, : vocab // 2] = -math.inf
     top_k, top_p, min_p = options
     for temperature in (0.4, 1.0):
         rows = [
             replace(row, params=replace(row.params, top_k=top_k, top_p=top_p, min_p=min_p))
-            for row in rows_of(temperature)
+            for row in make_rows(temperature)
         ]
         assert sample(logits, rows, sampler).tolist() == sample(logits, rows).tolist()
 
 
 def test_rows_with_logit_processors_use_the_kernel(sampler: NativeSampler) -> None:
-    logits = logits_of(sampler, 3000, 2.0, seed=6)
+    logits = random_logits(sampler, 3000, 2.0, seed=6)
     params = SamplingParams(temperature=0.8, top_p=0.9, repetition_penalty=1.3)
     logits_processor = LogitsProcessor(
         params, (1, 2, 3, 5, 700, 2999), prompt_len=3, vocab_size=3000, stop_token_ids=()
@@ -91,7 +91,7 @@ def test_rows_with_logit_processors_use_the_kernel(sampler: NativeSampler) -> No
 
 
 def test_matches_torch_with_masked_tokens(sampler: NativeSampler) -> None:
-    logits, rows = logits_of(sampler, 700, 1.0, seed=3), rows_of(1.0)
+    logits, rows = random_logits(sampler, 700, 1.0, seed=3), make_rows(1.0)
     logits[:, 5:] = -math.inf
     sampled = sample(logits, rows, sampler)
     assert sampled.tolist() == sample(logits, rows).tolist()
@@ -99,7 +99,7 @@ def test_matches_torch_with_masked_tokens(sampler: NativeSampler) -> None:
 
 
 def test_mixed_sampling_options_in_one_batch(sampler: NativeSampler) -> None:
-    logits, rows = logits_of(sampler, 3000, 2.0, seed=4), rows_of(1.0)
+    logits, rows = random_logits(sampler, 3000, 2.0, seed=4), make_rows(1.0)
     for i in range(0, ROWS, 3):
         rows[i] = Row(SamplingParams(top_k=3, seed=i), i)
     for i in range(1, ROWS, 3):
@@ -110,10 +110,10 @@ def test_mixed_sampling_options_in_one_batch(sampler: NativeSampler) -> None:
 @pytest.mark.parametrize("broken", [math.nan, math.inf, "all masked"])
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 def test_non_finite_logits_raise(sampler: NativeSampler, broken: float | str, temperature: float) -> None:
-    logits = logits_of(sampler, 300, 1.0, seed=5)
+    logits = random_logits(sampler, 300, 1.0, seed=5)
     if isinstance(broken, str):
         logits[7] = -math.inf
     else:
         logits[7, 130] = broken
     with pytest.raises(FloatingPointError, match="the model is broken"):
-        sample(logits, rows_of(temperature), sampler)
+        sample(logits, make_rows(temperature), sampler)

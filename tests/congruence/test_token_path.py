@@ -1,0 +1,98 @@
+"""The files that a token passes through match the table in docs/design/token-path.md."""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import FrameType
+
+import paceline
+from paceline.config.common import EngineConfig
+from paceline.config.verifier import CacheConfig, VerifierConfig
+from paceline_client import Speculation
+
+from tests.congruence.small_cluster import small_cluster
+
+PACKAGE = Path(paceline.__file__).parent
+DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"
+MODEL_SPECIFIC = ("engine/", "sampling/", "drafters/")  # not traced
+WARMUP_ROUNDS, TRACED_ROUNDS = 4, 4
+
+CallsByFile = dict[str, set[str]]  # the names of the functions called in each file
+
+
+def documented_calls() -> tuple[CallsByFile, CallsByFile]:
+    """Parse the table in token-path.md into the calls for every token and those that drafting adds."""
+    table = DESIGN.read_text(encoding="utf-8").partition("| file | what it does for a token")[2].partition("\n\n")[0]
+    parts = table.split("| | | |")
+    rows = [re.findall(r"^\| `([^`]+)` \|[^|]*\| (.*) \|$", part, re.MULTILINE) for part in parts]
+    token, draft = ({file: set(re.findall(r"`([^`]+)`", functions)) for file, functions in part} for part in rows)
+    return token, draft
+
+
+@contextmanager
+def tracing(calls: CallsByFile) -> Iterator[None]:
+    """Record every call of a Paceline function, in this thread and in threads started meanwhile."""
+
+    def record(frame: FrameType, event: str, _: object) -> None:
+        file = Path(frame.f_code.co_filename)
+        if event == "call" and PACKAGE in file.parents:
+            name = file.relative_to(PACKAGE).as_posix()
+            if not name.startswith(MODEL_SPECIFIC):
+                calls.setdefault(name, set()).add(frame.f_code.co_qualname)
+
+    threading.setprofile(record)
+    sys.setprofile(record)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+        threading.setprofile(None)
+
+
+async def trace_rounds(speculation: Speculation) -> CallsByFile:
+    """Return the calls made during steady-state decode rounds."""
+    calls: CallsByFile = {}
+    with tracing(calls):
+        # Cache tiers outside the engine are not on the token path.
+        target = VerifierConfig(engine=EngineConfig(model="fake:eos=0"), cache=CacheConfig(memory_bytes=0))
+        async with small_cluster(target, "fake:quality=0.8,eos=0") as (_, client):
+            rounds = 0
+            async with client.stream("a b", max_tokens=60, speculation=speculation) as stream:
+                async for _ in stream:  # one chunk per round
+                    rounds += 1
+                    if rounds == WARMUP_ROUNDS:
+                        calls.clear()
+                    if rounds == WARMUP_ROUNDS + TRACED_ROUNDS:
+                        return {name: set(functions) for name, functions in calls.items()}
+    raise AssertionError("the output ended before the traced rounds")
+
+
+def differences(traced: CallsByFile, expected: CallsByFile) -> dict[str, object]:
+    """Return the table's errors: missing files, extra files, and listed functions that were not called."""
+    return {
+        "undocumented": sorted(traced.keys() - expected.keys()),
+        "not on the path": sorted(expected.keys() - traced.keys()),
+        "not called": sorted(
+            f"{file} {name}" for file in expected for name in expected[file] - traced.get(file, set())
+        ),
+    }
+
+
+NO_DIFFERENCES: dict[str, object] = {"undocumented": [], "not on the path": [], "not called": []}
+
+
+async def test_a_token_passes_through_the_documented_files() -> None:
+    token, _ = documented_calls()
+    assert differences(await trace_rounds(Speculation(mode="off")), token) == NO_DIFFERENCES
+
+
+async def test_drafting_adds_the_documented_files() -> None:
+    token, draft = documented_calls()
+    assert (
+        differences(await trace_rounds(Speculation(mode="fixed", max_draft_tokens=3)), token | draft) == NO_DIFFERENCES
+    )
