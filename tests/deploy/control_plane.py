@@ -1,7 +1,7 @@
 """Kubernetes without containers: the real etcd, API server and controllers, and a kubelet that starts processes.
 
-The API server refuses endpoints on loopback, so this wants addresses of NETWORK: ``make kubernetes`` runs it in a
-network namespace of its own that has them.
+The API server rejects loopback endpoints, so this needs addresses in NETWORK. ``make kubernetes`` provides them in a
+separate network namespace.
 """
 
 from __future__ import annotations
@@ -29,43 +29,45 @@ from tests.waiting import PATIENCE_S, until_blocking
 
 NETWORK = "10.88.0"
 SERVER = f"https://{NETWORK}.1:6443"
-HERE = "/api/v1/namespaces/llm"
+NAMESPACE_PATH = "/api/v1/namespaces/llm"
 POLL_S = 0.3
 
 
 class Kubelet:
-    """Runs every pod of the namespace, with its probes, preStop hook, grace and ServiceAccount."""
+    """Runs every pod of the namespace, with its probes, preStop hook, grace period and ServiceAccount."""
 
     def __init__(self, api: httpx.Client, folder: Path) -> None:
         self.api, self.folder = api, folder
-        self.history: list[str] = []  # as "verifier starts" and "verifier ends"
-        self.hosts: dict[str, str] = {}  # for Services: a pod that got ready last
-        self._wanted: dict[str, Object] = {}  # pods that aren't being deleted, by uid
-        self._numbers = itertools.count(10)
+        self.history: list[str] = []  # events such as "verifier starts" and "verifier ends"
+        self.hosts: dict[str, str] = {}  # each Service resolves to its most recently ready pod
+        self._desired: dict[str, Object] = {}  # pods that aren't being deleted, by uid
+        self._host_numbers = itertools.count(10)
         self.stopping = threading.Event()
 
     def run(self) -> None:
-        lives: dict[str, Future[None]] = {}
+        pod_runs: dict[str, Future[None]] = {}
         with ThreadPoolExecutor(32) as threads:
             while not self.stopping.wait(POLL_S):
                 pods = self.call("GET", "pods")["items"]
-                self._wanted = {p["metadata"]["uid"]: p for p in pods if "deletionTimestamp" not in p["metadata"]}
-                for uid in self._wanted.keys() - lives.keys():
-                    lives[uid] = threads.submit(self._live, self._wanted[uid])
-            self._wanted = {}
-        for life in lives.values():
-            life.result()
+                self._desired = {p["metadata"]["uid"]: p for p in pods if "deletionTimestamp" not in p["metadata"]}
+                for uid in self._desired.keys() - pod_runs.keys():
+                    pod_runs[uid] = threads.submit(self._run_pod, self._desired[uid])
+            self._desired = {}
+        for pod_run in pod_runs.values():
+            pod_run.result()
 
     def call(self, method: str, path: str, body: Object | None = None) -> Any:
-        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        answer = self.api.request(method, f"{HERE}/{path}", json=body, headers={"content-type": kind})
-        assert answer.is_success, answer.text
-        return answer.json()
+        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        response = self.api.request(
+            method, f"{NAMESPACE_PATH}/{path}", json=body, headers={"content-type": content_type}
+        )
+        assert response.is_success, response.text
+        return response.json()
 
-    def _live(self, found: Object) -> None:
-        metadata, spec = found["metadata"], found["spec"]
+    def _run_pod(self, resource: Object) -> None:
+        metadata, spec = resource["metadata"], resource["spec"]
         name, component = metadata["name"], metadata["labels"]["app.kubernetes.io/component"]
-        pod = Pod(self.folder / name, f"{NETWORK}.{next(self._numbers)}", self.hosts)
+        pod = Pod(self.folder / name, f"{NETWORK}.{next(self._host_numbers)}", self.hosts)
         self.call("POST", f"pods/{name}/binding", {"metadata": {"name": name}, "target": {"name": "node"}})
         token = self.call("POST", f"serviceaccounts/{spec['serviceAccountName']}/token", {"spec": {}})["status"][
             "token"
@@ -76,32 +78,32 @@ class Kubelet:
                 if main := container in spec["containers"]:
                     self.history.append(f"{component} starts")
                 process = pod.run(spec, container, self._find, KUBECONFIG=account)
-                self._follow(metadata, pod, process, container.get("readinessProbe"))
+                self._watch_container(metadata, pod, process, container.get("readinessProbe"))
                 if process.returncode or (main and process.returncode == 0):
-                    self._tell(name, pod, "Failed" if process.returncode else "Succeeded", ready=False)
+                    self._set_status(name, pod, "Failed" if process.returncode else "Succeeded", ready=False)
                 if process.returncode != 0:
                     break
-            while metadata["uid"] in self._wanted:
+            while metadata["uid"] in self._desired:
                 time.sleep(POLL_S)
             hook = spec["containers"][0].get("lifecycle", {}).get("preStop")
             if not self.stopping.wait(hook["sleep"]["seconds"] if hook else 0):
                 pod.stop(spec["terminationGracePeriodSeconds"])
                 self.history.append(f"{component} ends")
-                self.api.delete(f"{HERE}/pods/{name}", params={"gracePeriodSeconds": 0})
+                self.api.delete(f"{NAMESPACE_PATH}/pods/{name}", params={"gracePeriodSeconds": 0})
         finally:
             pod.stop(0)
 
-    def _follow(self, metadata: Object, pod: Pod, process: Popen[bytes], probe: Object | None) -> None:
-        """Until the container ends, or its pod is deleted."""
-        told = False
-        while metadata["uid"] in self._wanted and process.poll() is None:
-            if probe is not None and pod.probe(probe) != told:
-                told = not told
+    def _watch_container(self, metadata: Object, pod: Pod, process: Popen[bytes], probe: Object | None) -> None:
+        """Report readiness changes until the container exits or its pod is deleted."""
+        ready = False
+        while metadata["uid"] in self._desired and process.poll() is None:
+            if probe is not None and pod.probe(probe) != ready:
+                ready = not ready
                 self.hosts[metadata["name"].rsplit("-", 2)[0]] = pod.address
-                self._tell(metadata["name"], pod, "Running", ready=told)
+                self._set_status(metadata["name"], pod, "Running", ready=ready)
             time.sleep(1)
 
-    def _tell(self, name: str, pod: Pod, phase: str, *, ready: bool) -> None:
+    def _set_status(self, name: str, pod: Pod, phase: str, *, ready: bool) -> None:
         status = {"phase": phase, "podIP": pod.address, "podIPs": [{"ip": pod.address}]}
         conditions = [{"type": "Ready", "status": str(ready)}]
         self.call("PATCH", f"pods/{name}/status", {"status": status | {"conditions": conditions}})
@@ -112,7 +114,10 @@ class Kubelet:
 
 @contextmanager
 def control_plane(folder: Path) -> Iterator[Kubelet]:
-    """With the namespace ``llm``, which enforces the restricted standard; ``$KUBECONFIG`` is its admin's meanwhile."""
+    """Start a control plane whose namespace ``llm`` enforces the restricted Pod Security Standard.
+
+    Within the block, ``$KUBECONFIG`` has the admin's credentials.
+    """
     try:
         socket.create_server((f"{NETWORK}.1", 0)).close()
     except OSError:
@@ -141,8 +146,8 @@ def control_plane(folder: Path) -> Iterator[Kubelet]:
             "--service-account-key-file=tls.crt --service-account-signing-key-file=tls.key "
             "--service-account-issuer=https://kubernetes --service-cluster-ip-range=10.89.0.0/24",
         )
-        trusted, key = ssl.create_default_context(cafile=tls.ca_file), {"authorization": "Bearer admin"}
-        api = httpx.Client(base_url=SERVER, verify=trusted, headers=key, timeout=PATIENCE_S, trust_env=False)
+        ssl_context, headers = ssl.create_default_context(cafile=tls.ca_file), {"authorization": "Bearer admin"}
+        api = httpx.Client(base_url=SERVER, verify=ssl_context, headers=headers, timeout=PATIENCE_S, trust_env=False)
         stack.enter_context(api)
         until_blocking(ready, "the API server")
         controllers = "deployment,replicaset,endpointslice,garbagecollector,disruption"

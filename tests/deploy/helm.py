@@ -1,4 +1,4 @@
-"""The chart, rendered by Helm itself."""
+"""Helpers that render the chart with the real Helm."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ EXAMPLES = sorted(path.stem for path in (DEPLOY / "helm/examples").glob("*.yaml"
 Object = dict[str, Any]
 
 
-class Refusal(Exception):
-    """A program's, in its words."""
+class ToolError(Exception):
+    """A tool exited with an error. The message is its output."""
 
 
 def tool(name: str) -> str:
-    """A program that ``make tools`` brings, or the machine has; without it the test is skipped."""
-    found = shutil.which(name, path=os.pathsep.join([*map(str, ROOT.glob(".tools/*/bin")), os.environ["PATH"]]))
-    if found is None:
-        pytest.skip(f"{name} is not installed; `make tools` brings it")
-    return found
+    """Find a program from ``make tools`` or on PATH. Skip the test if it is missing."""
+    executable = shutil.which(name, path=os.pathsep.join([*map(str, ROOT.glob(".tools/*/bin")), os.environ["PATH"]]))
+    if executable is None:
+        pytest.skip(f"{name} is not installed; `make tools` installs it")
+    return executable
 
 
 def run(program: str, *arguments: object, stdin: str = "") -> str:
-    """What a tool prints. Raises Refusal."""
-    ran = subprocess.run(
+    """Run a tool and return its standard output. Raises ToolError."""
+    result = subprocess.run(
         [tool(program), *map(str, arguments)], input=stdin, capture_output=True, text=True, check=False
     )
-    if ran.returncode:
-        raise Refusal(ran.stdout + ran.stderr)
-    return ran.stdout
+    if result.returncode:
+        raise ToolError(result.stdout + result.stderr)
+    return result.stdout
 
 
 def manifest(values: Object) -> str:
@@ -62,19 +62,19 @@ def objects_of(example: str) -> list[Object]:
 
 
 def named(objects: list[Object], kind: str) -> dict[str, Object]:
-    """Those of a kind, by their names without the release's."""
-    return {each["metadata"]["name"].removeprefix("it-paceline-"): each for each in objects if each["kind"] == kind}
+    """Return the objects of one kind by name, without the release prefix."""
+    return {obj["metadata"]["name"].removeprefix("it-paceline-"): obj for obj in objects if obj["kind"] == kind}
 
 
-def pod_specs(found: Any) -> Iterator[Object]:
-    """All that lie anywhere within."""
-    if isinstance(found, dict) and "containers" in found:
-        yield found
-    elif isinstance(found, dict | list):
-        for each in found.values() if isinstance(found, dict) else found:
-            yield from pod_specs(each)
+def pod_specs(node: Any) -> Iterator[Object]:
+    """Yield every pod spec nested in ``node``."""
+    if isinstance(node, dict) and "containers" in node:
+        yield node
+    elif isinstance(node, dict | list):
+        for child in node.values() if isinstance(node, dict) else node:
+            yield from pod_specs(child)
 
 
 def containers(spec: Object) -> list[Object]:
-    """In the order in which they run."""
+    """Return a pod's containers in start order."""
     return [*spec.get("initContainers", ()), *spec["containers"]]

@@ -1,6 +1,6 @@
-"""Containers without Docker: each is a process, with its own command line, environment, files and address.
+"""Containers without Docker: each is a process with its own command line, environment, files and address.
 
-What an image and a network would give it is put in by rewriting: mount paths, names of services, and 0.0.0.0.
+Mount paths, service names and 0.0.0.0 are rewritten to stand in for the image and the network.
 """
 
 from __future__ import annotations
@@ -24,73 +24,80 @@ from tests import redis_servers
 from tests.deploy.helm import Object
 from tests.waiting import PATIENCE_S
 
-CACHES = ("HOME", "HF_HOME", "PACELINE_HOME")  # stay this machine's: models and kernels are there already
+CACHE_VARIABLES = ("HOME", "HF_HOME", "PACELINE_HOME")  # not overridden, to reuse this machine's models and kernels
 Find = Callable[[str, str], Object]
-"""An object by kind and name."""
+"""Looks up a Kubernetes object by kind and name."""
 
 
 class Pod:
-    """Args: hosts: addresses by name."""
+    """A pod whose containers run as processes, one at a time. ``hosts`` maps host names to addresses."""
 
     def __init__(self, folder: Path, address: str, hosts: Mapping[str, str]) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.folder, self.address = folder, address
         self.process: subprocess.Popen[bytes] | None = None
         self._hosts = hosts
-        self._places = {"0.0.0.0": address, "/opt/paceline/drafters": str(SHIPPED["demo"].parent)}
+        self._rewrites = {"0.0.0.0": address, "/opt/paceline/drafters": str(SHIPPED["demo"].parent)}
 
     def start(self, command: list[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
-        name, *arguments = map(self._here, command)
+        name, *arguments = map(self._rewrite, command)
         program = redis_servers.program() if name == "valkey-server" else str(Path(sys.executable).with_name(name))
-        own = {name: self._here(value) for name, value in environment.items() if name not in CACHES}
+        overrides = {name: self._rewrite(value) for name, value in environment.items() if name not in CACHE_VARIABLES}
         with (self.folder / "log").open("ab") as log:
             self.process = subprocess.Popen(
-                [program, *arguments], env=os.environ | own, cwd=self.folder, stdout=log, stderr=log, process_group=0
+                [program, *arguments],
+                env=os.environ | overrides,
+                cwd=self.folder,
+                stdout=log,
+                stderr=log,
+                process_group=0,
             )
         return self.process
 
-    def run(self, spec: Object, container: Object, find: Find, **more: str) -> subprocess.Popen[bytes]:
-        """Start a container of a pod's spec."""
+    def run(self, spec: Object, container: Object, find: Find, **extra_env: str) -> subprocess.Popen[bytes]:
+        """Start one container of a pod spec."""
         for mount in container.get("volumeMounts", ()):
             if mount["mountPath"] not in {"/tmp", "/dev/shm"}:
-                self._places[mount["mountPath"] + "/"] = f"{self.folder}/{mount['name']}/"
+                self._rewrites[mount["mountPath"] + "/"] = f"{self.folder}/{mount['name']}/"
         for volume in spec.get("volumes", ()):
             self._mount(volume, find)
-        environment = dict(more)
+        environment = dict(extra_env)
 
         def expand(text: str) -> str:
             return re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], text)
 
-        for each in container.get("env", ()):
-            match each:
+        for variable in container.get("env", ()):
+            match variable:
                 case {"valueFrom": {"secretKeyRef": secret}}:
-                    value = _files(find("Secret", secret["name"]))[secret["key"]]
+                    value = _secret_files(find("Secret", secret["name"]))[secret["key"]]
                 case {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}:
                     value = self.address
                 case {"valueFrom": {"resourceFieldRef": {"resource": "requests.cpu"}}}:
                     value = container["resources"]["requests"]["cpu"]
                 case _:
-                    value = expand(each["value"])
-            environment[each["name"]] = value
+                    value = expand(variable["value"])
+            environment[variable["name"]] = value
         return self.start(list(map(expand, container["command"])), environment)
 
     def probe(self, probe: Object) -> bool:
-        """As a kubelet does."""
-        if page := probe.get("httpGet"):
+        """Run an HTTP or gRPC probe as a kubelet does."""
+        if http_get := probe.get("httpGet"):
             with suppress(httpx.TransportError):
-                return httpx.get(f"http://{self.address}:{page['port']}{page['path']}", trust_env=False).is_success
+                return httpx.get(
+                    f"http://{self.address}:{http_get['port']}{http_get['path']}", trust_env=False
+                ).is_success
             return False
-        asked = probe["grpc"]
-        with grpc.insecure_channel(f"{self.address}:{asked['port']}", [("grpc.enable_http_proxy", 0)]) as channel:
+        grpc_probe = probe["grpc"]
+        with grpc.insecure_channel(f"{self.address}:{grpc_probe['port']}", [("grpc.enable_http_proxy", 0)]) as channel:
             try:
-                request = health_pb2.HealthCheckRequest(service=asked.get("service", ""))
-                answer = health_pb2_grpc.HealthStub(channel).Check(request, timeout=probe["timeoutSeconds"])
+                request = health_pb2.HealthCheckRequest(service=grpc_probe.get("service", ""))
+                response = health_pb2_grpc.HealthStub(channel).Check(request, timeout=probe["timeoutSeconds"])
             except grpc.RpcError:
                 return False
-        return bool(answer.status == health_pb2.HealthCheckResponse.SERVING)
+        return bool(response.status == health_pb2.HealthCheckResponse.SERVING)
 
     def stop(self, grace_s: float = PATIENCE_S) -> None:
-        """SIGTERM, and SIGKILL after the grace."""
+        """Send SIGTERM, then SIGKILL after the grace period."""
         if self.process is not None and self.process.poll() is None:
             self.process.terminate()
             with suppress(subprocess.TimeoutExpired):
@@ -112,24 +119,24 @@ class Pod:
         if "configMap" in volume:
             files = find("ConfigMap", volume["configMap"]["name"])["data"]
         elif secret:
-            files = _files(find("Secret", secret["secretName"]))
+            files = _secret_files(find("Secret", secret["secretName"]))
             files = {item["path"]: files[item["key"]] for item in secret.get("items", ())} or files
         (folder := self.folder / volume["name"]).mkdir(exist_ok=True)
         for name, text in files.items():
             (folder / name).unlink(missing_ok=True)
-            (folder / name).write_text(text if secret else self._here(text))
+            (folder / name).write_text(text if secret else self._rewrite(text))
             (folder / name).chmod(secret.get("defaultMode", 0o644))
 
-    def _here(self, text: str) -> str:
-        text = re.sub("|".join(map(re.escape, self._places)), lambda found: self._places[found[0]], text)
+    def _rewrite(self, text: str) -> str:
+        text = re.sub("|".join(map(re.escape, self._rewrites)), lambda match: self._rewrites[match[0]], text)
         return re.sub(r"[\w-]+(?=:\d)", lambda name: self._hosts.get(name[0], name[0]), text)
 
 
-def _files(secret: Object) -> dict[str, str]:
+def _secret_files(secret: Object) -> dict[str, str]:
     return {name: base64.b64decode(value).decode() for name, value in secret["data"].items()}
 
 
 def secret_of(name: str, folder: Path) -> Object:
-    """With a folder's files."""
+    """Return a Secret that contains a folder's files."""
     data = {path.name: base64.b64encode(path.read_bytes()).decode() for path in folder.iterdir()}
     return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data}

@@ -1,4 +1,4 @@
-"""The chart: what it renders is valid, runs our commands, and does none of what people complain of in others."""
+"""The Helm chart renders valid objects, runs valid commands, and avoids the known pitfalls of other serving charts."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from paceline.runtime.command import service_command
 from paceline.telemetry.metrics import METRICS
 
 from tests.deploy import helm
-from tests.deploy.helm import CHART, Object, Refusal, containers, named, objects_of, pod_specs, rendered, values_of
-from tests.unit.documentation.test_documentation import understood
+from tests.deploy.helm import CHART, Object, ToolError, containers, named, objects_of, pod_specs, rendered, values_of
+from tests.unit.documentation.test_documentation import assert_command_parses
 from tools.docs import chart
 from tools.docs.config_reference import SERVICES
 
@@ -44,34 +44,34 @@ def with_value(values: Object, path: str, value: object) -> Object:
 
 
 @every_example
-def test_helm_lints_it(example: str, record_property: Callable[[str, str], None]) -> None:
+def test_helm_lint_passes(example: str, record_property: Callable[[str, str], None]) -> None:
     helm.run("helm", "lint", "--strict", CHART, "--values", "-", stdin=json.dumps(values_of(example)))
-    kinds = Counter(each["kind"] for each in objects_of(example))
-    assert all(len(named(objects_of(example), kind)) == count for kind, count in kinds.items()), "names repeat"
+    kinds = Counter(obj["kind"] for obj in objects_of(example))
+    assert all(len(named(objects_of(example), kind)) == count for kind, count in kinds.items()), "duplicate names"
     record_property(example, ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items())))
 
 
 @pytest.mark.fleet
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # the validator's own
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised by the validator
 @pytest.mark.parametrize("version", KUBERNETES)
 def test_core_objects_are_valid(version: str) -> None:
-    for each in {json.dumps(each): each for example in helm.EXAMPLES for each in objects_of(example)}.values():
-        if not each["apiVersion"].startswith(CUSTOM):
-            assert kubernetes_validate.validate(each, version, strict=True).startswith(version)
+    for obj in {json.dumps(obj): obj for example in helm.EXAMPLES for obj in objects_of(example)}.values():
+        if not obj["apiVersion"].startswith(CUSTOM):
+            assert kubernetes_validate.validate(obj, version, strict=True).startswith(version)
 
 
 @every_example
 def test_custom_resources_are_valid(example: str, pytestconfig: pytest.Config) -> None:
     folder = pytestconfig.getoption("crds") or pytest.skip("needs --crds=FOLDER, with GROUP_KIND_VERSION.json")
-    for each in objects_of(example):
-        if each["apiVersion"].startswith(CUSTOM) and each["kind"] != "InferencePool":
-            name = each["apiVersion"].replace("/", f"_{each['kind'].lower()}_")
-            schema = json.loads(Path(folder, f"{name}.json").read_text(), object_hook=closed)
-            jsonschema.Draft7Validator(schema).validate(each)
+    for obj in objects_of(example):
+        if obj["apiVersion"].startswith(CUSTOM) and obj["kind"] != "InferencePool":
+            name = obj["apiVersion"].replace("/", f"_{obj['kind'].lower()}_")
+            schema = json.loads(Path(folder, f"{name}.json").read_text(), object_hook=forbid_unknown_fields)
+            jsonschema.Draft7Validator(schema).validate(obj)
 
 
-def closed(schema: Object) -> Object:
-    """A server would drop unknown fields in silence."""
+def forbid_unknown_fields(schema: Object) -> Object:
+    """Forbid unknown fields, which an API server would drop silently."""
     return (
         {"additionalProperties": False, **schema}
         if schema.get("type") == "object" and "properties" in schema
@@ -79,7 +79,7 @@ def closed(schema: Object) -> Object:
     )
 
 
-def test_an_inference_pool_is_of_the_routers() -> None:
+def test_the_inference_pool_selects_the_routers() -> None:
     pool, route, service = (
         named(objects_of("qwen3-dspark"), kind)["router"]["spec"] for kind in ("InferencePool", "HTTPRoute", "Service")
     )
@@ -92,29 +92,31 @@ def test_an_inference_pool_is_of_the_routers() -> None:
 
 
 @every_example
-def test_our_own_parsers_take_every_command_line_and_configuration(example: str) -> None:
+def test_every_command_line_and_configuration_parses(example: str) -> None:
     objects = objects_of(example)
     for name, deployment in named(objects, "Deployment").items():
         for container in containers(deployment["spec"]["template"]["spec"]):
             match container.get("command"):
                 case ["paceline", *arguments]:
-                    understood(arguments)
+                    assert_command_parses(arguments)
                 case ["python", "-m", "paceline.registry.rollout", *arguments]:
                     rollout.cli.make_context("rollout", arguments)
                 case ["python", "-m", module, *arguments]:
                     kind = SERVICES[module.removeprefix("paceline.")]
                     path = Path(service_command("", "", kind).run(arguments).config)
                     text = named(objects, "ConfigMap")[name]["data"][path.name]
-                    parse(kind, expand_env(yaml.safe_load(text), {each["name"]: "1" for each in container["env"]}))
+                    parse(
+                        kind, expand_env(yaml.safe_load(text), {variable["name"]: "1" for variable in container["env"]})
+                    )
                     folders = {str(path.parent), *re.findall(r"_file: (\S+)/", text)}
-                    assert folders <= {each["mountPath"] for each in container["volumeMounts"]}
+                    assert folders <= {mount["mountPath"] for mount in container["volumeMounts"]}
                 case _:
                     assert name == "jaeger"
 
 
 @pytest.mark.fleet
-@pytest.mark.filterwarnings("ignore")  # Ray's own
-def test_ray_takes_what_a_rayservice_deploys() -> None:
+@pytest.mark.filterwarnings("ignore")  # raised by Ray
+def test_ray_accepts_the_rayservice_configuration() -> None:
     from ray.serve.schema import ServeDeploySchema
 
     spec = named(objects_of("rayservice"), "RayService")["router"]["spec"]
@@ -123,19 +125,19 @@ def test_ray_takes_what_a_rayservice_deploys() -> None:
     assert spec["rayClusterConfig"]["rayVersion"] == metadata.version("ray")
 
 
-def test_every_metric_that_is_named_exists_where_it_is_looked_for() -> None:
-    objects = [each for example in helm.EXAMPLES for each in objects_of(example)]
+def test_every_referenced_metric_is_exported_by_its_component() -> None:
+    objects = [obj for example in helm.EXAMPLES for obj in objects_of(example)]
     for kind in ("HorizontalPodAutoscaler", "ScaledObject", "PrometheusRule"):
         assert named(objects, kind)
-        for each in named(objects, kind).values():
-            names = re.findall(r"(paceline_\w+?)(?:_bucket)?\b", json.dumps(each))
-            component = each["metadata"]["labels"].get("app.kubernetes.io/component")
+        for obj in named(objects, kind).values():
+            names = re.findall(r"(paceline_\w+?)(?:_bucket)?\b", json.dumps(obj))
+            component = obj["metadata"]["labels"].get("app.kubernetes.io/component")
             assert names
             assert all(component in {None, *METRICS[name].services} for name in names)
 
 
 @pytest.mark.parametrize(
-    ("path", "value", "words"),
+    ("path", "value", "message"),
     [
         ("router.replica", 2, "'replica' not allowed"),
         ("verifiers.main.config.engine.kv_token", 2, "'kv_token' not allowed"),
@@ -150,12 +152,12 @@ def test_every_metric_that_is_named_exists_where_it_is_looked_for() -> None:
         ("registry", "redis", "redis.mode: expected trial or external"),
     ],
 )
-def test_wrong_values_are_refused(path: str, value: object, words: str) -> None:
-    with pytest.raises(Refusal, match=words):
+def test_invalid_values_are_rejected(path: str, value: object, message: str) -> None:
+    with pytest.raises(ToolError, match=message):
         rendered(with_value({}, path, value))
 
 
-def test_workers_are_reached_by_who_needs_them_and_routers_only_read() -> None:
+def test_network_policies_and_roles_grant_least_privilege() -> None:
     objects = rendered({})
 
     def callers(name: str) -> list[str]:
@@ -168,18 +170,18 @@ def test_workers_are_reached_by_who_needs_them_and_routers_only_read() -> None:
     assert named(objects, "ServiceAccount")["it-paceline"]["automountServiceAccountToken"] is False
 
 
-def test_the_autoscaler_may_scale_lead_and_tell() -> None:
+def test_the_autoscaler_role_covers_scaling_leases_and_events() -> None:
     rules = named(objects_of("autoscaler"), "Role")["autoscaler"]["rules"]
     assert {resource for rule in rules for resource in rule["resources"]} == {"deployments/scale", "leases", "events"}
 
 
-# What people complain of. That old pods pass for a rollout is in tests/unit/registry, scale to zero among the refusals.
+# Pitfalls reported for other charts. Rollouts are in tests/unit/registry, and scale to zero among the invalid values.
 
 
-def test_streams_have_time_to_move_and_routers_outlive_workers() -> None:
+def test_grace_periods_cover_draining_and_routers_outlive_workers() -> None:
     objects, grace = rendered({"verifiers": {"main": {"drainSeconds": 300}}}), {}
-    for name, each in named(objects, "Deployment").items():
-        spec = each["spec"]["template"]["spec"]
+    for name, obj in named(objects, "Deployment").items():
+        spec = obj["spec"]["template"]["spec"]
         drain_timeout_s = yaml.safe_load(named(objects, "ConfigMap")[name]["data"]["config.yaml"])["drain_timeout_s"]
         grace[name] = spec["terminationGracePeriodSeconds"]
         assert grace[name] > spec["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"] + drain_timeout_s
@@ -188,14 +190,14 @@ def test_streams_have_time_to_move_and_routers_outlive_workers() -> None:
 
 def test_missing_metrics_are_not_taken_for_an_idle_pool() -> None:
     scaled = named(objects_of("keda"), "ScaledObject").values()
-    assert [each["spec"]["triggers"][0]["metadata"]["ignoreNullValues"] for each in scaled] == ["false"] * 3
+    assert [obj["spec"]["triggers"][0]["metadata"]["ignoreNullValues"] for obj in scaled] == ["false"] * 3
 
 
 @every_example
-def test_replicas_have_one_owner(example: str) -> None:
+def test_each_replica_count_has_one_owner(example: str) -> None:
     objects = objects_of(example)
     owned = [*named(objects, "ScaledObject"), *named(objects, "HorizontalPodAutoscaler")]
-    owned += [name for name, each in named(objects, "Deployment").items() if "replicas" in each["spec"]]
+    owned += [name for name, obj in named(objects, "Deployment").items() if "replicas" in obj["spec"]]
     for role in named(objects, "Role").values():
         scaled = [
             name for rule in role["rules"] if "deployments/scale" in rule["resources"] for name in rule["resourceNames"]
@@ -204,7 +206,7 @@ def test_replicas_have_one_owner(example: str) -> None:
     assert sorted(owned) == sorted(named(objects, "Deployment"))
 
 
-def test_scaling_rolls_nobody_and_a_setting_only_its_own_pool() -> None:
+def test_scaling_restarts_no_pod_and_a_setting_restarts_only_its_pool() -> None:
     before = named(rendered({}), "Deployment")
     changes = {"verifiers": {"main": {"scaling": {"replicas": 0}}}, "drafts": {"main": {"config": {"ngram_max": 9}}}}
     after = named(rendered(changes), "Deployment")
@@ -214,7 +216,7 @@ def test_scaling_rolls_nobody_and_a_setting_only_its_own_pool() -> None:
     ]
 
 
-def test_probes_are_the_right_way_round() -> None:
+def test_startup_and_liveness_probes_are_lenient_and_readiness_is_strict() -> None:
     for spec in pod_specs(named(rendered({}), "Deployment")):
         start, live, ready = (spec["containers"][0][f"{kind}Probe"] for kind in ("startup", "liveness", "readiness"))
         assert start["periodSeconds"] * start["failureThreshold"] >= 600
@@ -234,10 +236,10 @@ ALL_ON: Object = {
     "gateway": {"parentRefs": [{"name": "gateway"}]},
     "monitoring": {"enabled": True, "prometheusUrl": "http://prometheus"},
 }
-ONLY_WITH = {"redis.urlSecret": ("redis", {"mode": "external", "urlSecret": "url"})} | {
+PREREQUISITES = {"redis.urlSecret": ("redis", {"mode": "external", "urlSecret": "url"})} | {
     f"router.scaling.{name}": ("router.scaling", {"owner": "hpa"}) for name in ("min", "max", "sessions")
 }
-OTHER: Object = {
+ALTERNATIVES: Object = {
     "digest": "sha256:" + 64 * "0", "pullPolicy": "Never", "owner": "hpa", "kind": "eagle3", "registry": "redis",
     "serviceType": "NodePort", "router.mode": "rayservice", "mode": "none", "config": {"max_sessions": 1},
     "autoscaler.config": {"model": "other"}, "verifiers": {"other": {}}, "drafts": {"other": {}},
@@ -245,32 +247,36 @@ OTHER: Object = {
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 
-def other_than(values: Object, path: tuple[str, ...], default: Any) -> object:
-    now = reduce(lambda group, key: group.get(key, {}), path, values) or default
-    if isinstance(now, int | float):
-        return not now if isinstance(now, bool) else now + (10 if now >= 600 else 1)
-    by_type = "other" if isinstance(now, str) else {"name": "other"} if isinstance(now, dict) else [{"name": "other"}]
-    return OTHER.get(".".join(path), OTHER.get(path[-1], by_type))
+def different_value(values: Object, path: tuple[str, ...], default: Any) -> object:
+    current = reduce(lambda group, key: group.get(key, {}), path, values) or default
+    if isinstance(current, int | float):
+        return not current if isinstance(current, bool) else current + (10 if current >= 600 else 1)
+    by_type = (
+        "other" if isinstance(current, str) else {"name": "other"} if isinstance(current, dict) else [{"name": "other"}]
+    )
+    return ALTERNATIVES.get(".".join(path), ALTERNATIVES.get(path[-1], by_type))
 
 
 def test_every_value_changes_an_object() -> None:
-    plain = helm.manifest(ALL_ON)
-    assert plain == helm.manifest(ALL_ON)
+    baseline = helm.manifest(ALL_ON)
+    assert baseline == helm.manifest(ALL_ON)
 
-    def idle(field: tuple[tuple[str, ...], str, Any]) -> str:
+    def name_if_ineffective(field: tuple[tuple[str, ...], str, Any]) -> str:
         path, _, default = field
         name = ".".join(path)
-        values = with_value(ALL_ON, *ONLY_WITH[name]) if name in ONLY_WITH else ALL_ON
-        before = plain if values is ALL_ON else helm.manifest(values)
-        return name if helm.manifest(with_value(values, name, other_than(values, path, default))) == before else ""
+        values = with_value(ALL_ON, *PREREQUISITES[name]) if name in PREREQUISITES else ALL_ON
+        before = baseline if values is ALL_ON else helm.manifest(values)
+        return name if helm.manifest(with_value(values, name, different_value(values, path, default))) == before else ""
 
     with ThreadPoolExecutor(2) as threads:
-        names = threads.map(idle, (each for each in chart.fields() if not isinstance(each[2], chart.Group)))
+        names = threads.map(
+            name_if_ineffective, (entry for entry in chart.fields() if not isinstance(entry[2], chart.Group))
+        )
         assert list(filter(None, names)) == []
 
 
 @every_example
-def test_every_pod_is_restricted_and_sized(example: str) -> None:
+def test_every_pod_is_restricted_and_has_a_memory_limit(example: str) -> None:
     for spec in pod_specs(objects_of(example)):
         assert spec["securityContext"]["runAsNonRoot"]
         assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
@@ -283,9 +289,11 @@ def test_every_pod_is_restricted_and_sized(example: str) -> None:
             }
 
 
-def test_by_default_no_custom_resource_is_needed_and_images_are_of_the_charts_version() -> None:
-    assert not [each["kind"] for each in rendered({}) if each["apiVersion"].startswith(CUSTOM)]
-    images = {each["image"] for spec in pod_specs(list(map(objects_of, helm.EXAMPLES))) for each in containers(spec)}
+def test_defaults_need_no_crds_and_image_tags_match_the_version() -> None:
+    assert not [obj["kind"] for obj in rendered({}) if obj["apiVersion"].startswith(CUSTOM)]
+    images = {
+        container["image"] for spec in pod_specs(list(map(objects_of, helm.EXAMPLES))) for container in containers(spec)
+    }
     version = metadata.version("paceline")
     assert {image.rpartition(":")[2] for image in images if "paceline" in image} == {version, f"{version}-cuda"}
 
@@ -301,6 +309,6 @@ def test_by_default_no_custom_resource_is_needed_and_images_are_of_the_charts_ve
 )
 def test_configured_drafters_are_used_by_default(config: Object, drafters: str, default: str) -> None:
     maps = named(rendered({"image": {"repository": "r"}, "drafts": {"main": {"config": config}}}), "ConfigMap")
-    (text,) = (each["data"]["config.yaml"] for name, each in maps.items() if name.startswith("draft"))
+    (text,) = (obj["data"]["config.yaml"] for name, obj in maps.items() if name.startswith("draft"))
     draft = parse(DraftConfig, expand_env(yaml.safe_load(text), {"POD_IP": "127.0.0.1", "CPUS": "1", "REDIS_URL": ""}))
     assert (" ".join(drafter_names(draft)), default_drafter(draft)) == (drafters, default)

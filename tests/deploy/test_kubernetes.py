@@ -1,4 +1,4 @@
-"""``helm install``, ``test`` and ``upgrade`` against a real control plane, while clients are answered."""
+"""``helm install``, ``test`` and ``upgrade`` against a real control plane, under client load."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ SMALL: Object = {
 
 @pytest.fixture(scope="module")
 def kubelet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubelet]:
-    with control_plane(tmp_path_factory.mktemp("kubernetes")) as made:
-        yield made
+    with control_plane(tmp_path_factory.mktemp("kubernetes")) as started:
+        yield started
 
 
 async def upgrade(values: Object, *options: str) -> None:
@@ -38,13 +38,16 @@ async def upgrade(values: Object, *options: str) -> None:
 
 
 def client_of(kubelet: Kubelet) -> AsyncClient:
-    """Nothing leads a Service's address to its pods here, so it tries all that a pod may get; routers have one port."""
+    """Return a client that tries every possible pod address, since Services are not routed here.
+
+    Only routers listen on this port.
+    """
     key = base64.b64decode(kubelet.call("GET", "secrets/it-paceline")["data"]["api-key"]).decode()
     return AsyncClient("ipv4:" + ",".join(f"{NETWORK}.{number}:9100" for number in range(10, 30)), api_key=key)
 
 
 @pytest.mark.usefixtures("kubelet")
-def test_the_api_server_takes_every_example() -> None:
+def test_the_api_server_accepts_every_example() -> None:
     for example in helm.EXAMPLES:
         core = [o for o in helm.objects_of(example) if not o["apiVersion"].startswith(CUSTOM) and o["kind"] != "Pod"]
         options = "--dry-run=server", "--validate=strict", "--warnings-as-errors"
@@ -58,27 +61,27 @@ async def test_an_upgrade_rolls_workers_then_routers_and_loses_no_token(
     await asyncio.to_thread(helm.run, "helm", "test", "it")
     kubelet.history.clear()
     async with client_of(kubelet) as client:
-        riders = [Rider(str(n), over_sdk(client, f"Number {n}", {"max_tokens": 100, "seed": n})) for n in range(8)]
-        await asyncio.gather(*(rider.learn() for rider in riders))
-        riding = asyncio.gather(*(rider.ride(lambda: "router ends" in kubelet.history) for rider in riders))
+        probes = [Rider(str(n), over_sdk(client, f"Number {n}", {"max_tokens": 100, "seed": n})) for n in range(8)]
+        await asyncio.gather(*(probe.learn() for probe in probes))
+        load = asyncio.gather(*(probe.ride(lambda: "router ends" in kubelet.history) for probe in probes))
         await upgrade(SMALL, "--set=router.config.grpc_port=9100", "--set=image.tag=next")
-        await until(riding.done, "the old router to end")
+        await until(load.done, "the old router to end")
         assert [(model.verifiers, model.drafts) for model in await client.models()] == [(1, 1)]
-    ends = Counter(answer.end for rider in riders for answer in rider.answers)
-    assert set(ends) == {End.SAME}
+    outcomes = Counter(response.end for probe in probes for response in probe.answers)
+    assert set(outcomes) == {End.SAME}
     assert set(kubelet.history[:2]) == {"verifier starts", "draft starts"}
     assert kubelet.history[-1] == "router ends"
-    record_property("helm upgrade", f"{', '.join(kubelet.history)}; {ends[End.SAME]} answers, all the same as ever")
+    record_property("helm upgrade", f"{', '.join(kubelet.history)}; {outcomes[End.SAME]} responses, all unchanged")
 
 
-async def test_two_autoscalers_agree_on_one_that_scales_with_the_charts_role(kubelet: Kubelet) -> None:
+async def test_two_autoscalers_elect_one_leader_that_scales_with_the_charts_role(kubelet: Kubelet) -> None:
     values = with_value(SMALL, "verifiers.main.scaling", {"owner": "autoscaler", "min": 2})
-    same = "--set=router.config.grpc_port=9100", "--set=image.tag=next"
-    await upgrade(SMALL, *same)
+    options = "--set=router.config.grpc_port=9100", "--set=image.tag=next"
+    await upgrade(SMALL, *options)
     kubelet.hosts["it-paceline-routers"] = kubelet.hosts["it-paceline-router"]
-    await upgrade(with_value(values, "autoscaler.config.goals.interval_s", 1), *same)
+    await upgrade(with_value(values, "autoscaler.config.goals.interval_s", 1), *options)
     await until(lambda: kubelet.history[-1] == "verifier starts", "a second verifier")
     events = kubelet.call("GET", "events?fieldSelector=reason=Load")["items"]
-    assert [each["message"].partition(":")[0] for each in events] == ["verifiers to 2 (load)"]
+    assert [event["message"].partition(":")[0] for event in events] == ["verifiers to 2 (load)"]
     logs = [path.read_text() for path in kubelet.folder.glob("*autoscaler*/log")]
     assert sorted("no change" in log or "(load)" in log for log in logs) == [False, True]

@@ -1,4 +1,4 @@
-"""``serve deploy`` of the shipped file, on three nodes that ``ray start`` makes of this machine."""
+"""``serve deploy`` of the shipped configuration on three Ray nodes, all started on this machine."""
 
 from __future__ import annotations
 
@@ -24,41 +24,48 @@ pytestmark = [pytest.mark.e2e, pytest.mark.fleet]
 
 HOSTS = ("127.15.0.1", "127.15.0.2", "127.15.0.3")
 KEY = "a-key-of-a-client"
-RAY = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32), "RAY_USAGE_STATS_ENABLED": "0"}
-RAY |= {"RAY_SERVE_REPLICA_AUTOSCALING_METRIC_PUSH_INTERVAL_S": "1"}
+RAY_ENV = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32), "RAY_USAGE_STATS_ENABLED": "0"}
+RAY_ENV |= {"RAY_SERVE_REPLICA_AUTOSCALING_METRIC_PUSH_INTERVAL_S": "1"}
 
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[None]:
     (tmp_path / "keys").write_text(f"{KEY}: somebody")
     with ExitStack() as stack:
-        short = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))  # for its sockets' paths
+        short_dir = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))  # for socket paths
         for number, host in enumerate(HOSTS):
             node = Pod(tmp_path / host, host, {})
             stack.callback(node.stop, 20)
-            role = f"--address={HOSTS[0]}:16379" if number else f"--head --port=16379 --temp-dir={short}"
+            role = f"--address={HOSTS[0]}:16379" if number else f"--head --port=16379 --temp-dir={short_dir}"
             options = "--block --num-cpus=1 --object-store-memory=100000000 --dashboard-agent-listen-port=0"
             ports = f"--min-worker-port={21000 + 100 * number} --max-worker-port={21099 + 100 * number}"
-            own = {"NODE_IP": host, "API_KEYS_FILE": str(tmp_path / "keys"), "REDIS_URL": "", "PYTHONUNBUFFERED": "1"}
-            node.start(f"ray start {role} {options} {ports} --node-ip-address={host}".split(), RAY | own)
+            node_env = {
+                "NODE_IP": host,
+                "API_KEYS_FILE": str(tmp_path / "keys"),
+                "REDIS_URL": "",
+                "PYTHONUNBUFFERED": "1",
+            }
+            node.start(f"ray start {role} {options} {ports} --node-ip-address={host}".split(), RAY_ENV | node_env)
             until_blocking(lambda: node.assert_running() or "Ray runtime started" in node.log, host)  # type: ignore[func-returns-value]  # noqa: B023
         yield
 
 
-async def routers() -> dict[str, int | None]:
-    """Processes that listen on the gRPC port, by node."""
+async def router_pids() -> dict[str, int | None]:
+    """Return the id of the process that listens on the gRPC port of each node."""
     await asyncio.sleep(0.5)
-    found = (each for each in psutil.net_connections("tcp") if each.status == psutil.CONN_LISTEN)
-    pids = {each.laddr.ip.removeprefix("::ffff:"): each.pid for each in found if each.laddr and each.laddr.port == 9000}
+    listening = (conn for conn in psutil.net_connections("tcp") if conn.status == psutil.CONN_LISTEN)
+    pids = {
+        conn.laddr.ip.removeprefix("::ffff:"): conn.pid for conn in listening if conn.laddr and conn.laddr.port == 9000
+    }
     return {host: pids[host] for host in HOSTS if host in pids}
 
 
-async def until_there_are(count: int) -> dict[str, int | None]:
+async def wait_for_routers(count: int) -> dict[str, int | None]:
     async def reached() -> bool:
-        return len(await routers()) == count
+        return len(await router_pids()) == count
 
     await until(reached, f"{count} routers")
-    return await routers()
+    return await router_pids()
 
 
 @pytest.mark.usefixtures("nodes")
@@ -71,27 +78,27 @@ async def test_routers_are_spread_scaled_restarted_and_reconfigured(tmp_path: Pa
     async def deploy(**settings: object) -> None:
         deployment["user_config"] |= settings
         (shell.folder / "serve.yaml").write_text(json.dumps(config))
-        deploying = shell.start(["serve", "deploy", "serve.yaml"], RAY)
+        deploying = shell.start(["serve", "deploy", "serve.yaml"], RAY_ENV)
         assert await asyncio.to_thread(deploying.wait, PATIENCE_S) == 0, shell.log
 
     async with counting_verifier() as (address, _), AsyncClient([f"{h}:9000" for h in HOSTS], api_key=KEY) as client:
         await deploy(verifiers=[address], max_sessions=2)
-        ((host, pid),) = (await until_there_are(1)).items()
+        ((host, pid),) = (await wait_for_routers(1)).items()
 
         async with client.stream([0], max_tokens=100) as stream:
             await anext(stream)
             psutil.Process(pid).kill()
-            answer = await stream.result()
-        assert (answer.token_ids, answer.resumes) == (tuple(range(1, 101)), 1)
+            response = await stream.result()
+        assert (response.token_ids, response.resumes) == (tuple(range(1, 101)), 1)
 
         async with AsyncExitStack() as load:
             for _ in range(4):
                 await load.enter_async_context(client.stream([0], max_tokens=60_000))
-            three = await until_there_are(3)
-        for host in three:
+            scaled_up = await wait_for_routers(3)
+        for host in scaled_up:
             async with AsyncClient(f"{host}:9000", api_key=KEY) as direct:
                 assert (await direct.generate([0], max_tokens=2)).token_ids == (1, 2)
-        one = await until_there_are(1)
+        scaled_down = await wait_for_routers(1)
 
         async def limited() -> bool:
             try:
@@ -102,4 +109,4 @@ async def test_routers_are_spread_scaled_restarted_and_reconfigured(tmp_path: Pa
 
         await deploy(max_tokens_limit=2)
         await until(limited, "the new limit")
-        assert one.items() <= (await routers()).items()
+        assert scaled_down.items() <= (await router_pids()).items()

@@ -1,4 +1,4 @@
-"""The clusters that tests which kill nothing share, and a voice that is heard without -s."""
+"""Clusters that the end-to-end tests share, and a fixture that reports measurements without ``-s``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from paceline.local.cluster import ClusterSpec
 
 from tests.e2e.collector import Collecting
-from tests.e2e.hosting import KILLABLE, PATIENT, Hosted, hosting
+from tests.e2e.hosting import KILLABLE, PATIENT, HostedCluster, hosted_cluster
 from tests.e2e.programs import PACELINE
 from tests.waiting import PATIENCE_S
 
@@ -20,42 +20,49 @@ MAX_WAITING = 1
 
 @pytest.fixture(scope="session")
 def demo_model() -> str:
-    """The demo model, fetched."""
-    done = subprocess.run(
+    """Fetch the demo model and return its name."""
+    result = subprocess.run(
         [PACELINE, "models", "fetch", "demo"], check=False, capture_output=True, text=True, timeout=PATIENCE_S
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
     return "demo"
 
 
 @pytest.fixture(scope="package")
-def demo_cluster(demo_model: str) -> Iterator[Hosted]:
-    """Two of everything with the demo model. Who kills a part of it waits until it is whole again."""
-    two = ClusterSpec(drafts=2, verifiers=2, routers=2, model=demo_model, threads=1, restart=KILLABLE, settings=PATIENT)
-    with hosting(two) as hosted:
+def demo_cluster(demo_model: str) -> Iterator[HostedCluster]:
+    """Two processes of each service, with the demo model. A test that kills one must wait for its restart."""
+    spec = ClusterSpec(
+        drafts=2, verifiers=2, routers=2, model=demo_model, threads=1, restart=KILLABLE, settings=PATIENT
+    )
+    with hosted_cluster(spec) as hosted:
         yield hosted
 
 
 @pytest.fixture(scope="package")
-def collecting() -> Iterator[Collecting]:
-    """A collector of spans."""
+def span_collector() -> Iterator[Collecting]:
     with Collecting() as collector:
         yield collector
 
 
 @pytest.fixture(scope="package")
-def fake_cluster(collecting: Collecting) -> Iterator[Hosted]:
-    """One of everything with a model that is a table (5 ms a step), few places, and telemetry."""
-    endpoint = [
-        f"{service}.telemetry.otlp_endpoint={collecting.endpoint}" for service in ("router", "verifier", "draft")
+def fake_cluster(span_collector: Collecting) -> Iterator[HostedCluster]:
+    """One process of each service, with a fake model (5 ms per step), few concurrency slots, and tracing."""
+    otlp_settings = [
+        f"{service}.telemetry.otlp_endpoint={span_collector.endpoint}" for service in ("router", "verifier", "draft")
     ]
-    admin = ("verifier.admin_port=0", "draft.admin_port=0")
-    settings = (*endpoint, *PATIENT, *admin, f"router.max_sessions={MAX_SESSIONS}", f"router.max_waiting={MAX_WAITING}")
-    with hosting(ClusterSpec(model=FAKE, draft_model="fake:quality=0.8,eos=0", settings=settings)) as hosted:
+    admin_settings = ("verifier.admin_port=0", "draft.admin_port=0")
+    settings = (
+        *otlp_settings,
+        *PATIENT,
+        *admin_settings,
+        f"router.max_sessions={MAX_SESSIONS}",
+        f"router.max_waiting={MAX_WAITING}",
+    )
+    with hosted_cluster(ClusterSpec(model=FAKE, draft_model="fake:quality=0.8,eos=0", settings=settings)) as hosted:
         yield hosted
 
 
 @pytest.fixture
-def tell(request: pytest.FixtureRequest) -> Callable[[str], None]:
-    """Have a measured figure shown at the end of every run, whichever process ran the test."""
+def report(request: pytest.FixtureRequest) -> Callable[[str], None]:
+    """Return a function that adds a line to pytest's final summary, whichever process ran the test."""
     return lambda line: request.node.user_properties.append(("measured", line))

@@ -1,4 +1,4 @@
-"""A cluster that several tests share, whichever event loop each of them runs on, and what its routers tell."""
+"""A local cluster that tests on different event loops can share, with helpers that poll its routers' status."""
 
 from __future__ import annotations
 
@@ -20,17 +20,20 @@ from tests.e2e.programs import paceline
 from tests.waiting import PATIENCE_S, PATIENT_ROUTER, until
 
 TAIL_LINES = 12
-ENDLESS = 15_000
-"""Tokens of answers that go on until they are left. A worker has room for four of them."""
-PATIENT = (f"router.max_tokens_limit={ENDLESS}", *(f"router.{name}={value}" for name, value in PATIENT_ROUTER.items()))
-"""Settings of clusters whose answers may go on for long, and in which nothing is lost but by a kill."""
+ENDLESS_TOKENS = 15_000
+"""``max_tokens`` of requests that run until they are cancelled. A worker's KV cache holds four of them."""
+PATIENT = (
+    f"router.max_tokens_limit={ENDLESS_TOKENS}",
+    *(f"router.{name}={value}" for name, value in PATIENT_ROUTER.items()),
+)
+"""Settings that allow very long outputs, with deadlines so generous that only a kill loses a round."""
 KILLABLE = Restart(limit=50, backoff_s=0.1, backoff_max_s=0.5)
 
 T = TypeVar("T")
 
 
-class Hosted:
-    """A LocalCluster on an event loop of its own, in a thread. Make it with ``hosting``."""
+class HostedCluster:
+    """A LocalCluster that runs on its own event loop in a thread. Create it with ``hosted_cluster``."""
 
     def __init__(self, spec: ClusterSpec) -> None:
         self.cluster = LocalCluster(spec)
@@ -40,13 +43,13 @@ class Hosted:
         self._thread.start()
 
     def start(self) -> None:
-        """Start everything. Raises StartFailed."""
-        self._await(self.cluster.start())
+        """Start all processes. Raises StartFailed."""
+        self._run_blocking(self.cluster.start())
 
     def stop(self) -> None:
-        """Stop everything; the thread ends, too."""
+        """Stop all processes and the thread."""
         try:
-            self._await(self.cluster.stop())
+            self._run_blocking(self.cluster.stop())
         finally:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(PATIENCE_S)
@@ -54,69 +57,69 @@ class Hosted:
 
     @property
     def address(self) -> str:
-        """The gRPC ingress."""
+        """The address of the gRPC frontend."""
         return self.cluster.grpc_address
 
     @property
     def http(self) -> str:
-        """The HTTP ingress."""
+        """The URL of the HTTP frontend."""
         return self.cluster.http_url
 
     async def kill(self, name: str) -> None:
-        """SIGKILL a worker; returns when it is gone."""
-        await self._awaited(self.cluster.kill(name))
+        """Send SIGKILL to a worker and wait for it to exit."""
+        await self._run(self.cluster.kill(name))
 
     async def until_ready(self, name: str) -> None:
-        """Wait for a killed worker to be back. Raises Unavailable."""
-        await self._awaited(self.cluster.until_ready(name, PATIENCE_S))
+        """Wait for a killed worker to restart. Raises Unavailable."""
+        await self._run(self.cluster.until_ready(name, PATIENCE_S))
 
     async def drain(self, name: str) -> None:
-        """`paceline drain` a worker; returns when it is safe to stop."""
+        """Run `paceline drain` on a worker, and return when it is safe to stop."""
         worker, token = self.cluster.processes[name], ("--cluster-token-file", self.cluster.cluster_token_file)
-        ran = await paceline("drain", worker.address, *token, "--timeout", str(PATIENCE_S))
-        assert (ran.code, ran.err.splitlines()[-1:]) == (0, ["sessions left: 0"]), ran
+        result = await paceline("drain", worker.address, *token, "--timeout", str(PATIENCE_S))
+        assert (result.code, result.err.splitlines()[-1:]) == (0, ["sessions left: 0"]), result
 
     def worker_at(self, address: str) -> str:
-        """The name of the worker with an address."""
+        """Return the name of the worker at this address."""
         return next(name for name, info in self.cluster.processes.items() if info.address == address)
 
-    def tails(self) -> str:
-        """The last lines of every process, for the message of a failure."""
-        return tails(self.cluster.log_dir)
+    def log_tails(self) -> str:
+        """Return the end of every process's log, for failure messages."""
+        return log_tails(self.cluster.log_dir)
 
     async def statuses(self, wanted: int | None = None) -> dict[int, dict[str, Any]]:
-        """What each replica tells, by its process id; waits until as many as wanted (by default all) answer."""
-        found: dict[int, dict[str, Any]] = {}
+        """Return each replica's status by process id, once ``wanted`` replicas (by default all) have responded."""
+        by_pid: dict[int, dict[str, Any]] = {}
 
-        async def all_told() -> bool:
-            for _ in range(4 * self.replicas):  # the kernel spreads connections by chance
+        async def all_responded() -> bool:
+            for _ in range(4 * self.replicas):  # the kernel assigns connections to replicas at random
                 with contextlib.suppress(httpx.HTTPError):
                     status = await self.status()
-                    if status["stats"]["connected"]:  # a new one has reached no worker yet, and counts nothing
-                        found[status["pid"]] = status
-            for pid in [pid for pid in found if not alive(pid)]:
-                del found[pid]
-            return len(found) >= (wanted or self.replicas)
+                    if status["stats"]["connected"]:  # a new replica has no workers or counters yet
+                        by_pid[status["pid"]] = status
+            for pid in [pid for pid in by_pid if not is_alive(pid)]:
+                del by_pid[pid]
+            return len(by_pid) >= (wanted or self.replicas)
 
-        await until(all_told, "every replica to tell its status", self.tails)
-        return found
+        await until(all_responded, "every replica to report its status", self.log_tails)
+        return by_pid
 
     async def status(self) -> dict[str, Any]:
-        """What one replica tells, on a connection of its own."""
+        """Return the status of whichever replica accepts a new connection."""
         async with httpx.AsyncClient(base_url=self.http, timeout=PATIENCE_S, verify=False) as client:
-            told = (await client.get("/internal/status")).raise_for_status().json()
-            assert isinstance(told, dict), told
-            return told
+            body = (await client.get("/internal/status")).raise_for_status().json()
+            assert isinstance(body, dict), body
+            return body
 
-    async def until_whole(self) -> None:
-        """Wait until every worker is ready and every replica there is has all of them."""
+    async def until_healthy(self) -> None:
+        """Wait until every worker is ready and every replica is connected to all of them."""
         for name in self.cluster.processes:
             if name != "router":
                 await self.until_ready(name)
 
         down: list[str] = []
 
-        async def whole() -> bool:
+        async def healthy() -> bool:
             down[:] = [
                 f"{worker['address']} is down for replica {pid}: {worker['error']}"
                 for pid, status in (await self.statuses()).items()
@@ -125,29 +128,29 @@ class Hosted:
             ]
             return not down
 
-        await until(whole, "every replica to have every worker", lambda: "\n".join([*down, self.tails()]))
+        await until(healthy, "every replica to have every worker", lambda: "\n".join([*down, self.log_tails()]))
 
     async def until_idle(self) -> None:
-        """Wait until no replica holds an answer or a session."""
+        """Wait until no replica has a request or a session."""
 
         async def idle() -> bool:
-            told = [status["stats"] for status in (await self.statuses()).values()]
-            held = [worker["sessions"] for stats in told for worker in stats["workers"]]
-            return not any([stats["under_way"] + stats["waiting"] for stats in told] + held)
+            all_stats = [status["stats"] for status in (await self.statuses()).values()]
+            sessions = [worker["sessions"] for stats in all_stats for worker in stats["workers"]]
+            return not any([stats["under_way"] + stats["waiting"] for stats in all_stats] + sessions)
 
-        await until(idle, "no session to be left", self.tails)
+        await until(idle, "no session to be left", self.log_tails)
 
-    def _await(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(2 * PATIENCE_S)
+    def _run_blocking(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(2 * PATIENCE_S)
 
-    async def _awaited(self, work: Coroutine[Any, Any, T]) -> T:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+    async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
 
 @contextmanager
-def hosting(spec: ClusterSpec) -> Iterator[Hosted]:
-    """A started cluster; nothing of it is left afterwards."""
-    hosted = Hosted(spec)
+def hosted_cluster(spec: ClusterSpec) -> Iterator[HostedCluster]:
+    """Start a cluster, and stop all of its processes on exit."""
+    hosted = HostedCluster(spec)
     try:
         hosted.start()
         yield hosted
@@ -156,17 +159,17 @@ def hosting(spec: ClusterSpec) -> Iterator[Hosted]:
 
 
 @asynccontextmanager
-async def on_failure(tell: Callable[[], str]) -> AsyncIterator[None]:
-    """Add what the processes said to whatever goes wrong within."""
+async def logs_on_failure(get_logs: Callable[[], str]) -> AsyncIterator[None]:
+    """Attach the processes' logs to any exception that the block raises."""
     try:
         yield
     except Exception as error:
-        error.add_note(tell())
+        error.add_note(get_logs())
         raise
 
 
-def tails(folder: Path) -> str:
-    """The last lines of every log in a folder."""
+def log_tails(folder: Path) -> str:
+    """Return the last lines of every log in a folder."""
     parts = []
     for path in sorted(folder.glob("*.log")):
         lines = path.read_text(errors="replace").splitlines()[-TAIL_LINES:]
@@ -174,8 +177,7 @@ def tails(folder: Path) -> str:
     return "\n".join(parts) or f"--- no logs in {folder}"
 
 
-def alive(pid: int) -> bool:
-    """Whether a process runs."""
+def is_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -184,5 +186,4 @@ def alive(pid: int) -> bool:
 
 
 def kill_process(pid: int) -> None:
-    """SIGKILL, as kill -9 does it."""
     os.kill(pid, signal.SIGKILL)

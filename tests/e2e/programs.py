@@ -1,4 +1,4 @@
-"""The ``paceline`` program in processes of its own."""
+"""Helpers that run the ``paceline`` command in subprocesses."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ import psutil
 from tests.waiting import PATIENCE_S, until
 
 PACELINE = str(Path(sys.executable).with_name("paceline"))
-MARK = "PACELINE_TEST_CLUSTER"
-"""Names a cluster in the environment of every process it starts, whoever their parent is by then."""
+MARKER_VARIABLE = "PACELINE_TEST_CLUSTER"
+"""An environment variable that identifies a cluster's processes, even after they have been reparented."""
 _READY = re.compile(r"paceline ready http=(\S+) grpc=(\S+) logs=(\S+)\n")
 
 
 @dataclass(frozen=True, slots=True)
-class Ran:
-    """How a program ended."""
+class CommandResult:
+    """The exit code and output of a command."""
 
     code: int
     out: str
     err: str
 
 
-async def paceline(*arguments: str, stdin: str = "", **environment: str) -> Ran:
-    """Run a command to its end."""
+async def paceline(*arguments: str, stdin: str = "", **environment: str) -> CommandResult:
+    """Run a command to completion."""
     process = await asyncio.create_subprocess_exec(
         PACELINE,
         *arguments,
@@ -50,86 +50,88 @@ async def paceline(*arguments: str, stdin: str = "", **environment: str) -> Ran:
         out, err = await process.communicate()
         raise AssertionError(f"{arguments}: not done after {PATIENCE_S:g} s; {out!r} {err[-2000:]!r}") from None
     assert process.returncode is not None
-    return Ran(process.returncode, out.decode(), err.decode())
+    return CommandResult(process.returncode, out.decode(), err.decode())
 
 
 @dataclass(frozen=True, slots=True)
-class Up:
-    """``paceline up`` as it runs."""
+class UpProcess:
+    """A running ``paceline up``."""
 
     process: asyncio.subprocess.Process
-    errors: Path
-    mark: str
+    stderr_path: Path
+    marker: str
     http: str
     grpc: str
     logs: Path
 
-    def send(self, number: signal.Signals) -> None:
-        """Signal the program alone; what it started has sessions of its own."""
-        self.process.send_signal(number)
+    def send_signal(self, signum: signal.Signals) -> None:
+        """Signal only ``paceline up``. Its children are in their own process sessions."""
+        self.process.send_signal(signum)
 
-    async def ended(self) -> int:
-        """Its exit code."""
-        await until(lambda: self.process.returncode is not None, "paceline up to end", self.told)
+    async def wait(self) -> int:
+        """Wait for the process to exit, and return its exit code."""
+        await until(lambda: self.process.returncode is not None, "paceline up to end", self.stderr_tail)
         assert self.process.returncode is not None
         return self.process.returncode
 
-    def told(self) -> str:
-        """What it said on standard error, for the message of a failure."""
-        return _end(self.errors)
+    def stderr_tail(self) -> str:
+        """Return the end of standard error, for failure messages."""
+        return _tail(self.stderr_path)
 
-    def started(self) -> set[psutil.Process]:
-        """Every process that it started and that still runs, detached ones included."""
-        found = set(marked(self.mark))
+    def descendants(self) -> set[psutil.Process]:
+        """Return all live descendants, including detached ones."""
+        processes = set(marked_processes(self.marker))
         with contextlib.suppress(psutil.NoSuchProcess):
-            found |= set(psutil.Process(self.process.pid).children(recursive=True))
-        return {process for process in found if process.pid != self.process.pid}
+            processes |= set(psutil.Process(self.process.pid).children(recursive=True))
+        return {process for process in processes if process.pid != self.process.pid}
 
 
 @asynccontextmanager
-async def up(errors: Path, *arguments: str) -> AsyncIterator[Up]:
-    """``paceline up`` with free ports, ready; on the way out everything of it is killed."""
-    mark = uuid.uuid4().hex
-    kept = () if "--cache" in arguments else ("--set", f"cache.folder={errors}.prefixes")  # the user's is the user's
-    with errors.open("wb") as file:
+async def up(stderr_path: Path, *arguments: str) -> AsyncIterator[UpProcess]:
+    """Start ``paceline up`` on free ports and wait until it is ready. Kill all of its processes on exit."""
+    marker = uuid.uuid4().hex
+    cache_options = (
+        () if "--cache" in arguments else ("--set", f"cache.folder={stderr_path}.prefixes")
+    )  # spare the user's cache
+    with stderr_path.open("wb") as file:
         process = await asyncio.create_subprocess_exec(
             PACELINE,
-            *("up", "--http-port", "0", "--grpc-port", "0", *kept, *arguments),
+            *("up", "--http-port", "0", "--grpc-port", "0", *cache_options, *arguments),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=file,
-            env={**os.environ, MARK: mark},
+            env={**os.environ, MARKER_VARIABLE: marker},
         )
     try:
-        http, grpc, logs = await _ready(process, errors)
-        yield Up(process, errors, mark, http, grpc, Path(logs))
+        http, grpc, logs = await _wait_ready(process, stderr_path)
+        yield UpProcess(process, stderr_path, marker, http, grpc, Path(logs))
     finally:
-        for each in marked(mark):
+        for child in marked_processes(marker):
             with contextlib.suppress(psutil.NoSuchProcess):
-                each.kill()
+                child.kill()
         await process.wait()
 
 
-async def _ready(process: asyncio.subprocess.Process, errors: Path) -> tuple[str, str, str]:
+async def _wait_ready(process: asyncio.subprocess.Process, stderr_path: Path) -> tuple[str, str, str]:
     assert process.stdout is not None
     try:
         line = (await asyncio.wait_for(process.stdout.readline(), PATIENCE_S)).decode()
     except TimeoutError:
         line = f"nothing within {PATIENCE_S:g} s"
-    found = _READY.fullmatch(line)
-    assert found, f"paceline up: expected its ready line, got {line!r}\n{_end(errors)}"
-    return found[1], found[2], found[3]
+    match = _READY.fullmatch(line)
+    assert match, f"paceline up: expected its ready line, got {line!r}\n{_tail(stderr_path)}"
+    return match[1], match[2], match[3]
 
 
-def _end(log: Path) -> str:
+def _tail(log: Path) -> str:
     return log.read_text(errors="replace")[-4000:]
 
 
-def marked(mark: str) -> list[psutil.Process]:
-    """Live processes with a mark in their environment."""
-    found = []
+def marked_processes(marker: str) -> list[psutil.Process]:
+    """Return the live processes that have this marker in their environment."""
+    processes = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            if process.environ().get(MARK) == mark and process.status() != psutil.STATUS_ZOMBIE:
-                found.append(process)
-    return found
+            if process.environ().get(MARKER_VARIABLE) == marker and process.status() != psutil.STATUS_ZOMBIE:
+                processes.append(process)
+    return processes

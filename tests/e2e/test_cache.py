@@ -1,4 +1,4 @@
-"""Verifiers that keep what they compute in Redis: no fault of it costs a token, and tenants share nothing."""
+"""Verifiers with a Redis cache tier: no Redis fault changes a token, and tenants share no KV blocks."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from paceline_client import AsyncClient
 from tests.acceptance.cache_faults.faults import FAULTS, Victim
 from tests.acceptance.cache_faults.ordeal import ordeal, questions, streams_of
 from tests.acceptance.chaos.riders import End
-from tests.e2e.hosting import PATIENT, on_failure, tails
+from tests.e2e.hosting import PATIENT, log_tails, logs_on_failure
 from tests.redis_servers import program
 from tests.waiting import PATIENCE_S, bounded, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
 KEYS = {"key-of-ada": "ada", "key-of-bob": "bob"}
-MODEL = "fake:step_ms=2,row_ms=1,eos=0"  # a token of a prompt takes so long that reading it is always sooner
-BLOCK = 32
+MODEL = "fake:step_ms=2,row_ms=1,eos=0"  # prefill is so slow that loading a block always beats recomputing it
+BLOCK_TOKENS = 32
 PROMPT = "What one tenant has computed is nothing to another, whatever that one says of itself. " * 2
-SMALL = (
-    "verifier.engine.kv_tokens=768",  # two sessions: what others computed is soon forgotten …
-    "verifier.cache.memory_bytes=1024",  # … and read from Redis
+SMALL_CACHES = (
+    "verifier.engine.kv_tokens=768",  # fits two sessions, so other prefixes are soon evicted
+    "verifier.cache.memory_bytes=1024",  # … and must be loaded from Redis
     "verifier.cache.write=through",
-    "verifier.cache.redis_budget_ms=1000",  # so that little is late on a slow machine
+    "verifier.cache.redis_budget_ms=1000",  # so that few reads time out on a slow machine
 )
 REDIS_BYTES = 16 << 20
 FAULT_S = 0.5
@@ -39,74 +39,74 @@ STREAMS, CHARACTERS = 4, 300
 
 
 @dataclass(frozen=True, slots=True)
-class House:
-    """A cluster, and the Redis it uses."""
-
+class Deployment:
     cluster: LocalCluster
     redis: Victim
 
 
 @pytest.fixture(scope="module")
 def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A file with the tenants' keys."""
+    """An API keys file with one key per tenant."""
     path: Path = tmp_path_factory.mktemp("keys") / "keys.yaml"
     path.write_text("".join(f"{key}: {tenant}\n" for key, tenant in KEYS.items()))
     return path
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def house(keys: Path) -> AsyncIterator[House]:
+async def deployment(keys: Path) -> AsyncIterator[Deployment]:
     program()
     async with Victim(REDIS_BYTES) as redis:
-        settings = (*PATIENT, *SMALL, f"verifier.cache.redis={redis.url}", f"router.api_keys_file={keys}")
+        settings = (*PATIENT, *SMALL_CACHES, f"verifier.cache.redis={redis.url}", f"router.api_keys_file={keys}")
         async with LocalCluster(ClusterSpec(model=MODEL, verifiers=2, settings=settings)) as cluster:
-            yield House(cluster, redis)
+            yield Deployment(cluster, redis)
 
 
-async def test_two_tenants_share_no_block(house: House) -> None:
-    async def ask(key: str, **said: object) -> tuple[str, int]:
-        """The answer, and how many tokens of the prompt had been computed before."""
-        body = {"prompt": PROMPT, "max_tokens": 4, "temperature": 0, **said}
+async def test_two_tenants_share_no_block(deployment: Deployment) -> None:
+    async def complete(key: str, **fields: object) -> tuple[str, int]:
+        """Return the completion text and the number of cached prompt tokens."""
+        body = {"prompt": PROMPT, "max_tokens": 4, "temperature": 0, **fields}
         headers = {"authorization": f"Bearer {key}"}
-        async with httpx.AsyncClient(base_url=house.cluster.http_url, timeout=PATIENCE_S, trust_env=False) as web:
-            told = (await web.post("/v1/completions", json=body, headers=headers)).raise_for_status().json()
-        return told["choices"][0]["text"], told["usage"]["prompt_tokens_details"]["cached_tokens"]
+        async with httpx.AsyncClient(base_url=deployment.cluster.http_url, timeout=PATIENCE_S, trust_env=False) as http:
+            response = (await http.post("/v1/completions", json=body, headers=headers)).raise_for_status().json()
+        return response["choices"][0]["text"], response["usage"]["prompt_tokens_details"]["cached_tokens"]
 
-    async def kept(count: int) -> None:
-        async def are_there() -> bool:
-            return len(await house.redis.records()) == count
+    async def wait_for_blocks(count: int) -> None:
+        async def stored() -> bool:
+            return len(await deployment.redis.records()) == count
 
-        await until(are_there, f"{count} blocks in Redis", lambda: tails(house.cluster.log_dir))
+        await until(stored, f"{count} blocks in Redis", lambda: log_tails(deployment.cluster.log_dir))
 
-    await house.redis.client.flushall()
-    blocks = (len(PROMPT) - 1) // BLOCK
-    expected, cached = await ask("key-of-ada")
+    await deployment.redis.client.flushall()
+    num_blocks = (len(PROMPT) - 1) // BLOCK_TOKENS
+    expected, cached = await complete("key-of-ada")
     assert cached == 0
-    await kept(blocks)
-    hers = set(await house.redis.records())
-    again, cached = await ask("key-of-ada")
-    assert again == expected
-    assert cached >= blocks * BLOCK
+    await wait_for_blocks(num_blocks)
+    ada_blocks = set(await deployment.redis.records())
+    repeated, cached = await complete("key-of-ada")
+    assert repeated == expected
+    assert cached >= num_blocks * BLOCK_TOKENS
 
-    # What a caller says of itself changes nothing: neither a key for caches, as OpenAI has it, nor a user's name.
-    assert await ask("key-of-bob", prompt_cache_key="ada", user="ada") == (expected, 0)
-    await kept(2 * blocks)
-    assert hers < set(await house.redis.records())
+    # Only the API key selects the tenant: OpenAI's prompt_cache_key and user fields cannot claim another's blocks.
+    assert await complete("key-of-bob", prompt_cache_key="ada", user="ada") == (expected, 0)
+    await wait_for_blocks(2 * num_blocks)
+    assert ada_blocks < set(await deployment.redis.records())
 
 
-async def test_no_fault_of_redis_costs_a_token(house: House) -> None:
-    asked = questions(STREAMS, CHARACTERS)
+async def test_no_redis_fault_changes_a_token(deployment: Deployment) -> None:
+    requests = questions(STREAMS, CHARACTERS)
     async with (
-        on_failure(lambda: tails(house.cluster.log_dir)),
-        AsyncClient(house.cluster.grpc_address, api_key="key-of-ada") as client,
+        logs_on_failure(lambda: log_tails(deployment.cluster.log_dir)),
+        AsyncClient(deployment.cluster.grpc_address, api_key="key-of-ada") as client,
     ):
-        streams = streams_of(client, asked)
-        await bounded(asyncio.gather(*(stream.learn() for stream in streams)))  # as computed: nobody asked before
-        phases = await ordeal(house.cluster, streams, house.redis, FAULTS, FAULT_S)  # each of them is bounded
+        streams = streams_of(client, requests)
+        await bounded(asyncio.gather(*(stream.learn() for stream in streams)))  # baseline, with a cold cache
+        phases = await ordeal(
+            deployment.cluster, streams, deployment.redis, FAULTS, FAULT_S
+        )  # each phase has its own timeout
     counts = {phase.name: phase.counts for phase in phases}
     for fault in FAULTS:
         assert fault.shows_in(counts[fault.name]), f"{fault.name}: the verifiers counted {counts[fault.name]}"
-    for rider in (rider for stream in streams for rider in stream.riders):
-        assert rider.answers
-        for answer in rider.answers:
-            assert answer.end is End.SAME, f"{rider.name}: {answer.words}"
+    for probe in (probe for stream in streams for probe in stream.riders):
+        assert probe.answers
+        for response in probe.answers:
+            assert response.end is End.SAME, f"{probe.name}: {response.words}"

@@ -1,4 +1,4 @@
-"""The documentation's examples, run as they stand against a cluster with the demo model."""
+"""The documentation's Python examples run against a cluster with the demo model, with only the addresses replaced."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.hosting import Hosted
+from tests.e2e.hosting import HostedCluster
 from tests.unit.documentation.pages import PAGES, blocks
 from tests.waiting import PATIENCE_S
 
@@ -22,10 +22,10 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
-async def test_an_example_runs(example: str, demo_cluster: Hosted, tmp_path: Path) -> None:
-    here = example.replace("http://127.0.0.1:8000", demo_cluster.http).replace("127.0.0.1:9000", demo_cluster.address)
+async def test_an_example_runs(example: str, demo_cluster: HostedCluster, tmp_path: Path) -> None:
+    source = example.replace("http://127.0.0.1:8000", demo_cluster.http).replace("127.0.0.1:9000", demo_cluster.address)
     script = tmp_path / "example.py"
-    script.write_text(here)
+    script.write_text(source)
     process = await asyncio.create_subprocess_exec(
         sys.executable, str(script), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )

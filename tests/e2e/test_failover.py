@@ -1,4 +1,4 @@
-"""Two of everything with the demo model, and kill -9 in mid-stream: the tokens stay the same."""
+"""With the demo model and two processes of each service, SIGKILL in mid-stream changes no token."""
 
 from __future__ import annotations
 
@@ -8,142 +8,156 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 from paceline_client import AsyncClient, AsyncStream, Client, Generation, Speculation
 
-from tests.e2e.answers import (
+from tests.e2e.hosting import ENDLESS_TOKENS, HostedCluster, kill_process, logs_on_failure
+from tests.e2e.responses import (
     PROMPT,
     SAMPLINGS,
-    Place,
-    Reading,
-    drafted_by,
-    options_of,
-    place_of_only_answer,
-    read_and,
+    Placement,
+    StreamRecord,
+    fixed_length_options,
+    fixed_speculation,
+    only_request_placement,
+    stream_with_fault,
 )
-from tests.e2e.hosting import ENDLESS, Hosted, kill_process, on_failure
 
 pytestmark = [pytest.mark.e2e, pytest.mark.model]
 
 TOKENS = 64
-BEFORE, AFTER = 16, 16
+TOKENS_BEFORE, TOKENS_AFTER = 16, 16
 DRAFTERS = ("ngram", "dspark")
-Tell = Callable[[str], None]
+Report = Callable[[str], None]
 
 
-class Plain:
-    """What the target writes alone, as far as somebody has asked."""
+class Baseline:
+    """Caches the target's output without speculation, and extends it on demand."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._known: dict[str, Generation] = {}
+        self._cached: dict[str, Generation] = {}
 
-    def answer(self, sampling: str, tokens: int) -> Generation:
-        """An answer of so many tokens or more."""
-        known = self._known.get(sampling)
-        if known is None or len(known.token_ids) < tokens:
-            tokens = -(-tokens // TOKENS) * TOKENS
-            known = self._client.generate(PROMPT, **options_of(sampling, Speculation("off"), tokens))
-            assert len(known.token_ids) == tokens
-            assert known.speculation.drafted_tokens == 0
-            self._known[sampling] = known
-        return known
+    def generate(self, sampling: str, num_tokens: int) -> Generation:
+        """Return a generation of at least ``num_tokens`` tokens."""
+        cached = self._cached.get(sampling)
+        if cached is None or len(cached.token_ids) < num_tokens:
+            num_tokens = -(-num_tokens // TOKENS) * TOKENS
+            cached = self._client.generate(PROMPT, **fixed_length_options(sampling, Speculation("off"), num_tokens))
+            assert len(cached.token_ids) == num_tokens
+            assert cached.speculation.drafted_tokens == 0
+            self._cached[sampling] = cached
+        return cached
 
 
 @pytest.fixture(scope="module")
-def plain(demo_cluster: Hosted) -> Iterator[Plain]:
+def baseline(demo_cluster: HostedCluster) -> Iterator[Baseline]:
     with Client(demo_cluster.address) as client:
-        yield Plain(client)
+        yield Baseline(client)
 
 
 @pytest.mark.parametrize("drafter", DRAFTERS)
-def test_drafters_change_no_token(demo_cluster: Hosted, plain: Plain, tell: Tell, drafter: str) -> None:
+def test_drafters_change_no_token(
+    demo_cluster: HostedCluster, baseline: Baseline, report: Report, drafter: str
+) -> None:
     with Client(demo_cluster.address) as client:
         for sampling in SAMPLINGS:
-            alone = plain.answer(sampling, TOKENS)
-            drafted = client.generate(PROMPT, **options_of(sampling, drafted_by(drafter), len(alone.token_ids)))
-            assert drafted.token_ids == alone.token_ids, sampling
-            assert drafted.text == alone.text
+            expected = baseline.generate(sampling, TOKENS)
+            drafted = client.generate(
+                PROMPT, **fixed_length_options(sampling, fixed_speculation(drafter), len(expected.token_ids))
+            )
+            assert drafted.token_ids == expected.token_ids, sampling
+            assert drafted.text == expected.text
             assert drafted.resumes == 0
             assert drafted.speculation.drafted_tokens > 0
-            tell(f"{sampling}, {drafter}: τ {drafted.speculation.accepted_length or 1:.2f}")
-    assert plain.answer("greedy", TOKENS).token_ids != plain.answer("sampled", TOKENS).token_ids
+            report(f"{sampling}, {drafter}: τ {drafted.speculation.accepted_length or 1:.2f}")
+    assert baseline.generate("greedy", TOKENS).token_ids != baseline.generate("sampled", TOKENS).token_ids
 
 
 @pytest.mark.parametrize(("sampling", "drafter"), [("sampled", "dspark"), ("greedy", "ngram")])
 async def test_a_dead_draft_worker_changes_no_token(
-    demo_cluster: Hosted, plain: Plain, tell: Tell, sampling: str, drafter: str
+    demo_cluster: HostedCluster, baseline: Baseline, report: Report, sampling: str, drafter: str
 ) -> None:
-    trial = Trial(demo_cluster, plain, sampling, drafter)
-    reading, _ = await trial.run(lambda place: demo_cluster.kill(place.draft), lambda stream, epoch: True)
-    assert reading.resumes == 0
-    tell(trial.told("draft worker", reading))
-    await trial.serves_again()
+    trial = Trial(demo_cluster, baseline, sampling, drafter)
+    record, _ = await trial.run(lambda placement: demo_cluster.kill(placement.draft), lambda stream, epoch: True)
+    assert record.resumes == 0
+    report(trial.summary("draft worker", record))
+    await trial.assert_serves()
 
 
 @pytest.mark.parametrize(("sampling", "drafter"), [("sampled", "ngram"), ("greedy", "dspark")])
 async def test_a_dead_verifier_changes_no_token(
-    demo_cluster: Hosted, plain: Plain, tell: Tell, sampling: str, drafter: str
+    demo_cluster: HostedCluster, baseline: Baseline, report: Report, sampling: str, drafter: str
 ) -> None:
-    trial = Trial(demo_cluster, plain, sampling, drafter)
-    moved = lambda stream, epoch: stream.lease_epoch > epoch  # noqa: E731
-    reading, _ = await trial.run(lambda place: demo_cluster.kill(place.target), moved)
-    assert reading.moved, "the session stayed where it was"
-    assert reading.resumes == 0
-    assert not reading.class_changed
-    tell(trial.told("verifier", reading))
-    await trial.serves_again()
+    trial = Trial(demo_cluster, baseline, sampling, drafter)
+    migrated = lambda stream, epoch: stream.lease_epoch > epoch  # noqa: E731
+    record, _ = await trial.run(lambda placement: demo_cluster.kill(placement.verifier), migrated)
+    assert record.migrated, "the session did not migrate"
+    assert record.resumes == 0
+    assert not record.class_changed
+    report(trial.summary("verifier", record))
+    await trial.assert_serves()
 
 
 @pytest.mark.parametrize(("sampling", "drafter"), [("sampled", "dspark"), ("greedy", "ngram")])
 async def test_a_dead_router_replica_changes_no_token(
-    demo_cluster: Hosted, plain: Plain, tell: Tell, sampling: str, drafter: str
+    demo_cluster: HostedCluster, baseline: Baseline, report: Report, sampling: str, drafter: str
 ) -> None:
-    async def kill(place: Place) -> None:
-        kill_process(place.replica)
+    async def kill(placement: Placement) -> None:
+        kill_process(placement.replica_pid)
 
-    trial = Trial(demo_cluster, plain, sampling, drafter)
-    reading, place = await trial.run(kill, lambda stream, epoch: stream.resumes > 0)
-    assert not reading.class_changed
-    tell(f"{trial.told('router replica', reading)}, {reading.resumes} resume(s)")
-    await trial.serves_again()
-    assert place.replica not in await demo_cluster.statuses()
+    trial = Trial(demo_cluster, baseline, sampling, drafter)
+    record, placement = await trial.run(kill, lambda stream, epoch: stream.resumes > 0)
+    assert not record.class_changed
+    report(f"{trial.summary('router replica', record)}, {record.resumes} resume(s)")
+    await trial.assert_serves()
+    assert placement.replica_pid not in await demo_cluster.statuses()
 
 
 class Trial:
-    """One answer during which a part of the cluster is killed."""
+    """One request during which a process is killed."""
 
-    def __init__(self, hosted: Hosted, plain: Plain, sampling: str, drafter: str) -> None:
-        self._hosted, self._plain = hosted, plain
+    def __init__(self, hosted: HostedCluster, baseline: Baseline, sampling: str, drafter: str) -> None:
+        self._hosted, self._baseline = hosted, baseline
         self._sampling, self._drafter = sampling, drafter
 
     async def run(
-        self, kill: Callable[[Place], Awaitable[None]], noticed: Callable[[AsyncStream, int], bool]
-    ) -> tuple[Reading, Place]:
-        """Read an answer and kill once BEFORE tokens have come; what comes until AFTER more have is the usual."""
-        places: list[Place] = []
+        self, kill: Callable[[Placement], Awaitable[None]], took_effect: Callable[[AsyncStream, int], bool]
+    ) -> tuple[StreamRecord, Placement]:
+        """Kill after TOKENS_BEFORE tokens, read TOKENS_AFTER more, and compare the output with the baseline."""
+        placements: list[Placement] = []
 
-        async def act() -> None:
-            places.append(await place_of_only_answer(self._hosted))
-            await kill(places[0])
+        async def inject() -> None:
+            placements.append(await only_request_placement(self._hosted))
+            await kill(placements[0])
 
         await self._hosted.until_idle()
-        options = options_of(self._sampling, drafted_by(self._drafter), ENDLESS)
-        async with on_failure(self._hosted.tails), AsyncClient(self._hosted.address) as client:
-            reading = await read_and(client, PROMPT, options, act, before=BEFORE, noticed=noticed, after=AFTER)
-        await self._hosted.until_whole()
-        usual = await asyncio.to_thread(self._plain.answer, self._sampling, len(reading.tokens))
-        assert tuple(reading.tokens) == usual.token_ids[: len(reading.tokens)]
-        assert usual.text.startswith(reading.text)
-        return reading, places[0]
+        options = fixed_length_options(self._sampling, fixed_speculation(self._drafter), ENDLESS_TOKENS)
+        async with logs_on_failure(self._hosted.log_tails), AsyncClient(self._hosted.address) as client:
+            record = await stream_with_fault(
+                client,
+                PROMPT,
+                options,
+                inject,
+                tokens_before=TOKENS_BEFORE,
+                took_effect=took_effect,
+                tokens_after=TOKENS_AFTER,
+            )
+        await self._hosted.until_healthy()
+        expected = await asyncio.to_thread(self._baseline.generate, self._sampling, len(record.tokens))
+        assert tuple(record.tokens) == expected.token_ids[: len(record.tokens)]
+        assert expected.text.startswith(record.text)
+        return record, placements[0]
 
-    def told(self, victim: str, reading: Reading) -> str:
-        """What the reader of the answer noticed."""
-        beyond = max(0.0, reading.longest - reading.usual)
+    def summary(self, victim: str, record: StreamRecord) -> str:
+        """Describe the stall that the client saw."""
+        stall_s = max(0.0, record.max_gap_after_s - record.max_gap_before_s)
         return (
-            f"kill -9 of the {victim} ({self._sampling}, {self._drafter}): stall {beyond:.2f} s, the longest gap being "
-            f"{reading.longest:.2f} s, {reading.usual:.2f} s before"
+            f"kill -9 of the {victim} ({self._sampling}, {self._drafter}): stall {stall_s:.2f} s, longest gap "
+            f"{record.max_gap_after_s:.2f} s, {record.max_gap_before_s:.2f} s before"
         )
 
-    async def serves_again(self) -> None:
-        """The cluster, whole again, serves as before."""
+    async def assert_serves(self) -> None:
+        """Assert that the recovered cluster still produces the baseline output."""
         async with AsyncClient(self._hosted.address) as client:
-            again = await client.generate(PROMPT, **options_of(self._sampling, drafted_by(self._drafter), 8))
-        assert again.token_ids == self._plain.answer(self._sampling, 8).token_ids[:8]
+            result = await client.generate(
+                PROMPT, **fixed_length_options(self._sampling, fixed_speculation(self._drafter), 8)
+            )
+        assert result.token_ids == self._baseline.generate(self._sampling, 8).token_ids[:8]

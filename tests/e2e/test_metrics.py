@@ -1,4 +1,4 @@
-"""What a cluster tells Prometheus, beside what its answers said."""
+"""A cluster's Prometheus metrics agree with its responses, and fill the dashboard."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from paceline.telemetry import metrics
 from paceline_client import AsyncClient, Generation
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.e2e.answers import PROMPT, drafted_by, options_of
 from tests.e2e.conftest import MAX_SESSIONS
-from tests.e2e.hosting import Hosted, on_failure
+from tests.e2e.hosting import HostedCluster, logs_on_failure
+from tests.e2e.responses import PROMPT, fixed_length_options, fixed_speculation
 from tests.promtool import checked, program
 from tests.unit.telemetry.test_metrics import dashboard
 from tests.waiting import PATIENCE_S, bounded, until
@@ -26,62 +26,62 @@ from tests.waiting import PATIENCE_S, bounded, until
 pytestmark = pytest.mark.e2e
 
 
-def places(hosted: Hosted) -> dict[str, str]:
-    """Where each service tells its metrics, host:port."""
+def metrics_addresses(hosted: HostedCluster) -> dict[str, str]:
+    """Return the host:port at which each service exposes its metrics."""
     workers = {name.partition("-")[0]: info.admin for name, info in hosted.cluster.processes.items() if info.admin}
     return {"router": hosted.http.rpartition("/")[2], **workers}
 
 
-async def text_of(place: str) -> str:
+async def scrape(address: str) -> str:
     async with httpx.AsyncClient(timeout=PATIENCE_S) as client:
-        return (await client.get(f"http://{place}/metrics")).raise_for_status().text
+        return (await client.get(f"http://{address}/metrics")).raise_for_status().text
 
 
-def sums(text: str) -> Counter[str]:
-    """Samples by name, and by name and label value; those of one name added up."""
-    found: Counter[str] = Counter()
+def sum_samples(text: str) -> Counter[str]:
+    """Sum the samples by metric name, and by metric name and label value."""
+    totals: Counter[str] = Counter()
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
-            found[sample.name] += sample.value  # type: ignore[assignment]
+            totals[sample.name] += sample.value  # type: ignore[assignment]
             for value in sample.labels.values():
-                found[f"{sample.name} {value}"] += sample.value  # type: ignore[assignment]
-    return found
+                totals[f"{sample.name} {value}"] += sample.value  # type: ignore[assignment]
+    return totals
 
 
-async def answered(hosted: Hosted, count: int) -> Sequence[Generation]:
-    """Answers of 40 tokens, as many at once as there are places."""
-    door = asyncio.Semaphore(MAX_SESSIONS)
+async def generate_many(hosted: HostedCluster, count: int) -> Sequence[Generation]:
+    """Generate ``count`` responses of 40 tokens, using all concurrency slots."""
+    slots = asyncio.Semaphore(MAX_SESSIONS)
 
-    async def one(client: AsyncClient, number: int) -> Generation:
-        async with door:
-            drafter = drafted_by(("model", "ngram")[number % 2])
-            return await client.generate(f"{PROMPT} {number}", **options_of("sampled", drafter, 40))
+    async def generate(client: AsyncClient, number: int) -> Generation:
+        async with slots:
+            drafter = fixed_speculation(("model", "ngram")[number % 2])
+            return await client.generate(f"{PROMPT} {number}", **fixed_length_options("sampled", drafter, 40))
 
     async with AsyncClient(hosted.address) as client:
-        return await asyncio.gather(*(one(client, number) for number in range(count)))
+        return await asyncio.gather(*(generate(client, number) for number in range(count)))
 
 
-async def test_metrics_add_up_to_what_answers_said(fake_cluster: Hosted) -> None:
-    async with on_failure(fake_cluster.tails):
+async def test_metrics_match_the_totals_of_the_responses(fake_cluster: HostedCluster) -> None:
+    async with logs_on_failure(fake_cluster.log_tails):
         await fake_cluster.until_idle()
-        before = sums(await text_of(places(fake_cluster)["router"]))
-        answers = await answered(fake_cluster, 12)
-        texts = {service: await text_of(place) for service, place in places(fake_cluster).items()}
-    more = sums(texts["router"])
-    more.subtract(before)
-    told = [answer.speculation for answer in answers]
+        before = sum_samples(await scrape(metrics_addresses(fake_cluster)["router"]))
+        responses = await generate_many(fake_cluster, 12)
+        texts = {service: await scrape(address) for service, address in metrics_addresses(fake_cluster).items()}
+    delta = sum_samples(texts["router"])
+    delta.subtract(before)
+    speculation_stats = [response.speculation for response in responses]
     committed, drafts = metrics.COMMITTED_TOKENS.name, metrics.DRAFT_TOKENS.name
-    assert more[committed] == sum(answer.usage.completion_tokens for answer in answers) == 12 * 40
-    assert more[metrics.PROMPT_TOKENS.name] == sum(answer.usage.prompt_tokens for answer in answers)
-    assert more[f"{committed} corrected"] == sum(each.corrected_tokens for each in told)
-    assert more[f"{committed} bonus"] == sum(each.bonus_tokens for each in told)
-    assert more[f"{committed} target_only"] == sum(each.target_only_tokens for each in told)
-    assert more[drafts] == sum(each.drafted_tokens for each in told)
-    assert more[f"{drafts} accepted"] == sum(each.accepted_tokens for each in told) > 0
-    assert more[f"{metrics.VERIFY_LENGTH.name}_count"] == sum(each.rounds for each in told)
-    assert more[f"{metrics.VERIFY_LENGTH.name}_sum"] == sum(each.verified_tokens for each in told)
-    assert more[metrics.VERIFY_ROUNDS.name] == sum(each.verify_rounds for each in told)
-    assert more[f"{metrics.REQUESTS.name} length"] == more[f"{metrics.FIRST_TOKEN.name}_count"] == 12
+    assert delta[committed] == sum(response.usage.completion_tokens for response in responses) == 12 * 40
+    assert delta[metrics.PROMPT_TOKENS.name] == sum(response.usage.prompt_tokens for response in responses)
+    assert delta[f"{committed} corrected"] == sum(stats.corrected_tokens for stats in speculation_stats)
+    assert delta[f"{committed} bonus"] == sum(stats.bonus_tokens for stats in speculation_stats)
+    assert delta[f"{committed} target_only"] == sum(stats.target_only_tokens for stats in speculation_stats)
+    assert delta[drafts] == sum(stats.drafted_tokens for stats in speculation_stats)
+    assert delta[f"{drafts} accepted"] == sum(stats.accepted_tokens for stats in speculation_stats) > 0
+    assert delta[f"{metrics.VERIFY_LENGTH.name}_count"] == sum(stats.rounds for stats in speculation_stats)
+    assert delta[f"{metrics.VERIFY_LENGTH.name}_sum"] == sum(stats.verified_tokens for stats in speculation_stats)
+    assert delta[metrics.VERIFY_ROUNDS.name] == sum(stats.verify_rounds for stats in speculation_stats)
+    assert delta[f"{metrics.REQUESTS.name} length"] == delta[f"{metrics.FIRST_TOKEN.name}_count"] == 12
     for service, text in texts.items():
         assert all(
             f"# TYPE {metric.name} " in text for metric in metrics.METRICS.values() if service in metric.services
@@ -90,11 +90,11 @@ async def test_metrics_add_up_to_what_answers_said(fake_cluster: Hosted) -> None
 
 
 @asynccontextmanager
-async def scraping(folder: Path, places: dict[str, str]) -> AsyncIterator[httpx.AsyncClient]:
-    """A Prometheus that scrapes these places, and a client of it."""
+async def prometheus_server(folder: Path, addresses: dict[str, str]) -> AsyncIterator[httpx.AsyncClient]:
+    """Start a Prometheus that scrapes these addresses, and yield a client for it."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    jobs = [{"job_name": name, "static_configs": [{"targets": [place]}]} for name, place in places.items()]
+    jobs = [{"job_name": name, "static_configs": [{"targets": [target]}]} for name, target in addresses.items()]
     config = folder / "prometheus.yaml"
     config.write_text(yaml.safe_dump({"global": {"scrape_interval": "500ms"}, "scrape_configs": jobs}))
     command = (program("prometheus"), f"--config.file={config}", f"--storage.tsdb.path={folder}/data")
@@ -108,25 +108,28 @@ async def scraping(folder: Path, places: dict[str, str]) -> AsyncIterator[httpx.
         await bounded(process.wait())
 
 
-async def test_every_panel_of_the_dashboard_has_data(fake_cluster: Hosted, tmp_path: Path) -> None:
-    async with on_failure(fake_cluster.tails), scraping(tmp_path, places(fake_cluster)) as prometheus:
+async def test_every_panel_of_the_dashboard_has_data(fake_cluster: HostedCluster, tmp_path: Path) -> None:
+    async with (
+        logs_on_failure(fake_cluster.log_tails),
+        prometheus_server(tmp_path, metrics_addresses(fake_cluster)) as prometheus,
+    ):
 
-        async def rows(query: str) -> int:
-            answer = await prometheus.get("/api/v1/query", params={"query": query})
-            return len(answer.raise_for_status().json()["data"]["result"])
+        async def num_series(query: str) -> int:
+            response = await prometheus.get("/api/v1/query", params={"query": query})
+            return len(response.raise_for_status().json()["data"]["result"])
 
         async def scraped() -> bool:
             try:
-                return await rows("up == 1") == 3
+                return await num_series("up == 1") == 3
             except httpx.HTTPError:  # it is starting: not listening yet, then 503
                 return False
 
-        await until(scraped, "Prometheus to scrape everybody", (tmp_path / "log").read_text)
+        await until(scraped, "Prometheus to scrape every service", (tmp_path / "log").read_text)
         empty = [query.replace("$__rate_interval", "5m") for query in dashboard()]
 
-        async def all_have() -> bool:
-            await answered(fake_cluster, 4)
-            empty[:] = [query for query in empty if not await rows(query)]
+        async def all_have_data() -> bool:
+            await generate_many(fake_cluster, 4)
+            empty[:] = [query for query in empty if not await num_series(query)]
             return not empty
 
-        await until(all_have, "every query to have data", lambda: "\n".join(empty))
+        await until(all_have_data, "every query to have data", lambda: "\n".join(empty))

@@ -1,4 +1,4 @@
-"""A cluster with few places: who doesn't fit is told, while nothing ends, and nobody else notices."""
+"""With all concurrency slots and the queue full, new requests are rejected at once and running ones are unaffected."""
 
 from __future__ import annotations
 
@@ -8,64 +8,64 @@ import httpx
 import pytest
 from paceline_client import AsyncClient, GenerateOptions, OverloadedError, Speculation
 
-from tests.e2e.answers import PROMPT, options_of
 from tests.e2e.conftest import MAX_SESSIONS, MAX_WAITING
-from tests.e2e.hosting import ENDLESS, Hosted, on_failure
+from tests.e2e.hosting import ENDLESS_TOKENS, HostedCluster, logs_on_failure
+from tests.e2e.responses import PROMPT, fixed_length_options
 from tests.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.e2e
 
-SOME = 32  # tokens
+COMPARED_TOKENS = 32
 
 
-def plain(tokens: int) -> GenerateOptions:
-    return options_of("sampled", Speculation("off"), tokens)
+def plain_options(num_tokens: int) -> GenerateOptions:
+    return fixed_length_options("sampled", Speculation("off"), num_tokens)
 
 
-async def test_who_does_not_fit_is_told(fake_cluster: Hosted) -> None:
+async def test_excess_requests_are_rejected_with_retry_after(fake_cluster: HostedCluster) -> None:
     hosted = fake_cluster
 
-    async def taken(under_way: int, waiting: int) -> None:
-        async def holds() -> bool:
+    async def wait_for_load(num_running: int, waiting: int) -> None:
+        async def reached() -> bool:
             stats = (await hosted.status())["stats"]
-            return (stats["under_way"], stats["waiting"]) == (under_way, waiting)
+            return (stats["under_way"], stats["waiting"]) == (num_running, waiting)
 
-        await until(holds, f"{under_way} answers under way and {waiting} waiting", hosted.tails)
+        await until(reached, f"{num_running} requests running and {waiting} waiting", hosted.log_tails)
 
     await hosted.until_idle()
-    async with on_failure(hosted.tails), AsyncClient(hosted.address) as client:
-        expected = (await client.generate(PROMPT, **plain(16))).token_ids
-        answers = [client.stream(PROMPT, **plain(ENDLESS)) for _ in range(MAX_SESSIONS)]
-        for answer in answers:
-            await anext(answer)
-        await taken(MAX_SESSIONS, 0)
-        waiting = [asyncio.create_task(client.generate(PROMPT, **plain(16))) for _ in range(MAX_WAITING)]
-        await taken(MAX_SESSIONS, MAX_WAITING)
-        await refused_over_grpc(client)
-        await refused_over_http(hosted)
-        for answer in answers:  # they go on
-            while len(answer.received.token_ids) < SOME:
-                await anext(answer)
-        assert {answer.received.token_ids[:16] for answer in answers} == {expected}
-        assert len({answer.received.token_ids[:SOME] for answer in answers}) == 1
+    async with logs_on_failure(hosted.log_tails), AsyncClient(hosted.address) as client:
+        expected = (await client.generate(PROMPT, **plain_options(16))).token_ids
+        streams = [client.stream(PROMPT, **plain_options(ENDLESS_TOKENS)) for _ in range(MAX_SESSIONS)]
+        for stream in streams:
+            await anext(stream)
+        await wait_for_load(MAX_SESSIONS, 0)
+        waiting = [asyncio.create_task(client.generate(PROMPT, **plain_options(16))) for _ in range(MAX_WAITING)]
+        await wait_for_load(MAX_SESSIONS, MAX_WAITING)
+        await assert_rejected_over_grpc(client)
+        await assert_rejected_over_http(hosted)
+        for stream in streams:  # running requests continue
+            while len(stream.received.token_ids) < COMPARED_TOKENS:
+                await anext(stream)
+        assert {stream.received.token_ids[:16] for stream in streams} == {expected}
+        assert len({stream.received.token_ids[:COMPARED_TOKENS] for stream in streams}) == 1
         assert not any(task.done() for task in waiting)
-        for answer in answers:
-            answer.close()
+        for stream in streams:
+            stream.close()
         assert {(await task).token_ids for task in waiting} == {expected}
     await hosted.until_idle()
 
 
-async def refused_over_grpc(client: AsyncClient) -> None:
+async def assert_rejected_over_grpc(client: AsyncClient) -> None:
     with pytest.raises(OverloadedError, match=f"{MAX_SESSIONS} requests are running") as refused:
         await client.generate(PROMPT, max_tokens=1)
     assert refused.value.retry_after_s is not None
     assert 0 < refused.value.retry_after_s <= 60
 
 
-async def refused_over_http(hosted: Hosted) -> None:
+async def assert_rejected_over_http(hosted: HostedCluster) -> None:
     async with httpx.AsyncClient(base_url=hosted.http, timeout=PATIENCE_S) as client:
         refused = await client.post("/v1/completions", json={"prompt": PROMPT, "max_tokens": 1})
-        assert (await client.get("/readyz")).status_code == 200, "health checks have places of their own"
+        assert (await client.get("/readyz")).status_code == 200, "health checks need no concurrency slot"
     assert refused.status_code == 429, refused.text
     assert int(refused.headers["retry-after"]) >= 1
     assert int(refused.headers["retry-after-ms"]) >= 1

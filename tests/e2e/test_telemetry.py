@@ -1,4 +1,4 @@
-"""One request through real processes, and what their collector gets: one trace, every token in it."""
+"""A request through real processes produces one trace that contains every token."""
 
 from __future__ import annotations
 
@@ -8,26 +8,28 @@ import pytest
 from paceline.telemetry import names
 from paceline_client import AsyncClient, Generation
 
-from tests.e2e.answers import drafted_by, options_of
 from tests.e2e.collector import Collecting
-from tests.e2e.hosting import Hosted, on_failure
+from tests.e2e.hosting import HostedCluster, logs_on_failure
+from tests.e2e.responses import fixed_length_options, fixed_speculation
 from tests.unit.telemetry.telemetry_collector import Received
 from tests.waiting import until
 
 pytestmark = pytest.mark.e2e
 
 TRACE_ID = "0af7651916cd43dd8448eb211c80319c"
-CALLER = "b7ad6b7169203331"
+CALLER_SPAN_ID = "b7ad6b7169203331"
 
 
-async def test_a_request_is_one_trace_that_holds_every_token(fake_cluster: Hosted, collecting: Collecting) -> None:
-    async with on_failure(fake_cluster.tails), AsyncClient(fake_cluster.address) as client:
-        options = options_of("sampled", drafted_by("model"), 40)
-        options |= {"traceparent": f"00-{TRACE_ID}-{CALLER}-01", "request_id": "the-traced-one"}
-        answer = await client.generate("In a line", **options)
+async def test_a_request_is_one_trace_that_holds_every_token(
+    fake_cluster: HostedCluster, span_collector: Collecting
+) -> None:
+    async with logs_on_failure(fake_cluster.log_tails), AsyncClient(fake_cluster.address) as client:
+        options = fixed_length_options("sampled", fixed_speculation("model"), 40)
+        options |= {"traceparent": f"00-{TRACE_ID}-{CALLER_SPAN_ID}-01", "request_id": "the-traced-one"}
+        response = await client.generate("In a line", **options)
 
-    metrics = answer.speculation
-    wanted = {
+    metrics = response.speculation
+    expected = {
         names.GENERATE: 1,
         names.ROUND: metrics.rounds,
         names.VERIFY: metrics.rounds,
@@ -35,33 +37,33 @@ async def test_a_request_is_one_trace_that_holds_every_token(fake_cluster: Hoste
     }
 
     def complete() -> bool:
-        came = Counter(span.name for span in collecting.trace(TRACE_ID))
-        return all(came[name] >= count for name, count in wanted.items())
+        received = Counter(span.name for span in span_collector.trace(TRACE_ID))
+        return all(received[name] >= count for name, count in expected.items())
 
-    await until(complete, "the spans of the request and all its rounds", collecting.tells)
-    spans = collecting.trace(TRACE_ID)
-    request = the_request(spans, answer)
-    rounds = rounds_below(spans, request, answer)
-    workers_below(spans, rounds, answer)
-    steps = collecting.linked_to({span.span.span_id for span in spans if span.name == names.VERIFY})
+    await until(complete, "the spans of the request and all its rounds", span_collector.tells)
+    spans = span_collector.trace(TRACE_ID)
+    request = check_request_span(spans, response)
+    rounds = check_round_spans(spans, request, response)
+    check_worker_spans(spans, rounds, response)
+    steps = span_collector.linked_to({span.span.span_id for span in spans if span.name == names.VERIFY})
     assert {span.name for span in steps} == {names.STEP}
 
 
-def the_request(spans: list[Received], answer: Generation) -> Received:
-    """paceline.generate, below the caller's span."""
+def check_request_span(spans: list[Received], response: Generation) -> Received:
+    """Check that the paceline.generate span is a child of the caller's span, and return it."""
     (request,) = (span for span in spans if span.name == names.GENERATE)
-    assert request.span.parent_span_id.hex() == CALLER
+    assert request.span.parent_span_id.hex() == CALLER_SPAN_ID
     assert request.resource[names.SERVICE_NAME] == "paceline-router"
-    assert request.attributes[names.REQUEST_ID] == answer.started.request_id == "the-traced-one"
-    assert request.attributes[names.USAGE_INPUT_TOKENS] == answer.usage.prompt_tokens
-    assert request.attributes[names.USAGE_OUTPUT_TOKENS] == answer.usage.completion_tokens == 40
-    assert request.attributes[names.ROUNDS] == answer.speculation.rounds
-    assert request.attributes[names.ACCEPTED] == answer.speculation.accepted_tokens
+    assert request.attributes[names.REQUEST_ID] == response.started.request_id == "the-traced-one"
+    assert request.attributes[names.USAGE_INPUT_TOKENS] == response.usage.prompt_tokens
+    assert request.attributes[names.USAGE_OUTPUT_TOKENS] == response.usage.completion_tokens == 40
+    assert request.attributes[names.ROUNDS] == response.speculation.rounds
+    assert request.attributes[names.ACCEPTED] == response.speculation.accepted_tokens
     return request
 
 
-def rounds_below(spans: list[Received], request: Received, answer: Generation) -> list[Received]:
-    """paceline.round, whose arrays make up the answer token by token."""
+def check_round_spans(spans: list[Received], request: Received, response: Generation) -> list[Received]:
+    """Check that the arrays of the paceline.round spans add up to the output, and return those spans."""
     rounds = sorted(
         (span for span in spans if span.name == names.ROUND), key=lambda span: span.attributes[names.ROUND_ID]
     )
@@ -76,19 +78,19 @@ def rounds_below(spans: list[Received], request: Received, answer: Generation) -
             names.COMMITTED_VERIFIER_IDS,
         )
     }
-    tokens = answer.tokens
-    assert joined[names.COMMITTED_IDS] == list(answer.token_ids)
+    tokens = response.tokens
+    assert joined[names.COMMITTED_IDS] == list(response.token_ids)
     assert joined[names.COMMITTED_POSITIONS] == list(range(40))
     assert joined[names.COMMITTED_SOURCES] == [token.source.value for token in tokens]
     assert joined[names.COMMITTED_VERIFIER_IDS] == [token.verifier_model_id for token in tokens]
     proposers = [token.proposer_model_id or token.verifier_model_id for token in tokens]
     assert joined[names.COMMITTED_MODEL_IDS] == proposers
-    assert len(set(proposers)) == 2, "both the draft model and the target wrote"
+    assert len(set(proposers)) == 2, "expected tokens from both the draft model and the target"
     return rounds
 
 
-def workers_below(spans: list[Received], rounds: list[Received], answer: Generation) -> None:
-    """paceline.draft and paceline.verify, each below its round, from another process."""
+def check_worker_spans(spans: list[Received], rounds: list[Received], response: Generation) -> None:
+    """Check that the workers' paceline.draft and paceline.verify spans are children of their rounds."""
     ids = {span.span.span_id for span in rounds}
     drafts = [span for span in spans if span.name == names.DRAFT]
     verifies = [span for span in spans if span.name == names.VERIFY]
@@ -96,4 +98,4 @@ def workers_below(spans: list[Received], rounds: list[Received], answer: Generat
     assert {span.resource[names.SERVICE_NAME] for span in verifies} == {"paceline-verifier"}
     assert {span.span.parent_span_id for span in drafts} <= ids
     assert {span.span.parent_span_id for span in verifies} == ids
-    assert len({span.span.parent_span_id for span in drafts}) >= answer.speculation.verify_rounds
+    assert len({span.span.parent_span_id for span in drafts}) >= response.speculation.verify_rounds

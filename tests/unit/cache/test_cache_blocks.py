@@ -33,7 +33,7 @@ print(make_key(chain, make_layout_digest("bfloat16", None, ("kernels", (3, 64)),
 
 
 @given(st.lists(st.binary(max_size=50), max_size=4))
-def test_a_payload_comes_back_whole(parts: list[bytes]) -> None:
+def test_a_payload_round_trips(parts: list[bytes]) -> None:
     record = seal(KEY, parts)
     assert len(record[0]) == HEADER_BYTES
     assert record_nbytes(record) == HEADER_BYTES + sum(map(len, parts))
@@ -52,14 +52,14 @@ def test_any_corruption_or_truncation_is_detected(data: st.DataObject) -> None:
 
 
 def test_a_record_under_another_key_is_rejected() -> None:
-    """LMCache #4385: sessions that came back were given another request's state."""
+    """LMCache #4385: returning sessions were given another request's KV state."""
     other = make_key(b"d" * 32, LAYOUT)
     with pytest.raises(CorruptRecordError, match="expected the record of"):
         unseal(other, b"".join(seal(KEY, [b"state"])))
 
 
 def test_keys_differ_by_chain_layout_and_segment() -> None:
-    """LMCache #4463: an engine that laid state out in another way found it under the same keys."""
+    """LMCache #4463: an engine with a different KV layout found blocks under the same keys."""
     chains, layouts, segments = (
         (b"c" * 32, b"d" * 32),
         (LAYOUT, make_layout_digest("float32", (3, 64), 4)),
@@ -70,20 +70,20 @@ def test_keys_differ_by_chain_layout_and_segment() -> None:
 
 
 def test_keys_are_the_same_in_every_process() -> None:
-    """LMCache #2979: keys made with Python's own hash() were not."""
-    told = {
+    """LMCache #2979: keys built with Python's hash() differed between processes."""
+    keys = {
         subprocess.run(
             [sys.executable, "-c", KEY_OF_A_PROMPT], env={"PYTHONPATH": ":".join(sys.path), "PYTHONHASHSEED": seed},
             capture_output=True, text=True, timeout=PATIENCE_S, check=True,
         ).stdout
         for seed in ("0", "1", "random")
     }  # fmt: skip
-    assert len(told) == 1
-    assert len(told.pop().strip()) == 2 * 32
+    assert len(keys) == 1
+    assert len(keys.pop().strip()) == 2 * 32
 
 
 def test_a_location_fits_an_index_entry() -> None:
-    place = RecordLocation(folder=2**64 - 1, segment=7, offset=2**40, length=4 << 20)
-    assert len(place.pack()) == 32
-    assert RecordLocation.unpack(place.pack()) == place
+    location = RecordLocation(folder=2**64 - 1, segment=7, offset=2**40, length=4 << 20)
+    assert len(location.pack()) == 32
+    assert RecordLocation.unpack(location.pack()) == location
     assert RecordLocation.unpack(b"something else") is None

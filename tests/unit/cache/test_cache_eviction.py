@@ -14,7 +14,7 @@ PROMPTS = st.lists(st.sampled_from("ab"), min_size=1, max_size=6).map("".join)
 
 
 def blocks(prompt: str) -> list[bytes]:
-    """Keys of a prompt's blocks, one for each letter: prompts that begin alike share blocks."""
+    """Return a prompt's block keys, one per letter. Prompts with a common prefix share blocks."""
     return [prompt[:end].encode() for end in range(1, len(prompt) + 1)]
 
 
@@ -55,7 +55,7 @@ class ReferencePolicy:
         if size > self.budget:
             return [key]
         known = key in dict(self.gone)
-        self.gone = [each for each in self.gone if each[0] != key]
+        self.gone = [entry for entry in self.gone if entry[0] != key]
         if not (parent is None or parent in self):
             self.remember(key, size)
             return [key]
@@ -76,9 +76,9 @@ class ReferencePolicy:
         return gone
 
     def place(self, key: bytes, line: list[bytes], index: int) -> None:
-        for each in (self.protected, self.probation):
-            if key in each:
-                each.remove(key)
+        for entry in (self.protected, self.probation):
+            if key in entry:
+                entry.remove(key)
         line.insert(index, key)
 
     def limit(self) -> None:
@@ -131,7 +131,7 @@ def one_offs(count: int, length: int) -> Iterator[list[bytes]]:
 
 @settings(max_examples=10)
 @given(st.lists(PROMPTS, min_size=1, max_size=3), st.integers(1, 30))
-def test_no_scan_flushes_what_was_used_again(hot: list[str], length: int) -> None:
+def test_a_scan_does_not_evict_reused_blocks(hot: list[str], length: int) -> None:
     policy = EvictionPolicy(BUDGET * 2)
     for prompt in (*hot, *hot):
         access(policy, blocks(prompt))
@@ -162,7 +162,7 @@ def test_the_hot_set_can_change() -> None:
     assert hits == len(new)
 
 
-def test_a_part_of_a_chain_holds_all_before_it() -> None:
+def test_a_cached_block_keeps_its_ancestors() -> None:
     policy = EvictionPolicy(BUDGET)
     chain, *scan = one_offs(30, 8)
     access(policy, chain)

@@ -37,7 +37,7 @@ def test_damaged_records_are_found_and_dropped(path: Path) -> None:
     assert [intact for *_, intact in maintenance.verify(path)] == [True] * 39
 
 
-def test_what_is_over_the_budget_or_expired_is_collected(path: Path) -> None:
+def test_expired_and_over_budget_records_are_collected(path: Path) -> None:
     before, after = maintenance.collect_garbage(path, budget_bytes=BUDGET // 8)
     assert before.records == 40
     assert 0 < after.records < 40
@@ -46,7 +46,7 @@ def test_what_is_over_the_budget_or_expired_is_collected(path: Path) -> None:
     assert maintenance.collect_garbage(path, budget_bytes=BUDGET, ttl_s=50)[1].records == 0
 
 
-def test_no_folder_is_made_by_looking_for_one(tmp_path: Path) -> None:
+def test_inspecting_a_missing_folder_does_not_create_it(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="expected a folder of cache segments"):
         list(maintenance.entries(tmp_path / "typo"))
     assert not list(tmp_path.iterdir())

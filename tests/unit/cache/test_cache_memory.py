@@ -48,7 +48,7 @@ def test_stored_records_are_intact_and_within_limits(steps: list[tuple[str, str,
             assert account.bytes <= (QUOTA if name == "ann" else BUDGET)
 
 
-def test_a_record_is_copied_unless_it_is_one_bytes() -> None:
+def test_a_record_is_copied_unless_it_is_a_single_bytes_object() -> None:
     memory, buffer, whole = MemoryTier(100), bytearray(b"state"), b"taken over"
     assert memory.put(b"1", (b"head", memoryview(buffer)), None)
     assert memory.put(b"2", (whole,), b"1")

@@ -195,7 +195,7 @@ async def test_a_corrupt_block_ends_the_read_and_is_replaced() -> None:
         await until(lambda: store.records.get(KEYS[3]) == RECORDS[3])
 
 
-async def test_a_store_is_not_taken_for_slow_because_a_record_was_cut_off() -> None:
+async def test_a_truncated_record_does_not_mark_a_store_slow() -> None:
     store = SlowStore(Clock(), record_s=0.001)
     store.records[KEYS[0]] = RECORDS[0][:2]
     cache = TieredCache(MemoryTier(1), {"store": store}, clock=store.clock)
@@ -264,7 +264,7 @@ async def test_lost_records_are_rewritten() -> None:
             assert await read(cache) == []
 
 
-async def test_being_read_from_memory_is_a_second_use() -> None:
+async def test_a_memory_hit_counts_as_a_second_use() -> None:
     store = DictStore()
     async with tiers(store=store) as cache:
         for link, record in zip(LINKS[:2], RECORDS, strict=False):

@@ -123,7 +123,7 @@ async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> N
 
 
 async def generate_load(store: RedisStore, keys: list[bytes], misses: list[int]) -> None:
-    """Read and write until cancelled, recording the master of item miss."""
+    """Read and write until cancelled, recording the master of each miss."""
     while True:
         for key in keys:
             (record,) = await bounded(store.fetch([key]))

@@ -1,4 +1,4 @@
-"""A GenerationService that answers by script, for tests of the command line."""
+"""A scripted GenerationService for the CLI tests."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ def completed(count: int) -> generation_pb2.GenerateResponse:
     )
 
 
-def answer(request: generation_pb2.GenerateRequest, context: Any) -> Iterator[generation_pb2.GenerateResponse]:
-    """Six tokens in three rounds."""
+def default_script(request: generation_pb2.GenerateRequest, context: Any) -> Iterator[generation_pb2.GenerateResponse]:
+    """Stream six tokens in three rounds."""
     yield started()
     yield tokens(0, "One", TARGET_ONLY)
     yield tokens(1, " two three", ACCEPTED, CORRECTED, drafted=4)
@@ -86,7 +86,7 @@ def answer(request: generation_pb2.GenerateRequest, context: Any) -> Iterator[ge
 class Scripted(GenerationServiceServicer):
     """Serves on a free port while its context is open."""
 
-    def __init__(self, script: Script = answer) -> None:
+    def __init__(self, script: Script = default_script) -> None:
         self.script = script
         self.http_port = 0
         self.requests: list[generation_pb2.GenerateRequest] = []

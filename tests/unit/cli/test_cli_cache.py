@@ -1,4 +1,4 @@
-"""``paceline cache``: folders of segments and their maintenance, plans, and prompts that warm a cluster."""
+"""``paceline cache``: statistics, maintenance of segment folders, capacity plans and warming."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def run(*arguments: object) -> Result:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """With a record for each key, the first of which was read."""
+    """A segment folder with one record per key. The first record has been read."""
     folder = SegmentFolder(tmp_path / "kept", budget_bytes=BUDGET)
     for key in KEYS:
         assert folder.append(key, seal(key, [b"state of ", key]))
@@ -39,7 +39,7 @@ def folder(tmp_path: Path) -> Path:
     return folder.path
 
 
-def test_what_a_folder_holds_is_told(folder: Path) -> None:
+def test_folder_statistics_are_printed(folder: Path) -> None:
     facts = json.loads(run("stats", folder, "--json").stdout)
     assert (facts["records"], facts["used"]) == (40, 1)
     assert run("stats", folder).stdout.startswith("records    40, 1 of them read since they were written\nsize ")
@@ -47,12 +47,12 @@ def test_what_a_folder_holds_is_told(folder: Path) -> None:
     assert [line.split()[0] for line in lines] == [key.hex()[:16] for key in KEYS]
     assert [line.split()[-1] for line in lines] == ["used", *["-"] * 39]
     listed = [json.loads(line) for line in run("ls", folder, "--json").stdout.splitlines()]
-    assert [each["key"] for each in listed] == [key.hex() for key in KEYS]
-    assert sum(each["size"] for each in listed) == facts["size"]
+    assert [entry["key"] for entry in listed] == [key.hex() for key in KEYS]
+    assert sum(entry["size"] for entry in listed) == facts["size"]
 
 
 class Verifier(VerifierServiceServicer):
-    """Keeps something for somebody."""
+    """A verifier that reports some cache usage."""
 
     def DescribeCache(  # noqa: N802  # the wire's name
         self, request: pb.DescribeCacheRequest, context: Any
@@ -63,7 +63,7 @@ class Verifier(VerifierServiceServicer):
         )
 
 
-def test_what_a_verifier_keeps_is_told_by_tier_and_by_tenant() -> None:
+def test_verifier_usage_is_printed_by_tier_and_tenant() -> None:
     server = grpc.server(ThreadPoolExecutor(2))
     add_VerifierServiceServicer_to_server(Verifier(), server)  # type: ignore[no-untyped-call]
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
@@ -92,7 +92,7 @@ def test_damaged_records_are_named_and_dropped(folder: Path) -> None:
     assert json.loads(run("verify", folder, "--json").stdout)["damaged"] == []
 
 
-def test_what_is_over_a_budget_goes(folder: Path) -> None:
+def test_records_over_the_budget_are_deleted(folder: Path) -> None:
     result = run("gc", folder, "--budget-bytes", BUDGET // 8, "--json")
     assert result.exit_code == 0, result.output
     facts = json.loads(result.stdout)
@@ -102,7 +102,7 @@ def test_what_is_over_a_budget_goes(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (["gc", "FOLDER"], "--budget-bytes: expected a size limit, or an age limit with --ttl"),
         (["gc", "FOLDER", "--budget-bytes", "5"], "budget_bytes: expected 131072 or more for this folder, got 5"),
@@ -111,10 +111,10 @@ def test_what_is_over_a_budget_goes(folder: Path) -> None:
         (["plan", "--nodes", "2"], "use `paceline dataset plan`"),
     ],
 )
-def test_wrong_input_is_named(folder: Path, arguments: list[str], told: str) -> None:
-    result = run(*(folder if each == "FOLDER" else each for each in arguments))
+def test_invalid_input_is_reported_by_name(folder: Path, arguments: list[str], message: str) -> None:
+    result = run(*(folder if entry == "FOLDER" else entry for entry in arguments))
     assert result.exit_code == 2
-    assert told in result.stderr
+    assert message in result.stderr
     assert len(result.stderr.splitlines()) == 1
 
 
@@ -140,5 +140,5 @@ def test_prompts_are_sent_twice_for_one_token(tmp_path: Path) -> None:
         result = run("warm", tmp_path, "--address", server.address, "--concurrency", 2)
     assert result.exit_code == 0, result.output
     assert result.stdout.startswith("3 prompts in ")
-    assert sorted(each.chat.messages[0].content for each in server.requests) == list("aabbcc")
-    assert {each.sampling.max_tokens for each in server.requests} == {1}
+    assert sorted(entry.chat.messages[0].content for entry in server.requests) == list("aabbcc")
+    assert {entry.sampling.max_tokens for entry in server.requests} == {1}

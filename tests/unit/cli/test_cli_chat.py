@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.v1 import generation_pb2
 
-from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, answer, started, tokens
+from tests.unit.cli.cli_scripted import ACCEPTED, Scripted, default_script, started, tokens
 from tests.waiting import FOREVER_S, PATIENCE_S
 
 TEXT = "One two three four five six\n"
@@ -27,7 +27,7 @@ def server() -> Iterator[Scripted]:
         yield server
 
 
-def said(request: generation_pb2.GenerateRequest) -> list[str]:
+def messages_of(request: generation_pb2.GenerateRequest) -> list[str]:
     return [f"{message.role}: {message.content}" for message in request.chat.messages]
 
 
@@ -35,7 +35,7 @@ def test_the_whole_conversation_is_sent_until_it_is_reset(server: Scripted) -> N
     lines = "Hello\n\nAgain\n/nonsense\n/reset\nAnew\n/quit\nnever sent\n"
     result = CliRunner().invoke(paceline, ["chat", "--address", server.address, "--system", "Be brief"], input=lines)
     assert (result.exit_code, result.stdout) == (0, TEXT * 3)
-    assert [said(request) for request in server.requests] == [
+    assert [messages_of(request) for request in server.requests] == [
         ["system: Be brief", "user: Hello"],
         ["system: Be brief", "user: Hello", "assistant: One two three four five six", "user: Again"],
         ["system: Be brief", "user: Anew"],
@@ -44,9 +44,9 @@ def test_the_whole_conversation_is_sent_until_it_is_reset(server: Scripted) -> N
     assert result.stderr.count("τ 2.50") == 3
 
 
-def test_an_error_is_told_and_the_conversation_goes_on(server: Scripted) -> None:
+def test_an_error_is_printed_and_the_conversation_continues(server: Scripted) -> None:
     def once(request: generation_pb2.GenerateRequest, context: Any) -> Iterator[generation_pb2.GenerateResponse]:
-        server.script = answer
+        server.script = default_script
         context.abort(grpc.StatusCode.INVALID_ARGUMENT, "messages: expected shorter ones, got long ones")
         yield started()
 
@@ -54,10 +54,10 @@ def test_an_error_is_told_and_the_conversation_goes_on(server: Scripted) -> None
     result = CliRunner().invoke(paceline, ["chat", "--address", server.address], input="Hello\nAgain\n")
     assert (result.exit_code, result.stdout.lstrip()) == (0, TEXT)
     assert "Error: messages: expected shorter ones" in result.stderr
-    assert said(server.requests[-1]) == ["user: Again"]
+    assert messages_of(server.requests[-1]) == ["user: Again"]
 
 
-def test_ctrl_c_cancels_the_answer_and_twice_leaves(server: Scripted) -> None:
+def test_ctrl_c_cancels_the_response_and_a_second_one_exits(server: Scripted) -> None:
     def hang(request: generation_pb2.GenerateRequest, context: Any) -> Iterator[generation_pb2.GenerateResponse]:
         yield started()
         yield tokens(0, "One", ACCEPTED)

@@ -1,4 +1,4 @@
-"""A local cluster of scripted services: what they are configured with, where they are found, how they end."""
+"""A local cluster of scripted services: configuration, addresses, restarts and shutdown."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def written(tmp_path: Path, name: str) -> dict[str, Any]:
 
 
 def private_text(path: str) -> str:
-    """What only this user can read."""
+    """Read a file that only this user may access."""
     file = Path(path)
-    assert {place.stat().st_mode & 0o077 for place in (file, *file.parent.glob("*.log"), file.parent)} == {0}
+    assert {checked.stat().st_mode & 0o077 for checked in (file, *file.parent.glob("*.log"), file.parent)} == {0}
     return file.read_text()
 
 
-async def test_every_process_is_told_of_the_others(tmp_path: Path) -> None:
+async def test_every_process_is_configured_with_its_peers(tmp_path: Path) -> None:
     async with LocalCluster(spec_of(tmp_path, drafts=2, verifiers=1, routers=3)) as cluster:
         assert list(cluster.processes) == ["verifier-0", "draft-0", "draft-1", "router"]
         assert {info.state for info in cluster.processes.values()} == {ChildState.READY}
@@ -59,7 +59,7 @@ async def test_every_process_is_told_of_the_others(tmp_path: Path) -> None:
     assert {info.pid for info in cluster.processes.values()} == {None}
 
 
-async def test_two_clusters_stand_side_by_side(tmp_path: Path) -> None:
+async def test_two_clusters_run_side_by_side(tmp_path: Path) -> None:
     first, second = tmp_path / "a", tmp_path / "b"
     first.mkdir()
     second.mkdir()
@@ -93,7 +93,7 @@ async def test_a_killed_router_comes_back_on_its_ports_and_workers_stay(tmp_path
         assert ready.ports == (f"grpc_port={port}", "http_port=8123")
 
 
-async def test_nobody_gets_the_ports_of_a_worker_that_is_away(tmp_path: Path) -> None:
+async def test_ports_stay_reserved_while_a_worker_is_down(tmp_path: Path) -> None:
     away = Restart(backoff_s=FOREVER_S, backoff_max_s=FOREVER_S)
     async with LocalWorkers(replace(spec_of(tmp_path), restart=away)) as workers:
         host, _, port = workers.drafts[0].partition(":")
@@ -106,9 +106,7 @@ async def test_nobody_gets_the_ports_of_a_worker_that_is_away(tmp_path: Path) ->
         other.bind((host, int(port)))
 
 
-async def test_the_processes_of_a_cluster_share_a_secret_of_its_own(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_each_cluster_has_its_own_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(VARIABLE, raising=False)
     secrets = set()
     for settings in ((), (), ("verifier.cluster_token_file=/of/mine",)):
@@ -148,7 +146,7 @@ async def test_a_service_that_refuses_its_configuration_stops_the_rest(tmp_path:
     assert {info.pid for info in cluster.processes.values()} == {None}
 
 
-async def test_a_temporary_log_folder_goes_unless_something_failed(tmp_path: Path) -> None:
+async def test_a_temporary_log_folder_is_removed_unless_something_failed(tmp_path: Path) -> None:
     good = ClusterSpec(commands=service_commands(tmp_path))
     async with LocalWorkers(good) as workers:
         folder = workers.log_dir
@@ -165,7 +163,7 @@ def _exists(path: Path) -> bool:
     return path.exists()
 
 
-async def test_a_taken_port_is_told_before_anything_starts(tmp_path: Path) -> None:
+async def test_a_port_in_use_is_reported_before_anything_starts(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -200,7 +198,7 @@ def test_settings_win_over_the_file_and_the_file_over_fields(tmp_path: Path) -> 
         ({"draft_model": "none", "settings": ("draft.engine.model=other",)}, "other"),
     ],
 )
-def test_the_draft_model(fields: dict[str, Any], model: str | None) -> None:
+def test_draft_model_selection(fields: dict[str, Any], model: str | None) -> None:
     draft: Any = Configurations(ClusterSpec(**fields)).of("draft", {})
     assert (draft.engine and draft.engine.model) == model
 
@@ -226,7 +224,7 @@ def test_the_demo_model_has_a_drafter_of_its_own(fields: dict[str, Any], drafter
     assert target.projectors == ((str(SHIPPED["demo"]),) if "dspark" in drafters else ())
 
 
-def test_weights_of_target_and_draft_model_are_chosen_apart() -> None:
+def test_target_and_draft_weight_formats_are_independent() -> None:
     configurations = Configurations(
         ClusterSpec(draft_model="demo@layers=6", draft_weights="int4", settings=("verifier.engine.weights=int8",))
     )
@@ -239,7 +237,7 @@ def test_weights_of_target_and_draft_model_are_chosen_apart() -> None:
         Configurations(ClusterSpec(draft_weights="int8")).check()
 
 
-def test_pools_share_out_the_cores() -> None:
+def test_pools_divide_the_cores() -> None:
     one: Any = Configurations(ClusterSpec()).of("verifier", {})
     many: Any = Configurations(ClusterSpec(verifiers=64)).of("verifier", {})
     assert one.engine.threads >= many.engine.threads >= 1

@@ -1,4 +1,4 @@
-"""``paceline dataset``: sizes before writing, corruption by name, and the capture it becomes."""
+"""``paceline dataset``: size plans, verification and capture."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_deepspecs_defaults_are_38_terabytes() -> None:
     assert json.loads(run("plan", "--tokens", "1", "--json").stdout)["tokens_source"] is None
 
 
-def test_a_plan_is_what_a_cache_takes(tmp_path: Path) -> None:
+def test_a_plan_matches_the_size_on_disk(tmp_path: Path) -> None:
     lengths = [5, 9, 2]
     with TargetCacheWriter(tmp_path, SPEC) as writer:
         for key, length in enumerate(lengths):
@@ -58,20 +58,20 @@ def test_sizes_are_read_from_a_folder_or_given(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (["--model", "nobody/knows"], "hidden-size"),
         (["--layers", "32"], "at most 31"),
         (["--samples", "3"], "--samples and --length together"),
     ],
 )
-def test_plans_that_cannot_be_made_are_refused(arguments: list[str], told: str) -> None:
+def test_plans_that_cannot_be_made_are_refused(arguments: list[str], message: str) -> None:
     result = run("plan", *arguments)
     assert result.exit_code == 2
-    assert told in result.stderr
+    assert message in result.stderr
 
 
-def test_a_cache_that_does_not_fit_is_told_before_it_is_written(tmp_path: Path) -> None:
+def test_a_cache_that_does_not_fit_is_reported_before_writing(tmp_path: Path) -> None:
     fits = run("plan", "--tokens", "1", "--out", tmp_path / "not" / "there")
     assert fits.exit_code == 0, fits.output
     assert not (tmp_path / "not").exists()
@@ -100,7 +100,7 @@ def test_verify_names_what_is_corrupt(tmp_path: Path) -> None:
     assert run("verify", tmp_path / "none").exit_code == 2
 
 
-def test_capture_becomes_the_job(tmp_path: Path) -> None:
+def test_capture_executes_the_capture_job(tmp_path: Path) -> None:
     (tmp_path / "p.jsonl").write_text('{"turns": ["Hello"]}\n')
     command = [sys.executable, "-m", "paceline.cli.main", "dataset", "capture"]
     options = ["--model", "fake", "--prompts", "p.jsonl", "--out", "cache", "--max-tokens", "4"]

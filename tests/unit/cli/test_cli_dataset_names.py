@@ -49,7 +49,7 @@ async def test_shards_on_many_machines_are_found_by_one_name(cache: Path) -> Non
         }  # fmt: skip
         assert json.loads(run(server.url, "ls", "--json").stdout) == summary
         found = json.loads(run(server.url, "find", "corpus", "--json").stdout)
-        assert {(each["host"], each["folder"], *each["shards"]) for each in found.pop("folders")} == {
+        assert {(entry["host"], entry["folder"], *entry["shards"]) for entry in found.pop("folders")} == {
             ("node-1", str(cache), "shard-00000.bin", "shard-00002.bin"),
             ("node-2", str(other), "shard-00001.bin", "shard-00003.bin"),
         }
@@ -57,7 +57,7 @@ async def test_shards_on_many_machines_are_found_by_one_name(cache: Path) -> Non
         assert f"node-2:{other}  2 shards, " in run(server.url, "find", "corpus").stdout
 
 
-async def test_a_name_is_forgotten_when_its_time_is_over(cache: Path) -> None:
+async def test_a_name_expires_after_its_ttl(cache: Path) -> None:
     async with redis_server() as server:
         assert run(server.url, "register", cache, "--name", "old", "--days", "1e-9").exit_code == 0
         assert run(server.url, "ls").stdout == ""
@@ -65,7 +65,7 @@ async def test_a_name_is_forgotten_when_its_time_is_over(cache: Path) -> None:
         assert run(server.url, "ls").stdout.startswith("main: 2 of 4 shards, 20 tokens")
 
 
-async def test_what_is_wrong_is_told(cache: Path, tmp_path: Path) -> None:
+async def test_invalid_arguments_are_reported(cache: Path, tmp_path: Path) -> None:
     async with redis_server() as server:
         missing = run(server.url, "find", "nothing")
         assert missing.exit_code == 2
@@ -74,12 +74,12 @@ async def test_what_is_wrong_is_told(cache: Path, tmp_path: Path) -> None:
             in missing.stderr
         )
         shutil.rmtree(cache)
-        for arguments, told in (
+        for arguments, message in (
             ((cache,), "expected a folder of a target cache, with manifest.json or paceline-cache.json"),
             ((tmp_path, "--name", "a b"), "expected up to 128 letters"),
         ):
             wrong = run(server.url, "register", *arguments)
-            assert (wrong.exit_code, told in wrong.stderr) == (2, True), wrong.stderr
+            assert (wrong.exit_code, message in wrong.stderr) == (2, True), wrong.stderr
     gone = run(server.url, "ls")
     assert gone.exit_code == 1
     assert "Error: " in gone.stderr

@@ -1,4 +1,4 @@
-"""``paceline drain``: it tells how many sessions are left, and errors say what to do."""
+"""``paceline drain`` reports the remaining sessions, and its errors say what to do."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.cli.cli_scripted import Scripted
 
 
 class Worker(DraftServiceServicer):
-    """A draft worker that tells these numbers of sessions, and then perhaps fails."""
+    """A draft worker that reports these session counts, and then optionally fails."""
 
     def __init__(self, left: tuple[int, ...], failure: grpc.StatusCode | None) -> None:
         self._left, self._failure = left, failure
@@ -35,7 +35,7 @@ class Worker(DraftServiceServicer):
 
 @contextmanager
 def draining(*left: int, failure: grpc.StatusCode | None = None) -> Iterator[str]:
-    """The worker's address."""
+    """Serve the worker and yield its address."""
     server = grpc.server(ThreadPoolExecutor(2))
     add_DraftServiceServicer_to_server(Worker(left, failure), server)  # type: ignore[no-untyped-call]
     port = server.add_insecure_port("127.0.0.1:0")
@@ -75,7 +75,7 @@ def test_a_worker_that_is_not_empty_is_a_failure(failure: grpc.StatusCode, words
     assert f"Error: {address}: {words}" in result.stderr
 
 
-def test_what_is_no_workers_address_is_bad_input() -> None:
+def test_an_address_without_a_worker_is_invalid_input() -> None:
     with Scripted() as router:
         results = [drain(router.address), drain("verifier-0"), drain("example.org:1")]
     assert [result.exit_code for result in results] == [2, 2, 2]

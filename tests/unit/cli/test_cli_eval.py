@@ -63,14 +63,14 @@ def invoke(server: Scripted, prompts: Path, *arguments: str) -> Result:
     return CliRunner().invoke(paceline, ["eval", str(prompts), "--address", server.address, *arguments])
 
 
-def test_every_prompt_is_asked_every_way_and_the_figures_are_told(server: Scripted, prompts: Path) -> None:
+def test_every_prompt_runs_in_every_variant_and_figures_are_printed(server: Scripted, prompts: Path) -> None:
     result = invoke(server, prompts, "--limit", "2", "--speculation", "3", "--max-tokens", "6")
     assert result.exit_code == 0, result.output
     assert len(server.requests) == 2 * 2 * 3
-    ways = [(each.speculation.mode, each.speculation.drafter) for each in server.requests[:3]]
+    ways = [(request.speculation.mode, request.speculation.drafter) for request in server.requests[:3]]
     off, fixed = generation_pb2.SPECULATION_MODE_OFF, generation_pb2.SPECULATION_MODE_FIXED
     assert ways == [(off, ""), (fixed, "ngram"), (fixed, "model")]
-    assert {each.speculation.max_draft_tokens for each in server.requests[1:3]} == {3}
+    assert {request.speculation.max_draft_tokens for request in server.requests[1:3]} == {3}
     lines = result.stdout.splitlines()
     assert lines[0].startswith("m, 4 prompts, greedy, agreement mode, K = 3, max tokens 6, concurrency 1")
     lengths, totals, positions = [line.split() for line in lines if line.startswith("ngram")]
@@ -94,15 +94,15 @@ def test_figures_are_written_as_json_and_markdown(server: Scripted, prompts: Pat
     assert record["drafters"]["ngram"]["calibration"]["ece"] is not None
 
 
-def test_turns_go_on_with_the_answers_before_them(server: Scripted, prompts: Path) -> None:
+def test_later_turns_include_earlier_responses(server: Scripted, prompts: Path) -> None:
     invoke(server, prompts, "--drafter", "ngram", "--limit", "1", "--turns", "2")
-    second = [each for each in server.requests if len(each.chat.messages) == 3]
+    second = [request for request in server.requests if len(request.chat.messages) == 3]
     assert len(second) == 2 * 2
     assert [message.role for message in second[0].chat.messages] == ["user", "assistant", "user"]
     assert second[0].chat.messages[1].content == "x" * 6
 
 
-def test_pictures_are_drawn(server: Scripted, prompts: Path, tmp_path: Path) -> None:
+def test_plots_are_drawn(server: Scripted, prompts: Path, tmp_path: Path) -> None:
     folder = tmp_path / "plots"
     result = invoke(server, prompts, "--limit", "1", "--plots", str(folder))
     assert result.exit_code == 0, result.output
@@ -110,7 +110,7 @@ def test_pictures_are_drawn(server: Scripted, prompts: Path, tmp_path: Path) -> 
         assert (folder / name).read_bytes().startswith(b"\x89PNG")
 
 
-def test_pictures_without_the_library_are_refused_before_anything_is_asked(
+def test_a_missing_plot_library_is_reported_before_any_request(
     server: Scripted, prompts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = importlib.util.find_spec
@@ -130,14 +130,14 @@ def test_pictures_without_the_library_are_refused_before_anything_is_asked(
         (("--speculation", "some"), "--speculation"),
     ],
 )
-def test_what_cannot_be_evaluated_is_named(
+def test_invalid_options_are_reported_by_name(
     server: Scripted, prompts: Path, arguments: tuple[str, ...], named: str
 ) -> None:
     result = invoke(server, prompts, *arguments)
     assert (result.exit_code, named in result.output) == (2, True), result.output
 
 
-def test_a_server_that_fails_is_told_in_its_own_words(prompts: Path) -> None:
+def test_a_server_error_is_printed_verbatim(prompts: Path) -> None:
     def failing(request: generation_pb2.GenerateRequest, context: Any) -> Iterator[generation_pb2.GenerateResponse]:
         yield started()
         context.abort(grpc.StatusCode.INVALID_ARGUMENT, "max_tokens: expected fewer")
@@ -159,8 +159,8 @@ def test_a_folder_without_prompts_is_named(server: Scripted, tmp_path: Path) -> 
 MODEL = Model("m", "f", "c", 2048, ("d",), 1, 1, cost_curve=((1, 0.01), (2, 0.011), (5, 0.014), (9, 0.018)))
 
 
-def answered(*rounds: ObservedRound, draft_s: float = 0.0, verify_s: float = 0.01) -> ConversationResult:
-    count = sum(each.committed for each in rounds)
+def result_of(*rounds: ObservedRound, draft_s: float = 0.0, verify_s: float = 0.01) -> ConversationResult:
+    count = sum(observed.committed for observed in rounds)
     seconds = len(rounds) * (draft_s + verify_s)
     return ConversationResult(tuple(range(count)), rounds, seconds, draft_s * len(rounds), verify_s * len(rounds))
 
@@ -172,7 +172,7 @@ def evaluation(options: PromptOptions | None = None, concurrency: int = 1) -> Ev
     drafted = ObservedRound(4, 4, 1, 2, "d")
     out.prompts = [
         Prompt(
-            "a", ("x",), {PLAIN: answered(*[one] * 8), "d": answered(*[drafted] * 4, draft_s=0.002, verify_s=0.014)}
+            "a", ("x",), {PLAIN: result_of(*[one] * 8), "d": result_of(*[drafted] * 4, draft_s=0.002, verify_s=0.014)}
         ),
         Prompt("a", ("never answered",)),
     ]
@@ -187,7 +187,7 @@ def test_the_prediction_follows_from_the_cost_curve_and_what_drafts_cost() -> No
     assert cost.measured == pytest.approx(0.08 / 0.064)
 
 
-def test_sessions_together_share_a_step_of_all_their_rows() -> None:
+def test_concurrent_sessions_share_one_step_in_the_prediction() -> None:
     assert evaluation(concurrency=1).cost("d").step == pytest.approx(1.4)
     two = evaluation(concurrency=2).cost("d").step
     assert two == pytest.approx((0.018 + 0.001) / 0.011)
@@ -200,16 +200,16 @@ def test_without_a_curve_nothing_is_predicted() -> None:
     assert "–" in out.text(markdown=False)
 
 
-def test_only_prompts_that_all_ways_answered_count() -> None:
+def test_only_prompts_completed_in_every_variant_count() -> None:
     out = evaluation()
     assert len(out.complete) == 1
     assert out.differing() == 0
-    out.complete[0].results["d"] = answered(ObservedRound(0, 0, 0, 1))
+    out.complete[0].results["d"] = result_of(ObservedRound(0, 0, 0, 1))
     assert out.differing() == 1
     assert "1 of 1 completions differ" in out.text(markdown=True)
 
 
-def test_in_rejection_mode_answers_need_not_be_the_same() -> None:
+def test_outputs_may_differ_in_rejection_mode() -> None:
     out = evaluation(PromptOptions(temperature=1.0, verification_mode="rejection"))
     assert out.differing() is None
     assert "differ" not in out.text(markdown=False)

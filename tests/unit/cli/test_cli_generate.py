@@ -42,7 +42,7 @@ def test_text_goes_to_standard_output_and_the_closing_line_to_standard_error(ser
     assert result.stderr.startswith("6 tokens in ")
     assert result.stderr.endswith(CLOSING + "\n")
     [request] = server.requests
-    assert [(each.role, each.content) for each in request.chat.messages] == [("user", "Count")]
+    assert [(message.role, message.content) for message in request.chat.messages] == [("user", "Count")]
     assert (request.sampling.max_tokens, request.sampling.temperature) == (6, 0)
     assert not request.sampling.HasField("top_k")
 
@@ -138,7 +138,7 @@ def _command(server: Scripted) -> list[str]:
     return [sys.executable, "-m", "paceline.cli.main", "generate", "p", "--address", server.address]
 
 
-def test_ctrl_c_cancels_prints_what_came_and_exits_130(server: Scripted) -> None:
+def test_ctrl_c_cancels_prints_the_partial_output_and_exits_130(server: Scripted) -> None:
     def hang(request: generation_pb2.GenerateRequest, context: Any) -> Iterator[generation_pb2.GenerateResponse]:
         yield started()
         yield tokens(0, "One", ACCEPTED)
@@ -159,9 +159,7 @@ def test_ctrl_c_cancels_prints_what_came_and_exits_130(server: Scripted) -> None
 
 
 @pytest.mark.parametrize(("variables", "colored"), [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)])
-def test_a_terminal_gets_colours_unless_told_otherwise(
-    server: Scripted, variables: dict[str, str], colored: bool
-) -> None:
+def test_a_terminal_gets_colours_unless_disabled(server: Scripted, variables: dict[str, str], colored: bool) -> None:
     leader, follower = pty.openpty()
     environment = {key: value for key, value in os.environ.items() if key != "NO_COLOR"}
     environment |= {"TERM": "xterm", **variables}
@@ -177,7 +175,7 @@ def test_a_terminal_gets_colours_unless_told_otherwise(
     assert ("accepted draft" in done.stderr.decode()) is colored
 
 
-def test_nobody_there_is_one_line_that_says_what_to_do() -> None:
+def test_an_unreachable_server_is_one_line_with_a_hint() -> None:
     result = CliRunner().invoke(paceline, ["generate", "p", "--address", "127.0.0.1:1"])
     assert result.exit_code == 1
     assert result.stderr.endswith("check the address, or start a cluster with `paceline up`\n")

@@ -1,4 +1,4 @@
-"""The command itself: fast help, lazy commands, models, doctor, and bugs told in one line."""
+"""The top-level command: fast help, lazy imports, ``models``, ``doctor`` and one-line internal errors."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_help_imports_no_command_and_nothing_heavy() -> None:
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_has_help(name: str) -> None:
-    """In a process of its own, which some commands replace."""
+    """Runs in a subprocess, because some commands replace their process."""
     command = [sys.executable, "-m", "paceline.cli.main", name, "--help"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert done.returncode == 0, done.stderr
@@ -42,18 +42,17 @@ def test_every_command_has_help(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_tells_its_version(name: str) -> None:
+def test_every_command_prints_its_version(name: str) -> None:
     command = [sys.executable, "-m", "paceline.cli.main", name, "--version"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert (done.returncode, done.stdout) == (0, f"paceline, version {metadata.version('paceline')}\n"), done.stderr
 
 
 def test_a_shell_completes_commands() -> None:
-    """As the documentation says."""
-    asked = {"_PACELINE_COMPLETE": "bash_complete", "COMP_WORDS": "paceline st", "COMP_CWORD": "1"}
+    environment = {"_PACELINE_COMPLETE": "bash_complete", "COMP_WORDS": "paceline st", "COMP_CWORD": "1"}
     command = [sys.executable, "-m", "paceline.cli.main"]
     done = subprocess.run(
-        command, capture_output=True, text=True, timeout=PATIENCE_S, check=False, env={**os.environ, **asked}
+        command, capture_output=True, text=True, timeout=PATIENCE_S, check=False, env={**os.environ, **environment}
     )
     assert done.stdout == "plain,status\n", done.stderr
 
@@ -73,7 +72,7 @@ def test_an_unknown_command_is_bad_input() -> None:
     assert "No such command 'fly'" in result.stderr
 
 
-def test_a_bug_is_one_line() -> None:
+def test_an_internal_error_is_one_line() -> None:
     code = (
         "import sys, click\nfrom paceline.cli import main\n"
         "sys.modules['paceline.cli.up'] = type('M', (), {'command': click.Command('up', callback=lambda: 1 / 0)})\n"
@@ -87,7 +86,7 @@ def test_a_bug_is_one_line() -> None:
     assert len(done.stderr.splitlines()) == 1
 
 
-def test_models_lists_what_is_here(tmp_path: Path) -> None:
+def test_models_lists_local_models(tmp_path: Path) -> None:
     runner = CliRunner(env={"PACELINE_HOME": str(tmp_path)})
     assert "get one with `paceline models fetch demo`" in runner.invoke(paceline, ["models", "list"]).stderr
     folder = tmp_path / "models" / demo_folder().name
@@ -98,7 +97,7 @@ def test_models_lists_what_is_here(tmp_path: Path) -> None:
     assert (fetched.exit_code, fetched.stdout) == (0, f"{folder}\n")
 
 
-def test_a_model_nobody_can_fetch_is_bad_input(tmp_path: Path) -> None:
+def test_an_unfetchable_model_is_invalid_input(tmp_path: Path) -> None:
     result = CliRunner(env={"PACELINE_HOME": str(tmp_path)}).invoke(paceline, ["models", "fetch", "no such model"])
     assert result.exit_code == 2
     assert result.stderr.splitlines()[-1].startswith("Error: model: expected `demo`, a model folder")
@@ -111,15 +110,15 @@ def test_a_model_nobody_can_fetch_is_bad_input(tmp_path: Path) -> None:
         doctor.check_grpc,
     ],
 )
-def test_checks_pass_here_and_say_what_to_do_otherwise(check: doctor.CheckRun, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_checks_pass_or_suggest_a_fix(check: doctor.CheckRun, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "GRPC_TIMEOUT_S", PATIENCE_S)
     found = list(check())
     assert found
-    assert all(each.hint for each in found if each.severity is not Severity.OK)
-    assert not any(each.severity is Severity.FAIL for each in found), found
+    assert all(outcome.hint for outcome in found if outcome.severity is not Severity.OK)
+    assert not any(outcome.severity is Severity.FAIL for outcome in found), found
 
 
-TOLD: dict[str, Any] = {
+ENGINE_REPORT: dict[str, Any] = {
     "torch": "2.9", "cuda": 0, "capability": "AVX2", "threads": 4, "processor": "Some Processor 6 158",
     "variants": {"avx2": "portable", "scalar": "portable"}, "kernels": "avx2", "numerics": "portable", "without": None,
     "rates": {
@@ -133,11 +132,11 @@ TOLD: dict[str, Any] = {
 
 
 def lines(**changes: Any) -> list[str]:
-    checks = doctor.engine_checks({**TOLD, **changes}, load=3.5, processors=2)
+    checks = doctor.engine_checks({**ENGINE_REPORT, **changes}, load=3.5, processors=2)
     return [doctor.line(check, color=False) for check in checks]
 
 
-def test_which_kernels_run_and_how_near_they_are_to_the_limits() -> None:
+def test_doctor_reports_the_kernels_and_their_efficiency() -> None:
     others = "stop other programs: load 3.5 on 2 CPUs"
     assert lines() == [
         "ok    torch: 2.9, CPU (AVX2)",
@@ -149,7 +148,7 @@ def test_which_kernels_run_and_how_near_they_are_to_the_limits() -> None:
     ]
 
 
-def test_no_kernels_is_a_warning_that_says_why_and_what_to_do_but_for_a_gpu() -> None:
+def test_missing_kernels_are_a_warning_with_a_fix_except_on_a_gpu() -> None:
     none: dict[str, Any] = {
         "kernels": None,
         "numerics": None,

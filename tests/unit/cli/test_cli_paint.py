@@ -1,4 +1,4 @@
-"""Which part of a round's text gets which colour."""
+"""Colouring a round's text by token source."""
 
 from __future__ import annotations
 
@@ -43,11 +43,11 @@ def test_no_character_is_lost_and_the_order_of_sources_is_kept(text: str, source
 
 
 def _chunk(index: int, text: str, *sources: TokenSource) -> Chunk:
-    made = tuple(Token(0, index + each, source, None, "m", 1, "") for each, source in enumerate(sources))
+    made = tuple(Token(0, index + offset, source, None, "m", 1, "") for offset, source in enumerate(sources))
     return Chunk(index, made, text, 1, "", 0, 0, 0)
 
 
-def test_text_held_back_is_shared_out_when_it_comes() -> None:
+def test_held_back_text_is_attributed_when_it_arrives() -> None:
     painter = SourceColorizer(color=True)
     assert list(painter.pieces(_chunk(0, "", T))) == []
     assert list(painter.pieces(_chunk(1, "one two", B))) == [("one", T), (" two", B)]

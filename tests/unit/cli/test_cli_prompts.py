@@ -1,4 +1,4 @@
-"""Prompts of a folder, and their answers' rounds."""
+"""Reading prompts from a folder."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_prompts_are_read_by_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", [{"prompt": "a"}, {"turns": []}, {"turns": "a"}, {"turns": [""]}, {"turns": [1]}, []])
-def test_a_line_that_is_no_prompt_is_named(tmp_path: Path, line: object) -> None:
+def test_an_invalid_line_is_reported(tmp_path: Path, line: object) -> None:
     write(tmp_path, "math.jsonl", {"turns": ["a"]}, line)
     with pytest.raises(InvalidRequest, match=r"math\.jsonl, line 2"):
         read_prompts(tmp_path)

@@ -1,4 +1,4 @@
-"""A machine, a file or an address that isn't as it should be: one line, which names the cure."""
+"""A problem with the machine, a file or an address is reported in one line that names the fix."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ main.main()
         ("click", "up", "Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'"),
     ],
 )
-def test_what_is_not_installed(missing: str, command: str, words: str) -> None:
+def test_a_missing_extra_is_reported(missing: str, command: str, words: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT, missing, *command.split()],
         capture_output=True, text=True, timeout=PATIENCE_S, check=False,
@@ -44,12 +44,12 @@ def test_what_is_not_installed(missing: str, command: str, words: str) -> None:
     assert (done.returncode, done.stderr) == (1, f"{words}\n")
 
 
-def test_what_is_installed_needs_no_word() -> None:
+def test_installed_extras_are_not_reported() -> None:
     require("click", "httpx", extra="cli")
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EACCES, errno.EROFS])
-def test_a_folder_that_cannot_be_written_to(number: int) -> None:
+def test_an_unwritable_folder_is_reported(number: int) -> None:
     def fails() -> None:
         raise OSError(number, os.strerror(number), "/somewhere")
 
@@ -57,7 +57,7 @@ def test_a_folder_that_cannot_be_written_to(number: int) -> None:
         handle_cli_errors(fails)()
 
 
-def test_a_home_that_cannot_be_written_to(tmp_path: Path) -> None:
+def test_an_unwritable_home_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
     result = CliRunner(env={"PACELINE_HOME": str(file)}).invoke(paceline, ["models", "fetch", "demo"])
@@ -65,7 +65,7 @@ def test_a_home_that_cannot_be_written_to(tmp_path: Path) -> None:
     assert "set PACELINE_HOME to a writable folder" in result.stderr
 
 
-def test_a_full_disk_is_what_is_told_of_whoever_failed_over_it(tmp_path: Path) -> None:
+def test_a_full_disk_is_reported_as_the_cause(tmp_path: Path) -> None:
     def build(staging: Path) -> Path:
         raise Unavailable(f"a tool in {staging} ended with code 1")
 
@@ -78,7 +78,7 @@ def test_a_full_disk_is_what_is_told_of_whoever_failed_over_it(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("host", ["http_host", "grpc_host"])
-def test_strangers_are_kept_out_before_a_model_is_fetched(tmp_path: Path, host: str) -> None:
+def test_insecure_settings_are_rejected_before_a_model_is_fetched(tmp_path: Path, host: str) -> None:
     command = ["up", "--set", f"router.{host}=0.0.0.0", "--model", "demo"]
     result = CliRunner(env={"PACELINE_HOME": str(tmp_path)}).invoke(paceline, command)
     assert result.exit_code == 2
@@ -100,13 +100,13 @@ def test_strangers_are_kept_out_before_a_model_is_fetched(tmp_path: Path, host: 
         ("draft.drafters=ngram", "draft.drafters: expected a list, got 'ngram'"),
     ],
 )
-def test_a_setting_is_refused_in_our_own_words(setting: str, words: str) -> None:
+def test_an_invalid_setting_gets_a_paceline_message(setting: str, words: str) -> None:
     result = CliRunner().invoke(paceline, ["up", "--model", "fake", "--set", setting])
     assert result.exit_code == 2
     assert result.stderr.startswith(f"Error: {words}"), result.stderr
 
 
-def test_files_and_input_that_are_no_utf8(tmp_path: Path) -> None:
+def test_non_utf8_files_and_input_are_reported(tmp_path: Path) -> None:
     latin = "naïve".encode("latin-1")
     schema, prompts = tmp_path / "schema.json", tmp_path / "prompts"
     schema.write_bytes(latin)

@@ -1,4 +1,4 @@
-"""``paceline status`` with both ingresses, with one, and with none."""
+"""``paceline status`` with both frontends reachable, one, or neither."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ CACHE = [
     {"name": "redis", "place": "/tmp/s", "trouble": ""},
     {"name": "folder", "place": "/full", "trouble": "No space left on device"},
 ]
-ANSWERS: dict[str, Any] = {
+RESPONSES: dict[str, Any] = {
     "/healthz": {"status": "ok"},
     "/metrics": """# TYPE paceline_requests_running gauge
 paceline_requests_running 2.0
@@ -56,15 +56,15 @@ paceline_draft_tokens_total{model="m",drafter="dspark",fate="rejected"} 5.0
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        answer = ANSWERS.get(self.path)
-        body = (answer if isinstance(answer, str) else json.dumps(answer)).encode()
-        self.send_response(200 if self.path in ANSWERS else 404)
+        content = RESPONSES.get(self.path)
+        body = (content if isinstance(content, str) else json.dumps(content)).encode()
+        self.send_response(200 if self.path in RESPONSES else 404)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002  # the base class's name
-        """Nothing: the test's output stays clean."""
+        """Keep the test's output clean."""
 
 
 @pytest.fixture
@@ -92,14 +92,14 @@ def test_json_has_everything(web: str) -> None:
     assert value["problems"] == []
 
 
-def test_a_cluster_on_this_machine_is_behind_no_proxy(web: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_local_cluster_bypasses_the_proxy(web: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "https_proxy", "all_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     with Scripted() as server:
         assert json.loads(status(server.address, web, "--json").stdout)["problems"] == []
 
 
-def test_people_get_a_line_per_model_and_a_row_per_counter(web: str) -> None:
+def test_text_output_has_a_line_per_model_and_a_row_per_counter(web: str) -> None:
     with Scripted() as server:
         result = status(server.address, web, "--details")
     assert "m: 1 verifiers, 2 draft workers up; drafters ngram, model; context 2048" in result.stdout
@@ -108,21 +108,21 @@ def test_people_get_a_line_per_model_and_a_row_per_counter(web: str) -> None:
     assert {"rounds.total 40", "workers[0].up True", "ms 0.5, 1", "status ok"} <= set(rows)
 
 
-def test_caches_are_told_of_as_far_as_they_are_reached(
+def test_cache_tiers_are_reported_as_far_as_they_are_reachable(
     web: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = SegmentFolder(tmp_path, budget_bytes=1 << 20)
     assert folder.append(b"k" * 32, (b"record",))
     folder.close()
     monkeypatch.setitem(
-        ANSWERS, STATUS_PATH, {"stats": {"workers": [{"cache": [*CACHE[:2], {**CACHE[2], "place": str(tmp_path)}]}]}}
+        RESPONSES, STATUS_PATH, {"stats": {"workers": [{"cache": [*CACHE[:2], {**CACHE[2], "place": str(tmp_path)}]}]}}
     )
-    told = CliRunner().invoke(paceline, ["cache", "stats", "--http", web])
-    assert told.exit_code == 0
-    assert f"\nfolder     {tmp_path}\nrecords    1, 0 of them read since" in told.stdout
-    assert "\nredis      /tmp/s\n" in told.stdout
+    output = CliRunner().invoke(paceline, ["cache", "stats", "--http", web])
+    assert output.exit_code == 0
+    assert f"\nfolder     {tmp_path}\nrecords    1, 0 of them read since" in output.stdout
+    assert "\nredis      /tmp/s\n" in output.stdout
     facts = json.loads(CliRunner().invoke(paceline, ["cache", "stats", "--http", web, "--json"]).stdout)
-    assert [(each["name"], each.get("records"), bool(each["trouble"])) for each in facts] == [
+    assert [(fact["name"], fact.get("records"), bool(fact["trouble"])) for fact in facts] == [
         ("redis", None, True),
         ("folder", 1, True),
     ]
@@ -130,11 +130,11 @@ def test_caches_are_told_of_as_far_as_they_are_reached(
     assert (nobody.exit_code, len(nobody.stderr.splitlines())) == (1, 1)
 
 
-def test_what_speculation_is_worth_is_told_of_all_and_of_each_drafter(web: str) -> None:
+def test_speculation_gain_is_reported_overall_and_per_drafter(web: str) -> None:
     with Scripted() as server:
-        told = status(server.address, web).stdout
+        output = status(server.address, web).stdout
         seen = json.loads(status(server.address, web, "--json").stdout)["speculation"]
-    assert told.splitlines()[2:] == [
+    assert output.splitlines()[2:] == [
         "requests: 2 running, 1 waiting; 0.0 tokens/s",
         "drafts: τ 3.00, 80 % accepted, 20 rounds",
         "  dspark         τ 3.50, 83 % accepted, 10 rounds",
@@ -143,12 +143,12 @@ def test_what_speculation_is_worth_is_told_of_all_and_of_each_drafter(web: str) 
     assert (seen["accepted_length"], seen["drafters"]["ngram"]["acceptance_rate"]) == (3.0, 0.75)
 
 
-def test_its_metrics_are_those_that_routers_tell() -> None:
-    names = set(re.findall(r"^(paceline_\w+)", ANSWERS["/metrics"], re.MULTILINE))
+def test_status_uses_metrics_that_routers_export() -> None:
+    names = set(re.findall(r"^(paceline_\w+)", RESPONSES["/metrics"], re.MULTILINE))
     assert names <= metrics.METRICS.keys()
 
 
-def test_the_http_port_is_found_through_the_other_one(web: str) -> None:
+def test_the_http_port_is_discovered_over_grpc(web: str) -> None:
     with Scripted() as server:
         server.http_port = int(web.rpartition(":")[2])
         result = CliRunner().invoke(paceline, ["status", "--address", server.address, "--json"])
@@ -167,22 +167,22 @@ def test_it_can_be_watched(web: str) -> None:
     assert [look["speculation"]["tokens_per_s"] for look in looks] == [0.0, 0.0]
 
 
-def test_ports_that_were_mixed_up_are_told_as_such(web: str) -> None:
+def test_swapped_ports_are_reported(web: str) -> None:
     with Scripted() as server:
-        told = status(web.removeprefix("http://"), f"http://{server.address}").stderr
-    assert "speaks HTTP, not gRPC" in told
-    assert "does not speak HTTP/1; is this the gRPC port?" in told
+        output = status(web.removeprefix("http://"), f"http://{server.address}").stderr
+    assert "speaks HTTP, not gRPC" in output
+    assert "does not speak HTTP/1; is this the gRPC port?" in output
 
 
-def test_who_is_no_admin_hears_why_counters_are_missing(web: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(ANSWERS, "/internal/status", {"models": []})
+def test_a_non_admin_key_explains_the_missing_counters(web: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(RESPONSES, "/internal/status", {"models": []})
     with Scripted() as server:
         result = status(server.address, web)
     assert result.exit_code == 0
     assert "warning: the router's counters require an admin key" in result.stderr
 
 
-def test_one_ingress_is_enough(web: str) -> None:
+def test_one_frontend_is_enough(web: str) -> None:
     result = status("127.0.0.1:1", web, "--json")
     assert (result.exit_code, json.loads(result.stdout)["models"]) == (0, None)
     assert json.loads(result.stdout)["problems"][0].startswith("gRPC: ")

@@ -69,12 +69,12 @@ def test_a_signal_stops_everything_in_order(tmp_path: Path, number: signal.Signa
     assert (process.returncode, out) == (0, "")
     stopped = re.findall(r"(\S+): stopped", err)
     assert stopped == ["router", "draft-0", "verifier-0"]
-    assert err.count("\nwarning: it could be faster [if you will]\n") == 1  # though two workers said so
+    assert err.count("\nwarning: it could be faster [if you will]\n") == 1  # though two workers logged it
     assert "Traceback" not in err
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
-def test_what_it_was_started_to_ignore_it_ignores(tmp_path: Path, number: signal.Signals) -> None:
+def test_inherited_ignored_signals_stay_ignored(tmp_path: Path, number: signal.Signals) -> None:
     with up(tmp_path, ignored=number) as (process, _):
         process.send_signal(number)
         process.send_signal(signal.SIGTERM)  # obeyed as the first one: a second one kills, with code 1
@@ -94,7 +94,7 @@ def test_ctrl_c_twice_leaves_nothing(tmp_path: Path) -> None:
     assert process.returncode == 130
 
 
-def test_kill_minus_nine_leaves_nothing(tmp_path: Path) -> None:
+def test_sigkill_leaves_no_process(tmp_path: Path) -> None:
     with up(tmp_path, "draft.default_drafter=stubborn") as (process, _):
         process.kill()
         process.communicate(timeout=PATIENCE_S)
@@ -102,7 +102,7 @@ def test_kill_minus_nine_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
-def test_kill_minus_nine_takes_the_server_of_its_cache_along(tmp_path: Path) -> None:
+def test_sigkill_also_ends_the_cache_server(tmp_path: Path) -> None:
     program()
     with up(tmp_path, "cache.redis=own") as (process, _):
         kept = yaml.safe_load((tmp_path / "logs" / "verifier-0.yaml").read_text())["cache"]
@@ -130,7 +130,7 @@ def _demo_spec(tmp_path: Path, server: Scripted) -> ClusterSpec:
     return ClusterSpec(model="fake", commands=commands, log_dir=tmp_path)
 
 
-async def test_the_demo_answers_two_prompts_and_stops(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_demo_completes_two_prompts_and_stops(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with Scripted() as server:
         assert await run(_demo_spec(tmp_path, server), demo=True, color=False) == 0
     out, err = capsys.readouterr()
@@ -143,7 +143,7 @@ async def test_the_demo_answers_two_prompts_and_stops(tmp_path: Path, capsys: py
     assert psutil.Process().children() == []
 
 
-async def test_a_demo_whose_answers_differ_fails() -> None:
+async def test_a_demo_whose_outputs_differ_fails() -> None:
     scripts = iter([started(), tokens(0, "x", *[TARGET_ONLY] * count), completed(count)] for count in (1, 2, 3))
     with Scripted(lambda *_: iter(next(scripts))) as server, pytest.raises(Failure, match="differ"):
         await compare(server.address, ["one"], color=False)
@@ -160,7 +160,7 @@ async def test_the_start_timeout_grows_with_the_model(tmp_path: Path) -> None:
         assert yaml.safe_load((cluster.log_dir / "router.yaml").read_text())["start_timeout_s"] == 1300
 
 
-async def test_a_demo_without_an_answer_fails(tmp_path: Path) -> None:
+async def test_a_demo_without_a_response_fails(tmp_path: Path) -> None:
     script = [started(), completed(0)]
     with Scripted(lambda *_: iter(script)) as server, pytest.raises(Failure, match="generated no tokens"):
         await run(_demo_spec(tmp_path, server), demo=True, color=False)

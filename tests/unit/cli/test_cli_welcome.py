@@ -1,4 +1,4 @@
-"""What `paceline up` says once it is up."""
+"""The message that `paceline up` prints when it is ready."""
 
 from __future__ import annotations
 
@@ -20,40 +20,40 @@ def test_each_step_can_be_copied() -> None:
     assert json.loads(body)["model"] == "m"
 
 
-def test_other_ports_and_keys_are_in_them() -> None:
+def test_commands_include_custom_ports_and_keys() -> None:
     _, chat, curl, _ = next_steps("http://127.0.0.1:1", "127.0.0.1:2", "m", keys=True)
     assert chat.endswith("paceline chat --address 127.0.0.1:2")
     assert "curl http://127.0.0.1:1/v1/chat/completions -H " in curl
     assert "authorization: Bearer $PACELINE_API_KEY" in curl
 
 
-def test_what_speculation_gains_is_a_ratio_of_speeds() -> None:
+def test_the_speedup_is_a_ratio_of_throughputs() -> None:
     plain = DecodeTiming(tokens=100, seconds=2.0, rounds=100)
     drafted = DecodeTiming(
         tokens=100, seconds=1.0, rounds=40, verify_rounds=40, committed=100, drafters={"ngram", "dspark"}
     )
-    told = format_speedup(plain, drafted)
-    assert told.startswith("2.00× plain decoding (50 → 100 tokens/s) on sample prompts, τ 2.50, drafts from ")
-    assert "dspark, ngram" in told
+    message = format_speedup(plain, drafted)
+    assert message.startswith("2.00× plain decoding (50 → 100 tokens/s) on sample prompts, τ 2.50, drafts from ")
+    assert "dspark, ngram" in message
 
 
-def test_why_it_is_off() -> None:
+def test_the_reason_for_disabled_speculation_is_given() -> None:
     plain = DecodeTiming(tokens=100, seconds=1.0, rounds=100)
     assert format_speedup(plain, plain).startswith("mostly off, because drafting gave no speed-up: 1.00× plain")
     assert format_speedup(plain, DecodeTiming()).startswith("not measured: the completions were too short")
 
 
-async def test_it_is_measured_on_answers_with_and_without() -> None:
+async def test_the_speedup_is_measured_with_and_without_speculation() -> None:
     with Scripted() as server:
-        told = await measure_speedup(server.address, ["one", "two"])
+        message = await measure_speedup(server.address, ["one", "two"])
         modes = [request.speculation.mode for request in server.requests]
         assert not any(request.speculation.continuations for request in server.requests)
-    assert "× plain decoding" in told
+    assert "× plain decoding" in message
     assert len(modes) == 4
     assert modes[0] != modes[1]
 
 
-async def test_nobody_to_ask_is_no_error() -> None:
+async def test_an_unreachable_server_is_not_an_error() -> None:
     assert (await measure_speedup("127.0.0.1:1", ["one"])).startswith("not measured: no server took the request")
 
 

@@ -1,4 +1,4 @@
-"""The parts of the client that need no server: where it connects to, statuses, retries."""
+"""Client addresses, status mapping and retry policy, without a server."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def load(address: Any = None, api_key: str | None = None, **environ: str) -> Con
     return Config.load(address, api_key, 1.0, RetryPolicy(), environ)
 
 
-def test_arguments_come_before_the_environment_and_that_before_defaults() -> None:
+def test_arguments_override_the_environment_which_overrides_defaults() -> None:
     assert load().addresses == ("127.0.0.1:9000",)
     assert load().metadata() == ()
     environ = {"PACELINE_ADDRESS": "a:1, b:2", "PACELINE_API_KEY": "from-env"}
@@ -30,7 +30,7 @@ def test_arguments_come_before_the_environment_and_that_before_defaults() -> Non
 
 
 @pytest.mark.parametrize("address", ["[::1]:9000", "dns:///paceline:9000", "unix:/run/x.sock", "router.ns.svc:65535"])
-def test_addresses_grpc_knows_are_taken(address: str) -> None:
+def test_grpc_address_forms_are_accepted(address: str) -> None:
     assert load(address).addresses == (address,)
 
 
@@ -102,7 +102,7 @@ def test_retries_use_the_whole_budget_when_no_server_is_up(failure: RpcFailure, 
 def test_lost_servers_are_limited() -> None:
     retry = RetryState(RetryPolicy(lost_servers=2), lambda: 0.0)
     retried = [
-        retry.on_failure(each, 0.0, started=True) is not None for each in (NOBODY, LOST, REFUSED, NOBODY, LOST, LOST)
+        retry.on_failure(error, 0.0, started=True) is not None for error in (NOBODY, LOST, REFUSED, NOBODY, LOST, LOST)
     ]
     assert retried == [True, True, True, True, True, False]
 
@@ -127,5 +127,5 @@ def test_concurrent_failures_cause_one_failover() -> None:
         ("internal error; the service's log has the details", False),
     ],
 )
-def test_internal_is_a_bug_unless_the_transport_says_it(text: str, transient: bool) -> None:
+def test_internal_status_is_a_server_bug_unless_it_comes_from_the_transport(text: str, transient: bool) -> None:
     assert RpcFailure(grpc.StatusCode.INTERNAL, text).transient is transient

@@ -25,7 +25,7 @@ def nobody() -> Iterator[str]:
 
 class Quiet(BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # the base class's name
-        """Nothing: the test's output stays clean."""
+        """Keep the test's output clean."""
 
 
 @contextmanager
@@ -59,10 +59,10 @@ def test_errors_for_addresses_without_a_router(place: type, words: str) -> None:
     with place() as address, Client(address, retry=RetryPolicy(start_budget_s=0)) as client:
         with pytest.raises(PacelineError) as models:
             client.models()
-        with pytest.raises(PacelineError) as answer:
+        with pytest.raises(PacelineError) as caught:
             client.generate("x")
     assert str(models.value) == words.format(address)
-    assert str(answer.value).endswith(words.format(address))
+    assert str(caught.value).endswith(words.format(address))
 
 
 @pytest.mark.parametrize(

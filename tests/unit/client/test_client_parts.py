@@ -36,7 +36,7 @@ def test_importing_the_client_loads_no_service_and_no_torch() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=PATIENCE_S)
 
 
-def test_the_twins_have_the_same_methods() -> None:
+def test_sync_and_async_clients_have_the_same_methods() -> None:
     def methods(kind: type) -> list[str]:
         return sorted(name for name in vars(kind) if not name.startswith("_"))
 
@@ -82,7 +82,7 @@ WRONG: list[tuple[str, Any]] = [
 
 
 @pytest.mark.parametrize(("field", "value"), WRONG)
-def test_wrong_sampling_is_refused_in_the_words_of_the_server(field: str, value: Any) -> None:
+def test_invalid_sampling_gets_the_servers_message(field: str, value: Any) -> None:
     with pytest.raises(InvalidRequest) as servers:
         SamplingParams(**{field: value})
     with pytest.raises(InvalidRequestError) as ours:
@@ -100,7 +100,7 @@ NUMBERS = (
 @given(st.sampled_from(NUMBERS), st.floats() | st.floats(0, 1) | st.integers())
 @example("temperature", 10**400)  # more than a float can be
 @example("top_k", -(10**400))
-def test_any_number_is_taken_or_refused_as_the_server_does(field: str, value: float) -> None:
+def test_numbers_are_validated_as_on_the_server(field: str, value: float) -> None:
     def outcome(resolve: Callable[[], SamplingParams]) -> SamplingParams | str:
         try:
             return resolve()
@@ -174,7 +174,7 @@ def test_other_wrong_options_are_named(field: str, value: Any) -> None:
 @pytest.mark.parametrize(
     ("mode", "k", "drafter"), [("fixed", None, ""), ("auto", 65, ""), ("off", -1, ""), ("auto", None, "x" * 65)]
 )
-def test_wrong_speculation_is_refused_in_the_words_of_the_server(mode: Any, k: int | None, drafter: str) -> None:
+def test_invalid_speculation_gets_the_servers_message(mode: Any, k: int | None, drafter: str) -> None:
     with pytest.raises(InvalidRequest) as servers:
         SpeculationParams(SpeculationMode(mode), k, drafter)
     with pytest.raises(InvalidRequestError) as ours:
@@ -227,13 +227,13 @@ def test_a_timeout_is_a_number_of_seconds(value: Any) -> None:
         check_timeout(value)
 
 
-def test_a_traceparent_is_passed_on_only_if_it_is_one() -> None:
+def test_only_a_valid_traceparent_is_forwarded() -> None:
     assert check_traceparent("") == ""
     with pytest.raises(InvalidRequestError, match="traceparent"):
         check_traceparent("00-ABC")
 
 
-def test_errors_are_all_of_the_tree(names: Callable[[], list[str]]) -> None:
+def test_all_errors_share_one_base_class(names: Callable[[], list[str]]) -> None:
     tree = cast(str, sys.modules["paceline_client._errors"].__doc__)
     assert names()
     for name in names():
@@ -243,7 +243,7 @@ def test_errors_are_all_of_the_tree(names: Callable[[], list[str]]) -> None:
 
 @pytest.fixture
 def names() -> Callable[[], list[str]]:
-    """Every exported name that says it is an error."""
+    """Return the exported error names."""
     return lambda: [name for name in paceline_client.__all__ if name.endswith("Error")]
 
 

@@ -13,19 +13,19 @@ from paceline_client import Chunk, ConnectionLostError, Generation, RetryPolicy
 from paceline_client._errors import TRUNCATED, RpcFailure
 from paceline_client._resume import RequestState
 
-from tests.unit.client.test_client_scripted import ANSWER, Act, FakeRouter, whole
+from tests.unit.client.test_client_scripted import OUTPUT_TOKENS, Act, FakeRouter, assert_complete
 
 LOST = RpcFailure(grpc.StatusCode.UNAVAILABLE, "gone")
 FULL = RpcFailure(grpc.StatusCode.RESOURCE_EXHAUSTED, "full", retry_after_s=1.0)
 
 # None breaks before Started; a number after that many tokens of the stream.
 breaks = st.lists(
-    st.tuples(st.none() | st.integers(0, len(ANSWER)), st.sampled_from([LOST, FULL, TRUNCATED])), max_size=12
+    st.tuples(st.none() | st.integers(0, len(OUTPUT_TOKENS)), st.sampled_from([LOST, FULL, TRUNCATED])), max_size=12
 )
 
 
 def play(script: Sequence[tuple[int | None, RpcFailure]]) -> tuple[Generation, list[Chunk], list[float]]:
-    """Run an answer through the breaks of a script, on a clock of its own."""
+    """Run a request through scripted stream failures, in virtual time."""
     policy = RetryPolicy(start_budget_s=1e6, retry_overloaded=True)
     request = generation_pb2.GenerateRequest(text="hello")
     state = RequestState(request, policy=policy, timeout_s=1e6, now=0.0, random=lambda: 0.5)
@@ -48,13 +48,13 @@ def play(script: Sequence[tuple[int | None, RpcFailure]]) -> tuple[Generation, l
 
 @given(breaks)
 def test_nothing_is_lost_or_repeated_whatever_breaks(script: list[tuple[int | None, RpcFailure]]) -> None:
-    answer, chunks, _ = play(script)
-    whole(answer)
-    assert [token for chunk in chunks for token in chunk.tokens] == list(answer.tokens)
-    assert "".join(chunk.text for chunk in chunks) == answer.text
-    sources = [token.source.value for token in answer.tokens]
-    assert answer.speculation.accepted_tokens == sources.count("accepted")
-    assert answer.speculation.rounds == len(chunks)
+    response, chunks, _ = play(script)
+    assert_complete(response)
+    assert [token for chunk in chunks for token in chunk.tokens] == list(response.tokens)
+    assert "".join(chunk.text for chunk in chunks) == response.text
+    sources = [token.source.value for token in response.tokens]
+    assert response.speculation.accepted_tokens == sources.count("accepted")
+    assert response.speculation.rounds == len(chunks)
 
 
 @given(breaks)
@@ -75,4 +75,4 @@ def test_giving_up_keeps_the_partial_output() -> None:
     with pytest.raises(ConnectionLostError) as caught:
         state.on_failure(LOST, 0.2)
     assert caught.value.received == state.received
-    assert state.received.token_ids == tuple(ANSWER[:3])
+    assert state.received.token_ids == tuple(OUTPUT_TOKENS[:3])

@@ -18,16 +18,16 @@ from paceline_client import (
 )
 
 from tests.unit.client.test_client_scripted import (
-    ANSWER,
+    OUTPUT_TOKENS,
     PROMPT,
     TEXT,
     Act,
     AnyClient,
     FakeRouter,
     Server,
+    assert_complete,
     started,
     tokens_at,
-    whole,
 )
 from tests.waiting import FOREVER_S, bounded
 
@@ -42,7 +42,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 
 class Clock:
-    """Seconds that pass only when told to."""
+    """A manually advanced clock."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -51,7 +51,7 @@ class Clock:
         return self.now
 
     def pass_waits(self, client: AnyClient) -> None:
-        """Let time pass by what the client waits."""
+        """Advance the clock by the client's waits."""
 
         def wait() -> None:
             self.now += client.waits[-1]
@@ -80,8 +80,8 @@ async def test_a_lost_stream_is_resumed(kind: str, code: grpc.StatusCode | None,
         Server(FakeRouter(replace(DIES, code=code, details=details))) as server,
         AnyClient(kind, server.address) as client,
     ):
-        whole(answer := await client.generate(max_tokens=50, seed=None))
-    assert (answer.resumes, answer.class_changed) == (1, False)
+        assert_complete(response := await client.generate(max_tokens=50, seed=None))
+    assert (response.resumes, response.class_changed) == (1, False)
     assert len(client.waits) == 1
     first, second = server.router.requests
     assert not first.HasField("resume")
@@ -93,36 +93,36 @@ async def test_a_lost_stream_is_resumed(kind: str, code: grpc.StatusCode | None,
         numerics_class="class-a",
         lease_epoch=1,
         session_id="s-1",
-        committed_token_ids=ANSWER[:4],
+        committed_token_ids=OUTPUT_TOKENS[:4],
     )
 
 
 async def test_resumes_from_every_position(kind: str) -> None:
-    for count in range(len(ANSWER) + 1):
+    for count in range(len(OUTPUT_TOKENS) + 1):
         async with Server(FakeRouter(Act(tokens=count))) as server, AnyClient(kind, server.address) as client:
-            whole(await client.generate())
-        assert list(server.router.requests[1].resume.committed_token_ids) == ANSWER[:count]
+            assert_complete(await client.generate())
+        assert list(server.router.requests[1].resume.committed_token_ids) == OUTPUT_TOKENS[:count]
 
 
-async def test_dying_again_and_again_is_survived(kind: str) -> None:
+async def test_repeated_failures_are_survived(kind: str) -> None:
     router = FakeRouter(*[Act(tokens=1)] * 5)
     async with Server(router) as server, AnyClient(kind, server.address) as client:
         stream = client.stream()
         chunks = [chunk async for chunk in stream]
-        whole(answer := await stream.result())
+        assert_complete(response := await stream.result())
     assert "".join(chunk.text for chunk in chunks) == TEXT
     assert [chunk.index for chunk in chunks[:6]] == [0, 1, 2, 3, 4, 5]
-    assert answer.resumes == 5
+    assert response.resumes == 5
     assert [request.resume.lease_epoch for request in router.requests] == [0, 1, 2, 3, 4, 5]
-    assert answer.started.lease_epoch == 1  # the answer started once
+    assert response.started.lease_epoch == 1  # the response started only once
     assert stream.inner.lease_epoch == 6
 
 
 async def test_totals_cover_all_streams(kind: str) -> None:
     async with Server(FakeRouter(DIES)) as server, AnyClient(kind, server.address) as client:
-        answer = await client.generate()
-    metrics = answer.speculation
-    sources = [token.source.value for token in answer.tokens]
+        response = await client.generate()
+    metrics = response.speculation
+    sources = [token.source.value for token in response.tokens]
     assert metrics.accepted_tokens == sources.count("accepted")
     assert metrics.corrected_tokens == sources.count("corrected")
     assert metrics.bonus_tokens == sources.count("bonus")
@@ -133,35 +133,35 @@ async def test_totals_cover_all_streams(kind: str) -> None:
     assert metrics.router_us == 50  # times of a lost router are lost with it
 
 
-async def test_the_last_lease_epoch_seen_is_named(kind: str) -> None:
+async def test_a_resume_sends_the_last_lease_epoch(kind: str) -> None:
     moved = Act(responses=(started(), tokens_at(0, [ACCEPTED], lease_epoch=5), tokens_at(1, [ACCEPTED], lease_epoch=3)))
     async with Server(FakeRouter(moved)) as server, AnyClient(kind, server.address) as client:
-        whole(await client.generate())
+        assert_complete(await client.generate())
     assert server.router.requests[1].resume.lease_epoch == 5
 
 
-async def test_another_numerics_class_is_flagged_for_good(kind: str) -> None:
+async def test_a_numerics_class_change_stays_flagged(kind: str) -> None:
     acts = (DIES, Act(tokens=3, numerics_class="class-b"), Act(numerics_class="class-b"))
     async with Server(FakeRouter(*acts)) as server, AnyClient(kind, server.address) as client:
         stream = client.stream()
         assert not stream.inner.class_changed
-        answer = await stream.result()
-    assert answer.class_changed
+        response = await stream.result()
+    assert response.class_changed
     assert stream.inner.numerics_class == "class-b"
-    assert answer.started.numerics_class == "class-a"
+    assert response.started.numerics_class == "class-a"
     assert [request.resume.numerics_class for request in server.router.requests] == ["", "class-a", "class-b"]
 
 
-async def test_before_the_start_the_same_request_goes_again(kind: str) -> None:
+async def test_a_request_that_has_not_started_is_resent(kind: str) -> None:
     router = FakeRouter(Act(start=False), Act(start=False))
     async with Server(router) as server, AnyClient(kind, server.address) as client:
-        whole(answer := await client.generate(request_id="mine"))
-    assert answer.resumes == 0
+        assert_complete(response := await client.generate(request_id="mine"))
+    assert response.resumes == 0
     assert [request.request_id for request in router.requests] == ["mine"] * 3
     assert not any(request.HasField("resume") for request in router.requests)
 
 
-async def test_before_the_start_it_ends_in_unavailable(kind: str) -> None:
+async def test_a_request_that_never_starts_fails_as_unavailable(kind: str) -> None:
     router = FakeRouter(*[Act(start=False, details="no target")] * 9)
     async with Server(router) as server, AnyClient(kind, server.address, retry=RetryPolicy(lost_servers=2)) as client:
         with pytest.raises(UnavailableError, match=r"after 2 retries .* last error: no target"):
@@ -190,7 +190,7 @@ async def test_lost_servers_count_from_the_last_new_token(kind: str) -> None:
     acts = [act for _ in range(4) for act in (Act(tokens=1), Act(tokens=0))]
     async with Server(FakeRouter(*acts)) as server:
         async with AnyClient(kind, server.address, retry=RetryPolicy(lost_servers=2)) as client:
-            whole(await client.generate())
+            assert_complete(await client.generate())
         server.router.acts = list(acts)
         async with AnyClient(kind, server.address, retry=RetryPolicy(lost_servers=1)) as client:
             with pytest.raises(ConnectionLostError, match="after 1 tokens"):
@@ -198,7 +198,7 @@ async def test_lost_servers_count_from_the_last_new_token(kind: str) -> None:
 
 
 def refusing(after_ms: int, **changes: Any) -> Act:
-    """A server that lives, and says when to come back."""
+    """Script a live server that rejects the call with a retry-after."""
     return replace(Act(start=False), trailing=(("paceline-retry-after-ms", str(after_ms)),), **changes)
 
 
@@ -207,13 +207,13 @@ async def test_a_response_waits_for_servers_as_long_as_its_timeout_allows(kind: 
     router = FakeRouter(DIES, *[refusing(500)] * 50)
     async with Server(router) as server, AnyClient(kind, server.address, clock=clock) as client:
         clock.pass_waits(client)
-        whole(answer := await client.generate(timeout=300))
-        assert answer.stall_s > 60
+        assert_complete(response := await client.generate(timeout=300))
+        assert response.stall_s > 60
         router.acts = [DIES, *[refusing(500)] * 500]
         with pytest.raises(ConnectionLostError, match="after 4 tokens") as caught:
             await client.generate(timeout=300)
     assert caught.value.received is not None
-    assert 290 < sum(client.waits) - answer.stall_s < 300
+    assert 290 < sum(client.waits) - response.stall_s < 300
 
 
 async def test_a_response_that_has_not_begun_waits_for_less(kind: str) -> None:
@@ -234,12 +234,12 @@ async def test_a_draining_server_causes_immediate_failover(kind: str) -> None:
         Server(FakeRouter(leaving, refusing(0), leaving)) as server,
         AnyClient(kind, server.address, random=lambda: 0.0) as client,
     ):
-        whole(answer := await client.generate())
-    assert client.waits == pytest.approx([0, 0.2, 0])  # who is sent away by the next one, too, does not hurry
-    assert answer.resumes == 2
+        assert_complete(response := await client.generate())
+    assert client.waits == pytest.approx([0, 0.2, 0])  # a second refusal in a row backs off
+    assert response.resumes == 2
 
 
-async def test_the_budget_of_lost_seconds_ends_it(kind: str) -> None:
+async def test_an_exhausted_recovery_budget_fails_the_request(kind: str) -> None:
     clock = Clock()
     policy = RetryPolicy(budget_s=5.0, first_delay_s=2.0, max_delay_s=2.0)
     router = FakeRouter(DIES, *[Act(tokens=0)] * 50)
@@ -264,10 +264,10 @@ async def test_stall_time_is_reported(kind: str) -> None:
     ):
         clock.pass_waits(client)
         stream = client.stream()
-        answer = await stream.result()
+        response = await stream.result()
     assert client.waits == [0.5, 1.0, 0.5]
-    assert answer.stall_s == pytest.approx(2.0)
-    assert stream.inner.stall_s == answer.stall_s
+    assert response.stall_s == pytest.approx(2.0)
+    assert stream.inner.stall_s == response.stall_s
     assert stream.inner.resumes == 3
 
 
@@ -289,7 +289,7 @@ async def test_a_resume_waits_for_a_full_server(kind: str) -> None:
         Server(FakeRouter(DIES, full)) as server,
         AnyClient(kind, server.address, random=lambda: 0.0) as client,
     ):
-        whole(await client.generate())
+        assert_complete(await client.generate())
     assert client.waits == pytest.approx([0.1, 1.7])
 
 
@@ -310,7 +310,7 @@ async def test_permanent_errors_fail_immediately_with_partial_output(
         stream = client.stream()
         with pytest.raises(error, match=details):
             await stream.result()
-    assert stream.inner.received.token_ids == tuple(ANSWER[:4])
+    assert stream.inner.received.token_ids == tuple(OUTPUT_TOKENS[:4])
     assert client.waits == []
 
 
@@ -324,20 +324,20 @@ async def test_a_stopped_router_is_replaced_by_the_next(kind: str) -> None:
         await anext(stream)
         await bounded(first.router.hanging.wait())
         await first.stop()
-        whole(answer := await stream.result())
-        assert answer.resumes == 1
-        assert answer.stall_s > 0
-        whole(await client.generate())  # stays with the one that works
+        assert_complete(response := await stream.result())
+        assert response.resumes == 1
+        assert response.stall_s > 0
+        assert_complete(await client.generate())  # stays with the one that works
     assert len(first.router.requests) == 1
-    assert list(second.router.requests[0].resume.committed_token_ids) == ANSWER[:4]
+    assert list(second.router.requests[0].resume.committed_token_ids) == OUTPUT_TOKENS[:4]
     assert len(second.router.requests) == 2
 
 
-async def test_an_address_nobody_listens_on_is_passed_over(kind: str) -> None:
+async def test_an_unreachable_address_is_skipped(kind: str) -> None:
     with socket.socket() as taken:  # and given back at once
         taken.bind(("127.0.0.1", 0))
         free = f"127.0.0.1:{taken.getsockname()[1]}"
     async with Server(FakeRouter()) as server, AnyClient(kind, f"{free}, {server.address}") as client:
-        whole(await client.generate())
+        assert_complete(await client.generate())
         assert len(await client.models()) == 1
     assert len(client.waits) == 1

@@ -1,6 +1,6 @@
 """A scripted GenerationService over a real socket, and one interface for both clients. No tests of its own.
 
-The answer is a fixed list of tokens; token i has the text ``t{i} ``. Rounds commit 3, 1, 2, 3, 1, 2 … tokens.
+The output is a fixed list of tokens; token i has the text ``t{i} ``. Rounds commit 3, 1, 2, 3, 1, 2 … tokens.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from paceline_client import AsyncClient, AsyncStream, Chunk, Client, Generation,
 from tests.waiting import FOREVER_S
 
 PROMPT = [11, 12, 13]
-ANSWER = list(range(100, 112))
-TEXT = "".join(f"t{i} " for i in range(len(ANSWER)))
+OUTPUT_TOKENS = list(range(100, 112))
+TEXT = "".join(f"t{i} " for i in range(len(OUTPUT_TOKENS)))
 _ROUNDS = (
     (common_pb2.TOKEN_SOURCE_ACCEPTED, common_pb2.TOKEN_SOURCE_ACCEPTED, common_pb2.TOKEN_SOURCE_CORRECTED),
     (common_pb2.TOKEN_SOURCE_TARGET_ONLY,),
@@ -30,7 +30,7 @@ Response = generation_pb2.GenerateResponse
 
 @dataclass(frozen=True)
 class Act:
-    """How the server plays one Generate call."""
+    """How the server handles one Generate call."""
 
     tokens: int | None = None  # of this stream; then it breaks. None: to the end
     code: grpc.StatusCode | None = grpc.StatusCode.UNAVAILABLE  # how it breaks; None ends it well, without Completed
@@ -45,7 +45,7 @@ class Act:
 
 
 def started(**fields: Any) -> Response:
-    """A Started, ordinary but for ``fields``."""
+    """Build a Started message with ``fields`` overridden."""
     usual: dict[str, Any] = {
         "request_id": "r-1",
         "session_id": "s-1",
@@ -60,12 +60,12 @@ def started(**fields: Any) -> Response:
 
 
 def tokens_at(index: int, sources: Sequence[int], *, round_id: int = 1, lease_epoch: int = 1) -> Response:
-    """A round of ANSWER from ``index`` on."""
+    """Build a round of the output from ``index`` on."""
     target_only = common_pb2.TOKEN_SOURCE_TARGET_ONLY in sources
     accepted = sources.count(common_pb2.TOKEN_SOURCE_ACCEPTED)
     message = generation_pb2.Tokens(
         index=index,
-        token_ids=ANSWER[index : index + len(sources)],
+        token_ids=OUTPUT_TOKENS[index : index + len(sources)],
         proposer_model_id="" if target_only else "draft-model",
         verifier_model_id="target-model",
         text="".join(f"t{i} " for i in range(index, index + len(sources))),
@@ -81,23 +81,23 @@ def tokens_at(index: int, sources: Sequence[int], *, round_id: int = 1, lease_ep
 
 
 def completed(rounds: Sequence[generation_pb2.Tokens]) -> Response:
-    """The end; the totals are of this stream's rounds alone, as a router that took over knows them."""
-    verify = [each for each in rounds if each.verified]
-    sources = [source for each in rounds for source in each.sources]
+    """Build the final message. Its totals cover only this stream's rounds, as after a failover."""
+    verify = [round_ for round_ in rounds if round_.verified]
+    sources = [source for round_ in rounds for source in round_.sources]
     message = generation_pb2.Completed(
         finish=common_pb2.Finish(reason=common_pb2.FINISH_REASON_STOP, stop_token_id=2),
-        usage=generation_pb2.Usage(prompt_tokens=len(PROMPT), completion_tokens=len(ANSWER)),
+        usage=generation_pb2.Usage(prompt_tokens=len(PROMPT), completion_tokens=len(OUTPUT_TOKENS)),
         speculation=generation_pb2.SpeculationMetrics(
             rounds=len(rounds),
             verify_rounds=len(verify),
-            drafted_tokens=sum(each.drafted for each in rounds),
-            verified_tokens=sum(each.verified for each in rounds),
+            drafted_tokens=sum(round_.drafted for round_ in rounds),
+            verified_tokens=sum(round_.verified for round_ in rounds),
             accepted_tokens=sources.count(common_pb2.TOKEN_SOURCE_ACCEPTED),
             corrected_tokens=sources.count(common_pb2.TOKEN_SOURCE_CORRECTED),
             bonus_tokens=sources.count(common_pb2.TOKEN_SOURCE_BONUS),
             target_only_tokens=sources.count(common_pb2.TOKEN_SOURCE_TARGET_ONLY),
-            per_round_verified=[each.verified for each in verify],
-            per_round_accepted=[each.accepted for each in verify],
+            per_round_verified=[round_.verified for round_ in verify],
+            per_round_accepted=[round_.accepted for round_ in verify],
             router_us=50,
         ),
     )
@@ -105,7 +105,7 @@ def completed(rounds: Sequence[generation_pb2.Tokens]) -> Response:
 
 
 class FakeRouter(GenerationServiceServicer):  # generated code has no types
-    """Plays an Act per call, and the plain answer once they are used up."""
+    """Plays one Act per call, and streams the complete output once they are used up."""
 
     def __init__(self, *acts: Act) -> None:
         self.acts = list(acts)
@@ -140,7 +140,7 @@ class FakeRouter(GenerationServiceServicer):  # generated code has no types
     async def ListModels(  # noqa: N802  # the name on the wire
         self, request: generation_pb2.ListModelsRequest, context: grpc.aio.ServicerContext[Any, Any]
     ) -> generation_pb2.ListModelsResponse:
-        """One model, after the failures asked for."""
+        """Return one model, after the scripted failures."""
         self.metadata.append(dict(context.invocation_metadata() or ()))
         if self.model_failures:
             await context.abort(self.model_failures.pop(0), "scripted")
@@ -150,7 +150,7 @@ class FakeRouter(GenerationServiceServicer):  # generated code has no types
         return generation_pb2.ListModelsResponse(models=[model])
 
     def play(self, request: generation_pb2.GenerateRequest, act: Act) -> list[Response]:
-        """What a stream carries before it breaks."""
+        """Yield a stream's messages up to its failure."""
         if act.responses is not None:
             return list(act.responses)
         if not act.start:
@@ -165,7 +165,7 @@ class FakeRouter(GenerationServiceServicer):  # generated code has no types
             )
         ]
         at = len(resume.committed_token_ids) - act.repeat + act.skip
-        end = len(ANSWER) if act.tokens is None else min(len(ANSWER), at + act.tokens)
+        end = len(OUTPUT_TOKENS) if act.tokens is None else min(len(OUTPUT_TOKENS), at + act.tokens)
         rounds: list[generation_pb2.Tokens] = []
         while at < end:
             sources = _ROUNDS[len(rounds) % 3][: end - at]
@@ -223,7 +223,6 @@ class AnyStream:
         return chunk
 
     async def result(self) -> Generation:
-        """The whole answer."""
         if isinstance(self.inner, AsyncStream):
             return await self.inner.result()
         return await asyncio.to_thread(self.inner.result)
@@ -255,17 +254,14 @@ class AnyClient:
             await asyncio.to_thread(self.inner.close)
 
     async def generate(self, prompt: Any = "hello", **options: Any) -> Generation:
-        """As the client's own."""
         if isinstance(self.inner, AsyncClient):
             return await self.inner.generate(prompt, **options)
         return await asyncio.to_thread(self.inner.generate, prompt, **options)
 
     def stream(self, prompt: Any = "hello", **options: Any) -> AnyStream:
-        """As the client's own."""
         return AnyStream(self.inner.stream(prompt, **options))
 
     async def models(self) -> tuple[Model, ...]:
-        """As the client's own."""
         if isinstance(self.inner, AsyncClient):
             return await self.inner.models()
         return await asyncio.to_thread(self.inner.models)
@@ -278,8 +274,8 @@ class AnyClient:
         self._wait(seconds)
 
 
-def whole(answer: Generation) -> None:
-    """Nothing lost, nothing repeated."""
-    assert answer.token_ids == tuple(ANSWER)
-    assert [token.index for token in answer.tokens] == list(range(len(ANSWER)))
-    assert answer.text == TEXT
+def assert_complete(response: Generation) -> None:
+    """Assert that no token was lost or repeated."""
+    assert response.token_ids == tuple(OUTPUT_TOKENS)
+    assert [token.index for token in response.tokens] == list(range(len(OUTPUT_TOKENS)))
+    assert response.text == TEXT

@@ -28,7 +28,7 @@ from paceline_client import (
 from paceline_client._grpc_messages import describe_grpc_error
 
 from tests.unit.client.test_client_scripted import (
-    ANSWER,
+    OUTPUT_TOKENS,
     PROMPT,
     TEXT,
     Act,
@@ -49,19 +49,19 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 async def test_generate_returns_the_complete_response(kind: str) -> None:
     async with Server(FakeRouter()) as server, AnyClient(kind, server.address) as client:
-        answer = await client.generate()
-    assert answer.text == TEXT
-    assert answer.token_ids == tuple(ANSWER)
-    assert [token.index for token in answer.tokens] == list(range(len(ANSWER)))
-    assert answer.started.prompt_token_ids == tuple(PROMPT)
-    assert answer.finish.reason is FinishReason.STOP
-    assert answer.finish.stop_token_id == 2
-    assert answer.finish.stop_string is None
-    assert (answer.usage.prompt_tokens, answer.usage.completion_tokens) == (3, 12)
-    assert (answer.resumes, answer.stall_s, answer.class_changed) == (0, 0.0, False)
-    assert answer.speculation.acceptance_rate == pytest.approx(6 / 8)
-    assert answer.speculation.accepted_length == pytest.approx(10 / 4)
-    assert answer.speculation.committed_per_round == pytest.approx(12 / 6)
+        response = await client.generate()
+    assert response.text == TEXT
+    assert response.token_ids == tuple(OUTPUT_TOKENS)
+    assert [token.index for token in response.tokens] == list(range(len(OUTPUT_TOKENS)))
+    assert response.started.prompt_token_ids == tuple(PROMPT)
+    assert response.finish.reason is FinishReason.STOP
+    assert response.finish.stop_token_id == 2
+    assert response.finish.stop_string is None
+    assert (response.usage.prompt_tokens, response.usage.completion_tokens) == (3, 12)
+    assert (response.resumes, response.stall_s, response.class_changed) == (0, 0.0, False)
+    assert response.speculation.acceptance_rate == pytest.approx(6 / 8)
+    assert response.speculation.accepted_length == pytest.approx(10 / 4)
+    assert response.speculation.committed_per_round == pytest.approx(12 / 6)
 
 
 async def test_chunks_carry_the_provenance_of_each_token(kind: str) -> None:
@@ -71,7 +71,7 @@ async def test_chunks_carry_the_provenance_of_each_token(kind: str) -> None:
         assert stream.inner.started.seed == 7
         assert stream.inner.finish is None
         second = await anext(stream)
-        answer = await stream.result()
+        response = await stream.result()
     assert first.text == "t0 t1 t2 "
     assert (first.index, first.drafted, first.verified, first.accepted) == (0, 3, 2, 2)
     assert [token.source for token in first.tokens] == [TokenSource.ACCEPTED] * 2 + [TokenSource.CORRECTED]
@@ -80,13 +80,13 @@ async def test_chunks_carry_the_provenance_of_each_token(kind: str) -> None:
     (alone,) = second.tokens
     assert (alone.source, alone.proposer_model_id, alone.drafter) == (TokenSource.TARGET_ONLY, None, "")
     assert (alone.index, alone.round_id) == (3, 2)
-    assert answer.text == TEXT  # what was read before included
-    assert stream.inner.usage == answer.usage
-    assert stream.inner.speculation == answer.speculation
-    assert await stream.result() == answer  # complete: closing it took nothing away
+    assert response.text == TEXT  # what was read before included
+    assert stream.inner.usage == response.usage
+    assert stream.inner.speculation == response.speculation
+    assert await stream.result() == response  # complete: closing it took nothing away
 
 
-async def test_a_request_says_what_was_asked_and_no_more(kind: str) -> None:
+async def test_a_request_contains_only_the_given_options(kind: str) -> None:
     trace = "00-" + "a" * 32 + "-" + "b" * 16 + "-01"
     async with (
         Server(FakeRouter()) as server,
@@ -130,7 +130,7 @@ async def test_a_request_says_what_was_asked_and_no_more(kind: str) -> None:
         assert left == pytest.approx(given, abs=PATIENCE_S)
 
 
-async def test_leaving_early_cancels_on_the_server(kind: str) -> None:
+async def test_exiting_a_stream_early_cancels_on_the_server(kind: str) -> None:
     async with Server(FakeRouter(Act(tokens=3, hang=True))) as server, AnyClient(kind, server.address) as client:
         async with client.stream() as stream:
             assert (await anext(stream)).index == 0
@@ -138,7 +138,7 @@ async def test_leaving_early_cancels_on_the_server(kind: str) -> None:
         with pytest.raises(StreamClosedError, match="after 3 tokens") as caught:
             await anext(stream)
     assert caught.value.received is not None
-    assert caught.value.received.token_ids == tuple(ANSWER[:3])
+    assert caught.value.received.token_ids == tuple(OUTPUT_TOKENS[:3])
     assert len(server.router.requests) == 1  # our own cancel is no reason to resume
 
 
@@ -186,8 +186,8 @@ async def test_the_timeout_ends_a_response_and_keeps_partial_output(kind: str) -
 async def test_a_client_is_shared_by_threads() -> None:
     async with Server(FakeRouter(*[Act(tokens=n % 5) for n in range(16)])) as server:
         with Client(server.address, retry=RetryPolicy(first_delay_s=0.01)) as client:
-            answers = await asyncio.gather(*(asyncio.to_thread(client.generate, "x") for _ in range(16)))
-    assert {answer.text for answer in answers} == {TEXT}
+            responses = await asyncio.gather(*(asyncio.to_thread(client.generate, "x") for _ in range(16)))
+    assert {response.text for response in responses} == {TEXT}
 
 
 async def test_closing_ends_the_wait_between_attempts() -> None:
@@ -250,13 +250,13 @@ async def test_overload_reports_retry_after(kind: str, act: Act, seconds: float 
     assert caught.value.retry_after_s == seconds
 
 
-async def test_overload_is_waited_out_if_asked(kind: str) -> None:
+async def test_overload_is_retried_if_enabled(kind: str) -> None:
     async with (
         Server(FakeRouter(FULL)) as server,
         AnyClient(kind, server.address, retry=RetryPolicy(retry_overloaded=True), random=lambda: 0.0) as client,
     ):
         assert (await client.generate()).text == TEXT
-    assert client.waits == [pytest.approx(1.6)]  # what the server said, and the backoff on top
+    assert client.waits == [pytest.approx(1.6)]  # the server's retry-after plus the backoff
 
 
 async def test_models_are_listed_with_retries(kind: str) -> None:

@@ -1,4 +1,4 @@
-"""The pages as tests read them."""
+"""Helpers that parse the documentation's Markdown pages."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ _BLOCK = re.compile(r"^```(?P<language>\w*)\n(?P<text>.*?)^```$", re.MULTILINE |
 
 
 def blocks(page: Path, *languages: str) -> list[str]:
-    """Code of some languages in a page."""
+    """Return a page's fenced code blocks in these languages."""
     text = page.read_text(encoding="utf-8")
-    return [found["text"] for found in _BLOCK.finditer(text) if found["language"] in languages]
+    return [match["text"] for match in _BLOCK.finditer(text) if match["language"] in languages]
 
 
 def rows(text: str) -> Iterator[list[str]]:
-    """Cells of the tables in a text, without their heads."""
-    table = False
+    """Yield the cells of each table row in a text, skipping header rows."""
+    in_body = False
     for line in text.splitlines():
         if not line.startswith("|"):
-            table = False
+            in_body = False
         elif set(line) <= set("| -"):
-            table = True
-        elif table:
+            in_body = True
+        elif in_body:
             yield [cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]]

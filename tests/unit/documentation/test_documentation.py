@@ -1,4 +1,4 @@
-"""Pages say what is: files and tests they name are there, commands parse, figures are those of reports."""
+"""The documentation is accurate: referenced files exist, commands parse, and figures match the benchmark reports."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.documentation.pages import PAGES, README, ROOT, blocks, rows
 from tools.docs import cli_reference, generated
 
 DOCS = ROOT / "docs"
-TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+MAKE_TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 PROCESSORS = ("amd-epyc-25-17-1", "amd-epyc-25-1-1")  # in the order of the columns
 
 
@@ -42,21 +42,25 @@ def test_the_readme_is_short() -> None:
 
 
 def commands(page: Path) -> list[list[str]]:
-    """Command lines of a page, without comments and environment."""
+    """Return a page's command lines, without comments and environment variables."""
     lines = "".join(blocks(page, "", "sh")).replace("\\\n", " ").splitlines()
     if page.name == "promises.md":
-        lines += [command for *_, shown in rows(page.read_text()) for command in re.findall(r"`([^`]+)`", shown)]
+        lines += [
+            command
+            for *_, demonstration in rows(page.read_text())
+            for command in re.findall(r"`([^`]+)`", demonstration)
+        ]
     parts = [shlex.split(line, comments=True) for line in lines if re.match(r"\S*(?:paceline|make|python|curl) ", line)]
     return [[Path(first).name, *rest] for first, *rest in parts]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_commands_are_understood(page: Path) -> None:
+def test_documented_commands_parse(page: Path) -> None:
     for program, *arguments in commands(page):
         if program == "paceline":
-            understood(arguments)
+            assert_command_parses(arguments)
         elif program == "make":
-            assert arguments[0] in TARGETS, arguments
+            assert arguments[0] in MAKE_TARGETS, arguments
         elif program == "python":
             assert arguments[0] == "-m"
             assert importlib.util.find_spec(arguments[1]), arguments
@@ -64,15 +68,15 @@ def test_commands_are_understood(page: Path) -> None:
                 assert arguments[2] in {*RUNS, "all", "NAME"}, arguments
 
 
-def understood(arguments: list[str]) -> None:
-    """Whether a command exists and has the options it is given."""
+def assert_command_parses(arguments: list[str]) -> None:
+    """Assert that a ``paceline`` command exists and accepts these options."""
     command: click.Command = paceline
     names: list[str] = []
     while isinstance(command, click.Group) and not arguments[0].startswith("-"):
         names.append(arguments.pop(0))
-        found = command.get_command(click.Context(command), names[-1])
-        assert found is not None, names
-        command = found
+        subcommand = command.get_command(click.Context(command), names[-1])
+        assert subcommand is not None, names
+        command = subcommand
     if program := cli_reference.DELEGATED.get(" ".join(["paceline", *names])):
         if isinstance(program, click.Group):
             program = program.commands[arguments.pop(0)]
@@ -84,29 +88,29 @@ def understood(arguments: list[str]) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_relative_links_resolve(page: Path) -> None:
     for target in re.findall(r"\]\(([^)#\s]+)[^)]*\)", page.read_text()):
         if "://" not in target:
             assert (page.parent / target).exists(), target
 
 
-def test_every_promise_is_kept_and_held() -> None:
+def test_every_promise_names_its_code_tests_and_command() -> None:
     promises = list(rows((DOCS / "promises.md").read_text()))
     assert len(promises) > 15
-    for promise, kept, held, shown in promises:
-        for path in re.findall(r"`([^`]+)`", kept + held):
+    for promise, code, tests, demonstration in promises:
+        for path in re.findall(r"`([^`]+)`", code + tests):
             assert (ROOT / path).exists(), f"{promise}: {path}"
-        assert "`tests/" in held
-        assert "`" in shown
+        assert "`tests/" in tests
+        assert "`" in demonstration
 
 
 def benchmark_figures() -> list[tuple[str, Path]]:
-    """Every figure of the benchmarks page, with the report of its row and processor."""
-    found = []
+    """Return every figure of the benchmarks page, with the report for its row and processor."""
+    results = []
     for _, _, *figures, report in (row for row in rows((DOCS / "benchmarks.md").read_text()) if len(row) > 3):
         for figure, processor in zip(figures, PROCESSORS[-len(figures) :], strict=True):
-            found.append((figure, ROOT / "bench" / "results" / f"{report.strip('`')}-{processor}.txt"))
-    return found
+            results.append((figure, ROOT / "bench" / "results" / f"{report.strip('`')}-{processor}.txt"))
+    return results
 
 
 def test_every_benchmark_figure_is_in_its_report_and_bold_if_it_missed() -> None:

@@ -1,4 +1,4 @@
-"""What the tests of drafters and of the draft worker share."""
+"""Shared helpers for the drafter and draft worker tests."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def task(
 
 
 class CountingDrafter:
-    """Proposes base_len, base_len + 1, …, and remembers what it was told."""
+    """Proposes base_len, base_len + 1, …, and records its calls."""
 
     model_id = "counting-model"
     needs_features = False

@@ -68,7 +68,7 @@ async def served(*drafters: Drafter, **options: Any) -> AsyncIterator[Cluster]:
 
 
 def batch(*tasks: DraftTask, router: str = "r") -> pb.DraftBatch:
-    return pb.DraftBatch(router_id=router, tasks=[wire.to_draft_task(each) for each in tasks])
+    return pb.DraftBatch(router_id=router, tasks=[wire.to_draft_task(task) for task in tasks])
 
 
 async def read(stream: Any) -> list[DraftResult]:

@@ -37,8 +37,8 @@ def test_thread_counts_are_reported(folder: Path) -> None:
 
 
 def test_both_sides_are_configured_and_no_draft_model_is_loaded_unless_named(folder: Path) -> None:
-    told = Configurations(ClusterSpec(drafter_checkpoint=folder))
-    target, draft = told.of("verifier", {}), told.of("draft", {})
+    configurations = Configurations(ClusterSpec(drafter_checkpoint=folder))
+    target, draft = configurations.of("verifier", {}), configurations.of("draft", {})
     assert isinstance(target, VerifierConfig)
     assert isinstance(draft, DraftConfig)
     assert target.projectors == (str(folder),)

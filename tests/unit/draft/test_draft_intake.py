@@ -1,4 +1,4 @@
-"""Features as they come in: which are taken, what is asked for, and how long drafts wait for them."""
+"""Incoming context features: which are accepted or requested again, and how long drafts wait for them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WIDTH, ROW = 3, 6
 
 
 class Reader:
-    """A drafter that drafts as many tokens as it was fed positions."""
+    """Drafts as many tokens as it has received feature positions."""
 
     name = "reader"
     model_id = "reader"
@@ -44,7 +44,7 @@ class Reader:
         return out
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
-        count = sum(each.count for each in self.fed)
+        count = sum(entry.count for entry in self.fed)
         return [Proposal((7,) if count == ask.base_len - 1 else (), self.name, self.model_id) for ask in requests]
 
 
@@ -74,13 +74,13 @@ def wants(worker: DraftWorker) -> list[tuple[int, bool]]:
 
 
 def run(worker: DraftWorker, now: float = 0.0) -> list[int] | None:
-    """How many tokens each answer has; None if nothing was due."""
+    """Return the number of tokens in each result, or None if no batch was due."""
     batch = worker.plan("reader", now)
     if batch is None:
         return None
-    answers = worker.complete(batch, worker.run(batch, lambda: now), now)
+    results = worker.complete(batch, worker.run(batch, lambda: now), now)
     worker.check_integrity()
-    return [len(result.outcome.tokens) for _, result in answers if isinstance(result.outcome, Proposal)]
+    return [len(result.outcome.tokens) for _, result in results if isinstance(result.outcome, Proposal)]
 
 
 def test_an_offer_gets_the_resume_position_and_features_reach_the_drafter() -> None:
@@ -92,7 +92,7 @@ def test_an_offer_gets_the_resume_position_and_features_reach_the_drafter() -> N
     worker.feed("line", chunk(10, 9))  # of which two are known
     assert worker.submit("r", task(1), 0.0) is None
     assert run(worker) == [1]
-    assert [(each.start, each.count, len(each.data)) for each in reader.fed] == [(0, 12, 72), (12, 7, 42)]
+    assert [(entry.start, entry.count, len(entry.data)) for entry in reader.fed] == [(0, 12, 72), (12, 7, 42)]
     reply = worker.intake.reply("line")
     assert reply is not None
     assert reply.credit == 21 * ROW  # used up, those that were known as well
@@ -108,7 +108,7 @@ def test_few_features_wait_for_a_task_and_many_get_their_own_batch() -> None:
     assert run(worker) is None
     worker.feed("line", chunk(MIN_FEATURE_BATCH_ROWS - 1, 1))
     assert run(worker) == []
-    assert [(each.start, each.count) for each in reader.fed] == [
+    assert [(entry.start, entry.count) for entry in reader.fed] == [
         (0, MIN_FEATURE_BATCH_ROWS - 1),
         (MIN_FEATURE_BATCH_ROWS - 1, 1),
     ]
@@ -132,12 +132,12 @@ def test_mismatched_features_are_refused() -> None:
         chunk(0, 1, session_id="unknown"), chunk(0, 1, dtype="int8"), chunk(0, 1, data=b"123"),
         chunk(0, 60),  # more than the session can come to
     ]  # fmt: skip
-    for each in wrong:
-        worker.feed("line", each)
+    for entry in wrong:
+        worker.feed("line", entry)
         reply = worker.intake.reply("line")
         assert reply is not None
-        assert reply.wants == (FeatureWant(each.session_id, each.lease_epoch, refused=True),)
-        assert reply.credit == len(each.data)
+        assert reply.wants == (FeatureWant(entry.session_id, entry.lease_epoch, refused=True),)
+        assert reply.credit == len(entry.data)
     assert run(worker) == []  # nothing but the opening
 
 
@@ -153,7 +153,7 @@ def test_a_draft_waits_for_its_last_features_and_not_for_long() -> None:
     assert worker.feature_wait_deadline("reader") is None
 
 
-def test_who_waited_in_vain_does_not_wait_again_until_features_come() -> None:
+def test_after_a_timeout_a_session_does_not_wait_until_features_arrive() -> None:
     worker = worker_of(Reader())
     worker.feed("line", chunk(0, 15))
     run(worker)
@@ -189,11 +189,11 @@ def test_tasks_do_not_wait_for_a_large_feature_backlog() -> None:
 def test_evicted_features_are_requested_again_with_backoff() -> None:
     reader = Reader()
     worker = worker_of(reader)
-    asked = []
+    requested_at = []
     for round_id in range(1, 12):
         reply = wants(worker)
         if reply:
-            asked.append(round_id)
+            requested_at.append(round_id)
             worker.feed("line", chunk(0, 19))
         if round_id == 1:
             worker.feed("line", chunk(0, 19))
@@ -201,7 +201,7 @@ def test_evicted_features_are_requested_again_with_backoff() -> None:
         run(worker)
         worker.submit("r", task(round_id), 0.0)
         run(worker)
-    assert asked == [2, 4, 8]
+    assert requested_at == [2, 4, 8]
 
 
 def test_a_released_session_gives_its_credit_back() -> None:

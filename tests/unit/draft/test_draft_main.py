@@ -1,4 +1,4 @@
-"""The draft worker as a process: what it offers, how it starts, how it ends."""
+"""The draft worker process: its drafters, startup and shutdown."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_a_worker_serves_until_it_is_signalled(number: signal.Signals) -> None:
 
 
 @pytest.mark.parametrize("end", ["its last session has gone", "its grace is over", "a second signal comes"])
-def test_a_worker_that_has_sessions_stops_when(end: str) -> None:
+def test_stop_conditions_of_a_worker_with_sessions(end: str) -> None:
     drain_timeout_s = 0.5 if end == "its grace is over" else FOREVER_S
     child, ready = start("draft", "drafters=[ngram]", f"drain_timeout_s={drain_timeout_s}")
 
@@ -124,8 +124,8 @@ def test_a_worker_that_has_sessions_stops_when(end: str) -> None:
             health: Any = health_pb2_grpc.HealthStub(channel)
 
             async def unhealthy() -> bool:
-                told = await health.Check(health_pb2.HealthCheckRequest(), timeout=PATIENCE_S)
-                return bool(told.status == health_pb2.HealthCheckResponse.NOT_SERVING)
+                response = await health.Check(health_pb2.HealthCheckRequest(), timeout=PATIENCE_S)
+                return bool(response.status == health_pb2.HealthCheckResponse.NOT_SERVING)
 
             await until(unhealthy, "health checks to say that it doesn't serve")
             assert child.poll() is None
@@ -138,7 +138,7 @@ def test_a_worker_that_has_sessions_stops_when(end: str) -> None:
     assert "draining; sessions left: 1" in wait_for_exit(child)
 
 
-def test_an_admin_port_is_announced_and_answers() -> None:
+def test_an_admin_port_is_announced_and_responds() -> None:
     child, ready = start("draft", "drafters=[ngram]", "admin_port=0")
     assert f"admin_port={ready.admin.rpartition(':')[2]}" in ready.ports
     assert httpx.get(f"http://{ready.admin}/readyz", timeout=PATIENCE_S, trust_env=False).status_code == 200

@@ -106,7 +106,7 @@ async def test_the_end_of_a_routers_last_stream_releases_its_sessions() -> None:
         assert not (await cluster.stub.Release(common.ReleaseRequest(session_id="other", lease_epoch=1))).released
 
 
-async def test_a_drained_worker_says_so_takes_no_session_and_goes_on_with_those_it_has() -> None:
+async def test_a_draining_worker_reports_it_refuses_new_sessions_and_serves_existing_ones() -> None:
     async with served(NgramDrafter()) as cluster:
         await cluster.open(opening("s", PROMPT))
         earlier = cluster.rounds()
@@ -130,8 +130,8 @@ async def test_health_and_reflection() -> None:
     async with served(NgramDrafter()) as cluster:
         health = health_pb2_grpc.HealthStub(cluster.channel)
         for name in ("", SERVICE_NAME):
-            answer = await health.Check(health_pb2.HealthCheckRequest(service=name))
-            assert answer.status == health_pb2.HealthCheckResponse.SERVING
+            response = await health.Check(health_pb2.HealthCheckRequest(service=name))
+            assert response.status == health_pb2.HealthCheckResponse.SERVING
         stub = reflection_pb2_grpc.ServerReflectionStub(cluster.channel)
         call = stub.ServerReflectionInfo()
         await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))

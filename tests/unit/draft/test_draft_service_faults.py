@@ -1,4 +1,4 @@
-"""What a draft service refuses, and what becomes of drafters that fail and routers that do not read."""
+"""Fault handling in the draft service: invalid messages, failing drafters and routers that stop reading."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.draft.draft_service_kit import PROMPT, GatedDrafter, batch, draf
 from tests.waiting import PATIENCE_S, bounded
 
 
-async def test_a_stream_belongs_to_one_router_and_goes_on_after_messages_of_others() -> None:
+async def test_a_stream_belongs_to_one_router_and_survives_messages_of_others() -> None:
     async with served(NgramDrafter()) as cluster:
         await cluster.open(opening(tokens=PROMPT))
         stream = cluster.rounds()
@@ -69,7 +69,7 @@ async def test_a_drafter_may_fail_twice_but_not_three_times_in_a_row() -> None:
 
 
 @pytest.mark.parametrize("cause", [RuntimeError("a bug"), FloatingPointError("no numbers")], ids=repr)
-async def test_sessions_a_drafter_breaks_on_have_no_drafts_and_cost_the_others_none(
+async def test_a_drafter_failure_costs_only_its_own_sessions_their_drafts(
     cause: Exception, caplog: pytest.LogCaptureFixture
 ) -> None:
     drafter = CountingDrafter()
@@ -92,8 +92,8 @@ async def test_sessions_a_drafter_breaks_on_have_no_drafts_and_cost_the_others_n
         await cluster.open(opening("b", PROMPT, lease_epoch=2))
         await stream.write(batch(task(PROMPT, session_id="b", epoch=2)))
         assert drafted((await read(stream))[0]) == (5, 6, 7, 8)
-    (told,) = (record for record in caplog.records if "failed on session" in record.getMessage())
-    assert bool(told.exc_info) == isinstance(cause, RuntimeError)  # what it was fed may have been no numbers
+    (logged,) = (record for record in caplog.records if "failed on session" in record.getMessage())
+    assert bool(logged.exc_info) == isinstance(cause, RuntimeError)  # what it was fed may have been no numbers
 
 
 async def test_a_run_that_never_ends_is_a_failure() -> None:

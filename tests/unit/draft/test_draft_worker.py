@@ -29,9 +29,9 @@ def finish(worker: DraftWorker, now: float = 0.0, drafter: str = "counting") -> 
     batch = worker.plan(drafter, now)
     if batch is None:
         return []
-    answers = worker.complete(batch, worker.run(batch, lambda: now), now)
+    results = worker.complete(batch, worker.run(batch, lambda: now), now)
     worker.check_integrity()
-    return [*batch.expired, *answers]
+    return [*batch.expired, *results]
 
 
 def proposed(result: DraftResult | None) -> Proposal:
@@ -46,9 +46,9 @@ def refused(result: DraftResult | None) -> tuple[ResyncReason, int]:
     return result.outcome.reason, result.outcome.known_len
 
 
-def ask(worker: DraftWorker, asked: DraftTask, now: float = 0.0) -> DraftResult:
-    """Submit and run to the answer."""
-    early = worker.submit("r", asked, now)
+def ask(worker: DraftWorker, draft_task: DraftTask, now: float = 0.0) -> DraftResult:
+    """Submit a task and run until its result."""
+    early = worker.submit("r", draft_task, now)
     if early is not None:
         return early
     ((router, result),) = finish(worker, now)
@@ -56,7 +56,7 @@ def ask(worker: DraftWorker, asked: DraftTask, now: float = 0.0) -> DraftResult:
     return result
 
 
-def test_a_round_appends_drafts_and_is_repeated_alike() -> None:
+def test_a_round_appends_tokens_drafts_and_is_idempotent() -> None:
     worker = make()
     worker.open(opening(), 0)
     result = ask(worker, task(PROMPT, (4, 5)))
@@ -74,7 +74,7 @@ def test_a_retry_of_a_queued_round_gets_one_result_for_the_last_router() -> None
 
 
 @pytest.mark.parametrize(
-    ("asked", "reason", "known_len"),
+    ("draft_task", "reason", "known_len"),
     [
         (task(PROMPT, session_id="x"), ResyncReason.UNKNOWN_SESSION, 0),
         (task(PROMPT, session_id="x", incarnation="old"), ResyncReason.OTHER_INCARNATION, 0),
@@ -90,15 +90,15 @@ def test_a_retry_of_a_queued_round_gets_one_result_for_the_last_router() -> None
     ],
 )
 def test_rounds_that_do_not_fit_are_refused_and_change_nothing(
-    asked: DraftTask, reason: ResyncReason, known_len: int
+    draft_task: DraftTask, reason: ResyncReason, known_len: int
 ) -> None:
     worker = make()
     worker.open(opening(lease_epoch=2), 0)
     first = ask(worker, task(PROMPT, (4, 5), epoch=2, round_id=9))
     assert proposed(first).tokens
-    if asked.fence.round_id == 9:
-        asked = replace(asked, fence=replace(asked.fence, prefix_digest=bytes(8)))
-    assert refused(worker.submit("r", asked, 0)) == (reason, known_len)
+    if draft_task.fence.round_id == 9:
+        draft_task = replace(draft_task, fence=replace(draft_task.fence, prefix_digest=bytes(8)))
+    assert refused(worker.submit("r", draft_task, 0)) == (reason, known_len)
     assert finish(worker) == []
     assert proposed(ask(worker, task((1, 2, 3, 4, 5), (6,), epoch=2, round_id=11))).tokens == (6, 7, 8, 9)
 
@@ -114,8 +114,8 @@ def test_appended_tokens_may_overlap_what_is_known_but_must_end_at_the_base() ->
 
 
 @given(data=st.data(), seed=st.integers(0, 2**32))
-def test_whatever_arrives_a_round_is_drafted_only_after_the_prefix_it_names(data: st.DataObject, seed: int) -> None:
-    """Random, late, repeated, lying tasks: an answer with drafts means that the worker holds exactly that prefix."""
+def test_drafts_always_follow_the_prefix_that_the_round_names(data: st.DataObject, seed: int) -> None:
+    """With random, late, repeated and inconsistent tasks, drafts are returned only for the worker's exact prefix."""
     rng = random.Random(seed)
     worker = make(max_queue=4)
     worker.open(opening(), 0)
@@ -123,26 +123,26 @@ def test_whatever_arrives_a_round_is_drafted_only_after_the_prefix_it_names(data
     sent: list[DraftTask] = []
     for round_id in range(1, data.draw(st.integers(2, 12))):
         new = [rng.randrange(9) for _ in range(rng.randrange(4))]
-        asked = task(truth, new, round_id=round_id)
+        draft_task = task(truth, new, round_id=round_id)
         truth += new
         kind = data.draw(st.sampled_from(["good", "lost", "lie", "again", "overlap"]))
         if kind == "lie" and new:
-            asked = replace(asked, appended=(*new[:-1], new[-1] + 1))
+            draft_task = replace(draft_task, appended=(*new[:-1], new[-1] + 1))
         elif kind == "overlap":
             start = rng.randrange(len(truth) + 1)
-            asked = replace(asked, append_from=start, appended=tuple(truth[start:]))
+            draft_task = replace(draft_task, append_from=start, appended=tuple(truth[start:]))
         elif kind == "again" and sent:
-            asked = rng.choice(sent)
+            draft_task = rng.choice(sent)
         if kind == "lost":
             continue
-        sent.append(asked)
-        result = worker.submit("r", asked, 0) or dict(finish(worker)).get("r")
+        sent.append(draft_task)
+        result = worker.submit("r", draft_task, 0) or dict(finish(worker)).get("r")
         held = worker._sessions["s"]
         assert held.session.tokens == truth[: held.num_tokens]
         assert isinstance(result, DraftResult)
         if isinstance(result.outcome, Proposal):
-            assert result.fence == asked.fence
-            assert held.num_tokens == asked.fence.base_len
+            assert result.fence == draft_task.fence
+            assert held.num_tokens == draft_task.fence.base_len
         else:
             assert result.outcome.known_len == held.num_tokens
         worker.check_integrity()
@@ -176,8 +176,8 @@ def test_results_of_sessions_that_changed_meanwhile_are_dropped() -> None:
     worker.open(opening("reopened", lease_epoch=2), 0)
     worker.submit("r", task(PROMPT, (4,), session_id="newer", round_id=2), 0)
     worker.check_integrity()
-    answers = worker.complete(batch, outcome, 0)
-    assert [result.fence.session_id for _, result in answers] == ["kept"]
+    results = worker.complete(batch, outcome, 0)
+    assert [result.fence.session_id for _, result in results] == ["kept"]
     assert [(r.fence.session_id, r.fence.round_id) for _, r in finish(worker)] == [("newer", 2)]
     assert set(drafter.sessions) == {"reopened", "newer", "kept"}
     assert drafter.sessions["reopened"].lease_epoch == 2
@@ -191,11 +191,11 @@ def test_a_deadline_that_passed_means_an_empty_result_without_work() -> None:
     worker.submit("r", task(PROMPT, session_id="late", deadline_us=1_000), 10.0)
     worker.submit("r", task(PROMPT, session_id="urgent", deadline_us=50_000), 10.0)
     worker.submit("r", task(PROMPT, session_id="patient"), 10.0)
-    answers = {result.fence.session_id: proposed(result) for _, result in finish(worker, 10.01)}
-    assert {name: len(proposal.tokens) for name, proposal in answers.items()} == {"late": 0, "urgent": 4, "patient": 4}
-    assert answers["late"].proposer_model_id == "counting-model"
+    results = {result.fence.session_id: proposed(result) for _, result in finish(worker, 10.01)}
+    assert {name: len(proposal.tokens) for name, proposal in results.items()} == {"late": 0, "urgent": 4, "patient": 4}
+    assert results["late"].proposer_model_id == "counting-model"
     (batch,) = drafter.batches
-    assert [each.session_id for each in batch] == ["urgent", "patient"]
+    assert [entry.session_id for entry in batch] == ["urgent", "patient"]
     assert batch[0].budget_s == pytest.approx(0.04)
 
 
@@ -244,7 +244,7 @@ def test_a_drafter_that_fails_gives_empty_results() -> None:
     assert proposed(result) == Proposal((), "counting", "counting-model")
 
 
-def test_bounds() -> None:
+def test_limits_are_enforced() -> None:
     worker = make(max_sessions=2, max_queue=1, max_draft_tokens=3)
     worker.open(opening("a"), 0)
     worker.open(opening("b", sampling=SamplingParams(max_tokens=3)), 0)
@@ -290,7 +290,7 @@ def test_the_last_tokens_come_with_the_release() -> None:
     assert [held[name].tokens for name in ends] == [[*PROMPT, 4, 5], *[[*PROMPT]] * 3]
 
 
-def test_a_session_that_came_and_went_unseen_is_never_mentioned_to_the_drafter() -> None:
+def test_a_session_released_before_any_run_never_reaches_the_drafter() -> None:
     worker = make()
     worker.open(opening(), 0)
     assert worker.release("s", 1)

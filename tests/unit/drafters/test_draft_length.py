@@ -17,7 +17,7 @@ GREEDY = SamplingParams(temperature=0)
 
 
 def draft(confidences, *, prices=PRICES, sampling=GREEDY, hint=()):
-    """Tokens drafted, and tokens sent."""
+    """Return the numbers of tokens drafted and sent."""
     length = LengthPolicy().new_session(session(tokens=[1], sampling=sampling))
     length.begin(DraftRequest("s", 1, len(confidences), prices=prices, hint=hint))
     drafted = 0

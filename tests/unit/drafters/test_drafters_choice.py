@@ -1,4 +1,4 @@
-"""The drafter that takes a lookup or a model's drafts."""
+"""The auto drafter, which chooses between a lookup and a draft model."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TOKEN_S, ROW_S, COST_S = 0.01, 0.0003, 0.003
 
 
 class Oracle:
-    """A model that knows the text, is right about each token with a chance, and takes its time."""
+    """A draft model that knows the text, gets each token right with some probability, and has a fixed cost."""
 
     name, model_id, needs_features = "oracle", "oracle-model", False
 
@@ -59,7 +59,7 @@ class Oracle:
 
 
 class FeatureOracle(Oracle):
-    """The same, on features."""
+    """An Oracle that needs context features."""
 
     needs_features = True
     projector = "projector"
@@ -73,7 +73,7 @@ class FeatureOracle(Oracle):
 
 
 class Written:
-    """A text that is written round by round with what a drafter proposes."""
+    """Generates a known text round by round from a drafter's proposals."""
 
     def __init__(self, drafter: ChoiceDrafter, text: Sequence[int], name: str = "auto") -> None:
         self.drafter, self.text = drafter, list(text)
@@ -111,7 +111,7 @@ def made(model: Oracle) -> ChoiceDrafter:
     return create_auto_drafter(model, NgramDrafter())
 
 
-def test_where_the_text_repeats_lookup_is_taken_and_the_model_is_left_alone() -> None:
+def test_repetitive_text_uses_the_lookup_and_skips_the_model() -> None:
     text = random_text(20) * 40
     model = Oracle(text, 0.6)
     written = Written(made(model), text).run(700)
@@ -133,7 +133,7 @@ def test_an_earlier_completion_is_reused() -> None:
     assert again.tau > 6 > first.tau
 
 
-def test_where_nothing_repeats_the_model_is_taken() -> None:
+def test_novel_text_uses_the_model() -> None:
     rng = random.Random(3)
     text = [rng.randrange(10**6) for _ in range(700)]
     model = Oracle(text, 0.8)
@@ -153,7 +153,7 @@ def test_a_useless_model_runs_less_and_less() -> None:
 
 
 def mixture(length: int, seed: int) -> list[int]:
-    """Passages that are new, and passages that were written before."""
+    """Return a mixture of new and repeated passages."""
     rng = random.Random(seed)
     text = [rng.randrange(5000) for _ in range(40)]
     while len(text) < length:
@@ -179,7 +179,7 @@ def test_both_together_beat_either_alone() -> None:
     assert rounds[2] * TOKEN_S + len(model.asked) * COST_S < alone_s
 
 
-def test_a_proposal_says_whose_it_is_and_how_sure() -> None:
+def test_a_proposal_carries_its_drafter_and_confidence() -> None:
     text = mixture(800, 7)
     written = Written(made(Oracle(text, 0.5)), text).run(700)
     owners = {"ngram": "ngram", "oracle": "oracle-model"}
@@ -237,7 +237,7 @@ def test_without_prices_the_longer_gain_wins() -> None:
     assert len(proposal.tokens) == 4
 
 
-def test_who_fixes_k_is_never_left_without_drafts() -> None:
+def test_a_fixed_k_always_gets_drafts() -> None:
     rng = random.Random(3)
     text = [rng.randrange(10**6) for _ in range(400)]
     drafter = made(Oracle(text, 0.0, cost_s=1.0))
@@ -275,7 +275,7 @@ def test_closing_and_opening_again() -> None:
     assert model.open_sessions == set()
 
 
-def test_sessions_share_what_a_pass_of_the_model_costs() -> None:
+def test_sessions_share_the_cost_of_a_model_pass() -> None:
     rng = random.Random(4)
     text = [rng.randrange(10**6) for _ in range(400)]
     model = Oracle(text, 0.5, cost_s=0.02)  # twice a round: too much for one, little for sixteen

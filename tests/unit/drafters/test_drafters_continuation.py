@@ -1,4 +1,4 @@
-"""The continuation drafter: what it finds again, whose, and what it forgets."""
+"""The continuation drafter: reuse of earlier completions, tenant isolation and eviction."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def text(length: int, seed: int) -> list[int]:
 
 
 def written(
-    drafter: ContinuationDrafter, prompt: Sequence[int], answer: Sequence[int], *, k: int = 8, **fields: Any
+    drafter: ContinuationDrafter, prompt: Sequence[int], completion: Sequence[int], *, k: int = 8, **fields: Any
 ) -> int:
-    """The rounds it takes to write an answer with what is drafted."""
+    """Generate a completion with the drafter's proposals, and return the rounds it took."""
     start = opening(tokens=prompt, **({"sampling": GREEDY} | fields))
     session = DraftSession.opened(start, drafter.name)
     drafter.open(session)
-    whole, rounds = [*prompt, *answer], 0
+    whole, rounds = [*prompt, *completion], 0
     while len(session.tokens) < len(whole):
         (proposal,) = drafter.propose([DraftRequest("s", len(session.tokens), k)])
         assert len(proposal.tokens) <= k
@@ -54,8 +54,8 @@ def written(
 def test_a_repeated_completion_takes_a_round_for_every_k_and_one_tokens() -> None:
     drafter = ContinuationDrafter(CompletionHistory())
     traffic = [([*text(200, seed), *TEMPLATE_END], text(90, 100 + seed)) for seed in range(40)]
-    assert [written(drafter, *each) for each in traffic] == [90] * 40
-    assert [written(drafter, *each) for each in traffic] == [10] * 40
+    assert [written(drafter, *entry) for entry in traffic] == [90] * 40
+    assert [written(drafter, *entry) for entry in traffic] == [10] * 40
     assert len(drafter.history.for_tenant("") or ()) == 40  # what is known is not kept twice
 
 
@@ -63,14 +63,14 @@ def test_a_repeated_completion_takes_a_round_for_every_k_and_one_tokens() -> Non
 @pytest.mark.parametrize("place", [5, 150, 199])
 def test_a_near_repeat_is_followed_around_its_changes(change: str, place: int) -> None:
     drafter = ContinuationDrafter(CompletionHistory())
-    prompt, answer = text(200, 1), text(120, 2)
+    prompt, completion = text(200, 1), text(120, 2)
     for seed in range(10, 20):  # others, asked later, which end alike
-        written(drafter, [*prompt, *TEMPLATE_END], answer)
+        written(drafter, [*prompt, *TEMPLATE_END], completion)
         written(drafter, [*text(200, seed), *TEMPLATE_END], text(120, seed + 50))
     prompt[place] = 50
     for at in (90, 50, 20):
-        answer[at : at + (change != "put in")] = [] if change == "left out" else [50 + at]
-    assert written(drafter, [*prompt, *TEMPLATE_END], answer) <= 24
+        completion[at : at + (change != "put in")] = [] if change == "left out" else [50 + at]
+    assert written(drafter, [*prompt, *TEMPLATE_END], completion) <= 24
 
 
 def test_a_passage_is_found_in_the_middle_of_another_completion() -> None:
@@ -82,10 +82,10 @@ def test_a_passage_is_found_in_the_middle_of_another_completion() -> None:
 
 def test_tenants_share_nothing_and_may_opt_out() -> None:
     drafter = ContinuationDrafter(CompletionHistory(excluded_tenants={"shy"}))
-    prompt, answer = text(50, 1), text(40, 2)
+    prompt, completion = text(50, 1), text(40, 2)
 
     def rounds(**fields: Any) -> int:
-        return written(drafter, prompt, answer, **fields)
+        return written(drafter, prompt, completion, **fields)
 
     assert [rounds(tenant="a"), rounds(tenant="b"), rounds(tenant="a")] == [40, 40, 5]
     assert [rounds(tenant="shy"), rounds(tenant="shy")] == [40, 40]
@@ -95,12 +95,12 @@ def test_tenants_share_nothing_and_may_opt_out() -> None:
 
 def test_rejection_mode_drafts_from_completions_independent_of_its_noise() -> None:
     drafter = ContinuationDrafter(CompletionHistory())
-    prompt, answer = text(50, 1), text(40, 2)
+    prompt, completion = text(50, 1), text(40, 2)
 
     def rounds(seed: int, *, rejects: bool, relaxed: float | None = None) -> int:
         mode = VerificationMode.REJECTION if rejects else VerificationMode.AGREEMENT
         sampling = SamplingParams(seed=seed, max_tokens=99, verification_mode=mode, relaxed_acceptance=relaxed)
-        return written(drafter, prompt, answer, sampling=sampling)
+        return written(drafter, prompt, completion, sampling=sampling)
 
     assert [rounds(1, rejects=True), rounds(2, rejects=False, relaxed=0.5)] == [40, 40]  # neither is learnt
     assert [rounds(1, rejects=False), rounds(2, rejects=True), rounds(1, rejects=True)] == [40, 5, 40]
@@ -111,39 +111,39 @@ def test_completions_expire_and_the_oldest_are_evicted() -> None:
     clock = Clock()
     drafter = ContinuationDrafter(CompletionHistory(tokens_per_tenant=1000, ttl_s=60, clock=clock))
     traffic = [(text(50, seed), text(100, 100 + seed)) for seed in range(20)]
-    for each in traffic:
-        assert written(drafter, *each) == 100
+    for entry in traffic:
+        assert written(drafter, *entry) == 100
     passages = drafter.history.for_tenant("")
     assert passages is not None
     assert len(passages) == 7  # of 132 tokens and a boundary each
-    assert [written(drafter, *each) for each in traffic[-7:]] == [12] * 7
+    assert [written(drafter, *entry) for entry in traffic[-7:]] == [12] * 7
     clock.now = 61
     assert written(drafter, *traffic[-1]) == 100
 
 
 def test_the_least_recently_used_tenant_is_evicted() -> None:
     drafter = ContinuationDrafter(CompletionHistory(max_tenants=2))
-    prompt, answer = text(50, 1), text(40, 2)
-    rounds = [written(drafter, prompt, answer, tenant=tenant) for tenant in "abacab"]
+    prompt, completion = text(50, 1), text(40, 2)
+    rounds = [written(drafter, prompt, completion, tenant=tenant) for tenant in "abacab"]
     assert rounds == [40, 40, 5, 40, 5, 40]
 
 
 class Neighbours:
-    """Other workers, who answer at once."""
+    """Other draft workers, which respond immediately."""
 
     def __init__(self) -> None:
-        self.told: list[Continuation] = []
-        self.sought = 0
+        self.published: list[Continuation] = []
+        self.num_lookups = 0
         self._known: dict[bytes, Continuation] = {}
 
-    def publish(self, owner: ContinuationScope, answer: Continuation) -> None:
-        self.told.append(answer)
-        self._known.update({owner.make_key(context): answer for context in answer.contexts})
+    def publish(self, owner: ContinuationScope, completion: Continuation) -> None:
+        self.published.append(completion)
+        self._known.update({owner.make_key(context): completion for context in completion.contexts})
 
     def fetch(
         self, owner: ContinuationScope, contexts: tuple[bytes, ...], on_found: Callable[[Continuation], object]
     ) -> None:
-        self.sought += 1
+        self.num_lookups += 1
         for key in map(owner.make_key, contexts):
             if key in self._known:
                 on_found(self._known[key])
@@ -153,31 +153,31 @@ class Neighbours:
 def test_completions_are_shared_between_workers() -> None:
     others = Neighbours()
     near, far = (ContinuationDrafter(CompletionHistory(remote=others)) for _ in range(2))
-    prompt, answer = text(50, 1), text(40, 2)
-    assert [written(near, prompt, answer, tenant="a") for _ in range(2)] == [40, 5]
-    (told,) = others.told
-    assert len(told.pack()) < 2 * 72 + 50
-    assert written(far, prompt, answer, tenant="a") == 5
-    assert written(far, prompt, answer, tenant="b") == 40
+    prompt, completion = text(50, 1), text(40, 2)
+    assert [written(near, prompt, completion, tenant="a") for _ in range(2)] == [40, 5]
+    (published,) = others.published
+    assert len(published.pack()) < 2 * 72 + 50
+    assert written(far, prompt, completion, tenant="a") == 5
+    assert written(far, prompt, completion, tenant="b") == 40
     other = ContinuationDrafter(CompletionHistory(remote=others))
-    assert written(other, prompt, answer, tenant="a", tokenizer_fingerprint="of another target") == 40
+    assert written(other, prompt, completion, tenant="a", tokenizer_fingerprint="of another target") == 40
 
 
 def test_opting_out_disables_publishing_and_fetching() -> None:
     others = Neighbours()
     drafter = ContinuationDrafter(CompletionHistory(remote=others, excluded_tenants={"shy"}))
-    prompt, answer = text(50, 1), text(40, 2)
+    prompt, completion = text(50, 1), text(40, 2)
     for fields in ({"tenant": "shy"}, {"continuations": False}):
-        assert [written(drafter, prompt, answer, **fields) for _ in range(2)] == [40, 40]
-    assert (others.told, others.sought) == ([], 0)
+        assert [written(drafter, prompt, completion, **fields) for _ in range(2)] == [40, 40]
+    assert (others.published, others.num_lookups) == ([], 0)
 
 
 def test_a_late_completion_with_the_same_noise_ends_drafts_by_rejection() -> None:
     memory = CompletionHistory()
-    drafter, prompt, answer = ContinuationDrafter(memory), text(50, 1), text(40, 2)
+    drafter, prompt, completion = ContinuationDrafter(memory), text(50, 1), text(40, 2)
     rejecting = SamplingParams(seed=5, max_tokens=1000, verification_mode=VerificationMode.REJECTION)
     sampled = SamplingParams(seed=5, max_tokens=1000)
-    written(drafter, prompt, answer)
+    written(drafter, prompt, completion)
     start = opening(tokens=prompt, sampling=rejecting)
     drafter.open(DraftSession.opened(start, drafter.name))
     ask = DraftRequest("s", len(prompt), 4)
@@ -192,32 +192,32 @@ def damaged(record: bytes) -> list[bytes]:
 
 def test_records_are_read_as_they_were_written_or_not_at_all() -> None:
     for largest in (60_000, 150_000):
-        answer = Continuation(make_context_digests(range(1, 100)), array("I", [1, 2, 3, largest]), 2, b"n" * 12)
-        record = answer.pack()
-        assert Continuation.unpack(record) == answer
-        assert [Continuation.unpack(each) for each in damaged(record)] == [None] * 6
+        completion = Continuation(make_context_digests(range(1, 100)), array("I", [1, 2, 3, largest]), 2, b"n" * 12)
+        record = completion.pack()
+        assert Continuation.unpack(record) == completion
+        assert [Continuation.unpack(entry) for entry in damaged(record)] == [None] * 6
 
 
 def test_prompts_that_begin_alike_share_contexts() -> None:
     prompt = text(1000, 1)
     changed = [*prompt[:500], 1, *prompt[501:]]
     contexts, others = make_context_digests(prompt), make_context_digests(changed)
-    assert [each == other for each, other in zip(contexts, others, strict=True)] == [False, False, False]
+    assert [entry == other for entry, other in zip(contexts, others, strict=True)] == [False, False, False]
     changed = [*prompt[:600], 1, *prompt[601:]]
-    assert [each in make_context_digests(changed) for each in contexts] == [
+    assert [entry in make_context_digests(changed) for entry in contexts] == [
         False,
         False,
         True,
     ]  # 1000, 768 and 512 tokens
 
 
-def test_the_ring_never_finds_what_it_no_longer_holds() -> None:
-    """Random answers over few tokens, so that grams repeat everywhere and the ring goes round many times."""
+def test_the_ring_buffer_never_matches_overwritten_tokens() -> None:
+    """Completions use a tiny vocabulary, so that n-grams repeat everywhere and the ring buffer wraps many times."""
     rng = random.Random(4)
     passages = CompletionIndex(300)
     for number in range(300):
-        answer = [rng.randrange(6) for _ in range(rng.randrange(4, 70))]
-        assert isinstance(passages.add(_answer(number, answer), float(number)), bool)
+        completion = [rng.randrange(6) for _ in range(rng.randrange(4, 70))]
+        assert isinstance(passages.add(_continuation(number, completion), float(number)), bool)
         passages.expire(number - 5.0)
         query = [rng.randrange(6) for _ in range(40)]
         place, agreed = passages.find(query, 40)
@@ -226,11 +226,11 @@ def test_the_ring_never_finds_what_it_no_longer_holds() -> None:
         if place:
             following = passages.tokens_at(place, 5)
             found = [*query[40 - min(agreed, 32) :], *following]
-            assert any(_contains(each, found) for each in held)
+            assert any(_contains(entry, found) for entry in held)
 
 
-def _answer(number: int, answer: list[int]) -> Continuation:
-    return Continuation((number.to_bytes(8, "little"),), array("I", [1, *answer]), 1)
+def _continuation(number: int, completion: list[int]) -> Continuation:
+    return Continuation((number.to_bytes(8, "little"),), array("I", [1, *completion]), 1)
 
 
 def _tokens(passages: CompletionIndex, start: int, end: int) -> list[int]:

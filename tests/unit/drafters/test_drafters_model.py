@@ -18,19 +18,19 @@ from tests.unit.draft.draft_kit import SAMPLED, RecordingEngine, session
 OPTIONS = FakeOptions(vocab_size=64)
 
 
-def plain(held: DraftSession, count: int, options: FakeOptions = OPTIONS) -> list[int]:
-    """The model's own text, one token a step."""
+def plain(state: DraftSession, count: int, options: FakeOptions = OPTIONS) -> list[int]:
+    """Decode with the model alone, one token per step."""
     engine = FakeEngine(options, sleep=None)
     assert engine.reserve("plain", 4096)
-    tokens = list(held.tokens)
+    tokens = list(state.tokens)
     for step in range(count):
-        piece = Slice("plain", 0, tuple(tokens), 1, held.sampling, held.prompt_len, held.choice)
+        piece = Slice("plain", 0, tuple(tokens), 1, state.sampling, state.prompt_len, state.choice)
         tokens += engine.step(StepPlan(step, (piece,))).samples[0]
-    return tokens[len(held.tokens) :]
+    return tokens[len(state.tokens) :]
 
 
-def propose(drafter: ModelDrafter, held: DraftSession, count: int) -> list[int]:
-    (proposal,) = drafter.propose([DraftRequest(held.session_id, len(held.tokens), count)])
+def propose(drafter: ModelDrafter, state: DraftSession, count: int) -> list[int]:
+    (proposal,) = drafter.propose([DraftRequest(state.session_id, len(state.tokens), count)])
     assert (proposal.drafter, proposal.proposer_model_id) == ("model", "small")
     return list(proposal.tokens)
 
@@ -38,12 +38,12 @@ def propose(drafter: ModelDrafter, held: DraftSession, count: int) -> list[int]:
 def test_drafts_are_what_the_model_would_write_with_the_same_seed() -> None:
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine)
-    held = session(tokens=[5, 6, 7, 8], sampling=SAMPLED, choice=3, prompt_len=3)
-    drafter.open(held)
-    text = plain(held, 10)
-    assert propose(drafter, held, 4) == text[:4]
-    held.tokens.extend(text[:5])
-    assert propose(drafter, held, 4) == text[5:9]
+    state = session(tokens=[5, 6, 7, 8], sampling=SAMPLED, choice=3, prompt_len=3)
+    drafter.open(state)
+    text = plain(state, 10)
+    assert propose(drafter, state, 4) == text[:4]
+    state.tokens.extend(text[:5])
+    assert propose(drafter, state, 4) == text[5:9]
     assert [len(plan.slices) for plan in engine.plans] == [1] * 8
 
 
@@ -51,12 +51,12 @@ def test_drafts_are_what_the_model_would_write_with_the_same_seed() -> None:
 def test_only_what_differs_from_the_drafts_is_computed_again(accepted: int) -> None:
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine)
-    held = session(tokens=list(range(20)), sampling=SAMPLED)
-    drafter.open(held)
-    drafts = propose(drafter, held, 4)
+    state = session(tokens=list(range(20)), sampling=SAMPLED)
+    drafter.open(state)
+    drafts = propose(drafter, state, 4)
     assert engine.rows == 20 + 3
-    held.tokens.extend([*drafts[:accepted], (drafts[accepted] + 1) % 60 if accepted < 4 else 9])
-    propose(drafter, held, 4)
+    state.tokens.extend([*drafts[:accepted], (drafts[accepted] + 1) % 60 if accepted < 4 else 9])
+    propose(drafter, state, 4)
     catch_up = 2 if accepted == 4 else 1  # the last draft was never fed to the model
     assert engine.rows == 23 + catch_up + 3
     engine.check_integrity()
@@ -70,13 +70,13 @@ def test_only_what_differs_from_the_drafts_is_computed_again(accepted: int) -> N
 def test_a_batch_drafts_what_each_session_drafts_alone(prompts: list[list[int]], accepts: list[int]) -> None:
     drafter = ModelDrafter(RecordingEngine(OPTIONS))
     sessions = [session(f"s{i}", prompt, sampling=SAMPLED, choice=i) for i, prompt in enumerate(prompts)]
-    for held in sessions:
-        drafter.open(held)
+    for state in sessions:
+        drafter.open(state)
     for accept in accepts:
-        proposals = drafter.propose([DraftRequest(held.session_id, len(held.tokens), 4) for held in sessions])
-        for held, proposal in zip(sessions, proposals, strict=True):
-            assert list(proposal.tokens) == plain(held, 4)
-            held.tokens.extend([*proposal.tokens[:accept], 1])
+        proposals = drafter.propose([DraftRequest(state.session_id, len(state.tokens), 4) for state in sessions])
+        for state, proposal in zip(sessions, proposals, strict=True):
+            assert list(proposal.tokens) == plain(state, 4)
+            state.tokens.extend([*proposal.tokens[:accept], 1])
 
 
 def test_a_long_prompt_catches_up_over_several_calls_and_delays_no_other_session() -> None:
@@ -98,12 +98,12 @@ def test_a_long_prompt_catches_up_over_several_calls_and_delays_no_other_session
     assert third[0].tokens == tuple(plain(long, 4))[: len(third[0].tokens)] != ()
 
 
-def test_drafting_stops_after_an_end() -> None:
+def test_drafting_stops_after_a_stop_token() -> None:
     ending = FakeOptions(vocab_size=64, eos=1.0)
     drafter = ModelDrafter(RecordingEngine(ending))
-    held = session(sampling=SamplingParams(temperature=0))
-    drafter.open(held)
-    assert propose(drafter, held, 4) == [ending.eos_token_id]
+    state = session(sampling=SamplingParams(temperature=0))
+    drafter.open(state)
+    assert propose(drafter, state, 4) == [ending.eos_token_id]
     going_on = session("on", sampling=SamplingParams(temperature=0, ignore_eos=True))
     drafter.open(going_on)
     assert propose(drafter, going_on, 3) == [ending.eos_token_id] * 3
@@ -115,17 +115,17 @@ def test_drafting_stops_after_an_end() -> None:
 def test_idle_sessions_are_evicted_least_recently_used_first() -> None:
     engine = RecordingEngine(OPTIONS, kv_tokens=192)
     drafter = ModelDrafter(engine)
-    held = {name: session(name, [1, 2, 3, 4], sampling=SAMPLED) for name in "abcd"}
-    for each in held.values():
-        drafter.open(each)
-        assert len(propose(drafter, each, 4)) == 4
-    assert {name for name in held if engine.held(name)} == {"b", "c", "d"}
-    text = plain(held["a"], 4)
-    assert propose(drafter, held["a"], 4) == text
-    assert {name for name in held if engine.held(name)} == {"c", "d", "a"}
+    sessions = {name: session(name, [1, 2, 3, 4], sampling=SAMPLED) for name in "abcd"}
+    for state in sessions.values():
+        drafter.open(state)
+        assert len(propose(drafter, state, 4)) == 4
+    assert {name for name in sessions if engine.held(name)} == {"b", "c", "d"}
+    text = plain(sessions["a"], 4)
+    assert propose(drafter, sessions["a"], 4) == text
+    assert {name for name in sessions if engine.held(name)} == {"c", "d", "a"}
 
 
-def test_what_does_not_fit_beside_the_batch_gets_no_draft() -> None:
+def test_a_session_that_does_not_fit_the_kv_cache_gets_no_draft() -> None:
     engine = RecordingEngine(OPTIONS, kv_tokens=128)
     drafter = ModelDrafter(engine)
     for name in "abc":
@@ -141,9 +141,9 @@ def test_what_does_not_fit_beside_the_batch_gets_no_draft() -> None:
 def test_a_new_lease_of_the_same_text_keeps_what_was_computed() -> None:
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine)
-    held = session(tokens=list(range(30)), sampling=SAMPLED)
-    drafter.open(held)
-    drafts = propose(drafter, held, 4)
+    state = session(tokens=list(range(30)), sampling=SAMPLED)
+    drafter.open(state)
+    drafts = propose(drafter, state, 4)
     before = engine.rows
     again = session(tokens=[*range(30), *drafts[:2], 5], prompt_len=30, sampling=SAMPLED, lease_epoch=2)
     drafter.open(again)
@@ -167,7 +167,7 @@ def test_text_the_model_cannot_read_gets_no_draft() -> None:
     assert engine.plans == []
 
 
-def test_a_context_that_ends_cuts_the_draft() -> None:
+def test_the_context_length_truncates_the_draft() -> None:
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine, step_tokens=40_000)
     length = engine.info.context_length - 2
@@ -175,17 +175,17 @@ def test_a_context_that_ends_cuts_the_draft() -> None:
     assert len(drafter.propose([DraftRequest("long", length, 4)])[0].tokens) == 2
 
 
-def test_after_an_engine_error_nothing_is_believed_to_be_held() -> None:
+def test_an_engine_error_invalidates_the_kv_state() -> None:
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine)
-    held = session(sampling=SAMPLED)
-    drafter.open(held)
-    propose(drafter, held, 2)
+    state = session(sampling=SAMPLED)
+    drafter.open(state)
+    propose(drafter, state, 2)
     engine.broken = True
     with pytest.raises(RuntimeError, match="the engine broke"):
-        propose(drafter, held, 2)
+        propose(drafter, state, 2)
     engine.broken = False
-    assert propose(drafter, held, 2) == plain(held, 2)
+    assert propose(drafter, state, 2) == plain(state, 2)
 
 
 def test_drafting_ends_in_time_for_the_most_urgent_session() -> None:
@@ -237,12 +237,12 @@ def prefill(drafter):
 def test_a_prompt_is_prefilled_in_chunks_before_the_first_round():
     engine = RecordingEngine(OPTIONS)
     drafter = ModelDrafter(engine, step_tokens=16)
-    held = session(tokens=[n % 60 for n in range(100)], sampling=SAMPLED)
-    drafter.open(held)
+    state = session(tokens=[n % 60 for n in range(100)], sampling=SAMPLED)
+    drafter.open(state)
     prefill(drafter)
     assert [plan.rows for plan in engine.plans] == [16] * 6 + [4]
-    held.tokens.append(5)
-    assert propose(drafter, held, 4) == plain(held, 4)
+    state.tokens.append(5)
+    assert propose(drafter, state, 4) == plain(state, 4)
     assert engine.rows == 104
 
 

@@ -37,15 +37,15 @@ def propose(drafter: NgramDrafter, tokens: list[int], count: int, session_id: st
     count=st.integers(1, 12),
     window=st.sampled_from([8, 20, 1000]),
 )
-def test_proposes_what_the_naive_search_finds_however_the_text_grew(
+def test_proposals_match_the_naive_search_however_the_text_grew(
     tokens: list[int], cuts: list[int], span: tuple[int, int], count: int, window: int
 ) -> None:
     drafter = NgramDrafter(*span, window=window)
-    held = session(tokens=tokens[:1])
-    drafter.open(held)
+    state = session(tokens=tokens[:1])
+    drafter.open(state)
     for length in sorted({1, *(cut for cut in cuts if cut < len(tokens)), len(tokens)}):
-        held.tokens.extend(tokens[len(held.tokens) : length])
-        assert propose(drafter, held.tokens, count) == naive(held.tokens, count, *span, window)
+        state.tokens.extend(tokens[len(state.tokens) : length])
+        assert propose(drafter, state.tokens, count) == naive(state.tokens, count, *span, window)
 
 
 def test_a_repeating_pattern_goes_on_from_its_own_draft() -> None:
@@ -72,9 +72,9 @@ def test_nothing_that_repeats_means_no_draft() -> None:
 
 def test_tokens_beyond_the_base_are_not_looked_at() -> None:
     drafter = NgramDrafter(2, 5)
-    held = session(tokens=[1, 2, 3, 1, 2])
-    drafter.open(held)
-    held.tokens.extend([50, 60])  # appended by the worker meanwhile
+    state = session(tokens=[1, 2, 3, 1, 2])
+    drafter.open(state)
+    state.tokens.extend([50, 60])  # appended by the worker meanwhile
     assert drafter.propose([DraftRequest("s", 5, 2)])[0].tokens == (3, 1)
 
 
@@ -85,7 +85,7 @@ def test_memory_is_bounded_by_the_window() -> None:
     assert index.num_entries == 3 * 50
 
 
-def test_the_least_recently_used_index_goes_first_and_comes_back() -> None:
+def test_the_least_recently_used_index_is_evicted_and_rebuilt() -> None:
     drafter = NgramDrafter(2, 3, window=100, max_indexed_tokens=150)
     tokens = [*range(60), 0, 1]
     for name in ("a", "b", "c"):
@@ -99,12 +99,12 @@ def test_the_least_recently_used_index_goes_first_and_comes_back() -> None:
     assert drafter._num_indexed == 0
 
 
-def test_a_long_prompt_is_taken_in_over_several_calls() -> None:
+def test_a_long_prompt_is_indexed_over_several_calls() -> None:
     drafter = NgramDrafter(2, 3, catch_up_tokens=40)
     tokens = [*range(90), 0, 1]
     drafter.open(session("long", tokens))
-    answers = [propose(drafter, tokens, 2, "long") for _ in range(3)]
-    assert answers == [[], [], [2, 3]]
+    proposals = [propose(drafter, tokens, 2, "long") for _ in range(3)]
+    assert proposals == [[], [], [2, 3]]
 
 
 def test_reopening_forgets_the_old_text() -> None:

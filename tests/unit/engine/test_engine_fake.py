@@ -72,7 +72,7 @@ def test_quality_sets_how_often_a_draft_agrees() -> None:
     assert rates[3] == 1
 
 
-def test_text_is_readable_and_ends_as_often_as_asked() -> None:
+def test_text_is_readable_and_eos_has_the_configured_rate() -> None:
     codec = TextCodec(fake_tokenizer_files())
     text = codec.decode(generate(FakeEngine(FakeOptions(eos=0)), 200))
     assert sum(letter == " " or letter.islower() for letter in text) > 180
@@ -84,7 +84,7 @@ def test_text_is_readable_and_ends_as_often_as_asked() -> None:
     assert FakeEngine().info.eos_token_ids == (IM_END,)
 
 
-def test_time_is_a_parameter() -> None:
+def test_step_time_is_configurable() -> None:
     slept: list[float] = []
     options = parse_options("fake:step_ms=3,row_ms=0.5,quality=0.8")
     assert options == FakeOptions(step_ms=3, row_ms=0.5, quality=0.8)

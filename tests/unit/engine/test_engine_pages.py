@@ -96,7 +96,7 @@ def test_invalid_plans_fail_an_assertion(bad: StepPlan, message: str) -> None:
     assert table.session_pages("a").length == 3
 
 
-def test_a_step_that_fails_leaves_what_was_before_its_start() -> None:
+def test_a_failed_step_restores_the_earlier_state() -> None:
     table = BlockTable(64)
     table.reserve("a", 20)
     table.commit(plan(("a", 0, 12)))
@@ -115,7 +115,7 @@ def test_pages_always_add_up(moves: list[tuple[str, int]]) -> None:
         table.check_integrity()
 
 
-def test_a_prefix_is_shared_while_it_is_held_and_after() -> None:
+def test_a_prefix_is_shared_while_in_use_and_after_release() -> None:
     table = BlockTable(20 * PAGE)
     assert compute(table, "a", TEXT[:40]) == 0
     assert compute(table, "b", TEXT[:40]) == 32
@@ -136,7 +136,7 @@ def test_the_last_token_is_always_computed() -> None:
     assert admit(table, "c", TEXT[:33]) == 32
 
 
-def test_what_is_not_published_is_not_shared() -> None:
+def test_unpublished_pages_are_not_shared() -> None:
     table = BlockTable(20 * PAGE)
     assert admit(table, "a", TEXT[:40], max_len=60) == 0
     table.commit(plan(("a", 0, 40)))
@@ -165,7 +165,7 @@ def test_page_hashes_cover_the_whole_prefix() -> None:
     assert len({found(1, 2, 3, 4)[1], found(9, 2, 3, 4)[1], found(3, 4)[0], found(1, 2)[0]}) == 4
 
 
-def test_the_least_recently_used_is_evicted_first_and_ends_before_beginnings() -> None:
+def test_eviction_is_least_recently_used_first_and_tails_before_heads() -> None:
     table = BlockTable(6 * PAGE)
     old, new = TEXT[:33], tuple(reversed(TEXT))[:33]
     compute(table, "old", old, max_len=33)

@@ -46,14 +46,14 @@ def test_calls_fit_the_schemas_of_their_tools(fits: Any) -> None:
     assert [fits(call_grammar(SCHEMAS, max_calls=1), text) for text in CALLS] == [True, True, False]
 
 
-def test_text_may_come_instead_and_what_begins_like_a_call_is_one(fits: Any) -> None:
+def test_text_is_allowed_but_a_call_once_begun_must_be_valid(fits: Any) -> None:
     source = call_or_text_grammar(SCHEMAS)
     texts = ["", "hello\nthere", "[1, 2]", '[{"nam', "{}", f"I said {STOP}"]
     assert [fits(source, text) for text in [*CALLS, *texts]] == [True] * (len(CALLS) + len(texts))
     assert not any(fits(source, text) for text in NO_CALLS)
 
 
-def test_a_value_may_come_instead(fits: Any) -> None:
+def test_a_structured_output_is_allowed_instead_of_a_call(fits: Any) -> None:
     source = call_or_value_grammar(SCHEMAS, '{"type": "object", "properties": {"sum": {"type": "integer"}}}')
     assert [fits(source, text) for text in [*CALLS, '{"sum": 5}']] == [True] * (len(CALLS) + 1)
     assert not any(fits(source, text) for text in [*NO_CALLS, "5", '{"sum": "5"}'])

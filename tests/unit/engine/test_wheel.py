@@ -22,7 +22,7 @@ def hook() -> KernelsHook:
 
 def library(folder: Path, name: str, *strings: str) -> Path:
     path = folder / name
-    path.write_bytes(b"\x7fELF\0" + b"".join(each.encode() + b"\0" for each in strings))
+    path.write_bytes(b"\x7fELF\0" + b"".join(entry.encode() + b"\0" for entry in strings))
     return path
 
 
@@ -42,19 +42,19 @@ def test_a_wheel_without_a_compiler_is_an_error_that_says_so(
     compiler: str, why: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("CXX", compiler)
-    if compiler == "false" and not any(each.machine == platform.machine() for each in variants.VARIANTS):
+    if compiler == "false" and not any(entry.machine == platform.machine() for entry in variants.VARIANTS):
         pytest.skip("no kernels for this kind of machine")
     with pytest.raises(SystemExit, match="1"):
         hook().initialize("standard", {})
     assert why in "".join(capsys.readouterr())
 
 
-def test_a_wheel_carries_every_variant_of_its_machine_where_the_engine_looks(tmp_path: Path) -> None:
+def test_a_wheel_contains_every_kernel_variant_where_the_engine_looks(tmp_path: Path) -> None:
     compiler = tmp_path / "compiler"
     compiler.write_text("#!/bin/sh\nwhile [ $# -gt 1 ]; do shift; done\necho compiled >$1\n")  # the target comes last
     compiler.chmod(0o755)
     built = compiled(ROOT, tmp_path, str(compiler))
-    expected = [each.bundled for each in variants.VARIANTS if each.machine == platform.machine()]
+    expected = [entry.bundled for entry in variants.VARIANTS if entry.machine == platform.machine()]
     assert [path.name for path in built] == [path.name for path in expected]
     assert all(path.read_text() == "compiled\n" for path in built)
     assert {path.parent for path in expected} <= {ROOT / "services" / hatch_build.CARRIED}
@@ -71,11 +71,11 @@ def test_a_wheel_carries_every_variant_of_its_machine_where_the_engine_looks(tmp
         (("libc.so.6",), "linux"),  # another C library
     ],
 )
-def test_a_wheel_is_for_the_machines_that_have_what_it_needs(
+def test_the_platform_tag_follows_the_libraries_requirements(
     tmp_path: Path, strings: tuple[str, ...], tag: str
 ) -> None:
     least = library(tmp_path, "least.so", "GLIBC_2.2.5") if "GLIBC" in "".join(strings) else None
-    libraries = [each for each in (least, library(tmp_path, "other.so", *strings)) if each]
+    libraries = [entry for entry in (least, library(tmp_path, "other.so", *strings)) if entry]
     assert platform_tag(libraries) == f"{tag}_{platform.machine()}"
 
 

@@ -1,4 +1,4 @@
-"""A router with its gRPC door, traces and audit log over scripted workers; and the command line."""
+"""A router with a gRPC frontend, tracing and an audit log over scripted workers, and a runner for the CLI."""
 
 from __future__ import annotations
 
@@ -27,33 +27,34 @@ from tests.waiting import FOREVER_S, PATIENCE_S
 
 
 @dataclass
-class Watched:
+class ObservedRouter:
     router: Router
     client: AsyncClient
     address: str
-    collector: Collector  # has all spans once the block is over
+    collector: Collector  # has every span once the block has exited
 
 
 @asynccontextmanager
 async def watched(
     folder: Path, drafts: Sequence[ScriptedDraft] = (), telemetry: dict[str, Any] | None = None, **settings: Any
-) -> AsyncIterator[Watched]:
+) -> AsyncIterator[ObservedRouter]:
+    """Start a router that writes its audit log to ``folder`` and exports spans to a collector."""
     audit = AuditConfig(folder=str(folder), on_write_error="block")
     async with collecting() as collector:
-        told = {"otlp_endpoint": collector.endpoint, "slow_s": FOREVER_S, **(telemetry or {})}
-        tracing = setup(Telemetry.model_validate(told), "router", "i")
+        telemetry_config = {"otlp_endpoint": collector.endpoint, "slow_s": FOREVER_S, **(telemetry or {})}
+        tracing = setup(Telemetry.model_validate(telemetry_config), "router", "i")
         spans = OtelRouterSpans(tracing)
         async with cluster([ScriptedVerifier()], drafts or [ScriptedDraft()], spans, audit=audit, **settings) as router:
             server = grpc_ingress(router, OPEN, "127.0.0.1", 0, max_calls=256, shared=False)
             address = f"127.0.0.1:{await server.start()}"
             try:
                 async with AsyncClient(address) as client:
-                    yield Watched(router, client, address, collector)
+                    yield ObservedRouter(router, client, address, collector)
             finally:
                 await server.stop(0)
         await asyncio.to_thread(tracing.shutdown, PATIENCE_S)
 
 
 async def run(line: str) -> Result:
-    """Of ``paceline``, beside the event loop that serves it."""
+    """Run a ``paceline`` command in a thread, so that the event loop can serve it."""
     return await asyncio.to_thread(CliRunner().invoke, paceline, line, catch_exceptions=False)

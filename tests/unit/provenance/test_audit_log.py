@@ -1,4 +1,4 @@
-"""The files of an audit log: whatever is done to them is named, and a disk that fails tears nothing."""
+"""Audit log files: verification reports any tampering, and a failing disk leaves no torn record."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ ROUND = fact(NO_TRACE)
 
 
 class Disk:
-    """That writes a little at a time, and can be full or hang."""
+    """A fake disk that makes short writes, and can fill up or hang."""
 
     def __init__(self) -> None:
-        self.room, self.refusals, self.turning = 1 << 40, 0, threading.Event()
-        self.turning.set()
+        self.capacity, self.num_failed_writes, self.responsive = 1 << 40, 0, threading.Event()
+        self.responsive.set()
 
-    def write(self, file: int, data: bytes, at: int) -> int:
-        self.turning.wait(PATIENCE_S)
-        if at >= self.room:
-            self.refusals += 1
+    def write(self, file: int, data: bytes, offset: int) -> int:
+        self.responsive.wait(PATIENCE_S)
+        if offset >= self.capacity:
+            self.num_failed_writes += 1
             raise OSError(errno.ENOSPC, "No space left on device")
-        return os.pwrite(file, data[: min(self.room - at, 100_000)], at)
+        return os.pwrite(file, data[: min(self.capacity - offset, 100_000)], offset)
 
 
 def writer_of(folder: Path, disk: Disk | None = None, **settings: Any) -> AuditWriter:
@@ -50,12 +50,12 @@ def writer_of(folder: Path, disk: Disk | None = None, **settings: Any) -> AuditW
 
 
 def findings(folder: Path) -> list[str]:
-    return [each for file in verify(folder, folder / "anchors") for each in file.findings]
+    return [finding for file in verify(folder, folder / "anchors") for finding in file.findings]
 
 
 @pytest.fixture
 async def log(tmp_path: Path) -> Path:
-    """Of six records, sealed."""
+    """A sealed log of six records."""
     writer = writer_of(tmp_path, fsync_s=FOREVER_S)
     writer.append([{"n": n} for n in range(5)])
     await writer.close()
@@ -65,16 +65,16 @@ async def log(tmp_path: Path) -> Path:
 
 
 def test_every_flipped_byte_is_found_at_its_record(log: Path) -> None:
-    whole = log.read_bytes()
-    for place in range(len(whole)):
-        log.write_bytes(whole[:place] + bytes([whole[place] ^ 1]) + whole[place + 1 :])
-        number, found = 1 + whole[:place].count(b"\n"), findings(log.parent)
-        assert f"record {number} " in found[0]
-        assert whole[place] in b" \n" or found == [f"record {number} was changed"]
+    original = log.read_bytes()
+    for offset in range(len(original)):
+        log.write_bytes(original[:offset] + bytes([original[offset] ^ 1]) + original[offset + 1 :])
+        number, reported = 1 + original[:offset].count(b"\n"), findings(log.parent)
+        assert f"record {number} " in reported[0]
+        assert original[offset] in b" \n" or reported == [f"record {number} was changed"]
 
 
 @pytest.mark.parametrize(
-    ("edit", "words"),
+    ("edit", "finding"),
     [
         (lambda lines: lines[:2] + lines[3:], "record 3 is missing"),
         (lambda lines: lines[2:], "records 1 to 2 are missing"),
@@ -90,26 +90,32 @@ def test_every_flipped_byte_is_found_at_its_record(log: Path) -> None:
         ),
     ],
 )
-def test_what_was_done_is_named(log: Path, edit: Callable[[list[bytes]], list[bytes]], words: str) -> None:
+def test_each_kind_of_tampering_is_reported(
+    log: Path, edit: Callable[[list[bytes]], list[bytes]], finding: str
+) -> None:
     log.write_bytes(b"".join(edit(log.read_bytes().splitlines(keepends=True))))
-    assert findings(log.parent) == [words]
+    assert findings(log.parent) == [finding]
 
 
-def test_a_file_cannot_go_or_take_another_name_unnoticed(log: Path) -> None:
+def test_a_missing_or_renamed_file_is_reported(log: Path) -> None:
     log.rename(log.with_stem("other"))
-    assert [each[:16] for each in findings(log.parent)] == ["the file is miss", "it has no anchor", "record 1 was cha"]
+    assert [finding[:16] for finding in findings(log.parent)] == [
+        "the file is miss",
+        "it has no anchor",
+        "record 1 was cha",
+    ]
 
 
-def test_a_packed_file_is_verified_too(log: Path) -> None:
+def test_a_compressed_file_is_verified_too(log: Path) -> None:
     clean_up(AuditConfig(folder=str(log.parent)), time.time())
     assert (log.exists(), findings(log.parent)) == (False, [])
-    whole = (packed := log.with_suffix(".log.zst")).read_bytes()
-    for damaged in (whole[:50], whole[:50] + bytes([whole[50] ^ 255]) + whole[51:]):
-        packed.write_bytes(damaged)
+    original = (compressed := log.with_suffix(".log.zst")).read_bytes()
+    for damaged in (original[:50], original[:50] + bytes([original[50] ^ 255]) + original[51:]):
+        compressed.write_bytes(damaged)
         assert findings(log.parent)
 
 
-async def test_files_are_rotated_packed_and_removed_but_never_one_that_is_open(tmp_path: Path) -> None:
+async def test_files_are_rotated_compressed_and_deleted_except_the_open_one(tmp_path: Path) -> None:
     writer, config = writer_of(tmp_path, file_bytes=1024, fsync_s=0.01), AuditConfig(folder=str(tmp_path))
     for _ in range(4):
         writer.append([{"text": "x" * 1024}])
@@ -125,50 +131,50 @@ async def test_files_are_rotated_packed_and_removed_but_never_one_that_is_open(t
     assert (list(list_log_files(tmp_path)), findings(tmp_path)) == (names[3:], [])
 
 
-def session_on(writer: AuditWriter, *, blocking: bool = False) -> Auditor:
+def auditor_with_session(writer: AuditWriter, *, blocking: bool = False) -> Auditor:
     auditor = Auditor(writer, dict, blocking=blocking)
     auditor.session_started(RequestFact(session_id="s", sampling=SamplingParams()), None)
     auditor.round_ended(ROUND)
     return auditor
 
 
-async def test_with_block_a_token_waits_until_a_full_disk_has_room(tmp_path: Path) -> None:
-    (disk := Disk()).room = 100
-    auditor = session_on(writer_of(tmp_path, disk, on_write_error="block"), blocking=True)
+async def test_block_policy_holds_tokens_until_a_full_disk_has_space(tmp_path: Path) -> None:
+    (disk := Disk()).capacity = 100
+    auditor = auditor_with_session(writer_of(tmp_path, disk, on_write_error="block"), blocking=True)
     waiting = asyncio.create_task(auditor.wait_recorded("s", completed(), FOREVER_S))
-    await until(lambda: disk.refusals > 1)
+    await until(lambda: disk.num_failed_writes > 1)
     with pytest.raises(DeadlineExceeded):
         await auditor.wait_recorded("s", completed(), 0.01)
     auditor.writer.append([{}] * MAX_PENDING)
     with pytest.raises(Unavailable):
         auditor.session_started(RequestFact(session_id="next"), None)
     assert not waiting.done()
-    disk.room = 1 << 40
+    disk.capacity = 1 << 40
     assert await bounded(waiting) == completed()
     await auditor.writer.close()
     assert findings(tmp_path) == []
 
 
-async def test_with_degrade_it_is_marked_and_what_is_dropped_is_said(tmp_path: Path) -> None:
-    (disk := Disk()).turning.clear()
-    auditor = session_on(writer := writer_of(tmp_path, disk, wait_ms=1))
+async def test_degrade_policy_marks_the_response_unaudited_and_counts_dropped_records(tmp_path: Path) -> None:
+    (disk := Disk()).responsive.clear()
+    auditor = auditor_with_session(writer := writer_of(tmp_path, disk, wait_ms=1))
     marked = replace(completed(), unaudited=True)
     assert await auditor.wait_recorded("s", completed(), FOREVER_S) == marked
     writer.append([{}] * MAX_PENDING)
     auditor.round_ended(ROUND)
-    disk.turning.set()
+    disk.responsive.set()
     await until(lambda: writer.done == writer.appended)
     assert await auditor.wait_recorded("s", completed(), FOREVER_S) == marked
     await writer.close()
     assert [(file.findings, file.dropped) for file in verify(tmp_path, tmp_path / "anchors")] == [([], 1)]
 
 
-async def test_a_folder_that_cannot_be_is_refused_at_the_start() -> None:
+async def test_an_unusable_folder_is_rejected_at_startup() -> None:
     with pytest.raises(InvalidRequest, match=r"audit\.folder"):
         writer_of(Path(__file__))
 
 
 @pytest.mark.parametrize("text", ["a\nb\r", "é\u2028🙂", "\ud800", "\x00"])
-def test_any_text_is_one_line_and_comes_back(text: str) -> None:
+def test_any_text_round_trips_as_one_line(text: str) -> None:
     (line,) = ChainHead(b"name").extended([{"text": text}])[0].splitlines()
     assert json.loads(line.split(b" ", 2)[2]) == {"text": text}

@@ -1,4 +1,4 @@
-"""Guardrails by themselves, on made-up rounds; then in a router, whose drafter goes wrong."""
+"""Guardrails on synthetic rounds, and in a router whose drafter degrades."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from paceline.telemetry.registry import MetricRegistry
 from paceline_client import Generation, Speculation
 
 from tests.deploy.helm import DEPLOY
-from tests.unit.provenance.kit import Watched, run, watched
+from tests.unit.provenance.kit import ObservedRouter, run, watched
 from tests.unit.router.router_workers import DraftScript, ScriptedDraft, plain
 from tests.waiting import FOREVER_S, until
 
@@ -34,7 +34,7 @@ CANARY = "{version: 1, canaries: [{candidate: new, incumbent: small, share: 0.5,
 
 
 class Traffic:
-    """Sessions one after the other, a round every 10 ms."""
+    """Feeds the guardrails one session after another, with a round every 10 ms."""
 
     def __init__(self, rules: str, seed: int = 0) -> None:
         self.guardrails, self.now = Guardrails(), 0.0
@@ -45,41 +45,52 @@ class Traffic:
         self.guardrails.load(RuleBook.model_validate(yaml.safe_load(rules)))
 
     def run(
-        self, sessions: int, chance: float, *, rounds: int = 40, new: float = 0, failed: bool = False, **others: Any
+        self,
+        sessions: int,
+        acceptance: float,
+        *,
+        rounds: int = 40,
+        new: float = 0,
+        failed: bool = False,
+        **overrides: Any,
     ) -> str:
-        """The events. ``new``: the chance of a canary's drafts."""
-        rulings = []
+        """Run sessions and return the guardrail events. ``acceptance`` is the incumbent's rate, and ``new`` the
+        canary's.
+        """
+        decisions = []
         for name in itertools.islice(self._names, sessions):
             canary = "small" in self.guardrails.steering.deprioritised(name)
             scope = replace(SCOPE, drafter="new") if canary else SCOPE
             for _ in range(rounds):
                 self.now += 0.01
-                hit = self._rng.random() < (new if canary else chance)
-                seen = Reading(name, scope, "dspark", scope.drafter, 1, 1, hit, 1 + hit, chance, 0.01)
-                rulings += self.guardrails.add(replace(seen, **others) if canary or not new else seen, self.now)
-            rulings += self.guardrails.add(Reading(name, scope, failed=failed), self.now)
-        return " ".join(each.event for each in rulings)
+                accepted = self._rng.random() < (new if canary else acceptance)
+                reading = Reading(name, scope, "dspark", scope.drafter, 1, 1, accepted, 1 + accepted, acceptance, 0.01)
+                decisions += self.guardrails.add(
+                    replace(reading, **overrides) if canary or not new else reading, self.now
+                )
+            decisions += self.guardrails.add(Reading(name, scope, failed=failed), self.now)
+        return " ".join(decision.event for decision in decisions)
 
 
-def test_a_drafter_that_drifts_is_off_until_a_probe_finds_it_well() -> None:
-    it = Traffic(DRIFT)
-    assert (it.run(20, 0.6), it.run(4, 0.01)) == ("", "fired")
-    assert it.guardrails.steering.restrictions == (Restriction(Scope("small", "big"), 0),)
-    it.now += 60
-    assert it.run(4, 0.01) == "probing confirmed"
-    it.load(DRIFT.replace("1,", "2,", 1))
-    assert it.guardrails.drifted(SCOPE)
-    it.now += 60
-    assert (it.run(2, 0.6), len(it.guardrails.steering.restrictions)) == ("probing recovered", 0)
+def test_a_drifting_drafter_is_disabled_until_a_probe_succeeds() -> None:
+    traffic = Traffic(DRIFT)
+    assert (traffic.run(20, 0.6), traffic.run(4, 0.01)) == ("", "fired")
+    assert traffic.guardrails.steering.restrictions == (Restriction(Scope("small", "big"), 0),)
+    traffic.now += 60
+    assert traffic.run(4, 0.01) == "probing confirmed"
+    traffic.load(DRIFT.replace("1,", "2,", 1))
+    assert traffic.guardrails.drifted(SCOPE)
+    traffic.now += 60
+    assert (traffic.run(2, 0.6), len(traffic.guardrails.steering.restrictions)) == ("probing recovered", 0)
 
 
-def test_neither_harder_text_nor_one_callers_nonsense_is_drift() -> None:
-    it = Traffic(DRIFT)
-    assert it.run(20, 0.6) + it.run(1, 0.0, rounds=2000) + it.run(200, 0.4) == ""
+def test_harder_text_and_one_outlier_session_are_not_drift() -> None:
+    traffic = Traffic(DRIFT)
+    assert traffic.run(20, 0.6) + traffic.run(1, 0.0, rounds=2000) + traffic.run(200, 0.4) == ""
 
 
 @pytest.mark.parametrize(
-    ("rule", "trouble"),
+    ("rule", "degradation"),
     [
         ("signal: acceptance, limit: 0.3", {"accepted": 0}),
         ("signal: calibration, limit: 0.2", {"confidence": 0.99}),
@@ -88,15 +99,15 @@ def test_neither_harder_text_nor_one_callers_nonsense_is_drift() -> None:
         ("signal: spending, limit: 5000", {"drafted": 8}),
     ],
 )
-def test_each_signal_fires_and_recovers(rule: str, trouble: dict[str, Any]) -> None:
-    it = Traffic(f"{{version: 1, rules: [{{name: it, {rule}}}]}}")
-    assert (it.run(30, 0.6), it.run(30, 0.6, **trouble)) == ("", "fired")
-    it.now += 3700
-    assert it.run(30, 0.6) == "probing recovered"
+def test_each_signal_fires_and_recovers(rule: str, degradation: dict[str, Any]) -> None:
+    traffic = Traffic(f"{{version: 1, rules: [{{name: it, {rule}}}]}}")
+    assert (traffic.run(30, 0.6), traffic.run(30, 0.6, **degradation)) == ("", "fired")
+    traffic.now += 3700
+    assert traffic.run(30, 0.6) == "probing recovered"
 
 
 @pytest.mark.parametrize(
-    ("more", "fires", "acts"),
+    ("fields", "fires", "acts"),
     [
         ("drafter: dspark, tenant: acme, domain: code", True, True),
         ("drafter: small", True, True),
@@ -104,33 +115,35 @@ def test_each_signal_fires_and_recovers(rule: str, trouble: dict[str, Any]) -> N
         *((f"{name}: other", False, False) for name in ("drafter", "tenant", "domain")),
     ],
 )
-def test_a_rule_keeps_to_its_scope(more: str, fires: bool, acts: bool) -> None:
-    it = Traffic(f"{{version: 1, rules: [{{name: it, signal: acceptance, limit: 0.3, action: off, {more}}}]}}")
-    assert (bool(it.run(20, 0.0)), bool(it.guardrails.steering.strictest(SCOPE))) == (fires, acts)
-    assert bool(it.guardrails.steering.strictest(replace(SCOPE, tenant="next"))) == (acts and "acme" not in more)
+def test_a_rule_applies_only_within_its_scope(fields: str, fires: bool, acts: bool) -> None:
+    traffic = Traffic(f"{{version: 1, rules: [{{name: it, signal: acceptance, limit: 0.3, action: off, {fields}}}]}}")
+    assert (bool(traffic.run(20, 0.0)), bool(traffic.guardrails.steering.strictest(SCOPE))) == (fires, acts)
+    assert bool(traffic.guardrails.steering.strictest(replace(SCOPE, tenant="next"))) == (acts and "acme" not in fields)
 
 
 @pytest.mark.parametrize(
     ("new", "seconds", "event"), [(0.7, 0.01, "promoted"), (0.3, 0.01, "rolled_back"), (0.7, 0.02, "rolled_back")]
 )
 def test_a_canary_must_be_better_and_no_slower(new: float, seconds: float, event: str) -> None:
-    it = Traffic(CANARY)
-    assert it.run(80, 0.5, new=new, seconds=seconds) == event
-    assert it.guardrails.steering.splits[0].share == (event == "promoted")
+    traffic = Traffic(CANARY)
+    assert traffic.run(80, 0.5, new=new, seconds=seconds) == event
+    assert traffic.guardrails.steering.splits[0].share == (event == "promoted")
 
 
-def test_an_equal_canary_is_hardly_ever_promoted_though_it_is_looked_at_all_the_time() -> None:
+def test_an_equal_canary_is_rarely_promoted_despite_continuous_testing() -> None:
     events = [Traffic(CANARY, seed).run(340, 0.5, new=0.5, rounds=4) for seed in range(60)]
     assert events.count("rolled_back") >= 57
 
 
 def test_a_rule_rolls_a_canary_back_before_its_trial_could() -> None:
-    it = Traffic(CANARY[:-1] + ", rules: [{name: it, signal: acceptance, limit: 0.1, window: 40, action: roll_back}]}")
-    assert it.run(10, 0.5, new=0.001) == "fired rolled_back"
+    traffic = Traffic(
+        CANARY[:-1] + ", rules: [{name: it, signal: acceptance, limit: 0.1, window: 40, action: roll_back}]}"
+    )
+    assert traffic.run(10, 0.5, new=0.001) == "fired rolled_back"
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("", "version: expected one"),
         ("rules: [", "guardrails: expected valid YAML"),
@@ -143,18 +156,18 @@ def test_a_rule_rolls_a_canary_back_before_its_trial_could() -> None:
     ],
     ids=lambda value: value[:12],
 )
-async def test_a_file_is_checked(tmp_path: Path, text: str, words: str) -> None:
+async def test_the_check_command_validates_a_rules_file(tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "rules").write_text(text)
-    assert words in (await run(f"guardrails check {tmp_path}/rules")).output
+    assert message in (await run(f"guardrails check {tmp_path}/rules")).output
 
 
 # In a router ----------------------------------------------------------------------------------------------------------
 
 
-async def answered(it: Watched, tokens: int = 60) -> Generation:
-    answer = await it.client.generate("abc", max_tokens=tokens, seed=1, speculation=Speculation("fixed", 4))
-    assert answer.token_ids == plain(b"abc", tokens, 1)
-    return answer
+async def generate(env: ObservedRouter, tokens: int = 60) -> Generation:
+    response = await env.client.generate("abc", max_tokens=tokens, seed=1, speculation=Speculation("fixed", 4))
+    assert response.token_ids == plain(b"abc", tokens, 1)
+    return response
 
 
 @pytest.mark.parametrize(
@@ -165,24 +178,24 @@ async def answered(it: Watched, tokens: int = 60) -> Generation:
         ({"action": "other_drafter", "instead": "other"}, ("other", 4)),
     ],
 )
-async def test_an_action_takes_hold_within_an_answer_and_a_new_file_lifts_it(
+async def test_an_action_applies_mid_request_and_a_new_file_lifts_it(
     tmp_path: Path, action: dict[str, object], last: tuple[str, int]
 ) -> None:
     rule = {"name": "floor", "signal": "acceptance", "limit": 0.1, "window": 10, "reprobe_s": FOREVER_S} | action
     (path := tmp_path / "rules").write_text(json.dumps({"version": "a", "rules": [rule]}))
     drafts = [ScriptedDraft(DraftScript(wrong_every=1)), ScriptedDraft(DraftScript(drafters=("other",), model_id="b"))]
-    async with watched(tmp_path, drafts, guardrails_file=str(path), default_drafter="ngram") as it:
-        async with it.client.stream("abc", max_tokens=80, seed=1, speculation=Speculation("fixed", 4)) as stream:
+    async with watched(tmp_path, drafts, guardrails_file=str(path), default_drafter="ngram") as env:
+        async with env.client.stream("abc", max_tokens=80, seed=1, speculation=Speculation("fixed", 4)) as stream:
             rounds = [(chunk.drafter, chunk.drafted) async for chunk in stream]
             assert (await stream.result()).token_ids == plain(b"abc", 80, 1)
         assert 10 <= rounds.count(("ngram", 4)) <= 11
         assert rounds[-3] == last
         path.write_text("version: b")
-        await until(lambda: ("guardrails", "loaded", 2) in it.router.snapshot().oversight.rulings)
-        assert (await answered(it)).speculation.per_round_verified.count(4) > 20
+        await until(lambda: ("guardrails", "loaded", 2) in env.router.snapshot().oversight.rulings)
+        assert (await generate(env)).speculation.per_round_verified.count(4) > 20
 
 
-async def test_a_decision_is_told_everywhere_and_found_again_in_recorded_traffic(tmp_path: Path) -> None:
+async def test_a_decision_reaches_webhook_metrics_traces_and_audit_log_and_is_reproducible(tmp_path: Path) -> None:
     alerts = []
 
     async def hook(request: web.BaseRequest) -> web.Response:
@@ -194,32 +207,32 @@ async def test_a_decision_is_told_everywhere_and_found_again_in_recorded_traffic
         rules = json.dumps({"version": "a", "webhook": str(server.make_url("/")), "rules": [rule]})
         (path := tmp_path / "rules").write_text(rules)
         drafts = [ScriptedDraft(DraftScript(wrong_every=1))]
-        async with watched(tmp_path, drafts, {"sample_ratio": 0}, guardrails_file=str(path)) as it:
+        async with watched(tmp_path, drafts, {"sample_ratio": 0}, guardrails_file=str(path)) as env:
             path.write_text("rules: [")
-            await until(lambda: ("guardrails", "refused", 1) in it.router.snapshot().oversight.rulings)
-            await answered(it)
-            await answered(it)
+            await until(lambda: ("guardrails", "refused", 1) in env.router.snapshot().oversight.rulings)
+            await generate(env)
+            await generate(env)
             await until(lambda: len(alerts) == 2)
-            (metrics := RouterMetrics(MetricRegistry(), "none")).watch(it.router)
+            (metrics := RouterMetrics(MetricRegistry(), "none")).watch(env.router)
             assert 'decisions_total{event="fired",rule="floor"} 1' in metrics.pages()["/metrics"]()
-    words, label = "floor fired for guess: acceptance is 0, its limit 0.1; alert", alerts[1]["guardrails"]
-    assert alerts[1]["text"] == it.collector.named(names.GUARDRAIL)[-1].span.events[0].name == words
-    traced = [each.attributes for each in it.collector.named(names.GENERATE)]
-    assert [(each[names.DRIFT], each["paceline.version.guardrails"]) for each in traced] == [(True, label)] * 2
+    message, label = "floor fired for guess: acceptance is 0, its limit 0.1; alert", alerts[1]["guardrails"]
+    assert alerts[1]["text"] == env.collector.named(names.GUARDRAIL)[-1].span.events[0].name == message
+    traced = [span.attributes for span in env.collector.named(names.GENERATE)]
+    assert [(span[names.DRIFT], span["paceline.version.guardrails"]) for span in traced] == [(True, label)] * 2
     first, _ = read_responses(tmp_path, lambda _: True)
     assert (first.request["guardrails"], first.decisions[0]["event"]) == (label, "fired")
     path.write_text(rules)
-    assert words in (await run(f"guardrails test {path} --against {tmp_path}")).stdout
+    assert message in (await run(f"guardrails test {path} --against {tmp_path}")).stdout
 
 
 async def test_sessions_stay_with_their_arm_until_a_canary_is_rolled_back(tmp_path: Path) -> None:
     (path := tmp_path / "rules").write_text(CANARY.replace("small", "guess"))
     drafts = [ScriptedDraft(), worse := ScriptedDraft(DraftScript(wrong_every=1, model_id="new"))]
-    async with watched(tmp_path, drafts, {"level": "off"}, guardrails_file=str(path)) as it:
-        await asyncio.gather(*(answered(it, 30) for _ in range(19)))
+    async with watched(tmp_path, drafts, {"level": "off"}, guardrails_file=str(path)) as env:
+        await asyncio.gather(*(generate(env, 30) for _ in range(19)))
         assert 0 < worse.opened < drafts[0].opened + worse.opened == 19
-        await asyncio.gather(*(answered(it, 30) for _ in range(60)))
-        assert ("canary", "rolled_back", 1) in it.router.snapshot().oversight.rulings
+        await asyncio.gather(*(generate(env, 30) for _ in range(60)))
+        assert ("canary", "rolled_back", 1) in env.router.snapshot().oversight.rulings
         before = worse.opened
-        await asyncio.gather(*(answered(it, 30) for _ in range(10)))
+        await asyncio.gather(*(generate(env, 30) for _ in range(10)))
         assert worse.opened == before

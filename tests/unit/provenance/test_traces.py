@@ -1,4 +1,4 @@
-"""Traces of a router: their levels, what is kept though it wasn't sampled, exporters, and Jaeger's side of it."""
+"""Router traces: levels, tail sampling, exporters and the ``paceline trace`` command."""
 
 from __future__ import annotations
 
@@ -34,110 +34,125 @@ from tests.unit.telemetry.test_telemetry_provider import serve
 from tests.waiting import FOREVER_S, PATIENCE_S
 
 
-def jaeger_of(spans: list[Received]) -> test_utils.RawTestServer:
-    """Answers as Jaeger's query API does; ``make traces`` holds the command to a real one."""
+def fake_jaeger(spans: list[Received]) -> test_utils.RawTestServer:
+    """Return a fake of Jaeger's query API. ``make traces`` tests the command against a real Jaeger."""
     traces = defaultdict(list)
-    for each in reversed(spans):
-        tags = [{"key": k, "value": json.dumps(v) if isinstance(v, list) else v} for k, v in each.attributes.items()]
-        parent = [{"refType": "CHILD_OF", "spanID": each.span.parent_span_id.hex()}]
-        span = {"spanID": each.span.span_id.hex(), "operationName": each.name, "references": parent, "tags": tags}
-        traces[each.span.trace_id.hex()].append(span)
+    for received in reversed(spans):
+        tags = [
+            {"key": k, "value": json.dumps(v) if isinstance(v, list) else v} for k, v in received.attributes.items()
+        ]
+        parent = [{"refType": "CHILD_OF", "spanID": received.span.parent_span_id.hex()}]
+        span = {
+            "spanID": received.span.span_id.hex(),
+            "operationName": received.name,
+            "references": parent,
+            "tags": tags,
+        }
+        traces[received.span.trace_id.hex()].append(span)
 
-    async def answer(request: web.BaseRequest) -> web.Response:
+    async def handle(request: web.BaseRequest) -> web.Response:
         wanted = json.loads(request.query.get("tags", "{}")).items()
-        ids = {each.span.trace_id.hex() for each in spans if wanted and wanted <= each.attributes.items()}
-        data = [{"traceID": each, "spans": traces[each]} for each in ids | ({request.url.name} & traces.keys())]
+        ids = {received.span.trace_id.hex() for received in spans if wanted and wanted <= received.attributes.items()}
+        data = [
+            {"traceID": trace_id, "spans": traces[trace_id]} for trace_id in ids | ({request.url.name} & traces.keys())
+        ]
         return web.json_response({"data": data or None}, status=200 if data or wanted else 404)
 
-    return test_utils.RawTestServer(answer)
+    return test_utils.RawTestServer(handle)
 
 
-def authors(answer: Generation) -> list[tuple[int, str, str]]:
-    return [(t.id, t.proposer_model_id or t.verifier_model_id, t.source.value) for t in answer.tokens]
+def provenance(response: Generation) -> list[tuple[int, str, str]]:
+    return [(t.id, t.proposer_model_id or t.verifier_model_id, t.source.value) for t in response.tokens]
 
 
-async def test_traces_of_200_answers_have_every_token_though_a_draft_worker_dies(tmp_path: Path) -> None:
-    drafts, places = [ScriptedDraft(), ScriptedDraft(incarnation="d-2")], asyncio.Semaphore(16)
+async def test_traces_of_200_requests_have_every_token_though_a_draft_worker_dies(tmp_path: Path) -> None:
+    drafts, slots = [ScriptedDraft(), ScriptedDraft(incarnation="d-2")], asyncio.Semaphore(16)
     kinds = (Speculation("fixed", 3, "ngram"), Speculation("fixed", 5, "model"), Speculation(), Speculation("off"))
-    async with watched(tmp_path, drafts, {"level": "round"}) as it:
+    async with watched(tmp_path, drafts, {"level": "round"}) as env:
 
-        async def ask(n: int) -> Generation:
-            async with places:
+        async def generate(n: int) -> Generation:
+            async with slots:
                 if n == 100:
                     await drafts[0].kill()
-                return await it.client.generate("abc", max_tokens=9, request_id=f"{n:032}", speculation=kinds[n % 4])
+                return await env.client.generate("abc", max_tokens=9, request_id=f"{n:032}", speculation=kinds[n % 4])
 
-        answers = await asyncio.gather(*map(ask, range(200)))
-    traced: dict[bytes, list[Any]] = defaultdict(list)
-    for each in it.collector.named(names.ROUND):
-        arrays = (each.attributes[f"paceline.token.{name}"] for name in ("ids", "model_ids", "sources"))
-        traced[each.span.parent_span_id] += zip(*arrays, strict=True)
-        assert not [name for name in each.attributes if name.startswith("gen_ai.")]
-    by_request = {s.attributes[names.REQUEST_ID]: traced[s.span.span_id] for s in it.collector.named(names.GENERATE)}
-    assert by_request == {answer.started.request_id: authors(answer) for answer in answers}
-    request_id = answers[101].started.request_id
-    async with jaeger_of(it.collector.spans) as jaeger:
+        responses = await asyncio.gather(*map(generate, range(200)))
+    by_parent: dict[bytes, list[Any]] = defaultdict(list)
+    for received in env.collector.named(names.ROUND):
+        arrays = (received.attributes[f"paceline.token.{name}"] for name in ("ids", "model_ids", "sources"))
+        by_parent[received.span.parent_span_id] += zip(*arrays, strict=True)
+        assert not [name for name in received.attributes if name.startswith("gen_ai.")]
+    by_request = {
+        s.attributes[names.REQUEST_ID]: by_parent[s.span.span_id] for s in env.collector.named(names.GENERATE)
+    }
+    assert by_request == {response.started.request_id: provenance(response) for response in responses}
+    request_id = responses[101].started.request_id
+    async with fake_jaeger(env.collector.spans) as jaeger:
         for wanted in (request_id, find_responses(tmp_path, request_id)[0].request["trace_id"]):
-            told = json.loads((await run(f"trace {wanted} --jaeger {jaeger.make_url('')} --json")).stdout)
-            assert [(t["id"], t["model"], t["source"]) for t in told["tokens"]] == authors(answers[101])
+            output = json.loads((await run(f"trace {wanted} --jaeger {jaeger.make_url('')} --json")).stdout)
+            assert [(t["id"], t["model"], t["source"]) for t in output["tokens"]] == provenance(responses[101])
         assert "scripted×" in (await run(f"trace {request_id} --jaeger {jaeger.make_url('')}")).stdout
         assert "not sampled" in (await run(f"trace other --jaeger {jaeger.make_url('')}")).stderr
     assert "expected Jaeger's query API" in (await run("trace other --jaeger http://127.0.0.1:1")).stderr
 
 
-async def traced(trouble: str = "", rounds: int = 2, **settings: Any) -> tuple[Collector, bool]:
-    """Of one request; and whether workers were to make spans."""
+async def trace_request(anomaly: str = "", rounds: int = 2, **settings: Any) -> tuple[Collector, bool]:
+    """Trace one request. Return the collector, and whether workers would record spans for it."""
     async with collecting() as collector:
-        slow_s = 1e-9 if trouble == "slow" else FOREVER_S
+        slow_s = 1e-9 if anomaly == "slow" else FOREVER_S
         spans = OtelRouterSpans(
             tracing := setup(Telemetry(otlp_endpoint=collector.endpoint, slow_s=slow_s, **settings), "router", "i")
         )
-        request = replace(REQUEST, resume=Resume((), (), 0, "", 0, "s") if trouble == "resumed" else None)
+        request = replace(REQUEST, resume=Resume((), (), 0, "", 0, "s") if anomaly == "resumed" else None)
         handle = spans.start_request(replace(request, trace=CALLER) if "level" in settings else request)
         spans.bind_session(handle, "s", SamplingParams())
         for number in range(1, rounds + 1):
-            told = fact(handle.trace(), number=number)
-            assert told.committed is not None
-            committed = replace(told.committed, verdict=replace(told.committed.verdict, lossy=trouble == "lossy"))
-            pairing = Pairing(verifier_incarnation=str(trouble == "moved" and number))
-            spans.round_ended(replace(told, committed=committed, pairing=pairing))
-        spans.end_request(handle, Unavailable() if trouble == "failed" else completed(), drifted=trouble == "drift")
+            round_fact = fact(handle.trace(), number=number)
+            assert round_fact.committed is not None
+            committed = replace(
+                round_fact.committed, verdict=replace(round_fact.committed.verdict, lossy=anomaly == "lossy")
+            )
+            pairing = Pairing(verifier_incarnation=str(anomaly == "moved" and number))
+            spans.round_ended(replace(round_fact, committed=committed, pairing=pairing))
+        spans.end_request(handle, Unavailable() if anomaly == "failed" else completed(), drifted=anomaly == "drift")
         await asyncio.to_thread(tracing.shutdown, PATIENCE_S)
-    assert all(each.span.trace_id.hex() in handle.trace().traceparent for each in collector.spans)
+    assert all(received.span.trace_id.hex() in handle.trace().traceparent for received in collector.spans)
     return collector, is_sampled(extract(handle.trace()))
 
 
 @pytest.mark.parametrize(("level", "count"), [(False, 0), ("request", 1), ("round", 3), ("step", 3)])
-async def test_levels(level: object, count: int) -> None:
-    collector, workers = await traced(level=level)
-    assert (len({each.span.span_id for each in collector.spans}), workers) == (count, level == "step")
+async def test_the_level_selects_the_spans(level: object, count: int) -> None:
+    collector, workers_sampled = await trace_request(level=level)
+    assert (len({received.span.span_id for received in collector.spans}), workers_sampled) == (count, level == "step")
 
 
-@pytest.mark.parametrize("trouble", ["", "slow", "failed", "lossy", "resumed", "moved", "drift"])
-async def test_trouble_is_traced_though_nothing_is_sampled(trouble: str) -> None:
-    collector, _ = await traced(trouble, sample_ratio=0)
-    assert Counter(each.name for each in collector.spans) == ({names.GENERATE: 1, names.ROUND: 2} if trouble else {})
+@pytest.mark.parametrize("anomaly", ["", "slow", "failed", "lossy", "resumed", "moved", "drift"])
+async def test_anomalous_requests_are_traced_even_if_not_sampled(anomaly: str) -> None:
+    collector, _ = await trace_request(anomaly, sample_ratio=0)
+    assert Counter(received.name for received in collector.spans) == (
+        {names.GENERATE: 1, names.ROUND: 2} if anomaly else {}
+    )
 
 
-async def test_what_is_cut_is_counted() -> None:
-    collector, _ = await traced("slow", TAIL_ROUNDS + 44, sample_ratio=0)
-    told = collector.one(names.GENERATE).attributes
-    assert (told["paceline.cut.rounds"], told["paceline.cut.authors"]) == (44, 900 - 128)
+async def test_truncated_rounds_and_authors_are_counted() -> None:
+    collector, _ = await trace_request("slow", TAIL_ROUNDS + 44, sample_ratio=0)
+    attributes = collector.one(names.GENERATE).attributes
+    assert (attributes["paceline.cut.rounds"], attributes["paceline.cut.authors"]) == (44, 900 - 128)
 
 
 @pytest.mark.parametrize(("status", "lost"), [(200, 0), (403, 4)])
-async def test_otlp_over_https_with_headers_and_what_it_refuses_is_counted(
+async def test_otlp_over_https_sends_headers_and_counts_rejected_spans(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: int, lost: int
 ) -> None:
     monkeypatch.setenv("REQUESTS_CA_BUNDLE", Authority().issue(tmp_path / "other", "x").ca_file)
     files, collector = Authority().issue(tmp_path, "127.0.0.1"), Collector()
 
-    async def take(request: web.BaseRequest) -> web.Response:
+    async def handle(request: web.BaseRequest) -> web.Response:
         if (request.path, request.headers["x-key"]) == ("/otlp/v1/traces", "secret"):
             await collector.Export(ExportTraceServiceRequest.FromString(await request.read()), None)
         return web.Response(status=status)
 
-    server = test_utils.RawTestServer(take)
+    server = test_utils.RawTestServer(handle)
     await server.start_server(ssl=Certificates(files.model_copy(update={"ca_file": ""}), "tls").https())
     config = Telemetry(
         otlp_endpoint=str(server.make_url("/otlp")),
@@ -151,6 +166,6 @@ async def test_otlp_over_https_with_headers_and_what_it_refuses_is_counted(
     assert (len(collector.spans), tracing.lost) == (4, lost)
 
 
-def test_baggage_is_read_as_far_as_it_is_well_formed() -> None:
+def test_malformed_baggage_entries_are_skipped_and_the_count_is_bounded() -> None:
     assert parse_baggage({"baggage": f"a=1%2C2;p=q, b = x ,,=,c,d={'x' * 257},é=1"}) == {"a": "1,2", "b": "x"}
     assert len(parse_baggage({"baggage": ",".join(f"{n}=1" for n in range(1000))})) == 64

@@ -20,7 +20,7 @@ def slice_of(name: str, side: str = "verifier", /, **hosts: Object) -> Object:
     return {
         "metadata": {"name": name, "labels": {endpoint_slices.SIDE_LABEL: side}},
         "ports": [{"name": "admin", "port": 2}, {"name": "grpc", "port": 1}] if hosts else None,
-        "endpoints": [{"addresses": [host], "conditions": each} for host, each in hosts.items()] or None,
+        "endpoints": [{"addresses": [host], "conditions": conditions} for host, conditions in hosts.items()] or None,
     }
 
 

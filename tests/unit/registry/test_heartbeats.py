@@ -82,7 +82,7 @@ async def test_a_router_uses_new_workers_and_removes_only_unlisted_unreachable_o
         metrics.watch(router)
         for address in (await draft.start(), "127.0.0.1:1"):
             await registry.put(Member(Side.DRAFT, address), {}, FOREVER_S)
-        await until(lambda: sorted(each.up for each in router.snapshot().workers) == [False, True, True])
+        await until(lambda: sorted(worker.up for worker in router.snapshot().workers) == [False, True, True])
         await run_command(client, "FLUSHALL")
         await until(lambda: len(router.snapshot().workers) == 2)
         await collect(router, ask())

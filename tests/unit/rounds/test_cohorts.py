@@ -110,7 +110,7 @@ def test_two_cohorts_are_staggered() -> None:
 
 
 def drive(group: Cohorts, draft_s: float, rounds: int = 60) -> None:
-    """Rounds of 16 sessions with measured draft times and a curve as given."""
+    """Run rounds of 16 sessions with the given draft times and cost curve."""
     now = 0.0
     names = [f"s{index}" for index in range(16)]
     for _ in range(rounds):
@@ -155,7 +155,7 @@ def test_a_pinned_number_stays() -> None:
     assert group.num_cohorts == 1
 
 
-def test_the_curve_is_scaled_by_what_is_seen() -> None:
+def test_the_curve_is_scaled_by_observed_step_times() -> None:
     curve = CostCurve(((1, 0.01), (11, 0.02)))
     assert curve.seconds(11) == pytest.approx(0.02)
     assert curve.seconds(14) == pytest.approx(0.04 - curve.seconds(8))  # goes on as it ended

@@ -61,7 +61,7 @@ class Request:
         return self.tokens / self.seconds
 
 
-def test_a_prefix_is_worth_its_survivals_less_its_rows():
+def test_a_prefix_is_worth_its_expected_tokens_minus_its_row_cost():
     prices = Prices(token_s=10, rows_s=(1, 3))
     assert prices.best_prefix([0.8, 0.5, 0.5]) == (2, pytest.approx(0.8 - 0.1 + 0.4 - 0.3))
     assert prices.best_prefix([0.05]) == (0, 0)

@@ -48,7 +48,7 @@ def test_a_temperature_scales_the_logit() -> None:
     assert 0 < scaled(0.0, 1.0) < scaled(1.0, 1.0) < 1
 
 
-def test_what_was_not_verified_is_left_out_and_what_follows_a_rejection_did_not_survive() -> None:
+def test_unverified_drafts_are_excluded_and_those_after_a_rejection_count_as_lost() -> None:
     rounds = [
         seen(0, 2, confidence=(0.8, 0.5)),
         seen(1, 1, confidence=(0.6,)),

@@ -53,9 +53,9 @@ def test_features_are_deferred_only_when_no_draft_request_follows() -> None:
     later, draft_requests = [], []
     for _ in range(150):
         router.play("wait 0.02")
-        asked = any(line.startswith("ask") for line in router.play("verdict s 7"))
-        draft_requests.append(asked)
-        if asked:
+        requested_draft = any(line.startswith("ask") for line in router.play("verdict s 7"))
+        draft_requests.append(requested_draft)
+        if requested_draft:
             router.play("wait 0.03")
             router.play("drafts s 1 1 1")  # never right
         later.append(router.tasks["s"][1].features_later)

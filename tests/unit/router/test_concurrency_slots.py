@@ -57,24 +57,28 @@ class Simulation:
             else:
                 self.arrived_at[ticket] = now
                 admitted = self.slots.arrive(ticket, now)
-            for each in admitted:
-                if each.state is TicketState.RUNNING:
-                    self._schedule(now + self._output_lens[each] * TOKEN_S, each)
+            for request in admitted:
+                if request.state is TicketState.RUNNING:
+                    self._schedule(now + self._output_lens[request] * TOKEN_S, request)
 
     def work(self, tenant: str, start: float, end: float) -> int:
         """Return the output tokens of the tenant's requests that were admitted in this interval."""
-        return sum(self._output_lens[each] for each in self._admitted(tenant) if start <= each.admitted_at < end)
+        return sum(
+            self._output_lens[request] for request in self._admitted(tenant) if start <= request.admitted_at < end
+        )
 
     def waits(self, tenant: str) -> list[float]:
         """Return the queueing time of each admitted request, in seconds."""
-        return [each.admitted_at - self.arrived_at[each] for each in self._admitted(tenant)]
+        return [request.admitted_at - self.arrived_at[request] for request in self._admitted(tenant)]
 
     def rejected(self, tenant: str) -> list[Ticket]:
-        return [each for each in self.arrived_at if each.tenant == tenant and each.state is TicketState.REJECTED]
+        return [
+            request for request in self.arrived_at if request.tenant == tenant and request.state is TicketState.REJECTED
+        ]
 
     def _admitted(self, tenant: str) -> list[Ticket]:
         admitted_states = (TicketState.RUNNING, TicketState.FINISHED)
-        return [each for each in self.arrived_at if each.tenant == tenant and each.state in admitted_states]
+        return [request for request in self.arrived_at if request.tenant == tenant and request.state in admitted_states]
 
     def _schedule(self, at: float, ticket: Ticket) -> None:
         heapq.heappush(self._events, (at, next(self._numbers), ticket))
@@ -97,7 +101,7 @@ def test_backlogged_tenants_are_served_in_proportion_to_weight() -> None:
     sim.submit(arrivals(1, 100), "others", 100, weight=3)
     sim.run()
     work = [sim.work(tenant, 50, 350) for tenant in ("many short outputs", "few long ones", "others")]
-    assert [each / sum(work) for each in work] == pytest.approx([1 / 6, 2 / 6, 3 / 6], rel=0.05)
+    assert [served / sum(work) for served in work] == pytest.approx([1 / 6, 2 / 6, 3 / 6], rel=0.05)
     assert sum(work) * TOKEN_S == pytest.approx(300 * NUM_SLOTS, rel=0.05)
 
 
@@ -140,7 +144,7 @@ def test_idle_tenants_earn_no_credit() -> None:
 def test_failing_requests_do_not_starve_others() -> None:
     slots = ConcurrencySlots(1, 1000)
     wanted = [ticket("failing") for _ in range(2 * LONG)] + [ticket("other") for _ in range(2)]
-    running = [admitted for each in wanted for admitted in slots.arrive(each, 0.0)]
+    running = [admitted for request in wanted for admitted in slots.arrive(request, 0.0)]
     while wanted[-1].state is TicketState.WAITING:
         left = running.pop()
         running = slots.release(left, Work() if left.tenant == "failing" else left.max_work, 0.0)
@@ -152,17 +156,17 @@ def test_queue_capacity_is_shared_by_weight() -> None:
     slots.arrive(ticket("early"), 0.0)
     for name, weight in (("first", 1), ("second", 2), ("third", 2), ("first", 1), ("late", 6)):
         wanted = [ticket(name, weight=weight) for _ in range(20)]
-        for each in wanted:
-            assert slots.arrive(each, 0.0) == []
-        waiting.append(sum(each.state is TicketState.WAITING for each in wanted))
+        for request in wanted:
+            assert slots.arrive(request, 0.0) == []
+        waiting.append(sum(request.state is TicketState.WAITING for request in wanted))
     assert waiting == [6, 6, 4, 0, 6]
 
 
 def test_the_queue_never_exceeds_twice_its_size() -> None:
     slots, wanted = ConcurrencySlots(1, 5), [ticket(str(number)) for number in range(20)]
-    for each in wanted:
-        slots.arrive(each, 0.0)
-    assert [each.state for each in wanted] == [
+    for request in wanted:
+        slots.arrive(request, 0.0)
+    assert [request.state for request in wanted] == [
         TicketState.RUNNING,
         *[TicketState.WAITING] * 10,
         *[TicketState.REJECTED] * 9,
@@ -172,9 +176,9 @@ def test_the_queue_never_exceeds_twice_its_size() -> None:
 def test_tenant_limits_apply_and_can_change() -> None:
     slots = ConcurrencySlots(NUM_SLOTS, 16)
     mine = [ticket(max_sessions=2, max_waiting=1) for _ in range(4)]
-    for each in mine:
-        slots.arrive(each, 0.0)
-    assert [each.state for each in mine] == [
+    for request in mine:
+        slots.arrive(request, 0.0)
+    assert [request.state for request in mine] == [
         TicketState.RUNNING,
         TicketState.RUNNING,
         TicketState.WAITING,
@@ -182,8 +186,8 @@ def test_tenant_limits_apply_and_can_change() -> None:
     ]
     assert slots.release(mine[0], Work(), 1.0) == [mine[2]]
     more = [ticket(max_sessions=2, max_waiting=2), ticket(max_sessions=2, max_waiting=2)]
-    for each in more:
-        assert slots.arrive(each, 1.0) == []
+    for request in more:
+        assert slots.arrive(request, 1.0) == []
     last = ticket(max_sessions=4, max_waiting=0)
     assert slots.arrive(last, 1.0) == more
     assert last.state is TicketState.REJECTED
@@ -192,9 +196,9 @@ def test_tenant_limits_apply_and_can_change() -> None:
 def test_short_requests_do_not_wait_for_long_ones() -> None:
     slots = ConcurrencySlots(RESERVED_SLOT_INTERVAL, 100)
     long = [ticket("a") for _ in range(RESERVED_SLOT_INTERVAL)]
-    for each in long:
-        slots.arrive(each, 0.0)
-    assert [each.state for each in long[-2:]] == [TicketState.RUNNING, TicketState.WAITING]
+    for request in long:
+        slots.arrive(request, 0.0)
+    assert [request.state for request in long[-2:]] == [TicketState.RUNNING, TicketState.WAITING]
     short, next_one = ticket("a", SHORT_REQUEST_TOKENS), ticket("b", SHORT_REQUEST_TOKENS)
     assert slots.arrive(short, 0.0) == [short]
     assert slots.arrive(next_one, 0.0) == []
@@ -220,10 +224,10 @@ def test_retry_after_is_when_half_the_queue_has_been_admitted(quota: dict[str, i
     sim.submit(arrivals(2, LONG), "others", LONG, weight=2, max_waiting=20)
     sim.submit(arrivals(2, LONG), "mine", LONG, **quota, max_waiting=20)
     sim.run()
-    mine = [each for each in sim.arrived_at if each.tenant == "mine"]
-    rejected = [each for each in sim.rejected("mine") if 100 < sim.arrived_at[each] < 200]
-    for each in rejected:
-        arrived_at, rejection = sim.arrived_at[each], each.rejection
+    mine = [request for request in sim.arrived_at if request.tenant == "mine"]
+    rejected = [request for request in sim.rejected("mine") if 100 < sim.arrived_at[request] < 200]
+    for request in rejected:
+        arrived_at, rejection = sim.arrived_at[request], request.rejection
         assert rejection is not None
         queue = [other for other in mine if sim.arrived_at[other] < arrived_at < other.admitted_at]
         gone = [other for other in queue if other.admitted_at <= arrived_at + rejection.retry_after_s]
@@ -243,13 +247,13 @@ def test_no_slot_is_ever_leaked(
     bounds = {"a": Quota(), "b": Quota(2, max_sessions=2), "c": Quota(5, max_waiting=1), "d": Quota(1, 1, 0)}
 
     def check() -> None:
-        waiting = [each for each in present if each.state is TicketState.WAITING]
-        running = [each.tenant for each in present if each.state is TicketState.RUNNING]
+        waiting = [request for request in present if request.state is TicketState.WAITING]
+        running = [request.tenant for request in present if request.state is TicketState.RUNNING]
         assert (slots.num_running, slots.num_waiting) == (len(running), len(waiting))
         assert len(running) <= max_running
         assert len(waiting) <= 2 * max_waiting
-        for each in waiting:
-            assert len(running) == max_running or running.count(each.tenant) == each.quota.max_sessions
+        for request in waiting:
+            assert len(running) == max_running or running.count(request.tenant) == request.quota.max_sessions
 
     for tenant, tokens, departure in steps:
         now += 1.0
@@ -260,7 +264,9 @@ def test_no_slot_is_ever_leaked(
             left = present.pop(departure % len(present))
             slots.release(left, Work(tokens, rng.randrange(tokens)), now)
             check()
-    while running := [each for each in present if each.state is TicketState.RUNNING]:  # finish every admitted request
+    while running := [
+        request for request in present if request.state is TicketState.RUNNING
+    ]:  # finish every admitted request
         slots.release(running[0], Work(), now)
         check()
     assert (slots.num_running, slots.num_waiting, slots.busiest_tenants(9)) == (0, 0, ())
@@ -284,14 +290,14 @@ def test_two_backlogged_tenants_differ_by_at_most_one_request_each(
         enter(slots.arrive(wanted, 0.0))
 
     def enter(admitted: list[Ticket]) -> None:
-        for each in admitted:
-            running.append(each)
-            done[each.tenant] += each.max_work.tokens / weights[each.tenant]
-            come(each.tenant)
+        for request in admitted:
+            running.append(request)
+            done[request.tenant] += request.max_work.tokens / weights[request.tenant]
+            come(request.tenant)
 
     initial = [Ticket("early", Quota(), Work(1)) for _ in range(max_running)]
-    for each in initial:
-        slots.arrive(each, 0.0)
+    for request in initial:
+        slots.arrive(request, 0.0)
     for tenant in "aabb":
         come(tenant)
     running += initial

@@ -49,8 +49,8 @@ class Frontends:
     async def ask_http(self, body: Any, headers: list[tuple[str, str]] | None = None) -> tuple[int, str]:
         """Return the status and the error message."""
         content = body if isinstance(body, bytes) else json.dumps(body).encode()
-        answer = await self.http.post("/v1/completions", content=content, headers=[*JSON.items(), *(headers or ())])
-        return answer.status_code, answer.json().get("error", {}).get("message", "")
+        response = await self.http.post("/v1/completions", content=content, headers=[*JSON.items(), *(headers or ())])
+        return response.status_code, response.json().get("error", {}).get("message", "")
 
     async def ask_grpc(
         self, message: generation.GenerateRequest, metadata: list[tuple[str, str]] | None = None
@@ -126,14 +126,14 @@ async def test_where_no_key_is_required_none_is_read(value: str) -> None:
 )
 async def test_both_accept_the_same_roles(role: str, expected_role: str) -> None:
     async with frontends() as both:
-        answer = await both.http.post("/v1/chat/completions", json={"messages": [{"role": role, "content": "x"}]})
+        response = await both.http.post("/v1/chat/completions", json={"messages": [{"role": role, "content": "x"}]})
         chat = generation.Chat(messages=[generation.ChatMessage(role=role, content="x")])
         code, details = await both.ask_grpc(generation.GenerateRequest(chat=chat))
     assert [request.messages for request in both.router.requests] == (
         [((expected_role, "x"),)] * 2 if expected_role else []
     )
-    assert (answer.status_code, code.name) == ((200, "OK") if expected_role else (400, "INVALID_ARGUMENT"))
-    assert expected_role or f"chat.{answer.json()['error']['message']}" == details
+    assert (response.status_code, code.name) == ((200, "OK") if expected_role else (400, "INVALID_ARGUMENT"))
+    assert expected_role or f"chat.{response.json()['error']['message']}" == details
 
 
 async def test_unauthenticated_callers_hold_no_calls() -> None:
@@ -170,11 +170,11 @@ async def test_items_are_counted_before_they_are_parsed(field: str, beyond: int)
     else:
         value, options = value * count, options * count
     async with frontends() as both:
-        status, told = await both.ask_http({"prompt": "x", field: value})
+        status, message = await both.ask_http({"prompt": "x", field: value})
         sampling = common.SamplingOptions(**{field: options})
         code, details = await both.ask_grpc(generation.GenerateRequest(text="x", sampling=sampling))
     assert (status, code) == (400, grpc.StatusCode.INVALID_ARGUMENT)
-    assert told == details == f"{field}: expected at most {MAX_ITEMS[field]}, got {count}"
+    assert message == details == f"{field}: expected at most {MAX_ITEMS[field]}, got {count}"
     assert not both.router.requests
 
 
@@ -192,8 +192,8 @@ async def test_messages_and_tokens_are_counted() -> None:
         ):
             code, details = await both.ask_grpc(message)
             assert (code, "at most" in details) == (grpc.StatusCode.INVALID_ARGUMENT, True)
-        answer = await both.http.post("/v1/chat/completions", json={"messages": [1] * 5000})
-        assert answer.json()["error"]["message"] == "messages: expected at most 4096, got 5000"
+        response = await both.http.post("/v1/chat/completions", json={"messages": [1] * 5000})
+        assert response.json()["error"]["message"] == "messages: expected at most 4096, got 5000"
     assert not both.router.requests
 
 
@@ -227,8 +227,8 @@ ECHOES: list[tuple[dict[str, Any], dict[str, Any]]] = [
 @pytest.mark.parametrize(("fields", "message"), ECHOES, ids=[str(i) for i in range(len(ECHOES))])
 async def test_an_error_quotes_only_an_excerpt(fields: dict[str, Any], message: dict[str, Any]) -> None:
     async with frontends() as both:
-        answer = await both.http.post("/v1/completions", json={"prompt": "x"} | fields)
-        assert len(answer.content) < 3 * MAX_DETAILS_CHARS
+        response = await both.http.post("/v1/completions", json={"prompt": "x"} | fields)
+        assert len(response.content) < 3 * MAX_DETAILS_CHARS
         if "resume" not in message:
             message = {"text": "x"} | message
         _, details = await both.ask_grpc(generation.GenerateRequest(**message))

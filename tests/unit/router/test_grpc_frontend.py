@@ -187,10 +187,10 @@ async def test_each_error_has_its_status_before_and_after_tokens(
 ) -> None:
     router = ScriptedRouter(fail=error) if late else ScriptedRouter(refuse=error)
     async with served(router) as wire:
-        told = await failure(wire.stub.Generate(generation.GenerateRequest(text="x")))
-    assert told.code() is code
-    assert "secret" not in str(told.details())
-    trailing = {str(key): value for key, value in told.trailing_metadata()}
+        status = await failure(wire.stub.Generate(generation.GenerateRequest(text="x")))
+    assert status.code() is code
+    assert "secret" not in str(status.details())
+    trailing = {str(key): value for key, value in status.trailing_metadata()}
     seconds = error.retry_after_s if isinstance(error, errors.PacelineError) else None
     assert trailing.get(RETRY_AFTER_KEY) == (None if seconds is None else str(round(1000 * seconds)))
 
@@ -209,8 +209,8 @@ async def test_a_deadline_closes_the_routers_generator() -> None:
     router = ScriptedRouter(hold=True)
     async with served(router) as wire:
         for timeout_s in longer_and_longer():
-            told = await failure(wire.stub.Generate(generation.GenerateRequest(text="x"), timeout=timeout_s))
-            assert told.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+            error = await failure(wire.stub.Generate(generation.GenerateRequest(text="x"), timeout=timeout_s))
+            assert error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
             if router.requests:
                 break
         await bounded(router.closed.wait())
@@ -238,8 +238,8 @@ async def test_api_keys_are_required() -> None:
     router, message = ScriptedRouter(), generation.GenerateRequest(text="x")
     async with served(router, Keys({SECRET_DIGEST: Caller("acme", quota=Quota(3))})) as wire:
         for metadata in ((), (("authorization", "Basic secret"),), (("authorization", "Bearer other"),)):
-            told = await failure(wire.stub.Generate(message, metadata=metadata))
-            assert told.code() is grpc.StatusCode.UNAUTHENTICATED
+            error = await failure(wire.stub.Generate(message, metadata=metadata))
+            assert error.code() is grpc.StatusCode.UNAUTHENTICATED
         with pytest.raises(grpc.aio.AioRpcError, match="UNAUTHENTICATED"):
             await wire.stub.ListModels(generation.ListModelsRequest())
         bearer = (("authorization", "Bearer secret"),)
@@ -269,13 +269,15 @@ async def test_a_malformed_trace_counts_as_none() -> None:
 
 @pytest.mark.parametrize("fail", [None, errors.Leaving("about to stop")])
 async def test_rounds_are_batched_on_request_and_flushed_at_the_end(fail: Exception | None) -> None:
-    router, told = ScriptedRouter(rounds=[Round(letter) for letter in "abcdef"], fail=fail), []
+    router, received = ScriptedRouter(rounds=[Round(letter) for letter in "abcdef"], fail=fail), []
     async with served(router) as wire:
         with suppress(grpc.aio.AioRpcError):
-            async for each in wire.stub.Generate(generation.GenerateRequest(text="x"), metadata=((ROUNDS_KEY, "3"),)):
-                text = each.tokens.text + "".join(one.text for one in each.rounds.rounds)
-                told.append(text or each.WhichOneof("event"))
-    assert told == ["started", "a", "bcd", "ef", *([] if fail else ["completed"])]
+            async for response in wire.stub.Generate(
+                generation.GenerateRequest(text="x"), metadata=((ROUNDS_KEY, "3"),)
+            ):
+                text = response.tokens.text + "".join(one.text for one in response.rounds.rounds)
+                received.append(text or response.WhichOneof("event"))
+    assert received == ["started", "a", "bcd", "ef", *([] if fail else ["completed"])]
 
 
 @pytest.mark.parametrize("count", ["0", "65", "many", "-1"])

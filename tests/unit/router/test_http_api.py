@@ -56,14 +56,14 @@ async def test_completion() -> None:
         raw = await client.completions.with_raw_response.create(
             model="fake", prompt="Tell", max_tokens=9, temperature=0, seed=2**64 - 1, stop=["END"], user="u"
         )
-        answer = raw.parse()
-    assert answer.choices[0].text == TEXT
-    assert answer.choices[0].finish_reason == "stop"
-    assert answer.id == "cmpl-" + raw.headers["x-request-id"]
-    assert answer.object == "text_completion"
-    assert answer.system_fingerprint == "fp_" + "c" * 16
-    assert answer.usage is not None
-    assert (answer.usage.prompt_tokens, answer.usage.completion_tokens, answer.usage.total_tokens) == (3, 9, 12)
+        response = raw.parse()
+    assert response.choices[0].text == TEXT
+    assert response.choices[0].finish_reason == "stop"
+    assert response.id == "cmpl-" + raw.headers["x-request-id"]
+    assert response.object == "text_completion"
+    assert response.system_fingerprint == "fp_" + "c" * 16
+    assert response.usage is not None
+    assert (response.usage.prompt_tokens, response.usage.completion_tokens, response.usage.total_tokens) == (3, 9, 12)
     [request] = router.requests
     assert (request.text, request.tokens, request.messages, request.tenant) == ("Tell", None, None, "default")
     sampling = request.sampling
@@ -90,10 +90,10 @@ async def test_chat() -> None:
         {"role": "user", "content": "A story."},
     ]
     async with client_of(router) as client:
-        answer = await client.chat.completions.create(model="fake", messages=messages, max_completion_tokens=5)
-    assert answer.choices[0].message.content == TEXT
-    assert answer.choices[0].finish_reason == "length"
-    assert answer.id.startswith("chatcmpl-")
+        response = await client.chat.completions.create(model="fake", messages=messages, max_completion_tokens=5)
+    assert response.choices[0].message.content == TEXT
+    assert response.choices[0].finish_reason == "length"
+    assert response.id.startswith("chatcmpl-")
     [request] = router.requests
     assert request.messages == (
         ("system", "Be brief."),
@@ -138,13 +138,13 @@ async def test_extension_fields() -> None:
     }
     headers = {"traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "v=1", "x-request-id": "mine-1"}
     async with client_of(router) as client:
-        answer = await client.completions.create(model="", prompt="x", extra_body=extra, extra_headers=headers)
+        response = await client.completions.create(model="", prompt="x", extra_body=extra, extra_headers=headers)
     [request] = router.requests
     sampling, speculation = request.sampling, request.speculation
     assert (sampling.top_k, sampling.min_p, sampling.stop_token_ids, sampling.ignore_eos) == (5, 0.1, (3,), True)
     assert (speculation.mode, speculation.max_draft_tokens, speculation.drafter) == (SpeculationMode.FIXED, 3, "ngram")
     assert (request.trace.traceparent, request.trace.tracestate) == (headers["traceparent"], "v=1")
-    assert answer.id == "cmpl-mine-1"
+    assert response.id == "cmpl-mine-1"
 
 
 async def test_disconnect_cancels_a_streaming_request() -> None:
@@ -245,8 +245,8 @@ async def test_all_routes_except_health_require_a_key() -> None:
     router = ScriptedRouter()
     async with served(router, keys) as url, httpx.AsyncClient(base_url=url, timeout=PATIENCE_S) as http:
         for path in ("/v1/models", "/v1/models/fake", "/internal/status", "/metrics"):
-            answer = await http.get(path)
-            assert (answer.status_code, answer.json()["error"]["code"]) == (401, "invalid_api_key"), path
+            response = await http.get(path)
+            assert (response.status_code, response.json()["error"]["code"]) == (401, "invalid_api_key"), path
         assert (await http.post("/v1/completions", json={"prompt": "x"})).status_code == 401
         basic = await http.get("/v1/models", headers={"authorization": "Basic secret"})
         assert basic.status_code == 401
@@ -271,5 +271,5 @@ async def test_unknown_paths_and_methods_return_openai_errors() -> None:
 async def test_no_redirects() -> None:
     """A redirect would send the API key to whichever host the request names."""
     async with served(ScriptedRouter()) as url, httpx.AsyncClient(base_url=url, timeout=PATIENCE_S) as http:
-        answer = await http.post("/v1/completions/", json={"prompt": "x"}, headers={"host": "elsewhere"})
-    assert (answer.status_code, "location" in answer.headers) == (404, False)
+        response = await http.post("/v1/completions/", json={"prompt": "x"}, headers={"host": "elsewhere"})
+    assert (response.status_code, "location" in response.headers) == (404, False)

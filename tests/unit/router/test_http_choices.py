@@ -48,7 +48,7 @@ async def test_choices_are_in_order_and_their_usage_is_summed() -> None:
     router = PerChoiceRouter()
     async with client_of(router) as client:
         response = await client.completions.create(model="", prompt="x", n=3)
-    assert [(each.index, each.text, each.finish_reason) for each in response.choices] == [
+    assert [(entry.index, entry.text, entry.finish_reason) for entry in response.choices] == [
         (0, "0 ", "stop"),
         (1, "1 1 ", "stop"),
         (2, "2 2 2 ", "stop"),
@@ -56,11 +56,11 @@ async def test_choices_are_in_order_and_their_usage_is_summed() -> None:
     assert response.usage is not None
     assert (response.usage.prompt_tokens, response.usage.completion_tokens, response.usage.total_tokens) == (3, 6, 9)
     records = response.model_dump()["paceline"]["choices"]
-    assert [each["tokens"]["target_only"] for each in records] == [1, 2, 3]
+    assert [entry["tokens"]["target_only"] for entry in records] == [1, 2, 3]
     assert sorted(request.choice for request in router.requests) == [0, 1, 2]
     (seed,) = {request.sampling.seed for request in router.requests}
     assert seed is not None
-    assert [each["seed"] for each in records] == [seed] * 3
+    assert [entry["seed"] for entry in records] == [seed] * 3
 
 
 async def test_client_seed_applies_to_every_choice() -> None:
@@ -80,8 +80,8 @@ async def test_chunks_carry_their_choice_index() -> None:
     for choice in range(3):
         mine = [chunk.choices[0] for chunk in chunks if chunk.choices[0].index == choice]
         assert mine[0].delta.role == "assistant"
-        assert "".join(each.delta.content or "" for each in mine) == f"{choice} " * (choice + 1)
-        assert [each.finish_reason for each in mine] == [None] * (len(mine) - 1) + ["stop"]
+        assert "".join(entry.delta.content or "" for entry in mine) == f"{choice} " * (choice + 1)
+        assert [entry.finish_reason for entry in mine] == [None] * (len(mine) - 1) + ["stop"]
     assert (last.choices, last.usage and last.usage.completion_tokens) == ([], 6)
 
 
@@ -121,7 +121,7 @@ async def test_completion_logprobs() -> None:
     assert logprobs.tokens == [f"t{token}" for token in TOKENS]
     assert logprobs.token_logprobs == [-token for token in TOKENS]
     assert logprobs.top_logprobs == [{"t50": 0, "t51": -0.5, f"t{token}": -token} for token in TOKENS]
-    assert logprobs.text_offset == [2 * place for place in range(len(TOKENS))]
+    assert logprobs.text_offset == [2 * position for position in range(len(TOKENS))]
 
 
 async def test_chat_logprobs() -> None:
@@ -130,7 +130,7 @@ async def test_chat_logprobs() -> None:
     logprobs = response.choices[0].logprobs
     assert logprobs is not None
     assert logprobs.content is not None
-    assert [(each.token, each.logprob) for each in logprobs.content] == [(f"t{token}", -token) for token in TOKENS]
+    assert [(entry.token, entry.logprob) for entry in logprobs.content] == [(f"t{token}", -token) for token in TOKENS]
     assert logprobs.content[3].bytes == list(b"t2")
     assert [(top.token, top.logprob, top.bytes) for top in logprobs.content[3].top_logprobs] == [("t50", 0, [*b"t50"])]
 
@@ -166,11 +166,11 @@ async def test_prompt_logprobs_use_vllm_format() -> None:
     async with client_of(ScriptedRouter()) as client:
         extra = {"prompt_logprobs": 1}
         response = await client.completions.create(model="", prompt=[5, 6], extra_body=extra, n=2)
-        assert [each.model_dump()["prompt_logprobs"] for each in response.choices] == [expected, expected]
+        assert [entry.model_dump()["prompt_logprobs"] for entry in response.choices] == [expected, expected]
         with pytest.raises(openai.BadRequestError, match="prompt_logprobs: expected at most"):
             await client.completions.create(model="", prompt=[5] * 4000, extra_body={"prompt_logprobs": 15}, n=3)
         chat = await client.chat.completions.create(model="", messages=CHAT, extra_body={"prompt_logprobs": 0})
-        assert [each and next(iter(each)) for each in chat.model_dump()["prompt_logprobs"]] == [None, "2", "3"]
+        assert [entry and next(iter(entry)) for entry in chat.model_dump()["prompt_logprobs"]] == [None, "2", "3"]
 
 
 async def test_token_ids_use_vllm_format() -> None:
@@ -178,7 +178,7 @@ async def test_token_ids_use_vllm_format() -> None:
     extra = {"return_token_ids": True}
     async with client_of(PerChoiceRouter()) as client:
         unstreamed = (await client.completions.create(model="", prompt=[7, 8], n=2, extra_body=extra)).model_dump()
-        assert [(each["prompt_token_ids"], each["token_ids"]) for each in unstreamed["choices"]] == [
+        assert [(entry["prompt_token_ids"], entry["token_ids"]) for entry in unstreamed["choices"]] == [
             ([7, 8], [0]),
             ([7, 8], [1, 1]),
         ]
@@ -187,8 +187,8 @@ async def test_token_ids_use_vllm_format() -> None:
 
         chunks = await client.completions.create(model="", prompt=[7, 8], n=2, extra_body=extra, stream=True)
         result = [chunk.model_dump()["choices"][0] async for chunk in chunks]
-        assert [each["prompt_token_ids"] for each in result if "prompt_token_ids" in each] == [[7, 8], [7, 8]]
-        assert [[id_ for each in result if each["index"] == n for id_ in each["token_ids"]] for n in (0, 1)] == [
+        assert [entry["prompt_token_ids"] for entry in result if "prompt_token_ids" in entry] == [[7, 8], [7, 8]]
+        assert [[id_ for entry in result if entry["index"] == n for id_ in entry["token_ids"]] for n in (0, 1)] == [
             [0],
             [1, 1],
         ]

@@ -116,15 +116,15 @@ async def test_gzip_body() -> None:
 
 
 async def test_cors_allows_only_configured_origins() -> None:
-    asking = {"origin": "https://chat.example", "access-control-request-method": "POST"}
-    asking |= {"access-control-request-headers": "authorization,content-type"}
+    preflight = {"origin": "https://chat.example", "access-control-request-method": "POST"}
+    preflight |= {"access-control-request-headers": "authorization,content-type"}
     async with client_of() as client:
-        assert (await client.options("/v1/completions", headers=asking)).status_code == 405
+        assert (await client.options("/v1/completions", headers=preflight)).status_code == 405
     async with client_of(origins=("https://chat.example",)) as client:
-        allowed = await client.options("/v1/completions", headers=asking)
+        allowed = await client.options("/v1/completions", headers=preflight)
         assert allowed.headers["access-control-allow-origin"] == "https://chat.example"
         assert "authorization" in allowed.headers["access-control-allow-headers"]
-        other = await client.options("/v1/completions", headers=asking | {"origin": "https://other.example"})
+        other = await client.options("/v1/completions", headers=preflight | {"origin": "https://other.example"})
         assert "access-control-allow-origin" not in other.headers
         response = await client.post(
             "/v1/completions", json={"prompt": "x"}, headers={"origin": "https://chat.example"}

@@ -45,7 +45,7 @@ def test_completions() -> None:
 
 def test_incremental_formatting_matches_one_call() -> None:
     unstreamed, going = completion_logprobs(TOKENS, SCORES, cursor()), cursor()
-    parts = [completion_logprobs([token], [each], going) for token, each in zip(TOKENS, SCORES, strict=True)]
+    parts = [completion_logprobs([token], [entry], going) for token, entry in zip(TOKENS, SCORES, strict=True)]
     assert {name: [part[name][0] for part in parts] for name in unstreamed} == unstreamed
 
 
@@ -55,21 +55,21 @@ def test_text_offsets_sum_the_token_lengths(data: bytes) -> None:
     symbols = {value: symbol for symbol, value in BYTE_SYMBOLS.items()}
     tokens = [token for byte in data if (token := TOKENIZER.token_to_id(symbols[byte])) is not None]
     result = completion_logprobs(tokens, [TokenLogprobs(-1.0, 1, (), ())] * len(tokens), cursor())
-    assert result["text_offset"] == [len("".join(result["tokens"][:place])) for place in range(len(data))]
+    assert result["text_offset"] == [len("".join(result["tokens"][:position])) for position in range(len(data))]
     assert "".join(result["tokens"]) == data.decode(errors="ignore")
 
 
 def test_tokens_as_ids() -> None:
     result = completion_logprobs(TOKENS, SCORES, cursor(ids=True))
     assert result["tokens"] == [f"token_id:{token}" for token in TOKENS]
-    assert result["text_offset"] == [len("".join(result["tokens"][:place])) for place in range(len(TOKENS))]
+    assert result["text_offset"] == [len("".join(result["tokens"][:position])) for position in range(len(TOKENS))]
     assert result["top_logprobs"][3] == {f"token_id:{THIRD}": -3, f"token_id:{OTHER}": -1, f"token_id:{SECOND}": -2}
     assert completion_logprobs(TOKENS, SCORES, TokenCursor(None))["tokens"] == result["tokens"]
 
 
 def test_chat_token_bytes_encode_the_token_text() -> None:
     content = chat_logprobs(TOKENS, SCORES, cursor())["content"]
-    assert b"".join(bytes(each["bytes"]) for each in content).decode() == "he 🎉!"
+    assert b"".join(bytes(entry["bytes"]) for entry in content).decode() == "he 🎉!"
     assert [(top["token"], bytes(top["bytes"]).decode()) for top in content[4]["top_logprobs"]] == [
         (" 🎊", " 🎊"), (" 🎉", " 🎉")
     ]  # fmt: skip
@@ -77,13 +77,13 @@ def test_chat_token_bytes_encode_the_token_text() -> None:
 
 def test_prompt_tokens_are_decoded_in_context() -> None:
     result = prompt_logprobs(TOKENS, SCORES[1:], TokenCursor(CODEC.detokenizer(special=True)))
-    texts = [each and each[str(token)]["decoded_token"] for token, each in zip(TOKENS, result, strict=True)]
+    texts = [entry and entry[str(token)]["decoded_token"] for token, entry in zip(TOKENS, result, strict=True)]
     assert texts == [None, "", "", "", " 🎉", "!"]
 
 
 def test_prompt_token_precedes_the_top_tokens() -> None:
     result = prompt_logprobs(TOKENS[:3], SCORES[:2], TokenCursor(CODEC.detokenizer(special=True)))
-    assert [list(each) for each in result if each] == [
+    assert [list(entry) for entry in result if entry] == [
         [str(BEGIN), str(HE), str(MARK)],
         [str(SECOND), str(HE), str(MARK)],
     ]

@@ -63,7 +63,7 @@ async def test_echo_includes_prompt_and_output_logprobs(stream: bool) -> None:
     assert [token for part in result for token in part.tokens or []] == [f"t{token}" for token in tokens]
     logprobs = [logprob for part in result for logprob in part.token_logprobs or []]
     assert logprobs == [None, *(-token for token in tokens[1:])]
-    top = [each for part in result for each in part.top_logprobs or []]
+    top = [entry for part in result for entry in part.top_logprobs or []]
     assert top == [None, *({"t50": 0, f"t{token}": -token} for token in tokens[1:])]
     assert [offset for part in result for offset in part.text_offset or []] == [2 * at for at in range(len(tokens))]
 
@@ -88,5 +88,5 @@ async def test_continuous_usage_stats() -> None:
             model="", prompt="x", stream=True, extra_body={"stream_options": options}
         )
         usage = [chunk.usage for chunk in [chunk async for chunk in stream]]
-    assert [each and each.completion_tokens for each in usage] == [1, 4, 8, 9, 9, 9]
-    assert all(each and each.total_tokens == 3 + each.completion_tokens for each in usage)
+    assert [entry and entry.completion_tokens for entry in usage] == [1, 4, 8, 9, 9, 9]
+    assert all(entry and entry.total_tokens == 3 + entry.completion_tokens for entry in usage)

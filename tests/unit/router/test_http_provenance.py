@@ -35,10 +35,10 @@ async def test_every_round_has_full_provenance() -> None:
             for choice in await chunks(path, **prompt, stream_options={"include_provenance": True})
             if "provenance" in choice
         ]
-        assert [each["round_id"] for each in result] == [1, 2, 3, 4]
-        assert [each["index"] for each in result] == [0, 1, 4, 8]
-        assert [(each["drafted"], each["verified"], each["accepted"]) for each in result] == [
-            (each.drafted, each.verified, each.accepted) for each in ROUNDS
+        assert [entry["round_id"] for entry in result] == [1, 2, 3, 4]
+        assert [entry["index"] for entry in result] == [0, 1, 4, 8]
+        assert [(entry["drafted"], entry["verified"], entry["accepted"]) for entry in result] == [
+            (entry.drafted, entry.verified, entry.accepted) for entry in ROUNDS
         ]
         second = result[1]
         assert second["sources"] == ["accepted", "accepted", "corrected"]

@@ -31,15 +31,15 @@ async def test_non_streaming_response() -> None:
         {"role": "user", "content": "Tell"},
     ]
     async with client_of(router) as client:
-        answer = await client.responses.create(
+        response = await client.responses.create(
             model="fake", instructions="Be brief.", max_output_tokens=9, store=True, metadata={"a": "b"},
             text={"format": schema},
             input=turns,
         )  # fmt: skip
-    assert (answer.output_text, answer.status, answer.metadata) == (TEXT, "completed", {"a": "b"})
-    assert answer.model_dump()["store"] is False
-    assert answer.usage is not None
-    assert (answer.usage.input_tokens, answer.usage.output_tokens) == (3, 9)
+    assert (response.output_text, response.status, response.metadata) == (TEXT, "completed", {"a": "b"})
+    assert response.model_dump()["store"] is False
+    assert response.usage is not None
+    assert (response.usage.input_tokens, response.usage.output_tokens) == (3, 9)
     [request] = router.requests
     assert request.messages == (
         ("system", "Be brief."), ("user", ("Hi",)), ("assistant", ("What?",)), ("user", "Tell"),
@@ -116,8 +116,8 @@ def test_chat_tool_calls_become_output_items() -> None:
     response = ResponseBuilder(ReplayedChat(chunks), {"input": "x"})
     event: Any = None
     response.add_event(0, event)
-    for each in response.chunks(0, event):
-        EVENTS.validate_python(dict(each))
+    for entry in response.chunks(0, event):
+        EVENTS.validate_python(dict(entry))
     output = response.body()["output"]
     assert [item["type"] for item in output] == ["message", "function_call", "function_call"]
     assert [(item["call_id"], item["name"], item["arguments"]) for item in output[1:]] == [

@@ -130,7 +130,7 @@ async def test_tool_call_with_and_without_streaming(family: str, output: str, te
     assert call.type == "function"
     assert (call.function.name, call.function.arguments) == ("get_weather", OSLO)
     streamed, calls, finish = assemble_stream(chunks)
-    assert (streamed, [each[1:] for each in calls]) == (text, [("get_weather", OSLO)])
+    assert (streamed, [entry[1:] for entry in calls]) == (text, [("get_weather", OSLO)])
     assert finish == unstreamed.choices[0].finish_reason == "tool_calls"
     assert chunks[-1].usage == unstreamed.usage
     assert unstreamed.usage is not None
@@ -180,10 +180,10 @@ async def test_stop_strings_apply_to_text_decoded_from_tokens() -> None:
 async def test_logprobs_are_sent_while_text_is_held_back() -> None:
     unstreamed, chunks = await run_both_ways(ScriptedRouter(), logprobs=True)
     streamed = [
-        each
+        entry
         for chunk in chunks
         for choice in chunk.choices
-        for each in (choice.logprobs and choice.logprobs.content) or ()
+        for entry in (choice.logprobs and choice.logprobs.content) or ()
     ]
     assert unstreamed.choices[0].logprobs is not None
     assert streamed == unstreamed.choices[0].logprobs.content != []

@@ -53,7 +53,7 @@ async def test_http_charges_prompt_and_output_and_reports_the_remainder() -> Non
             web.headers["authorization"] = "Bearer scraper"
             assert [(await web.get(path)).status_code for path in ("/metrics", "/v1/models")] == [200, 401]
     names = "x-ratelimit-remaining-requests", "x-ratelimit-remaining-tokens", "x-ratelimit-reset-tokens", "retry-after"
-    assert [(each.status_code, *map(each.headers.get, names)) for each in responses] == [
+    assert [(response.status_code, *map(response.headers.get, names)) for response in responses] == [
         (200, "9", "4", "40s", None),
         (200, "8", "0", "80s", None),
         (429, "8", "0", "80s", "25"),
@@ -63,7 +63,7 @@ async def test_http_charges_prompt_and_output_and_reports_the_remainder() -> Non
 async def test_grpc_enforces_and_reports_the_limit() -> None:
     async with served(ScriptedRouter(), keys(1, None)) as wire:
         call = wire.stub.Generate(GenerateRequest(text="x"), metadata=tuple(KEY.items()))
-        assert [each async for each in call]
+        assert [response async for response in call]
         assert (await call.trailing_metadata())["x-ratelimit-remaining-requests"] == "0"
         error = await failure(wire.stub.Generate(GenerateRequest(text="x"), metadata=tuple(KEY.items())))
     assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED

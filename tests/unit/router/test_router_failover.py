@@ -91,12 +91,14 @@ async def test_a_session_migrates_off_draining_workers_and_loses_no_round() -> N
         events: list[Event] = []
         async for event in router.generate(ask(400, speculation=SpeculationParams(SpeculationMode.FIXED, 4))):
             events.append(event)
-            if sum(bool(worker.sessions) for worker in workers) == 2 and not any(each.leaving for each in workers):
+            if sum(bool(worker.sessions) for worker in workers) == 2 and not any(entry.leaving for entry in workers):
                 for worker in workers:
                     worker.leaving = bool(worker.sessions)
         stats = router.snapshot()
     assert tokens_of(events) == plain(PROMPT, 400, 1)
-    assert {each.address: each.leaving for each in stats.workers} == {each.address: each.leaving for each in workers}
+    assert {entry.address: entry.leaving for entry in stats.workers} == {
+        entry.address: entry.leaving for entry in workers
+    }
     assert (stats.rounds.verifier_opens, stats.rounds.draft_opens) == (2, 2)
     assert stats.rounds.verifier_resyncs + stats.rounds.draft_resyncs + stats.rounds.verifiers_lost == 0
 
@@ -142,11 +144,11 @@ async def test_a_verifier_lost_during_open_is_reported() -> None:
 
     target.Open = hang  # type: ignore[method-assign]
     async with cluster([target], reconnect_max_s=0.1) as router:
-        answer = asyncio.create_task(collect(router, ask(5)))
+        pending = asyncio.create_task(collect(router, ask(5)))
         await asked.wait()
         await target.kill()
         with pytest.raises(Unavailable) as caught:
-            await answer
+            await pending
     assert "CANCELLED" not in str(caught.value)
 
 
@@ -168,8 +170,8 @@ async def test_a_verifier_that_returns_in_time_continues_the_request() -> None:
 async def test_sessions_of_a_silent_verifier_migrate_to_a_live_one() -> None:
     silent, other = workers = [ScriptedVerifier(VerifierScript(silent=True)), ScriptedVerifier()]
     async with cluster(workers, heartbeat_timeout_ms=4e3 * HEARTBEAT_S) as router:
-        answers = await asyncio.gather(*(collect(router, ask(20, seed)) for seed in range(4)))
-    for seed, events in enumerate(answers):
+        responses = await asyncio.gather(*(collect(router, ask(20, seed)) for seed in range(4)))
+    for seed, events in enumerate(responses):
         assert tokens_of(events) == plain(PROMPT, 20, seed)
     assert (silent.opened, other.opened) == (2, 4)
 

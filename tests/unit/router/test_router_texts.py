@@ -28,7 +28,7 @@ from tests.waiting import bounded, until
 
 CODEC = TextCodec(fake_tokenizer_files())
 LONG = "word " * INLINE_CHARACTERS
-ROOM = 10 * len(LONG)
+MAX_TOKENS = 10 * len(LONG)
 
 
 @pytest.fixture
@@ -62,34 +62,35 @@ def workers() -> list[psutil.Process]:
     ],
 )
 async def test_the_pool_gives_the_same_tokens(pool: TextPool, texts: RequestTexts) -> None:
-    assert await pool.encode(CODEC, texts, ROOM) == encode(CODEC, texts, ROOM)
+    assert await pool.encode(CODEC, texts, MAX_TOKENS) == encode(CODEC, texts, MAX_TOKENS)
     assert len(workers()) == (texts.characters > INLINE_CHARACTERS)
 
 
 async def test_the_choices_of_a_request_are_encoded_once(pool: TextPool) -> None:
     texts = RequestTexts(prompt=LONG)
-    answers = await asyncio.gather(*(pool.encode(CODEC, texts, ROOM) for _ in range(500)))
-    assert answers == [encode(CODEC, texts, ROOM)] * 500
+    results = await asyncio.gather(*(pool.encode(CODEC, texts, MAX_TOKENS) for _ in range(500)))
+    assert results == [encode(CODEC, texts, MAX_TOKENS)] * 500
     assert len(workers()) == 1
 
 
 async def test_abandoned_texts_free_their_capacity(pool: TextPool) -> None:
-    asking = [
-        asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=f"{LONG}{i}"), ROOM)) for i in range(MAX_JOBS)
+    tasks = [
+        asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=f"{LONG}{i}"), MAX_TOKENS))
+        for i in range(MAX_JOBS)
     ]
     await asyncio.sleep(0)
     with pytest.raises(Overloaded):
-        await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)
-    for each in asking:
-        each.cancel()
-    await asyncio.wait(asking)
-    assert all(each.cancelled() for each in asking)
-    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
+        await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS)
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+    assert all(task.cancelled() for task in tasks)
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS)).prompt
 
 
 async def test_cancelling_one_waiter_does_not_affect_the_others(pool: TextPool) -> None:
     def ask() -> asyncio.Future[EncodedTexts]:
-        return asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM))
+        return asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS))
 
     first, second = ask(), ask()
     await asyncio.sleep(0)
@@ -108,19 +109,19 @@ async def test_a_template_writes_todays_date() -> None:
     pool = TextPool(clock=lambda: now[0])
     codec = TextCodec(fake_tokenizer_files() | {TEMPLATE_FILE: b"{{ strftime_now('%H%M%S%f') }}"})
     chat = RequestTexts(messages=(("user", "hi"),))
-    first = await pool.encode(codec, chat, ROOM)
-    assert await pool.encode(codec, chat, ROOM) == first
+    first = await pool.encode(codec, chat, MAX_TOKENS)
+    assert await pool.encode(codec, chat, MAX_TOKENS) == first
     now[0] += 1
-    assert await pool.encode(codec, chat, ROOM) != first
+    assert await pool.encode(codec, chat, MAX_TOKENS) != first
     pool.close()
 
 
 async def test_failing_to_start_a_process_raises_unavailable(pool: TextPool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/nowhere/python")
     with pytest.raises(Unavailable, match="no process could be started"):
-        await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)
+        await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS)
     monkeypatch.undo()
-    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS)).prompt
 
 
 async def test_the_pool_raises_the_same_errors(pool: TextPool) -> None:
@@ -128,36 +129,40 @@ async def test_the_pool_raises_the_same_errors(pool: TextPool) -> None:
     refusing = TextCodec(files | {TEMPLATE_FILE: b"{{ raise_exception('no ' + messages[0]['role']) }}"})
     del files[TEMPLATE_FILE]
     chat = RequestTexts(messages=(("user", LONG),))
-    for codec, texts, room in [(refusing, chat, ROOM), (TextCodec(files), chat, ROOM), (CODEC, chat, 100)]:
+    for codec, texts, max_tokens in [
+        (refusing, chat, MAX_TOKENS),
+        (TextCodec(files), chat, MAX_TOKENS),
+        (CODEC, chat, 100),
+    ]:
         with pytest.raises(InvalidRequest) as here:
-            encode(codec, texts, room)
+            encode(codec, texts, max_tokens)
         with pytest.raises(InvalidRequest) as there:
-            await pool.encode(codec, texts, room)
+            await pool.encode(codec, texts, max_tokens)
         assert (str(there.value), there.type) == (str(here.value), here.type)
     assert here.type is InvalidRequest
     assert issubclass(Unsupported, InvalidRequest)
 
 
 async def test_a_process_that_dies_is_replaced(pool: TextPool) -> None:
-    await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)
+    await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS)
     [worker] = workers()
     worker.send_signal(signal.SIGSTOP)
-    lost = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG + "!"), ROOM))
+    lost = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG + "!"), MAX_TOKENS))
     await asyncio.sleep(0.01)
     worker.kill()
     with pytest.raises(Unavailable):
         await bounded(lost)
-    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS)).prompt
     [worker] = workers()
     worker.kill()
     # A process exits, as its parent sees it, only when its last thread has.
     await until(lambda: os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
-    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM)).prompt
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS)).prompt
 
 
 async def test_a_slow_text_times_out() -> None:
     pool = TextPool(timeout_s=1)
-    late = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), ROOM))
+    late = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS))
     await until(workers)
     workers()[0].send_signal(signal.SIGSTOP)  # before it has loaded its tokenizer
     with pytest.raises(DeadlineExceeded):
@@ -168,7 +173,7 @@ async def test_a_slow_text_times_out() -> None:
 
 async def test_closing_fails_pending_work() -> None:
     pool = TextPool()
-    job = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG * 50), 50 * ROOM))
+    job = asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG * 50), 50 * MAX_TOKENS))
     await until(workers)
     pool.close()
     await asyncio.wait((job,))
@@ -243,7 +248,7 @@ def test_a_tokenizer_that_drops_text_has_no_length_limit() -> None:
         Tokenizer(models.BPE({"a": 0}, [])),
         Tokenizer(models.Unigram([("a", 0.0), ("?", 0.0)], 1, False)),
     ]
-    assert [characters_per_token(each) for each in (swallowing, splitting, removing, *unknown)] == [None] * 7
+    assert [characters_per_token(tokenizer) for tokenizer in (swallowing, splitting, removing, *unknown)] == [None] * 7
     assert characters_per_token(long) == len("<|a long one|>")
     assert characters_per_token(Tokenizer(models.BPE({"a": 0, "?": 1}, [], unk_token="?"))) == 1
     assert characters_per_token(Tokenizer.from_str(fake_tokenizer_files()["tokenizer.json"].decode())) == 12

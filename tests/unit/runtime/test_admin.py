@@ -39,21 +39,24 @@ async def test_drain_returns_after_the_last_session_ends() -> None:
         assert (ready.status_code, ready.json(), healthy.status_code) == (503, {"status": "leaving"}, 200)
         assert not drain.done()
         worker.worker.release("s", 1)
-        answer = await bounded(drain)
-        assert (answer.status_code, answer.json()) == (200, {"sessions": 0})
+        response = await bounded(drain)
+        assert (response.status_code, response.json()) == (200, {"sessions": 0})
 
 
 async def test_metrics_are_public_without_a_scrape_token() -> None:
     async with administered(Trust(TOKEN)) as (_, http):
-        answer = await http.get("/metrics")
-        assert (answer.text, answer.headers["content-type"]) == ("some 1\n", "text/plain; version=0.0.4; charset=utf-8")
+        response = await http.get("/metrics")
+        assert (response.text, response.headers["content-type"]) == (
+            "some 1\n",
+            "text/plain; version=0.0.4; charset=utf-8",
+        )
 
 
 async def test_drain_timeout_is_reported_and_draining_continues() -> None:
     async with administered(Trust(TOKEN)) as (worker, http):
-        answer = await http.post("/admin/drain?timeout=0", headers=MEMBER)
-        assert answer.status_code == 504
-        assert "sessions left after 0 s: 1; the worker is still draining" in answer.json()["error"]["message"]
+        response = await http.post("/admin/drain?timeout=0", headers=MEMBER)
+        assert response.status_code == 504
+        assert "sessions left after 0 s: 1; the worker is still draining" in response.json()["error"]["message"]
         worker.worker.release("s", 1)
         assert (await http.post("/admin/drain?timeout=0", headers=MEMBER)).status_code == 200
 
@@ -61,8 +64,8 @@ async def test_drain_timeout_is_reported_and_draining_continues() -> None:
 @pytest.mark.parametrize("timeout", ["soon", "-1", "nan", "1e9", ""])
 async def test_invalid_drain_timeout_is_rejected(timeout: str) -> None:
     async with administered(Trust(TOKEN)) as (worker, http):
-        answer = await http.post("/admin/drain", params={"timeout": timeout}, headers=MEMBER)
-        assert (answer.status_code, answer.json()["error"]["param"]) == (400, "timeout")
+        response = await http.post("/admin/drain", params={"timeout": timeout}, headers=MEMBER)
+        assert (response.status_code, response.json()["error"]["param"]) == (400, "timeout")
         assert not worker.service.draining.is_set()
 
 

@@ -1,4 +1,4 @@
-"""Mutual TLS between services, HTTPS, and certificates that are renewed while both serve."""
+"""Mutual TLS between services, HTTPS, and certificate rotation while serving."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ async def draft_worker(tls: ClusterTls) -> AsyncIterator[str]:
 
 
 async def allowed(trust: Trust, address: str, side: Side = Side.DRAFT) -> str:
-    """The methods that somebody gets through to."""
+    """Return the methods that this caller is authorised to call."""
     found = []
     async with trust.channel(address, side) as channel:
         for method in METHODS:
             call: Any = channel.unary_stream(method)
             try:
-                _ = [each async for each in call(b"", timeout=PATIENCE_S)]
+                _ = [response async for response in call(b"", timeout=PATIENCE_S)]
             except grpc.aio.AioRpcError as error:
                 if error.code() in SHUT:
                     continue
@@ -88,7 +88,7 @@ async def test_unknown_certificates_and_wrong_roles_are_rejected(tmp_path: Path)
         assert not await allowed(Trust(tls=OURS.role(tmp_path, "router")), address, Side.VERIFIER)
 
 
-async def test_both_sides_take_renewed_files_and_pass_over_those_that_do_not_fit(tmp_path: Path) -> None:
+async def test_both_sides_reload_rotated_files_and_ignore_mismatched_ones(tmp_path: Path) -> None:
     router = Trust(tls=OURS.role(tmp_path, "router"))
     async with draft_worker(OURS.role(tmp_path, "draft")) as address:
         (tmp_path / "draft/tls.key").write_bytes((tmp_path / "router/tls.key").read_bytes())
@@ -99,7 +99,7 @@ async def test_both_sides_take_renewed_files_and_pass_over_those_that_do_not_fit
         assert await allowed(router, address)
 
 
-async def test_https_takes_renewed_files(tmp_path: Path) -> None:
+async def test_https_reloads_rotated_files(tmp_path: Path) -> None:
     tls, bound = Certificates(OURS.issue(tmp_path, "127.0.0.1"), "tls").https(), shared_socket("127.0.0.1", 0)
     server, url = HttpServer(Json("hello"), bound, grace_s=0, tls=tls), f"https://127.0.0.1:{bound.getsockname()[1]}"
 
@@ -126,21 +126,21 @@ def test_files_that_are_missing_or_wrong_are_refused_at_the_start(tmp_path: Path
         Trust(tls=OURS.role(tmp_path, "draft").model_copy(update={name: path}))
 
 
-def test_beyond_loopback_takes_certificates_a_token_or_saying_so(tmp_path: Path) -> None:
+def test_a_non_loopback_address_needs_tls_a_token_or_insecure(tmp_path: Path) -> None:
     Trust(tls=OURS.role(tmp_path, "draft")).require("host", "10.0.0.1")
     Trust(insecure=True).require("host", "10.0.0.1")
     with pytest.raises(InvalidRequest, match="--insecure"):
         OPEN.require("host", "10.0.0.1")
 
 
-async def test_the_health_port_tells_liveness_from_readiness_and_nothing_else() -> None:
+async def test_the_health_port_serves_only_liveness_and_readiness() -> None:
     (server,) = health_servers("127.0.0.1", 0)
     address = f"127.0.0.1:{await server.start(serving=False)}"
     try:
         async with OPEN.channel(address) as channel:
             check = partial(health_pb2_grpc.HealthStub(channel).Check, timeout=PATIENCE_S)
-            told = [(await check(health_pb2.HealthCheckRequest(service=name))).status for name in (LIVENESS, "")]
-        assert list(map(health_pb2.HealthCheckResponse.ServingStatus.Name, told)) == ["SERVING", "NOT_SERVING"]
+            statuses = [(await check(health_pb2.HealthCheckRequest(service=name))).status for name in (LIVENESS, "")]
+        assert list(map(health_pb2.HealthCheckResponse.ServingStatus.Name, statuses)) == ["SERVING", "NOT_SERVING"]
         assert not await allowed(OPEN, address)
     finally:
         await server.stop(0)

@@ -32,7 +32,7 @@ async def test_work_is_done_in_order_in_one_thread_that_is_not_the_loops(thread:
     assert seen[0][1] != threading.get_ident()
 
 
-async def test_what_work_raises_is_raised(thread: ComputeThread) -> None:
+async def test_exceptions_propagate_to_the_caller(thread: ComputeThread) -> None:
     def broken() -> None:
         raise FloatingPointError("NaN")
 
@@ -43,7 +43,7 @@ async def test_what_work_raises_is_raised(thread: ComputeThread) -> None:
 
 async def test_a_panic_is_an_error_like_others(thread: ComputeThread) -> None:
     class PanicException(BaseException):
-        """As libraries written in Rust raise it."""
+        """The BaseException that Rust extensions raise when they panic."""
 
     def panicking() -> None:
         raise PanicException("index out of bounds")
@@ -52,7 +52,7 @@ async def test_a_panic_is_an_error_like_others(thread: ComputeThread) -> None:
         await thread.run(panicking)
 
 
-async def test_work_that_takes_too_long_is_given_up_and_ends_by_itself(thread: ComputeThread) -> None:
+async def test_timed_out_work_is_abandoned_and_finishes_in_the_background(thread: ComputeThread) -> None:
     release, ended = threading.Event(), threading.Event()
 
     def slow() -> None:

@@ -12,7 +12,7 @@ SHOW = "import {module}, os; print(os.environ.get('GOMP_SPINCOUNT'))"
 
 
 def shown(module: str, **environment: str) -> str:
-    """The spin count of a process that imported a module."""
+    """Return the OpenMP spin count of a process that imported a module."""
     inherited = {name: value for name, value in os.environ.items() if name not in ("GOMP_SPINCOUNT", "OMP_WAIT_POLICY")}
     command = [sys.executable, "-c", SHOW.format(module=module)]
     done = subprocess.run(command, env={**inherited, **environment}, capture_output=True, text=True, check=True)

@@ -12,7 +12,7 @@ from paceline.runtime.failure_isolation import isolate_failures
 
 
 class PanicException(BaseException):
-    """As libraries written in Rust raise it."""
+    """The BaseException that Rust extensions raise when they panic."""
 
 
 @given(

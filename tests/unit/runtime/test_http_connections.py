@@ -33,7 +33,7 @@ async def hello(scope: Scope, receive: Receive, send: Send) -> None:
 
 @asynccontextmanager
 async def served(app: Any = hello, **limits: Any) -> AsyncIterator[Connect]:
-    """What connects to a server of the application; all its connections end with it."""
+    """Serve the application and yield a function that connects to it. All connections are closed on exit."""
     bound = shared_socket("127.0.0.1", 0)
     server = HttpServer(app, bound, grace_s=1, **limits)
     await server.start()
@@ -48,17 +48,17 @@ async def served(app: Any = hello, **limits: Any) -> AsyncIterator[Connect]:
         yield connect
 
 
-async def answer_to(request: bytes, connect: Connect) -> bytes:
-    """The first line of an answer on a connection of its own."""
+async def status_line(request: bytes, connect: Connect) -> bytes:
+    """Send a request on a new connection, and return the response's status line."""
     reader, writer = await connect()
     writer.write(request)
     return await bounded(reader.readline())
 
 
-async def test_silent_connections_keep_nobody_out() -> None:
+async def test_silent_connections_do_not_block_others() -> None:
     async with served(max_connections=80) as connect:
         silent = [await connect() for _ in range(200)]
-        assert b"200" in await answer_to(ASK, connect)
+        assert b"200" in await status_line(ASK, connect)
         assert await bounded(silent[0][0].read()) == b"", "the longest silent one gave way"
 
 
@@ -75,7 +75,7 @@ async def test_silent_connections_keep_nobody_out() -> None:
     ids=["nothing", "a byte", "half a head", "the next head", "half a body", "a chunk"],
 )
 async def test_incomplete_request_times_out(begun: bytes) -> None:
-    """However much of it still comes."""
+    """The timeout applies even while bytes keep arriving."""
     async with served(head_timeout_s=0.2) as connect:
         reader, writer = await connect()
         writer.write(begun)
@@ -87,7 +87,7 @@ async def test_incomplete_request_times_out(begun: bytes) -> None:
         assert ended.exception() is None or isinstance(ended.exception(), ConnectionError)
 
 
-async def test_a_connection_may_rest_between_requests() -> None:
+async def test_a_connection_may_idle_between_requests() -> None:
     async with served(head_timeout_s=0.1) as connect:
         reader, writer = await connect()
         for body in (b"", b"{}"):
@@ -108,7 +108,7 @@ async def test_a_connection_may_rest_between_requests() -> None:
     ],
     ids=["header", "path", "trailer", "chunk extension"],
 )
-async def test_heads_are_bounded(begin: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_request_heads_are_bounded(begin: bytes, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     async with served() as connect:
         _, writer = await connect()
@@ -120,7 +120,7 @@ async def test_heads_are_bounded(begin: bytes, caplog: pytest.LogCaptureFixture)
                 await bounded(writer.drain())
                 sent += 1
         assert sent < 30, "MB, what the sockets hold"
-        assert b"200" in await answer_to(ASK, connect)
+        assert b"200" in await status_line(ASK, connect)
     assert not caplog.records, "strangers write no log"
 
 
@@ -145,10 +145,10 @@ async def test_ambiguous_framing_closes_the_connection(request_: bytes) -> None:
     async with served() as connect:
         reader, writer = await connect()
         writer.write(request_ + ASK)
-        answer = await bounded(reader.read())
-    assert answer.startswith(b"HTTP/1.1 400 Bad Request\r\n")
-    assert answer.count(b"HTTP/1.1 ") == 1
-    head, _, body = answer.partition(b"\r\n\r\n")
+        response = await bounded(reader.read())
+    assert response.startswith(b"HTTP/1.1 400 Bad Request\r\n")
+    assert response.count(b"HTTP/1.1 ") == 1
+    head, _, body = response.partition(b"\r\n\r\n")
     assert b"connection: close" in head.lower()
     assert json.loads(body)["error"]["type"] == "invalid_request_error"
 
@@ -170,7 +170,7 @@ async def test_absolute_form_target_uses_its_own_host(target: bytes, seen: tuple
         await hello(scope, receive, send)
 
     async with served(note) as connect:
-        assert b"200" in await answer_to(b"GET " + target + b" HTTP/1.1\r\nhost: here\r\n\r\n", connect)
+        assert b"200" in await status_line(b"GET " + target + b" HTTP/1.1\r\nhost: here\r\n\r\n", connect)
     assert asked == [seen]
 
 
@@ -209,13 +209,13 @@ async def test_health_checks_work_at_the_connection_limit() -> None:
         for _ in range(3):
             (await connect())[1].write(ASK)
         await until(lambda: asked == 3)
-        assert b"429" in await answer_to(ASK, connect)
-        assert b"200" in await answer_to(HEALTH, connect)
+        assert b"429" in await status_line(ASK, connect)
+        assert b"200" in await status_line(HEALTH, connect)
         over.set()
 
 
 class Peer:
-    """A connection as far as a crowd knows it."""
+    """A fake connection for the eviction policy."""
 
     def __init__(self, peer: str, closed: list[Any]) -> None:
         self.peer, self.transport = peer, SimpleNamespace(abort=lambda: closed.append(self))

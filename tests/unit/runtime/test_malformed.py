@@ -30,12 +30,12 @@ FENCE = common.Fence(session_id="s", round_id=7, prefix_digest=b"short")
 
 
 def raw(channel: grpc.aio.Channel, service: str, method: str) -> Any:
-    """A stream of bytes to a method."""
+    """Open a stream that sends raw bytes to a method."""
     return channel.stream_stream(f"/paceline.v1.{service}/{method}")(timeout=PATIENCE_S)
 
 
 def quiet(log: pytest.LogCaptureFixture) -> bool:
-    """Whether nothing was logged with a traceback."""
+    """Return whether no traceback was logged."""
     return not any(record.exc_info for record in log.records)
 
 
@@ -52,7 +52,7 @@ async def test_verifier_survives_malformed_rounds(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     source = verifier_kit.opening()
-    answer = verifier_kit.plain(source)[0]
+    expected = verifier_kit.plain(source)[0]
     async with verifier_service_kit.served() as served:
         await served.open(source)
         stream = raw(served.channel, "VerifierService", "Rounds")
@@ -62,15 +62,15 @@ async def test_verifier_survives_malformed_rounds(
         results: list[Any] = []
         while len(results) < 1 + len(BROKEN_ROUNDS):
             results += verifier.VerifyBatchResult.FromString(await bounded(stream.read())).results
-        assert [each.WhichOneof("outcome") for each in results] == ["resync"] * len(BROKEN_ROUNDS) + ["verdict"]
+        assert [result.WhichOneof("outcome") for result in results] == ["resync"] * len(BROKEN_ROUNDS) + ["verdict"]
         for _ in range(50):
             await stream.write(GARBAGE)
-        later = wire.to_verify_task(verifier_kit.task(source, answer[:1], round_id=2))
+        later = wire.to_verify_task(verifier_kit.task(source, expected[:1], round_id=2))
         await stream.write(verifier.VerifyBatch(router_id="r1", tasks=[later]).SerializeToString())
         while not (results := verifier.VerifyBatchResult.FromString(await bounded(stream.read())).results):
             pass  # a heartbeat
         (last,) = results
-        assert tuple(last.verdict.tokens) == answer[1:2]
+        assert tuple(last.verdict.tokens) == expected[1:2]
     assert quiet(caplog)
     assert sum("cannot be decoded" in line for line in caplog.messages) == 1
 
@@ -89,11 +89,11 @@ async def test_draft_worker_survives_malformed_requests(
         results: list[Any] = []
         while len(results) < len(tasks):
             results += draft.DraftBatchResult.FromString(await bounded(stream.read())).results
-        assert [len(each.proposal.tokens) for each in results] == [0, 0, 4]
+        assert [len(result.proposal.tokens) for result in results] == [0, 0, 4]
     assert quiet(caplog)
 
 
-async def test_features_go_on_after_broken_ones(caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_feature_stream_survives_malformed_messages(caplog: pytest.LogCaptureFixture) -> None:
     async with draft_service_kit.served(NgramDrafter()) as served:
         stream = raw(served.channel, "DraftService", "Features")
         assert draft.FeatureCredit.FromString(await bounded(stream.read())).bytes == WINDOW_BYTES
@@ -109,7 +109,7 @@ async def test_features_go_on_after_broken_ones(caplog: pytest.LogCaptureFixture
 
 
 async def status(channel: Any, method: str) -> grpc.StatusCode:
-    """What a call with bytes that are no message is answered with."""
+    """Return the status of a call with undecodable bytes."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await bounded(channel.unary_unary(method)(GARBAGE, timeout=PATIENCE_S))
     code: grpc.StatusCode = caught.value.code()
@@ -127,10 +127,10 @@ async def test_workers_reject_undecodable_requests(caplog: pytest.LogCaptureFixt
 
 
 @contextlib.asynccontextmanager
-async def saying(*messages: bytes) -> AsyncIterator[grpc.aio.Channel]:
-    """A channel to a server that answers every call with these bytes, and goes on listening."""
+async def responding_with(*messages: bytes) -> AsyncIterator[grpc.aio.Channel]:
+    """Yield a channel to a server that responds to every call with these bytes and keeps the stream open."""
 
-    async def answer(request: Any, context: Any) -> AsyncIterator[bytes]:
+    async def respond(request: Any, context: Any) -> AsyncIterator[bytes]:
         for message in messages:
             yield message
         if hasattr(request, "__aiter__"):
@@ -141,7 +141,7 @@ async def saying(*messages: bytes) -> AsyncIterator[grpc.aio.Channel]:
         def service(self, details: Any) -> Any:
             streams = details.method.endswith(("Rounds", "Features"))
             make = grpc.stream_stream_rpc_method_handler if streams else grpc.unary_stream_rpc_method_handler
-            return make(answer)
+            return make(respond)
 
     server = grpc.aio.server(options=CHANNEL_OPTIONS)
     server.add_generic_rpc_handlers((Everything(),))
@@ -154,14 +154,14 @@ async def saying(*messages: bytes) -> AsyncIterator[grpc.aio.Channel]:
         await server.stop(0)
 
 
-async def test_what_a_client_cannot_decode_reads_as_an_empty_message(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_undecodable_response_reads_as_an_empty_message(caplog: pytest.LogCaptureFixture) -> None:
     good = verifier.VerifyBatchResult(results=[verifier.VerifyResult(fence=FENCE)])
-    async with saying(GARBAGE, good.SerializeToString(), GARBAGE) as channel:
+    async with responding_with(GARBAGE, good.SerializeToString(), GARBAGE) as channel:
         stub: Any = VerifierServiceStub(readable(channel))  # type: ignore[no-untyped-call]
         call = stub.Rounds(timeout=PATIENCE_S)
         assert [await bounded(call.read()) for _ in range(3)] == [type(good)(), good, type(good)()]
         call.cancel()
-    async with saying(GARBAGE) as channel:
+    async with responding_with(GARBAGE) as channel:
         stub = VerifierServiceStub(readable(channel))  # type: ignore[no-untyped-call]
         assert await bounded(stub.Open(common.SessionOpen())) == common.OpenResponse()
     assert quiet(caplog)
@@ -180,8 +180,8 @@ def odd_sources(result: Any) -> None:
         result.proposal.tokens.append(1)
 
 
-class Sloppy:
-    """Breaks some of the results of a scripted worker, each time another way."""
+class Corrupting:
+    """Corrupts some of a scripted worker's results, each time in a different way."""
 
     ways: Sequence[Callable[[Any], None]] = (no_outcome, odd_sources)
 
@@ -201,7 +201,7 @@ class Sloppy:
 class SloppyVerifier(ScriptedVerifier):
     def __init__(self) -> None:
         super().__init__()
-        self.sloppy = Sloppy()
+        self.sloppy = Corrupting()
 
     async def Rounds(self, requests: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         async for message in super().Rounds(requests, context):
@@ -211,27 +211,27 @@ class SloppyVerifier(ScriptedVerifier):
 class SloppyDraft(ScriptedDraft):
     def __init__(self) -> None:
         super().__init__()
-        self.sloppy = Sloppy()
+        self.sloppy = Corrupting()
 
     async def Rounds(self, requests: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         async for message in super().Rounds(requests, context):
             yield self.sloppy(message)
 
 
-async def test_a_router_goes_on_after_broken_results(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_router_survives_malformed_results(caplog: pytest.LogCaptureFixture) -> None:
     verifier_worker, draft_worker = SloppyVerifier(), SloppyDraft()
     async with cluster([verifier_worker], [draft_worker]) as router:
-        answers = await asyncio.gather(*(collect(router, ask(60, seed)) for seed in range(6)))
+        responses = await asyncio.gather(*(collect(router, ask(60, seed)) for seed in range(6)))
         connects = [worker.link.connects for worker in router.snapshot().workers]
-    assert [tokens_of(events) for events in answers] == [plain(PROMPT, 60, seed) for seed in range(6)]
+    assert [tokens_of(events) for events in responses] == [plain(PROMPT, 60, seed) for seed in range(6)]
     assert verifier_worker.sloppy.broken > 5
     assert draft_worker.sloppy.broken
     assert connects == [1, 1]
     assert quiet(caplog)
 
 
-class Nameless(ScriptedVerifier):
-    """Doesn't say its incarnation when it opens a session."""
+class WithoutIncarnation(ScriptedVerifier):
+    """Omits its incarnation when it opens a session."""
 
     async def Open(self, request: Any, context: Any) -> Any:  # noqa: N802
         await super().Open(request, context)
@@ -239,8 +239,8 @@ class Nameless(ScriptedVerifier):
 
 
 async def test_malformed_open_response_is_detected_immediately() -> None:
-    nameless, good = Nameless(incarnation="t-1"), ScriptedVerifier(incarnation="t-2")
+    nameless, good = WithoutIncarnation(incarnation="t-1"), ScriptedVerifier(incarnation="t-2")
     async with cluster([nameless, good]) as router:
-        answers = await asyncio.gather(*(collect(router, ask(5, seed)) for seed in range(4)))
-    assert [tokens_of(events) for events in answers] == [plain(PROMPT, 5, seed) for seed in range(4)]
+        responses = await asyncio.gather(*(collect(router, ask(5, seed)) for seed in range(4)))
+    assert [tokens_of(events) for events in responses] == [plain(PROMPT, 5, seed) for seed in range(4)]
     assert nameless.opened

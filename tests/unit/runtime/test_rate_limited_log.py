@@ -36,7 +36,7 @@ def test_new_or_long_quiet_message_is_logged_immediately(caplog: pytest.LogCaptu
 
 
 def broken(text: str) -> None:
-    """Logs a bug."""
+    """Log an internal error."""
     try:
         raise ValueError(text)
     except ValueError:

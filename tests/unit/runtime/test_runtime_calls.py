@@ -18,13 +18,13 @@ from tests.waiting import FOREVER_S, PATIENCE_S, bounded, until
 
 
 async def nothing() -> AsyncIterator[bytes]:
-    """A request that never comes."""
+    """A request stream that never yields."""
     await asyncio.sleep(FOREVER_S)
     yield b""
 
 
 def silent(channel: Any, method: str) -> Any:
-    """A call that has begun, and says nothing."""
+    """Start a call that sends no request."""
     return channel.stream_unary(method)(nothing(), timeout=FOREVER_S)
 
 
@@ -39,7 +39,7 @@ async def test_silent_calls_do_not_block_others() -> None:
             check.cancel()
 
 
-async def test_a_request_that_does_not_come_is_not_waited_for() -> None:
+async def test_a_missing_request_times_out() -> None:
     async with serving(max_calls=1, request_timeout_s=0.2) as (_, channel):
         call = silent(channel, f"/{NAME}/Describe")
         assert await bounded(call.code()) is grpc.StatusCode.DEADLINE_EXCEEDED
@@ -78,7 +78,7 @@ async def test_slots_are_released_however_a_call_ends() -> None:
 
 @pytest.mark.parametrize("method", [b"/nobody/knows", b"/\xff", b"/paceline.v1.DraftService/\xff\xfe", b"no method"])
 async def test_unknown_method_is_rejected_and_the_server_survives(method: Any) -> None:
-    """Names that aren't UTF-8 end grpcio's own servers."""
+    """A method name that is not UTF-8 crashes a plain grpcio server."""
     async with serving() as (_, channel):
         for _ in range(3):
             call = channel.unary_unary(method)(b"", timeout=PATIENCE_S)
@@ -90,13 +90,13 @@ async def test_only_the_time_that_a_message_waits_counts_against_its_reader() ->
     read: asyncio.Queue[int] = asyncio.Queue(2)
     context: Any = SimpleNamespace(write=read.put)
 
-    async def answer() -> None:
+    async def respond() -> None:
         async with writing(context, 0.01) as write:
             for message in range(3):
                 await asyncio.sleep(0.03)  # a slow step is not the reader's fault
                 await write(message)
 
-    answering = asyncio.create_task(answer())
-    await until(answering.done)
-    assert isinstance(answering.exception(), TimeoutError)
+    responding = asyncio.create_task(respond())
+    await until(responding.done)
+    assert isinstance(responding.exception(), TimeoutError)
     assert read.full()

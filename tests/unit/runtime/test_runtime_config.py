@@ -38,7 +38,7 @@ def test_an_unknown_key_is_refused_with_the_known_ones(kind: type[StrictConfig])
     assert "telemetry" in error.expected
 
 
-def test_an_unknown_nested_key_is_refused_with_its_neighbours() -> None:
+def test_an_unknown_nested_key_is_refused_with_its_siblings() -> None:
     error = refused(DraftConfig, {"engine": {"threadz": 2}})
     assert error.field == "engine.threadz"
     assert "threads" in error.expected
@@ -67,7 +67,7 @@ def test_a_malformed_value_is_refused_by_field(kind: type[StrictConfig], values:
     assert refused(kind, values).field == field
 
 
-def test_a_configuration_does_not_change() -> None:
+def test_a_configuration_is_immutable() -> None:
     with pytest.raises(ValidationError):
         DraftConfig().port = 1  # type: ignore[misc]
 
@@ -121,7 +121,7 @@ def test_an_empty_file_means_the_defaults(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_field_is_explained(kind: type[StrictConfig]) -> None:
+def test_every_field_has_a_description(kind: type[StrictConfig]) -> None:
     lines = field_help(kind).splitlines()
     assert not [line for line in lines if "None" in line]
     assert len(lines) >= len(kind.model_fields)

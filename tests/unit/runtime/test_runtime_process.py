@@ -15,7 +15,7 @@ from tests.waiting import FOREVER_S, until_gone
 READY = ReadyLine("router", "127.0.0.1:9000", 7, "abc", "demo", http="127.0.0.1:8000", pids=(8, 9))
 
 
-def test_a_ready_line_is_understood_again() -> None:
+def test_a_ready_line_round_trips() -> None:
     assert parse_ready(READY.line()) == READY
     assert parse_ready(READY.line() + "\r\n") == READY
 
@@ -46,7 +46,7 @@ def test_any_other_line_is_none(line: str) -> None:
     assert parse_ready(line) is None
 
 
-def test_a_warning_is_heard_and_nothing_else_taken_for_one(capsys: pytest.CaptureFixture[str]) -> None:
+def test_warning_lines_are_recognised_and_no_others(capsys: pytest.CaptureFixture[str]) -> None:
     log_line("verifier", f"{WARNING}no compiler: slow")
     assert parse_warning(capsys.readouterr().err.rstrip()) == "no compiler: slow"
     others = ["", "warning: x", "python: warning: x", "paceline target: loading", READY.line()]

@@ -30,7 +30,7 @@ Behaviour = Callable[[Any], Awaitable[None]]
 
 
 class Servicer(draft_grpc.DraftServiceServicer):
-    """Describes itself after doing what it is told."""
+    """Runs a scripted action before it responds to Describe."""
 
     def __init__(self, behaviour: Behaviour) -> None:
         self._behaviour = behaviour
@@ -41,7 +41,7 @@ class Servicer(draft_grpc.DraftServiceServicer):
 
 
 async def at_once(context: Any) -> None:
-    """Nothing to wait for."""
+    """Return immediately."""
 
 
 def server_with(behaviour: Behaviour = at_once, host: str = "127.0.0.1", port: int = 0, **options: Any) -> WorkerServer:
@@ -68,7 +68,7 @@ async def describe(channel: Any, **options: Any) -> draft.DraftDescription:
 
 
 async def failing(error: Exception) -> grpc.aio.AioRpcError:
-    """The status an error is told with."""
+    """Return the status that the client receives for an error."""
 
     async def fail(context: Any) -> None:
         await abort(context, error)
@@ -94,7 +94,7 @@ async def test_health_follows_the_server_and_each_service() -> None:
         assert caught.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-async def test_a_health_method_that_is_not_offered_is_no_bug(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_unimplemented_health_method_is_not_an_internal_error(caplog: pytest.LogCaptureFixture) -> None:
     async with serving() as (_, channel):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await health_pb2_grpc.HealthStub(channel).List(health_pb2.HealthListRequest(), timeout=PATIENCE_S)
@@ -102,11 +102,11 @@ async def test_a_health_method_that_is_not_offered_is_no_bug(caplog: pytest.LogC
     assert not caplog.records
 
 
-@pytest.mark.parametrize("said", [b"", b"PRI * HT", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"GET / HTTP/1.1\r\n"])
-async def test_a_connection_that_does_not_begin_to_speak_is_closed(said: bytes) -> None:
+@pytest.mark.parametrize("sent", [b"", b"PRI * HT", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"GET / HTTP/1.1\r\n"])
+async def test_a_connection_without_a_handshake_is_closed(sent: bytes) -> None:
     async with serving(handshake_timeout_s=0.1) as (server, channel):
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-        writer.write(said)
+        writer.write(sent)
         with suppress(ConnectionError):
             while await bounded(reader.read(1024)):
                 pass
@@ -114,7 +114,7 @@ async def test_a_connection_that_does_not_begin_to_speak_is_closed(said: bytes) 
         assert (await describe(channel)).incarnation == "i"
 
 
-async def test_a_head_too_large_is_refused() -> None:
+async def test_oversized_headers_are_refused() -> None:
     async with serving() as (_, channel):
         assert (await describe(channel, metadata=(("x", "a" * 4_000),))).incarnation == "i"
         for size in (20_000, 5_000_000):
@@ -127,8 +127,8 @@ async def test_reflection_lists_the_services() -> None:
     async with serving() as (_, channel):
         call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(timeout=PATIENCE_S)
         await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
-        answer = await call.read()
-        names = {service.name for service in answer.list_services_response.service}
+        response = await call.read()
+        names = {service.name for service in response.list_services_response.service}
         assert {NAME, "grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"} == names
         await call.done_writing()
 
@@ -141,7 +141,7 @@ async def test_a_taken_port_is_an_error_that_says_so() -> None:
         await rival.stop(0)
 
 
-def test_an_address_has_the_brackets_it_needs() -> None:
+def test_ipv6_addresses_are_bracketed() -> None:
     assert authority("127.0.0.1", 80) == "127.0.0.1:80"
     assert authority("::1", 80) == "[::1]:80"
 
@@ -154,28 +154,28 @@ def test_an_address_has_the_brackets_it_needs() -> None:
     ],
 )
 async def test_an_error_arrives_as_its_status_with_its_text(error: PacelineError, code: grpc.StatusCode) -> None:
-    told = await failing(error)
-    assert (told.code(), told.details()) == (code, str(error))
-    assert str(error_from(told.code(), told.details() or "")) == str(error)
+    status = await failing(error)
+    assert (status.code(), status.details()) == (code, str(error))
+    assert str(error_from(status.code(), status.details() or "")) == str(error)
 
 
 @pytest.mark.parametrize("got", ["x" * 100_000, "\U0001f6b4" * 100_000])
 async def test_a_long_text_still_arrives_as_its_status(got: str) -> None:
-    told = await failing(InvalidRequest("stop", expected="short strings", got=got))
-    assert told.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert (told.details() or "").startswith("stop: expected short strings, got ")
+    status = await failing(InvalidRequest("stop", expected="short strings", got=got))
+    assert status.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert (status.details() or "").startswith("stop: expected short strings, got ")
 
 
-async def test_overload_says_when_to_come_back() -> None:
-    told = await failing(Overloaded("the queue is full", retry_after_s=0.25))
-    assert told.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    assert dict(told.trailing_metadata() or ())[RETRY_AFTER_KEY] == "250"
+async def test_overload_carries_retry_after() -> None:
+    status = await failing(Overloaded("the queue is full", retry_after_s=0.25))
+    assert status.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert dict(status.trailing_metadata() or ())[RETRY_AFTER_KEY] == "250"
 
 
-async def test_a_bug_is_logged_and_told_without_its_text(caplog: pytest.LogCaptureFixture) -> None:
-    told = await failing(ValueError("a prompt, perhaps"))
-    assert told.code() is grpc.StatusCode.INTERNAL
-    assert "prompt" not in (told.details() or "")
+async def test_an_internal_error_is_logged_and_its_text_withheld(caplog: pytest.LogCaptureFixture) -> None:
+    status = await failing(ValueError("a prompt, perhaps"))
+    assert status.code() is grpc.StatusCode.INTERNAL
+    assert "prompt" not in (status.details() or "")
     (record,) = (record for record in caplog.records if record.name == "paceline.runtime.calls")
     assert record.levelno == logging.ERROR
     assert record.exc_info
@@ -206,7 +206,7 @@ async def test_a_message_above_the_limit_is_refused() -> None:
         assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_a_stop_lets_calls_under_way_finish_and_takes_no_more() -> None:
+async def test_a_stop_lets_running_calls_finish_and_refuses_new_ones() -> None:
     arrived, release = asyncio.Event(), asyncio.Event()
 
     async def wait(context: Any) -> None:
@@ -233,7 +233,7 @@ async def test_a_stop_lets_calls_under_way_finish_and_takes_no_more() -> None:
         await bounded(stopping)
 
 
-async def test_a_stop_with_nothing_under_way_waits_for_nothing() -> None:
+async def test_an_idle_server_stops_immediately() -> None:
     async with serving() as (server, channel):
         await describe(channel)
         await bounded(server.stop(FOREVER_S))

@@ -56,7 +56,7 @@ def test_parts_of_an_error_survive() -> None:
     assert overloaded.retry_after_s == 1e-5
 
 
-def test_details_that_are_not_ours_are_kept_whole() -> None:
+def test_foreign_details_are_kept_whole() -> None:
     invalid = error_from(grpc.StatusCode.INVALID_ARGUMENT, "Exception deserializing request!")
     assert "Exception deserializing request!" in str(invalid)
     overloaded = error_from(grpc.StatusCode.RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
@@ -66,13 +66,13 @@ def test_details_that_are_not_ours_are_kept_whole() -> None:
 
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.INTERNAL, grpc.StatusCode.CANCELLED, grpc.StatusCode.UNKNOWN])
-def test_codes_that_are_not_ours_count_as_unavailable(code: grpc.StatusCode) -> None:
+def test_foreign_codes_count_as_unavailable(code: grpc.StatusCode) -> None:
     assert str(error_from(code, "details")) == f"{code.name}: details"
     assert type(error_from(code, "details")) is Unavailable
 
 
 @pytest.mark.parametrize("error", [ValueError("x"), AssertionError(), PacelineError("a bare one")])
-def test_anything_else_is_a_bug(error: Exception) -> None:
+def test_any_other_exception_is_an_internal_error(error: Exception) -> None:
     assert status_of(error).code is grpc.StatusCode.INTERNAL
     assert status_of(error).http == 500
 

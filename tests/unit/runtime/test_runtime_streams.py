@@ -27,7 +27,7 @@ class FakeContext:
         raise Aborted(details)
 
 
-class Answers(RouterStream):
+class Responses(RouterStream):
     def _overflow(self, message: Any) -> None:
         self.failure = Overloaded("nobody reads", retry_after_s=1.0)
         self._unsent.get_nowait()
@@ -39,11 +39,11 @@ class Call:
 
     def __init__(self, max_unsent: int = 8) -> None:
         self.context: Any = FakeContext()
-        self.stream = Answers(max_unsent)
+        self.stream = Responses(max_unsent)
         self.requests: asyncio.Queue[str | Exception | None] = asyncio.Queue()
         self.reading = "not yet"
 
-    async def answers(self) -> AsyncIterator[str]:
+    async def responses(self) -> AsyncIterator[str]:
         async with reading(self._read(), self.stream, self.context):
             async for message in self.stream:
                 yield message
@@ -59,27 +59,27 @@ class Call:
             self.reading = "over"
 
 
-async def all_of(answers: AsyncIterator[str]) -> list[str]:
+async def all_of(responses: AsyncIterator[str]) -> list[str]:
     async with asyncio.timeout(PATIENCE_S):
-        return [answer async for answer in answers]
+        return [response async for response in responses]
 
 
 async def test_when_requests_end_what_is_queued_is_still_sent() -> None:
     call = Call()
     for request in ("a", "b", None):
         call.requests.put_nowait(request)
-    assert await all_of(call.answers()) == ["a", "b"]
+    assert await all_of(call.responses()) == ["a", "b"]
     assert (call.reading, call.context.code) == ("over", None)
 
 
 async def test_reader_stops_when_responses_end() -> None:
     call = Call()
     call.requests.put_nowait("a")
-    answers = call.answers()
-    assert await anext(answers) == "a"
+    responses = call.responses()
+    assert await anext(responses) == "a"
     assert call.reading == "under way"
     call.stream.close()
-    assert await all_of(answers) == []
+    assert await all_of(responses) == []
     assert (call.reading, call.context.code) == ("over", None)
 
 
@@ -88,7 +88,7 @@ async def test_a_request_that_is_refused_ends_the_call_by_name() -> None:
     call.requests.put_nowait("a")
     call.requests.put_nowait(InvalidRequest("tasks", expected="a task", got="none"))
     with pytest.raises(Aborted, match="tasks: expected a task"):
-        await all_of(call.answers())
+        await all_of(call.responses())
     assert call.context.code is grpc.StatusCode.INVALID_ARGUMENT
 
 
@@ -97,14 +97,14 @@ async def test_response_failure_aborts_the_call_with_its_status() -> None:
     for request in ("a", "b", "c"):
         call.requests.put_nowait(request)
     with pytest.raises(Aborted, match="nobody reads"):
-        await all_of(call.answers())
+        await all_of(call.responses())
     assert (call.reading, call.context.code) == ("over", grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
-async def test_a_caller_that_leaves_is_no_longer_read() -> None:
+async def test_a_disconnected_caller_is_no_longer_read() -> None:
     call = Call()
     call.requests.put_nowait("a")
-    answers = call.answers()
-    assert await anext(answers) == "a"
-    await answers.aclose()  # type: ignore[attr-defined]
+    responses = call.responses()
+    assert await anext(responses) == "a"
+    await responses.aclose()  # type: ignore[attr-defined]
     assert (call.reading, call.context.code) == ("over", None)

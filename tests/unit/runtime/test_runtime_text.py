@@ -1,4 +1,4 @@
-"""Text in and out of tokens, with small tokenizers: special tokens, chats, refusals."""
+"""Encoding and decoding with small tokenizers: special tokens, chat templates and errors."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def chatty(template: str = TEMPLATE) -> TextCodec:
 CODECS = {"byte-level": TextCodec(files_of(byte_level())), "byte-fallback": TextCodec(files_of(byte_fallback()))}
 
 
-def test_special_tokens_are_added_unless_told_otherwise_and_recognised_either_way() -> None:
+def test_special_tokens_are_added_by_default_and_always_recognised() -> None:
     codec = CODECS["byte-fallback"]
     (bos,) = {*codec.encode("hi")} - {*codec.encode("hi", special=False)}
     assert codec.encode("hi")[0] == bos
@@ -59,7 +59,7 @@ def test_a_chat_is_rendered_as_its_template_says() -> None:
     assert chatty().render_chat(MESSAGES) == expected
 
 
-def test_templates_have_what_the_hubs_templates_use() -> None:
+def test_templates_can_use_the_functions_that_hub_templates_use() -> None:
     template = (
         "{% for m in messages %}{% if loop.index > 1 %}{% break %}{% endif %}{{ m | tojson }}{% endfor %}"
         "{{ strftime_now('%Y') | length }}{{ tools }}"
@@ -68,7 +68,7 @@ def test_templates_have_what_the_hubs_templates_use() -> None:
     assert rendered == '{"role": "user", "content": " Héllo "}4None'
 
 
-def test_a_template_is_told_what_the_caller_has_it_know() -> None:
+def test_template_kwargs_reach_the_template() -> None:
     codec = chatty("{{ messages | length }}{% if enable_thinking is defined %}{{ enable_thinking }}{% endif %}")
     assert codec.render_chat(MESSAGES) == "2"
     assert codec.render_chat(MESSAGES, kwargs={"enable_thinking": False, "self": 1, "messages": []}) == "2False"
@@ -97,7 +97,7 @@ def test_without_a_template_a_chat_is_unsupported() -> None:
         "{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}",
     ],
 )
-def test_what_a_template_refuses_is_the_callers_error(template: str) -> None:
+def test_an_error_raised_by_a_template_is_an_invalid_request(template: str) -> None:
     with pytest.raises(InvalidRequest, match="messages"):
         chatty(template).render_chat(MESSAGES)
 
@@ -169,25 +169,25 @@ def test_a_broken_file_is_refused_by_name(files: dict[str, bytes], name: str) ->
     assert caught.value.field == name
 
 
-def test_a_token_that_the_library_panics_at_is_an_error_like_others() -> None:
+def test_a_tokenizer_panic_becomes_an_ordinary_error() -> None:
     tokenizer = Tokenizer(models.WordLevel({"a": 0, "": 1}, unk_token="a"))
     tokenizer.decoder = decoders.Strip(" ", 0, 1)  # looks at the last character, even of none
     with pytest.raises(RuntimeError, match="index out of bounds"):
         TextCodec(files_of(tokenizer)).decode([1])
 
 
-def test_the_fingerprint_is_of_the_tokenizer_alone() -> None:
+def test_the_tokenizer_fingerprint_covers_only_the_tokenizer() -> None:
     plain: dict[str, Any] = files_of(byte_level())
     assert chatty().fingerprint == CODECS["byte-level"].fingerprint == fingerprint(plain)
     assert CODECS["byte-fallback"].fingerprint != fingerprint(plain)
 
 
-def test_a_codecs_fingerprint_is_of_all_that_changes_a_text() -> None:
+def test_the_codec_fingerprint_covers_everything_that_affects_text() -> None:
     plain = files_of(byte_level())
     more: list[dict[str, bytes]] = [
         {"chat_template.jinja": b"a"}, {"chat_template.jinja": b"b"}, {"additional_chat_templates/a.jinja": b"a"},
         {"chat_template.json": b"{}"}, {"added_tokens.json": b"{}"},
         {"tokenizer_config.json": b"{}"}, {"special_tokens_map.json": b"{}"}, {},
     ]  # fmt: skip
-    assert len({codec_fingerprint(plain | each) for each in more}) == len(more)
+    assert len({codec_fingerprint(plain | entry) for entry in more}) == len(more)
     assert codec_fingerprint({"a": b"1", **plain}) == codec_fingerprint({**plain, "a": b"1"})

@@ -29,7 +29,7 @@ subprocess.run([sys.executable, "-c", code], check=True)
 """
 
 
-def said_with_ignored(number: signal.Signals, *arguments: str) -> str:
+def output_with_ignored(number: signal.Signals, *arguments: str) -> str:
     command = ignoring(number, [sys.executable, "-c", *arguments])
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S, check=True)
     return done.stdout
@@ -38,17 +38,19 @@ def said_with_ignored(number: signal.Signals, *arguments: str) -> str:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_a_signal_that_was_ignored_from_the_start_is_not_obeyed(number: signal.Signals) -> None:
     assert handled_signals(*STOPS) == STOPS
-    told = said_with_ignored(number, HANDLED_SIGNALS_SCRIPT.format(", ".join(str(each) for each in map(int, STOPS))))
-    assert told == f"{[int(each) for each in STOPS if each is not number]}\n"
+    output = output_with_ignored(
+        number, HANDLED_SIGNALS_SCRIPT.format(", ".join(str(signum) for signum in map(int, STOPS)))
+    )
+    assert output == f"{[int(signum) for signum in STOPS if signum is not number]}\n"
 
 
 def test_sigterm_is_always_obeyed() -> None:
     assert (
-        said_with_ignored(signal.SIGTERM, HANDLED_SIGNALS_SCRIPT.format(int(signal.SIGTERM)))
+        output_with_ignored(signal.SIGTERM, HANDLED_SIGNALS_SCRIPT.format(int(signal.SIGTERM)))
         == f"[{int(signal.SIGTERM)}]\n"
     )
 
 
 def test_children_can_be_interrupted_however_pytest_was_started() -> None:
-    assert said_with_ignored(signal.SIGINT, RESTORED, "as it is") == "False\n"
-    assert said_with_ignored(signal.SIGINT, RESTORED, "restored") == "True\n"
+    assert output_with_ignored(signal.SIGINT, RESTORED, "as it is") == "False\n"
+    assert output_with_ignored(signal.SIGINT, RESTORED, "restored") == "True\n"

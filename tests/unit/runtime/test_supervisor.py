@@ -1,4 +1,4 @@
-"""The supervisor against tiny children: ready, never ready, early death, restarts, order of stopping, kill -9."""
+"""The supervisor with tiny children: readiness, start failures, restarts, stop order and SIGKILL."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ async def test_the_last_child_starts_once_the_others_hold_their_ports(
 
     ready = await supervisor.start(specs("a", "loading"), specs("b"), last=last)
     assert received == [{"a": "127.0.0.1:4242", "b": "127.0.0.1:4242"}]
-    assert [each.pid for each in ready] == [supervisor.children[name].pid for name in ("a", "b", "last")]
+    assert [child.pid for child in ready] == [supervisor.children[name].pid for name in ("a", "b", "last")]
 
 
 async def test_a_child_that_dies_before_it_holds_its_port_fails_the_start(supervisor: Supervisor, specs: Specs) -> None:
@@ -202,7 +202,7 @@ async def test_a_retryable_start_failure_is_retried(tmp_path: Path, specs: Specs
     await supervisor.stop()
 
 
-async def test_a_start_is_not_tried_again_where_nothing_may_restart(supervisor: Supervisor, specs: Specs) -> None:
+async def test_a_start_is_not_retried_if_restarts_are_disabled(supervisor: Supervisor, specs: Specs) -> None:
     with pytest.raises(StartFailed, match="exit code 75"):
         await supervisor.start(specs("router", "busy"))
 
@@ -215,7 +215,7 @@ async def test_warnings_are_passed_on(tmp_path: Path, specs: Specs) -> None:
     assert [detail for _, state, detail in seen if state is ChildState.STARTING] == ["", "slow"]
 
 
-def test_pauses_double_up_to_a_limit() -> None:
+def test_backoff_doubles_up_to_a_limit() -> None:
     restart = Restart(backoff_s=0.5, backoff_max_s=3.0)
     assert [restart.pause_s(row) for row in range(5)] == [0.5, 1.0, 2.0, 3.0, 3.0]
 
@@ -267,7 +267,7 @@ asyncio.run(main())
 """
 
 
-def test_kill_minus_nine_of_the_supervisor_leaves_no_child(tmp_path: Path, specs: Specs, note: Path) -> None:
+def test_sigkill_of_the_supervisor_leaves_no_child(tmp_path: Path, specs: Specs, note: Path) -> None:
     script = specs("unused").arguments[1]
     command = [sys.executable, "-c", PARENT, script, str(note), str(tmp_path), str(FOREVER_S)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as parent:

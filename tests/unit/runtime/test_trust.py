@@ -51,8 +51,8 @@ async def test_unauthenticated_calls_are_rejected(address: str, token: str | Non
         assert health.status == health_pb2.HealthCheckResponse.SERVING
 
 
-async def test_no_proxy_stands_between_members(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would be told their token."""
+async def test_calls_between_services_bypass_proxies(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proxy would see the cluster token."""
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     async with Trust(TOKEN).channel(address) as channel:
         stub: Any = verifier_grpc.VerifierServiceStub(channel)  # type: ignore[no-untyped-call]

@@ -12,7 +12,7 @@ from paceline.types.params import SamplingParams
 def shaped_slowly(
     logits: Sequence[float], params: SamplingParams, prompt: Sequence[int], output: Sequence[int], *, eos: int
 ) -> Any:
-    """One token after the other, in float32, by the words of the documentation."""
+    """Process the logits one token at a time in float32, as the documentation specifies."""
     out = np.array(logits, dtype=np.float32)
     before = [*prompt, *output]
     ends = {*params.stop_token_ids} | (set() if params.ignore_eos else {eos})

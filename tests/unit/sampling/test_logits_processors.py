@@ -51,7 +51,7 @@ texts = st.lists(st.integers(0, 5), max_size=9)
 def test_rows_match_the_reference_for_committed_and_draft_tokens(
     given_: dict[str, Any], prompt: list[int], output: list[int], cut: int, seed: int
 ) -> None:
-    """Known at the start, committed later, or drafts of a row: the same bits."""
+    """Rows are bitwise equal whether a token is in the prompt, committed later, or a draft."""
     params = SamplingParams(max_tokens=64, **given_)
     logits = _logits(seed)
     expected = shaped_slowly(logits.tolist(), params, prompt, output, eos=EOS)

@@ -1,4 +1,4 @@
-"""The counter-based generator and the noise laid over it."""
+"""The counter-based random generator and the sampling noise derived from it."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ KNOWN_ANSWERS = [
 ]
 
 
-@pytest.mark.parametrize(("counter", "key", "answer"), KNOWN_ANSWERS)
-def test_philox_gives_the_known_answers(
-    counter: tuple[int, ...], key: tuple[int, ...], answer: tuple[int, ...]
+@pytest.mark.parametrize(("counter", "key", "expected"), KNOWN_ANSWERS)
+def test_philox_matches_the_known_answer_vectors(
+    counter: tuple[int, ...], key: tuple[int, ...], expected: tuple[int, ...]
 ) -> None:
-    assert philox(_words(*counter), _words(*key)).tolist() == list(answer)
+    assert philox(_words(*counter), _words(*key)).tolist() == list(expected)
 
 
-def test_the_uppermost_number_is_below_1() -> None:
-    """Its exponential would be infinite, and win against nothing."""
+def test_the_largest_uniform_is_below_1() -> None:
+    """Its exponential variate would otherwise be infinite, and the token could never win."""
     assert 0 < _uniform53(_words(0), _words(0)) < _uniform53(_words(ONES), _words(ONES)) < 1
 
 
-def test_philox_of_many_counters_is_philox_of_each() -> None:
+def test_batched_philox_matches_single_calls() -> None:
     counters = torch.randint(0, 2**32, (4, 3, 5), generator=torch.Generator().manual_seed(1))
     keys = torch.randint(0, 2**32, (2, 3, 5), generator=torch.Generator().manual_seed(2))
     together = philox(counters, keys)
@@ -46,7 +46,7 @@ def test_philox_of_many_counters_is_philox_of_each() -> None:
             assert torch.equal(together[:, i, j], philox(counters[:, i, j], keys[:, i, j]))
 
 
-def test_a_token_has_one_noise_however_it_is_asked_for() -> None:
+def test_a_tokens_noise_is_the_same_on_every_access_path() -> None:
     noise = Noise([5, 2**64 - 1], [0, 3], [0, 1_000_000])
     rows = torch.tensor([0, 1, 1])
     blocks = torch.tensor([0, 0, 7])
@@ -57,7 +57,7 @@ def test_a_token_has_one_noise_however_it_is_asked_for() -> None:
         assert torch.equal(whole[i], noise.at(rows[i].expand(BLOCK), tokens))
 
 
-def test_the_least_of_a_block_is_where_level_zero_says() -> None:
+def test_level_zero_locates_the_minimum_of_a_block() -> None:
     noise = Noise([9] * 50, [0] * 50, list(range(50)))
     rows = torch.arange(50)
     minima, offsets = noise.block_minima(rows, rows)

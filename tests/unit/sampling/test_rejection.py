@@ -44,7 +44,7 @@ def _noise(row: Row, stream: int) -> Noise:
 
 
 def _race(weights: dict[int, float], row: Row, stream: int) -> int:
-    """The winner of the race, every runner timed."""
+    """Return the winner of the exponential race, evaluating every token."""
     tokens = torch.tensor(sorted(token for token, weight in weights.items() if weight > 0))
     times = _noise(row, stream).at(torch.zeros_like(tokens), tokens)
     best: int = min(tokens.tolist(), key=lambda token: float(times[tokens == token]) / weights[token])
@@ -78,7 +78,7 @@ def test_drafts_and_decisions_match_the_reference(described: list[Row], vocabula
 
 
 def test_rows_are_batch_invariant() -> None:
-    """Sampled, drafted and judged rows in one step, shaped or not, together and alone."""
+    """Sampled, drafted and verified rows, with and without logits processors, match when batched and alone."""
     logits = _logits(40, 2000, 1)
     described = []
     for i in range(40):
@@ -90,13 +90,13 @@ def test_rows_are_batch_invariant() -> None:
         described.append(Row(options, i, 0, shaping.row() if shaping else None, draft, i % 4 == 1))
     together = draw(logits, described)
     alone = [draw(logits[i : i + 1], [row]) for i, row in enumerate(described)]
-    assert together.tokens == [each.tokens[0] for each in alone]
-    assert together.distributions == [each.distributions[0] for each in alone]
+    assert together.tokens == [entry.tokens[0] for entry in alone]
+    assert together.distributions == [entry.distributions[0] for entry in alone]
 
 
 @settings(max_examples=50)
 @given(params, st.sampled_from([3, 64, 500]), st.integers(0, 9))
-def test_what_is_drawn_from_is_what_is_sent(chosen: SamplingParams, vocabulary: int, seed: int) -> None:
+def test_the_distribution_sent_is_the_one_sampled_from(chosen: SamplingParams, vocabulary: int, seed: int) -> None:
     logits = _logits(1, vocabulary, seed)
     row = Row(chosen, 3, proposes=True)
     drawn = draw(logits, [row])
@@ -136,8 +136,8 @@ OPTIONS = {
 
 @pytest.mark.parametrize("vocabulary", [5, 300])
 @pytest.mark.parametrize("name", OPTIONS)
-def test_what_is_committed_follows_the_targets_distribution(name: str, vocabulary: int) -> None:
-    """Chi-square over one drafted and judged token per position; the seed is fixed, so this cannot flicker."""
+def test_committed_tokens_follow_the_targets_distribution(name: str, vocabulary: int) -> None:
+    """A chi-square test over one drafted and verified token per position. The fixed seed keeps it from being flaky."""
     chosen = OPTIONS[name]
     target, drafter = _logits(1, vocabulary, 1)[0], _logits(1, vocabulary, 2)[0] + _logits(1, vocabulary, 1)[0]
     tokens: list[int] = []
@@ -145,7 +145,7 @@ def test_what_is_committed_follows_the_targets_distribution(name: str, vocabular
     for start in range(0, DRAWS, 2000):
         positions = range(start, start + 2000)
         proposed = draw(drafter.expand(2000, -1), [Row(chosen, at, proposes=True) for at in positions])
-        drafts = [Draft(*each) for each in zip(proposed.tokens, proposed.distributions, strict=True)]
+        drafts = [Draft(*entry) for entry in zip(proposed.tokens, proposed.distributions, strict=True)]
         judged = draw(
             target.expand(2000, -1), [Row(chosen, at, draft=draft) for at, draft in zip(positions, drafts, strict=True)]
         )
@@ -230,6 +230,6 @@ def test_relaxed_acceptance_keeps_drafts_that_are_likely_enough(options: dict[st
 
 
 def test_the_own_sample_under_relaxed_acceptance_is_drawn_as_any_other() -> None:
-    """By the kernels where there are some: else a draft beside it could change its last bits."""
+    """It must use the kernels where they exist, or a draft in the same batch could change its last bits."""
     row = Row(SamplingParams(relaxed_acceptance=1.0), 0, draft=Draft(3))
     assert draw(LADDER[None], [row], lambda logits, rows: torch.tensor([2])) == SampledTokens.plain([2])

@@ -22,7 +22,7 @@ def _logits(rows: int, vocabulary: int, scale: float, seed: int, dtype: torch.dt
 
 
 def _slow(logits: Tensor, row: Row) -> int:
-    """Evaluates the noise of every token there is."""
+    """Sample by evaluating every token's noise."""
     vocabulary = logits.shape[0]
     if row.params.greedy:
         return min(range(vocabulary), key=lambda token: (-float(logits[token]), token))
@@ -123,7 +123,7 @@ def test_tokens_that_weigh_the_same_count_the_same() -> None:
 
 
 def _cut_one_by_one(logits: Tensor, order: str, params: SamplingParams) -> int:
-    """How many of the likeliest tokens are left by cuts made in this order, each on what the last one left."""
+    """Return how many top tokens remain after applying the truncations in this order."""
     left = torch.softmax(logits.double() / params.temperature, dim=0).sort(descending=True).values.tolist()
     for cut in order.split():
         if cut == "top_k":
@@ -137,9 +137,9 @@ def _cut_one_by_one(logits: Tensor, order: str, params: SamplingParams) -> int:
 
 
 def test_truncation_order_is_top_k_top_p_min_p() -> None:
-    """Against each cut made on its own, with any set of options; some of these tell every other order apart."""
-    others = {" ".join(each) for each in permutations(("top_k", "top_p", "min_p"))} - {"top_k top_p min_p"}
-    told = set[str]()
+    """Compares with sequential truncation for every set of options. Some cases rule out every other order."""
+    others = {" ".join(steps) for steps in permutations(("top_k", "top_p", "min_p"))} - {"top_k top_p min_p"}
+    distinguished = set[str]()
     for seed in range(400):
         draw = random.Random(seed)
         options = SamplingParams(
@@ -151,8 +151,8 @@ def test_truncation_order_is_top_k_top_p_min_p() -> None:
         logits = _logits(1, draw.choice((40, 300)), 2.0, seed)[0]
         left = candidate_tokens(logits, options).shape[0]
         assert left == _cut_one_by_one(logits, "top_k top_p min_p", options), options
-        told |= {order for order in others if left != _cut_one_by_one(logits, order, options)}
-    assert told == others
+        distinguished |= {order for order in others if left != _cut_one_by_one(logits, order, options)}
+    assert distinguished == others
 
 
 def test_probabilities_of_greedy_are_one_hot() -> None:

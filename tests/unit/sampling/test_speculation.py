@@ -60,11 +60,11 @@ def test_a_wrong_parameter_is_named(field: str, value: Any) -> None:
     ],
 )
 def test_range_error_reports_both_bounds(field: str, low: float, high: float) -> None:
-    told = [str(bound).replace(str(2**31), "2^31").replace(str(2**64 - 1), "2^64 - 1") for bound in (low, high)]
+    bounds = [str(bound).replace(str(2**31), "2^31").replace(str(2**64 - 1), "2^64 - 1") for bound in (low, high)]
     for value in (low - 1, 2 * high + 1, math.nan):
         with pytest.raises(InvalidRequest) as caught:
             SamplingParams(**{field: value})  # type: ignore[arg-type]
-        assert all(bound in caught.value.expected for bound in told), caught.value
+        assert all(bound in caught.value.expected for bound in bounds), caught.value
 
 
 def test_drafts_are_judged_by_their_distributions_only_where_there_are_any() -> None:
@@ -124,7 +124,7 @@ def test_agreement(
     assert agreement.accepted == sources.count(ACCEPTED)
 
 
-def test_agreement_wants_one_sample_more_than_drafts() -> None:
+def test_agreement_needs_one_more_sample_than_drafts() -> None:
     with pytest.raises(ValueError, match="one more"):
         agree([1], [1])
 

@@ -82,8 +82,8 @@ class FakeCluster:
     def advance(self) -> None:
         self.now += 10
         for service, counts in PER_REQUEST.items():
-            for name, each in counts.items():
-                self._counts[service][name] += 10 * self.rate * each
+            for name, entry in counts.items():
+                self._counts[service][name] += 10 * self.rate * entry
         for verdict, share in (("accepted", self.acceptance), ("rejected", 1 - self.acceptance)):
             self._counts["router"][f'draft_position_total{{verdict="{verdict}"}}'] += 1000 * share * self.size("draft")
 
@@ -97,7 +97,7 @@ class FakeCluster:
             assert decision.message
             assert self.api.asked.count("update deployments") <= writes + 1
             self.decisions.append((self.now, decision))
-        return [reason for reason, _ in groupby(each.reason.value for _, each in self.decisions)]
+        return [reason for reason, _ in groupby(entry.reason.value for _, entry in self.decisions)]
 
 
 @pytest.fixture
@@ -116,12 +116,12 @@ async def test_pools_grow_at_once_and_shrink_when_load_has_settled(cluster: Fake
     assert (event["reason"], event["message"]) == ("Load", str(cluster.decisions[0][1]))
     cluster.rate = 5
     assert await cluster.run(150) == ["settling", "load", "steady"]
-    (since, held), changed = cluster.decisions[0], next(at for at, each in cluster.decisions if each.change)
+    (since, held), changed = cluster.decisions[0], next(at for at, entry in cluster.decisions if entry.change)
     assert (cluster.size(), changed) == (3, since + held.hold_s)
     assert 'decisions_total{reason="load"} 2' in cluster.scaler.render_metrics()
 
 
-async def test_drafts_that_do_not_pay_go_and_come_back_from_zero(cluster: FakeCluster) -> None:
+async def test_unprofitable_draft_workers_scale_to_zero_and_back(cluster: FakeCluster) -> None:
     cluster.acceptance = 0.02
     await cluster.run(250)
     assert cluster.size("draft") == 0
@@ -196,7 +196,7 @@ async def test_oscillating_load_does_not_cause_flapping(cluster: FakeCluster) ->
     for turn in range(30):
         cluster.rate = (6 + turn / 2) * (1.5 if turn % 2 else 0.7)
         await cluster.run(10)
-        moments += [at for at, each in cluster.decisions if each.change]
+        moments += [at for at, entry in cluster.decisions if entry.change]
     gaps = [later - earlier for earlier, later in pairwise(moments)]
     assert min(map(sum, pairwise(gaps))) > 30
 
@@ -251,9 +251,9 @@ async def test_the_standby_takes_over_only_after_the_leader_stops_acting(cluster
 
     async def acting(*campaigning: LeaderElector) -> list[bool]:
         cluster.advance()
-        for each in campaigning:
-            await each.campaign()
-        return [await each.run_once() is not None for each in scalers]
+        for entry in campaigning:
+            await entry.campaign()
+        return [await entry.run_once() is not None for entry in scalers]
 
     for _ in range(LEASE_DURATION_S // 5):
         assert await acting(first, second) == [True, False]

@@ -56,7 +56,9 @@ def test_a_seed_fixes_the_result() -> None:
 
 def test_fluid_means_match_the_event_simulation() -> None:
     workload = {"rate": 40, "prompt_tokens": 300, "output_tokens": 400, "duration_s": 120}
-    exact, fluid = (run(workload=workload, verifiers=10, drafts=3, fluid=each).summary() for each in (False, True))
+    exact, fluid = (
+        run(workload=workload, verifiers=10, drafts=3, fluid=is_fluid).summary() for is_fluid in (False, True)
+    )
     for name in ("tokens_per_s", "sessions", "itl_p50_ms", "verifiers_busy_%"):
         assert fluid[name] == pytest.approx(exact[name], rel=0.05), name
 
@@ -88,7 +90,7 @@ def test_the_autoscaler_follows_the_load_and_no_session_is_lost_to_it(fluid: boo
 )
 def test_common_csv_dialects_are_read(tmp_path: Path, text: str) -> None:
     (tmp_path / "t.csv").write_text(text)
-    assert [each.tolist() for each in read_trace(tmp_path / "t.csv")] == [[0, 1.5], [7, 9], [8, 1]]
+    assert [column.tolist() for column in read_trace(tmp_path / "t.csv")] == [[0, 1.5], [7, 9], [8, 1]]
 
 
 @pytest.mark.parametrize("line", ["1,2", "soon,1,1", "nan,1,1", "1,-1,1", "1,1,1e99"])

@@ -38,25 +38,25 @@ class Cluster:
         self.router: RouterSeam = OtelRouterSpans(router)
         self.draft, self.verifier = DraftSpans(draft), VerifierSpans(verifier)
 
-    def answer(self, request: Request = REQUEST) -> None:
-        """One request of one round."""
+    def record_request(self, request: Request = REQUEST) -> None:
+        """Record a request with one round."""
         handle = self.begin(request)
-        told = fact(handle.trace())
-        self.draft.draft_run(run(told.trace))
-        self.verifier.verify_step(step(part(told.trace)))
-        self.tell(told)
+        round_fact = fact(handle.trace())
+        self.draft.draft_run(run(round_fact.trace))
+        self.verifier.verify_step(step(part(round_fact.trace)))
+        self.end_round(round_fact)
         self.router.end_request(handle, completed())
 
     def begin(self, request: Request = REQUEST) -> RequestSpan:
-        """A request that has a session."""
+        """Start a request and bind its session."""
         handle = self.router.start_request(request)
         self.router.bind_session(handle, "s", SamplingParams(0.7, top_k=40, top_p=0.9, seed=7))
         return handle
 
-    def tell(self, told: RoundFact) -> None:
-        """A round is over."""
+    def end_round(self, round_fact: RoundFact) -> None:
+        """Report a finished round."""
         for observe in self.router.observers:
-            observe(told)
+            observe(round_fact)
 
     async def flush(self) -> None:
         flushed = await asyncio.gather(*(asyncio.to_thread(tracing.shutdown) for tracing in self._tracings))
@@ -66,7 +66,7 @@ class Cluster:
 async def test_one_request_is_one_trace_across_services() -> None:
     async with collecting() as collector:
         cluster = Cluster(collector)
-        cluster.answer()
+        cluster.record_request()
         await cluster.flush()
     generate, round_, draft, verify, passed = (
         collector.one(name) for name in (names.GENERATE, names.ROUND, names.DRAFT, names.VERIFY, names.STEP)
@@ -88,7 +88,7 @@ async def test_one_request_is_one_trace_across_services() -> None:
 async def test_attributes_describe_the_request_and_its_output() -> None:
     async with collecting() as collector:
         cluster = Cluster(collector)
-        cluster.answer()
+        cluster.record_request()
         await cluster.flush()
     assert collector.one(names.GENERATE).attributes == {
         "gen_ai.operation.name": "chat",
@@ -160,8 +160,8 @@ async def test_a_step_without_traced_rounds_leaves_no_span() -> None:
 async def test_a_callers_trace_is_joined_and_its_decision_followed() -> None:
     async with collecting() as collector:
         cluster = Cluster(collector, sample_ratio=0.0)
-        cluster.answer(dataclasses.replace(REQUEST, trace=CALLER))
-        cluster.answer(dataclasses.replace(REQUEST, trace=UNSAMPLED))
+        cluster.record_request(dataclasses.replace(REQUEST, trace=CALLER))
+        cluster.record_request(dataclasses.replace(REQUEST, trace=UNSAMPLED))
         await cluster.flush()
     generate = collector.one(names.GENERATE)
     assert generate.span.trace_id.hex() == "0af7651916cd43dd8448eb211c80319c"
@@ -175,7 +175,7 @@ async def test_the_share_of_requests_traced_is_the_configured_one(ratio: float, 
     async with collecting() as collector:
         cluster = Cluster(collector, ratio)
         for _ in range(300):
-            cluster.answer()
+            cluster.record_request()
             await asyncio.sleep(0)
         await cluster.flush()
     traced = len(collector.named(names.GENERATE))
@@ -196,9 +196,9 @@ async def test_a_failed_request_says_why_and_ends_its_open_round(error: BaseExce
     async with collecting() as collector:
         cluster = Cluster(collector)
         handle = cluster.begin(dataclasses.replace(REQUEST, messages=None, text="hi"))
-        cluster.tell(fact(handle.trace(), number=1))
-        cluster.tell(lost(handle.trace(), 2))
-        cluster.tell(lost(handle.trace(), 3))
+        cluster.end_round(fact(handle.trace(), number=1))
+        cluster.end_round(lost(handle.trace(), 2))
+        cluster.end_round(lost(handle.trace(), 3))
         cluster.router.end_request(handle, error)
         await cluster.flush()
     generate = collector.one(names.GENERATE)
@@ -223,16 +223,19 @@ async def test_tools_their_calls_and_results_are_in_the_trace() -> None:
         cluster.router.end_request(handle, completed())
         cluster.router.record_tool_calls("s", [])
         await cluster.flush()
-    told = {
+    attributes = {
         name: json.loads(str(value))
         for name, value in collector.one(names.GENERATE).attributes.items()
         if "[{" in str(value)
     }
-    assert told[names.TOOL_DEFINITIONS] == [{"type": "function", "name": "f"}]
-    _, asked, _, answered = told[names.INPUT_MESSAGES]
-    assert asked == {"role": "user", "parts": [{"type": "text", "content": "hi"}]}
-    assert answered == {"role": "tool", "parts": [{"type": "tool_call_response", "id": "c-1", "response": "x" * 512}]}
-    (called,) = told[names.OUTPUT_MESSAGES]
+    assert attributes[names.TOOL_DEFINITIONS] == [{"type": "function", "name": "f"}]
+    _, user_message, _, tool_message = attributes[names.INPUT_MESSAGES]
+    assert user_message == {"role": "user", "parts": [{"type": "text", "content": "hi"}]}
+    assert tool_message == {
+        "role": "tool",
+        "parts": [{"type": "tool_call_response", "id": "c-1", "response": "x" * 512}],
+    }
+    (called,) = attributes[names.OUTPUT_MESSAGES]
     assert called["parts"] == [{"type": "tool_call", "id": "c-2", "name": "f", "arguments": '{"a": "é"}'}] * 16
 
 
@@ -253,7 +256,7 @@ async def test_values_that_protobuf_refuses_lose_no_batch() -> None:
     request = dataclasses.replace(REQUEST, model="\ud800" + "m" * 1000, tenant="\udfff", sampling=sampling)
     async with collecting() as collector:
         cluster = Cluster(collector)
-        cluster.answer(request)
+        cluster.record_request(request)
         await cluster.flush()
     attributes = collector.one(names.GENERATE).attributes
     assert attributes[names.REQUEST_MODEL] == "?" + "m" * 255
@@ -268,7 +271,7 @@ async def test_the_widest_rounds_fit_a_collectors_message() -> None:
         cluster = Cluster(collector)
         handle = cluster.begin()
         for number in range(200):
-            cluster.tell(fact(handle.trace(), 65, number=number, last=B, model=name, small=name))
+            cluster.end_round(fact(handle.trace(), 65, number=number, last=B, model=name, small=name))
         await cluster.flush()
     assert len(collector.named(names.ROUND)) == 200
     assert 2**20 < max(collector.message_bytes) < 4 * 2**20
@@ -278,7 +281,7 @@ async def test_an_oversized_round_fails_an_assertion() -> None:
     async with collecting() as collector:
         cluster = Cluster(collector)
         with pytest.raises(AssertionError):
-            cluster.tell(fact(cluster.begin().trace(), 66))
+            cluster.end_round(fact(cluster.begin().trace(), 66))
         await cluster.flush()
 
 

@@ -20,9 +20,9 @@ with_byte_tokens = pytest.mark.parametrize("name", ["byte-level", "byte-fallback
 TOKENS = st.lists(st.integers(0, 2**16), max_size=12)
 
 
-def one_shot(kind: Kind, prompt: list[int], answer: list[int]) -> str:
-    """The oracle: all bytes at once. A character the prompt began is the answer's only if the answer completes it."""
-    before, whole = kind.bytes_of(prompt), kind.bytes_of(prompt + answer)
+def one_shot(kind: Kind, prompt: list[int], output: list[int]) -> str:
+    """Decode all bytes at once. A character begun in the prompt belongs to the output only if that completes it."""
+    before, whole = kind.bytes_of(prompt), kind.bytes_of(prompt + output)
     decoder = getincrementaldecoder("utf-8")("replace")
     decoder.decode(before)
     pending = decoder.getstate()[0]
@@ -38,12 +38,12 @@ def fed(detokenizer: Detokenizer, tokens: list[int]) -> list[str]:
 
 
 @kinds
-@given(prompt=TOKENS, answer=TOKENS)
-def test_deltas_are_the_text_appended_to_the_prompt(name: str, prompt: list[int], answer: list[int]) -> None:
+@given(prompt=TOKENS, output=TOKENS)
+def test_deltas_are_the_text_appended_to_the_prompt(name: str, prompt: list[int], output: list[int]) -> None:
     kind, codec = KINDS[name], CODECS[name]
-    prompt, answer = ([token % codec.vocab_size for token in tokens] for tokens in (prompt, answer))
+    prompt, output = ([token % codec.vocab_size for token in tokens] for tokens in (prompt, output))
     detokenizer = codec.detokenizer(prompt)
-    assert "".join(fed(detokenizer, answer)) + detokenizer.flush() == one_shot(kind, prompt, answer)
+    assert "".join(fed(detokenizer, output)) + detokenizer.flush() == one_shot(kind, prompt, output)
 
 
 def byte_tokens(kind: Kind) -> dict[int, int]:
@@ -54,7 +54,7 @@ def byte_tokens(kind: Kind) -> dict[int, int]:
 
 @with_byte_tokens
 @pytest.mark.parametrize(
-    ("prompt", "answer", "text"),
+    ("prompt", "output", "text"),
     [
         (b"", b"\xed\xa0", "\ufffd\ufffd"),
         (b"\xed", b"\xbf", "\ufffd"),
@@ -63,9 +63,9 @@ def byte_tokens(kind: Kind) -> dict[int, int]:
         (b"\xed\x9f", b"\xbf", "\ud7ff"),
     ],
 )
-def test_a_surrogate_prefix_is_two_invalid_bytes(name: str, prompt: bytes, answer: bytes, text: str) -> None:
+def test_a_surrogate_prefix_is_two_invalid_bytes(name: str, prompt: bytes, output: bytes, text: str) -> None:
     token = byte_tokens(KINDS[name])
-    assert CODECS[name].decode([token[byte] for byte in answer], prompt=[token[byte] for byte in prompt]) == text
+    assert CODECS[name].decode([token[byte] for byte in output], prompt=[token[byte] for byte in prompt]) == text
 
 
 @with_byte_tokens
@@ -75,8 +75,8 @@ def test_all_short_sequences_of_utf8_boundary_bytes(name: str) -> None:
     for sequence in product(b" \x80\x90\xa0\xc2\xe0\xed\xf0\xf4\xff", repeat=3):
         tokens = [token[byte] for byte in sequence]
         for cut in range(3):
-            prompt, answer = tokens[:cut], tokens[cut:]
-            assert CODECS[name].decode(answer, prompt=prompt) == one_shot(KINDS[name], prompt, answer), (sequence, cut)
+            prompt, output = tokens[:cut], tokens[cut:]
+            assert CODECS[name].decode(output, prompt=prompt) == one_shot(KINDS[name], prompt, output), (sequence, cut)
 
 
 @kinds
@@ -98,7 +98,7 @@ def test_output_contains_no_prompt_text(codec: TextCodec, text: str) -> None:
 
 @writing_bytes
 def test_a_character_begun_in_the_prompt(codec: TextCodec) -> None:
-    """It is the answer's if the answer completes it; if not, it is the prompt's, as is what is left of it."""
+    """It belongs to the output if the output completes it. Otherwise all of its bytes belong to the prompt."""
     tokens = codec.encode("🎉", special=False)
     (letter,) = codec.encode("!", special=False)[-1:]
     assert codec.decode(tokens[-1:], prompt=tokens[:-1]) == "🎉"
@@ -135,7 +135,7 @@ def test_special_tokens_have_no_text_and_spacing_ignores_them(name: str) -> None
 
 
 def test_token_text_depends_on_its_position() -> None:
-    """As vLLM tells it: a character's last token reads as all of it, those before it as nothing."""
+    """As in vLLM, a character's last token decodes to the whole character, and the earlier ones to nothing."""
     codec = CODECS["byte-level"]
     reader, read = codec.detokenizer(special=True), []
     tokens = codec.encode("he 🎉\ufffd", special=False)

@@ -26,58 +26,58 @@ def start(context_length: int = 64, **changes: Any) -> OutputProcessor:
     return resume(source.sampling, prompt, committed, context_length=context_length, eos=(EOS,), detokenizer=Words)
 
 
-def write(answer: OutputProcessor, *tokens: int) -> str:
-    return "".join(answer.push(token) for token in tokens)
+def write(processor: OutputProcessor, *tokens: int) -> str:
+    return "".join(processor.push(token) for token in tokens)
 
 
 def test_max_tokens_finishes_the_output() -> None:
-    answer = start(max_tokens=2)
-    assert (answer.remaining, write(answer, 0, 1)) == (2, "ab")
-    assert (answer.finish, answer.remaining) == (Finish(LENGTH), 0)
+    processor = start(max_tokens=2)
+    assert (processor.remaining, write(processor, 0, 1)) == (2, "ab")
+    assert (processor.finish, processor.remaining) == (Finish(LENGTH), 0)
 
 
 def test_context_length_finishes_the_output() -> None:
-    answer = start(context_length=5, max_tokens=100)
-    write(answer, 0, 1)
-    assert answer.finish == Finish(LENGTH)
+    processor = start(context_length=5, max_tokens=100)
+    write(processor, 0, 1)
+    assert processor.finish == Finish(LENGTH)
 
 
 def test_the_end_of_sequence_counts_and_has_no_text() -> None:
-    answer = start(ignore_eos=False)
-    assert write(answer, 0, EOS) == "a"
-    assert (answer.finish, answer.committed) == (Finish(STOP, stop_token_id=EOS), 2)
+    processor = start(ignore_eos=False)
+    assert write(processor, 0, EOS) == "a"
+    assert (processor.finish, processor.committed) == (Finish(STOP, stop_token_id=EOS), 2)
 
 
 def test_a_stop_token_ends_even_when_the_end_of_sequence_is_ignored() -> None:
-    answer = start(ignore_eos=True, stop_token_ids=(4,))
-    assert write(answer, EOS, 4) == "<eos>"
-    assert answer.finish == Finish(STOP, stop_token_id=4)
+    processor = start(ignore_eos=True, stop_token_ids=(4,))
+    assert write(processor, EOS, 4) == "<eos>"
+    assert processor.finish == Finish(STOP, stop_token_id=4)
 
 
 def test_a_stop_string_is_cut_from_the_text_and_not_from_the_tokens() -> None:
-    answer = start(stop=("b c",))
-    assert write(answer, 0, 2, 3) == "aa"  # "a", "ab", " c"
-    assert (answer.finish, answer.committed) == (Finish(STOP, stop_string="b c"), 3)
+    processor = start(stop=("b c",))
+    assert write(processor, 0, 2, 3) == "aa"  # "a", "ab", " c"
+    assert (processor.finish, processor.committed) == (Finish(STOP, stop_string="b c"), 3)
 
 
 def test_text_that_may_begin_a_stop_string_waits() -> None:
-    answer = start(stop=("bcd",))
-    assert [answer.push(token) for token in (0, 9, 4)] == ["a", "", ""]
-    assert (answer.finish, answer.committed) == (Finish(STOP, stop_string="bcd"), 3)
+    processor = start(stop=("bcd",))
+    assert [processor.push(token) for token in (0, 9, 4)] == ["a", "", ""]
+    assert (processor.finish, processor.committed) == (Finish(STOP, stop_string="bcd"), 3)
 
 
 @pytest.mark.parametrize(("last", "finish"), [(0, Finish(LENGTH)), (EOS, Finish(STOP, stop_token_id=EOS))])
 def test_held_text_is_flushed_on_any_other_finish(last: int, finish: Finish) -> None:
-    answer = start(stop=("bcd", "az"), max_tokens=2, ignore_eos=False)
-    assert write(answer, 9, last) == "bc" + ("a" if last == 0 else "")
-    assert answer.finish == finish
+    processor = start(stop=("bcd", "az"), max_tokens=2, ignore_eos=False)
+    assert write(processor, 9, last) == "bc" + ("a" if last == 0 else "")
+    assert processor.finish == finish
 
 
 def test_nothing_is_pushed_after_the_end() -> None:
-    answer = start(max_tokens=1)
-    answer.push(0)
+    processor = start(max_tokens=1)
+    processor.push(0)
     with pytest.raises(AssertionError):
-        answer.push(0)
+        processor.push(0)
 
 
 def test_committed_tokens_after_the_end_are_refused() -> None:
@@ -109,8 +109,8 @@ def test_resume_replays_only_the_last_tokens() -> None:
         params = SamplingParams(max_tokens=100_002, stop=("b" * 256,))
         return resume(params, (1,), committed, context_length=10**6, eos=(EOS,), detokenizer=Noting)
 
-    answer = resumed(*[0] * 100_000, 1)
-    assert (answer.committed, answer.remaining, answer.finish) == (100_001, 1, None)
+    processor = resumed(*[0] * 100_000, 1)
+    assert (processor.committed, processor.remaining, processor.finish) == (100_001, 1, None)
     assert len(fed) <= 4 * (256 + 2)
     for beyond in ([0] * 100_003, [EOS, *[0] * 100_000]):
         with pytest.raises(InvalidRequest, match=r"tokens: expected no tokens after the end of the output, got '100"):
@@ -125,7 +125,7 @@ STOPS = st.lists(st.sampled_from(["é", "hi", "h🎉", "🎉🎉🎉", "\ufffdh\
 @pytest.mark.parametrize("name", CODECS)
 @given(prompt=st.lists(NUMBERS, max_size=5), drawn=st.lists(NUMBERS, min_size=16, max_size=64), data=st.data())
 def test_the_last_tokens_are_enough(name: str, prompt: list[int], drawn: list[int], data: st.DataObject) -> None:
-    """Wherever characters, whole or broken, and stop strings are cut in two, and whatever has no text between."""
+    """This holds wherever characters and stop strings are split, and across tokens without text."""
     codec = CODECS[name]
     end = codec.vocab_size - 1
     few = [*codec.encode("é🎉\ufffdhi", special=False), end - 1]  # of them most texts are made that go wrong
@@ -146,37 +146,37 @@ def codec(request: pytest.FixtureRequest) -> TextCodec:
     return CODECS[request.param]
 
 
-def answered(
+def resume_at_every_token(
     codec: TextCodec, prompt: Sequence[int], tokens: Sequence[int], **options: Any
 ) -> tuple[str, OutputProcessor]:
-    """An answer's text, taken over by somebody else after each token, with what each of them gave out."""
+    """Build an output that is resumed by a new processor after every token, and collect the text each one emits."""
     params = SamplingParams(max_tokens=len(tokens), **options)
     text = ""
     for cut in range(len(tokens)):
         eos, made = (codec.vocab_size - 1,), codec.detokenizer
-        answer = resume(params, prompt, tokens[:cut], context_length=999, eos=eos, detokenizer=made)
-        text += answer.push(tokens[cut])
-        if answer.finish is not None:
+        processor = resume(params, prompt, tokens[:cut], context_length=999, eos=eos, detokenizer=made)
+        text += processor.push(tokens[cut])
+        if processor.finish is not None:
             break
-    return text, answer
+    return text, processor
 
 
 def test_prompt_content_does_not_finish_the_output(codec: TextCodec) -> None:
-    """U+FFFD at its end, half a character, or the stop string itself."""
+    """The prompt ends in U+FFFD, half a character, or the stop string itself."""
     letters = codec.encode("!!!", special=False)[-3:]
     half = codec.encode("é", special=False)[:-1]
     for prompt in (codec.encode("x \ufffd\ufffd\ufffd"), half, codec.encode("hi")):
-        text, answer = answered(codec, prompt, letters, stop=("\ufffd", "hi", "i!"))
-        assert (text, answer.finish) == ("!!!", Finish(LENGTH))
+        text, processor = resume_at_every_token(codec, prompt, letters, stop=("\ufffd", "hi", "i!"))
+        assert (text, processor.finish) == ("!!!", Finish(LENGTH))
 
 
 def test_finish_reason_is_preserved(codec: TextCodec) -> None:
-    """Real U+FFFD; half a character that no more tokens complete; and a stop string found as late as that."""
+    """Covers a real U+FFFD, a character that is never completed, and a stop string found only at the final flush."""
     end = codec.vocab_size - 1
     real, half = (codec.encode(text, special=False) for text in ("!\ufffd", "!é"))
     for tokens in (real, half[:-1], [*real, end], [*half[:-1], end]):
-        text, answer = answered(codec, codec.encode("hi"), tokens)
+        text, processor = resume_at_every_token(codec, codec.encode("hi"), tokens)
         assert text.strip() == "!\ufffd"
-        assert answer.finish == (Finish(STOP, stop_token_id=end) if tokens[-1] == end else Finish(LENGTH))
-        text, answer = answered(codec, codec.encode("hi"), tokens, stop=("\ufffd",))
-        assert (text.strip(), answer.finish) == ("!", Finish(STOP, stop_string="\ufffd"))
+        assert processor.finish == (Finish(STOP, stop_token_id=end) if tokens[-1] == end else Finish(LENGTH))
+        text, processor = resume_at_every_token(codec, codec.encode("hi"), tokens, stop=("\ufffd",))
+        assert (text.strip(), processor.finish) == ("!", Finish(STOP, stop_string="\ufffd"))

@@ -76,7 +76,7 @@ def test_without_stop_strings_nothing_is_held() -> None:
     assert matcher.flush() == ""
 
 
-def test_feeding_on_and_empty_stop_strings_are_bugs() -> None:
+def test_feeding_after_a_match_and_empty_stop_strings_are_errors() -> None:
     with pytest.raises(AssertionError):
         StopMatcher([""])
     matcher = StopMatcher(["a"])

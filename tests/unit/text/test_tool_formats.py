@@ -15,13 +15,13 @@ from tests.unit.text.tool_outputs import COUNT, NAMES, Output, outputs
 
 
 def read(family: str, pieces: Iterable[str]) -> tuple[str, list[tuple[str, str]]]:
-    """The text and the calls of an answer that comes in pieces."""
+    """Parse a chunked output into its text and calls."""
     reader = ToolCallParser(family, NAMES)
     deltas: list[Delta] = [delta for piece in pieces for delta in reader.feed(piece)] + reader.finish()
-    said, calls = "", list[tuple[str, str]]()
+    parsed_text, calls = "", list[tuple[str, str]]()
     for delta in deltas:
         if isinstance(delta, ParsedText):
-            said += delta.text
+            parsed_text += delta.text
         elif isinstance(delta, ParsedCall):
             assert delta.index == len(calls)
             calls.append((delta.name, ""))
@@ -29,11 +29,11 @@ def read(family: str, pieces: Iterable[str]) -> tuple[str, list[tuple[str, str]]
             assert isinstance(delta, ParsedArguments)
             assert delta.index == len(calls) - 1, "arguments come after their call's beginning, and before the next"
             calls[-1] = (calls[-1][0], calls[-1][1] + delta.text)
-    return said, calls
+    return parsed_text, calls
 
 
 def meant(calls: Sequence[tuple[str, str]], output: Output) -> list[tuple[str, object]]:
-    """Calls with their arguments as the output has them: objects, unless they were cut."""
+    """Return the calls with parsed arguments, or the raw text of truncated ones."""
     cut = [isinstance(arguments, str) for _, arguments in output.calls]
     return [(name, text if left else json.loads(text)) for (name, text), left in zip(calls, cut, strict=True)]
 
@@ -76,8 +76,8 @@ def test_common_model_mistakes_are_tolerated() -> None:
 def test_buffering_is_bounded() -> None:
     reader = ToolCallParser("llama", NAMES)
     text = '{"story": "' + "x" * (2 * MAX_TEXT_CHARS)
-    said = "".join(delta.text for delta in reader.feed(text) if isinstance(delta, ParsedText))
-    assert said == text
+    parsed_text = "".join(delta.text for delta in reader.feed(text) if isinstance(delta, ParsedText))
+    assert parsed_text == text
     assert read("llama", ["[" * 5000]) == ("[" * 5000, [])
     assert read("llama", ["[get_weather(a=" + "[" * 5000])[1] == []
 

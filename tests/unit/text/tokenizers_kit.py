@@ -84,7 +84,7 @@ def _says_word(name: str) -> bytes:
 
 @dataclass(frozen=True)
 class Kind:
-    """A tokenizer, and the bytes that its tokens say."""
+    """A tokenizer, and the bytes of each of its tokens."""
 
     tokenizer: Tokenizer
     says: Callable[[str], bytes]

@@ -17,7 +17,7 @@ Call = tuple[str, Arguments]
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """An answer, and what is in it: arguments as an object, or as the text that is left of one."""
+    """A model output and its expected parse. Arguments are an object, or raw text if they are truncated."""
 
     text: str
     content: str = ""
@@ -40,7 +40,7 @@ def _calls(rng: Random) -> list[Call]:
 
 
 def _json(rng: Random, value: object) -> str:
-    """As some model would space it, with or without escapes."""
+    """Serialise with varying whitespace and escapes, as models do."""
     return json.dumps(value, ensure_ascii=rng.random() < 0.3, indent=rng.choice((None, None, None, 1)))
 
 
@@ -51,32 +51,32 @@ def _spaced(rng: Random) -> str:
 # Whole outputs: (text before, calls) → text ---------------------------------------------------------------------------
 
 
-def _hermes(rng: Random, said: str, calls: Sequence[Call]) -> str:
+def _hermes(rng: Random, content: str, calls: Sequence[Call]) -> str:
     blocks = [f"<tool_call>\n{_json(rng, {'name': n, 'arguments': a})}\n</tool_call>" for n, a in calls]
-    return "\n".join(filter(None, (said, *blocks)))
+    return "\n".join(filter(None, (content, *blocks)))
 
 
-def _llama(rng: Random, said: str, calls: Sequence[Call]) -> str:
-    """JSON alone; with a tag or text before it; calls of Python's after the tag, or in a list (3.2)."""
+def _llama(rng: Random, content: str, calls: Sequence[Call]) -> str:
+    """Bare JSON, JSON after a tag or text, or Python-style calls after the tag or in a list (Llama 3.2)."""
     objects = "; ".join(_json(rng, {"name": name, "parameters": arguments}) for name, arguments in calls)
     called = ", ".join(f"{n}({', '.join(f'{key}={value!r}' for key, value in a.items())})" for n, a in calls)
-    if said:
-        return f"{said}<|python_tag|>{objects}"
+    if content:
+        return f"{content}<|python_tag|>{objects}"
     return rng.choice((objects, f"<|python_tag|>{objects}", f"[{called}]", f"<|python_tag|>[{called}]"))
 
 
-def _mistral(rng: Random, said: str, calls: Sequence[Call]) -> str:
+def _mistral(rng: Random, content: str, calls: Sequence[Call]) -> str:
     """A list, with ids or without, or a marker for each call."""
     if rng.random() < 0.5:
         listed = [{"name": name, "arguments": arguments} for name, arguments in calls]
         if rng.random() < 0.5:
-            listed = [{**each, "id": "9CharsIdX"} for each in listed]
-        return f"{said}[TOOL_CALLS]{_spaced(rng)}{_json(rng, listed)}"
+            listed = [{**entry, "id": "9CharsIdX"} for entry in listed]
+        return f"{content}[TOOL_CALLS]{_spaced(rng)}{_json(rng, listed)}"
     head = rng.choice(("", "[ARGS]", "[CALL_ID]9CharsIdX[ARGS]"))
-    return said + "".join(f"[TOOL_CALLS]{name}{head}{_json(rng, arguments)}" for name, arguments in calls)
+    return content + "".join(f"[TOOL_CALLS]{name}{head}{_json(rng, arguments)}" for name, arguments in calls)
 
 
-def _deepseek(rng: Random, said: str, calls: Sequence[Call]) -> str:
+def _deepseek(rng: Random, content: str, calls: Sequence[Call]) -> str:
     """V3 and R1 name the type and fence the arguments; V3.1 doesn't."""
     old = rng.random() < 0.5
     written = (
@@ -86,10 +86,10 @@ def _deepseek(rng: Random, said: str, calls: Sequence[Call]) -> str:
         for name, arguments in calls
     )
     between = "\n" if old else ""
-    return f"{said}<｜tool▁calls▁begin｜>{between.join(written)}<｜tool▁calls▁end｜>"
+    return f"{content}<｜tool▁calls▁begin｜>{between.join(written)}<｜tool▁calls▁end｜>"
 
 
-def _ours(rng: Random, said: str, calls: Sequence[Call]) -> str:
+def _ours(rng: Random, content: str, calls: Sequence[Call]) -> str:
     return json.dumps([{"name": name, "arguments": arguments} for name, arguments in calls], ensure_ascii=False)
 
 
@@ -153,7 +153,7 @@ BROKEN: Mapping[str, Sequence[str]] = {
 
 
 def outputs(family: str) -> Iterator[Output]:
-    """COUNT of them, the same each time."""
+    """Return COUNT outputs, deterministically."""
     rng = Random(family)
     broken = BROKEN[family]
     cut = CUT_ARGUMENTS[family]
@@ -168,5 +168,5 @@ def outputs(family: str) -> Iterator[Output]:
     plain = [text + more for text in _TEXTS for more in ("", "\n", "  \n\n end <")]
     yield from (Output(text, text) for text in plain)
     for _ in range(COUNT - 1 - len(broken) - len(broken) // 2 * (family != "json") - len(plain)):
-        calls, said = _calls(rng), rng.choice(_TEXTS) if family != "json" else ""
-        yield Output(WRITERS[family](rng, said, calls), said, tuple(calls))
+        calls, content = _calls(rng), rng.choice(_TEXTS) if family != "json" else ""
+        yield Output(WRITERS[family](rng, content, calls), content, tuple(calls))

@@ -161,7 +161,7 @@ def test_every_math_template_fills(name: str) -> None:
 
 
 def test_math_problems_are_varied_and_in_the_customary_form() -> None:
-    found = [each["turns"][0] for each in prompts("math", 3_000, 0)]
+    found = [prompt["turns"][0] for prompt in prompts("math", 3_000, 0)]
     assert len(set(found)) == 3_000
     boxed = sum(text.endswith(BOXED) for text in found)
     assert 1_800 < boxed < 2_500

@@ -25,7 +25,7 @@ def engine() -> FakeEngine:
 
 
 class Kept(list[Sample]):
-    """A store that takes all it has room for."""
+    """An in-memory sample store with limited capacity."""
 
     def __init__(self, capacity_bytes: int = 1 << 30) -> None:
         self.capacity_bytes = capacity_bytes
@@ -76,7 +76,7 @@ class Target:
                 self.committed[served.result.fence.session_id] += served.result.outcome.tokens
 
     def generate(self, source: SessionOpen, rounds: Sequence[Sequence[int]]) -> tuple[int, ...]:
-        """A session from its opening to its release, with these drafts; returns what the target said."""
+        """Run a session from open to release with these drafts, and return the committed tokens."""
         self.open(source)
         for round_id, drafts in enumerate(rounds, 1):
             self.submit(source, round_id, drafts)

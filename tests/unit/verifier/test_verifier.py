@@ -162,10 +162,10 @@ def test_a_session_opened_at_its_end_is_finished() -> None:
     verifier, _ = make_verifier()
     source = opening(committed=(0, EOS), ignore_eos=False)
     verifier.open(source, 0.0)
-    answer = verifier.submit("r1", task(source), 0.0)
-    assert answer is not None
-    assert isinstance(answer.outcome, Verdict)
-    assert answer.outcome.finish == Finish(FinishReason.STOP, stop_token_id=EOS)
+    result = verifier.submit("r1", task(source), 0.0)
+    assert result is not None
+    assert isinstance(result.outcome, Verdict)
+    assert result.outcome.finish == Finish(FinishReason.STOP, stop_token_id=EOS)
 
 
 def test_a_failed_step_drops_only_its_sessions() -> None:
@@ -179,7 +179,7 @@ def test_a_failed_step_drops_only_its_sessions() -> None:
     verifier.release("s2", 1)
     served = verifier.fail(plan, 0.0)
     verifier.check_integrity()
-    assert [each.result and each.result.outcome for each in served] == [Resync(ResyncReason.UNKNOWN_SESSION), None]
+    assert [entry.result and entry.result.outcome for entry in served] == [Resync(ResyncReason.UNKNOWN_SESSION), None]
     assert not engine.held
     assert verdict_of(run_step(verifier, engine)).tokens == plain(third)[0][:1]
     verifier.open(first, 0.0)
@@ -203,12 +203,12 @@ def test_prefills_are_chunked_however_long_decodes_have_waited() -> None:
     verifier = Verifier(
         engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words, cost_curve=curve
     )
-    answer, prompt = opening("answer", max_tokens=9), opening("prompt", [1] * 300, max_tokens=1)
-    verifier.open(answer, 0.0)
-    verifier.submit("r1", task(answer), 0.0)
+    decoding, prompt = opening("answer", max_tokens=9), opening("prompt", [1] * 300, max_tokens=1)
+    verifier.open(decoding, 0.0)
+    verifier.submit("r1", task(decoding), 0.0)
     (result,) = run_step(verifier, engine)
     verifier.open(prompt, 0.0)
-    verifier.submit("r1", task(answer, verdict_of([result]).tokens, round_id=2), 0.0)
+    verifier.submit("r1", task(decoding, verdict_of([result]).tokens, round_id=2), 0.0)
     verifier.submit("r1", task(prompt), 0.0)
     plan = verifier.plan(10 * PREEMPT_IDLE_S)
     assert plan is not None
@@ -228,14 +228,14 @@ def test_a_prefill_only_step_waits_for_decodes_in_flight() -> None:
         detokenizer=Words,
         cost_curve=((1, 0.010), (64, 0.073)),
     )
-    answer, prompt = opening("answer", max_tokens=9), opening("prompt", [1] * 300, max_tokens=1)
-    verifier.open(answer, 0.0)
-    verifier.submit("r1", task(answer), 0.0)
+    decoding, prompt = opening("answer", max_tokens=9), opening("prompt", [1] * 300, max_tokens=1)
+    verifier.open(decoding, 0.0)
+    verifier.submit("r1", task(decoding), 0.0)
     (result,) = run_step(verifier, engine)
     assert not verifier.decode_wait_s(0.0), "nothing else is to be done"
     verifier.open(prompt, 0.0)
     verifier.submit("r1", task(prompt), 0.0)
     assert 0 < verifier.decode_wait_s(0.0) < 0.010
     assert not verifier.decode_wait_s(2 * PREEMPT_IDLE_S), "it doesn't seem to come"
-    verifier.submit("r1", task(answer, verdict_of([result]).tokens, round_id=2), 0.0)
+    verifier.submit("r1", task(decoding, verdict_of([result]).tokens, round_id=2), 0.0)
     assert not verifier.decode_wait_s(0.0), "it is here"

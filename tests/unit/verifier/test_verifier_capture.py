@@ -28,7 +28,7 @@ from tests.unit.verifier.verifier_kit import VOCAB, opening
 
 
 def in_one_step(found: Sample) -> Sample:
-    """What a sample should be, by one forward pass over all of it."""
+    """Compute the expected sample with a single forward pass."""
     tokens, fake = tuple(found.input_ids.tolist()), engine()
     assert fake.reserve("all", len(tokens))
     piece = Slice("all", 0, tokens, 0, SamplingParams(), 1, hidden=True)
@@ -53,27 +53,27 @@ def test_captured_samples_match_the_served_tokens(
     target = Target(ALL, step_tokens=step_tokens)
     plain = Target(CapturePolicy(frozenset()), step_tokens=step_tokens)
     sources = [opening(f"s{i}", prompt, max_tokens=40) for i, prompt in enumerate(prompts)]
-    for each in (target, plain):
+    for entry in (target, plain):
         for source in sources:
-            each.open(source)
+            entry.open(source)
         for number in range(6):
             for source, theirs in zip(sources, rounds, strict=False):
                 if number < len(theirs):
-                    each.submit(source, number + 1, theirs[number])
-            while each.verifier.num_waiting_rounds:
-                each.step()
+                    entry.submit(source, number + 1, theirs[number])
+            while entry.verifier.num_waiting_rounds:
+                entry.step()
         for source in sources:
-            each.verifier.release(source.session_id, 1)
-    assert target.committed == plain.committed, "capturing changed an answer"
+            entry.verifier.release(source.session_id, 1)
+    assert target.committed == plain.committed, "capturing changed the output"
     assert not plain.kept
     wanted = {}
     for source in sources:
         all_tokens = (*source.tokens, *target.committed[source.session_id])
         wanted[all_tokens[:-1]] = (*(0,) * source.prompt_len, *(1,) * (len(all_tokens) - 1 - source.prompt_len))
     wanted = {tokens: mask for tokens, mask in wanted.items() if any(mask)}
-    found = {tuple(each.input_ids.tolist()): tuple(each.loss_mask.tolist()) for each in target.kept}
-    assert found == wanted, "all but the last token of every answer, which no step has fed"
-    assert all(same(each, in_one_step(each)) for each in target.kept)
+    found = {tuple(entry.input_ids.tolist()): tuple(entry.loss_mask.tolist()) for entry in target.kept}
+    assert found == wanted, "all but the last token of every output, which no step has fed"
+    assert all(same(entry, in_one_step(entry)) for entry in target.kept)
 
 
 def test_only_the_configured_fraction_of_opted_in_tenants_is_captured() -> None:
@@ -90,10 +90,10 @@ def test_only_the_configured_fraction_of_opted_in_tenants_is_captured() -> None:
 
 def test_captured_sessions_bypass_the_prefix_cache() -> None:
     target = Target(CapturePolicy(frozenset({"yes"})))
-    prompt = [place % VOCAB for place in range(40)]
+    prompt = [position % VOCAB for position in range(40)]
     for tenant in ("yes", "yes", "no", "no"):
         target.generate(opening(f"{tenant}{len(target.committed)}", prompt, tenant=tenant, max_tokens=8), [()] * 3)
-    assert [len(each.input_ids) for each in target.kept] == [42, 42]
+    assert [len(entry.input_ids) for entry in target.kept] == [42, 42]
 
 
 def test_a_migrated_session_is_captured_in_full() -> None:
@@ -146,7 +146,7 @@ def test_sessions_over_the_memory_budget_are_dropped_and_counted() -> None:
     assert len(target.generate(opening("a", max_tokens=20), [()] * 12)) == 12
     assert (target.engine.counts.out_of_memory, target.kept) == (1, [])
     target.generate(opening("b", max_tokens=20), [()] * 5)
-    assert (target.engine.counts.queued, len(target.kept)) == (1, 1), "its room is free again"
+    assert (target.engine.counts.queued, len(target.kept)) == (1, 1), "its memory budget was not released"
     full = Target(ALL, capacity_bytes=0)
     full.generate(opening("a", max_tokens=20), [()] * 5)
     assert (full.engine.counts.out_of_memory, full.engine.counts.queued) == (1, 0)
@@ -193,8 +193,8 @@ def test_the_store_writes_asynchronously_and_bounds_its_queue(tmp_path: Path) ->
 def test_a_sample_that_cannot_be_written_is_lost_and_no_other(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     store = CaptureStore(CacheRotation(tmp_path, SPEC, retention_bytes=1 << 20), queue_bytes=MEMORY)
     wrong = replace(sample(0), hidden=sample(0).last_hidden)
-    for each in (sample(0), wrong, sample(1)):
-        assert store.put(1, lambda each=each: each)  # type: ignore[misc]
+    for entry in (sample(0), wrong, sample(1)):
+        assert store.put(1, lambda entry=entry: entry)  # type: ignore[misc]
     store.close()
     assert (store.written.num_samples, store.written.num_failed) == (2, 1)
     assert "target_hidden_states: expected" in caplog.text

@@ -17,7 +17,7 @@ def feeds() -> FeatureFeeds:
 
 
 def connected(ready: int = 20) -> FeatureFeeds:
-    """With session s, which goes to HOME and is wanted from the beginning."""
+    """Set up session s, whose draft worker at HOME has requested features from position 0."""
     made = feeds()
     made.set_computed("s", ready)
     made.set_feed("s", HOME)

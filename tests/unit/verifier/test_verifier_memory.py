@@ -17,8 +17,8 @@ from tests.unit.verifier.verifier_kit import opening, task
 EARLY, LATE = 200, 1000
 
 
-def answer(verifier: Verifier, engine: TorchEngine, number: int) -> None:
-    """One session, its prompt perhaps shared, and two rounds of it."""
+def run_session(verifier: Verifier, engine: TorchEngine, number: int) -> None:
+    """Run two rounds of one session, whose prompt may share a prefix."""
     name, seed = f"session {number}", number // 2
     source = opening(name, tokens_of(seed, 10 + seed % 60), max_tokens=20, temperature=1.0, seed=number)
     verifier.open(source, 0.0)
@@ -42,7 +42,7 @@ def test_the_resident_set_after_many_sessions_is_that_after_a_few() -> None:
     verifier = Verifier(engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=detokenizer)
     process, sizes = psutil.Process(), {}
     for number in range(1, LATE + 1):
-        answer(verifier, engine, number)
+        run_session(verifier, engine, number)
         if number in (EARLY, LATE):
             gc.collect()
             sizes[number] = process.memory_info().rss

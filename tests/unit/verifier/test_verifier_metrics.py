@@ -23,8 +23,8 @@ def test_metrics_cover_steps_the_kv_cache_and_cache_tiers() -> None:
     metrics.record_step(StepRun(StepReport(2, 3, 4, 0, 0, 3, 9), "m", 0, 1, (), error="it broke"))
     tiers.memory.put(b"key", (b"12345",), None)
     tiers.memory.fetch([b"key", b"another"])
-    told = dict(line.rsplit(" ", 1) for line in metrics.text().splitlines() if line[0] != "#")
-    found = {name: float(value) for name, value in told.items()}
+    samples = dict(line.rsplit(" ", 1) for line in metrics.text().splitlines() if line[0] != "#")
+    found = {name: float(value) for name, value in samples.items()}
     assert (found["paceline_sessions"], found["paceline_rounds_waiting"]) == (2, 0)
     held, free = (found[f'paceline_kv_tokens{{state="{state}"}}'] for state in ("held", "free"))
     assert held == verifier.num_used_kv_tokens > 0

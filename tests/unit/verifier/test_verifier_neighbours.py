@@ -68,7 +68,7 @@ LOGITS: dict[str, Callable[[Tensor], Tensor]] = {
 
 
 class Poisoned(FakeEngine):
-    """Its logits are made wrong for some sessions."""
+    """An engine that corrupts the logits of some sessions."""
 
     def __init__(self, wrong: Mapping[str, Callable[[Tensor], Tensor]]) -> None:
         super().__init__(FakeOptions(vocab_size=VOCAB, order=1, spread=1.5, eos=0), sleep=None)
@@ -85,8 +85,8 @@ class Poisoned(FakeEngine):
 
 
 @dataclass(frozen=True)
-class Asker:
-    """A session: its mode, and what is wrong with it."""
+class Case:
+    """A session's verification mode and injected fault."""
 
     mode: str
     logits: str = ""
@@ -97,7 +97,7 @@ class Asker:
         return not (self.logits or self.drafts)
 
     def proposal(self, tokens: list[int]) -> Proposal:
-        """A right draft now and then, and one the target does not have."""
+        """Propose a correct draft now and then, and a token outside the target's vocabulary."""
         ids = (7, (tokens[-1] + 1) % VOCAB, VOCAB + 5)
         if not MODES[self.mode].rejects:
             return Proposal(ids)
@@ -105,26 +105,26 @@ class Asker:
         return Proposal(ids, distributions=(first, *(SparseDistribution((token,), (1.0,)) for token in ids[1:])))
 
 
-def answers(askers: Mapping[str, Asker], step_tokens: int = 4096) -> dict[str, list[Verdict | Resync]]:
-    """What all sessions get in some rounds that they share; one that fails gets no more."""
-    engine = Poisoned({name: LOGITS[asker.logits] for name, asker in askers.items() if asker.logits})
+def run_rounds(cases: Mapping[str, Case], step_tokens: int = 4096) -> dict[str, list[Verdict | Resync]]:
+    """Run all sessions through shared rounds and return their results. A failed session gets no more rounds."""
+    engine = Poisoned({name: LOGITS[case.logits] for name, case in cases.items() if case.logits})
     limits = VerifierLimits(step_tokens=step_tokens)
     verifier = Verifier(engine, engine.info, limits=limits, incarnation="v", detokenizer=CODEC.detokenizer)
-    texts = {name: [(ord(name) + 7 * place) % VOCAB for place in range(PROMPT_LEN)] for name in askers}
-    for name, asker in askers.items():
-        sampling = replace(MODES[asker.mode], max_tokens=32)
+    texts = {name: [(ord(name) + 7 * position) % VOCAB for position in range(PROMPT_LEN)] for name in cases}
+    for name, case in cases.items():
+        sampling = replace(MODES[case.mode], max_tokens=32)
         verifier.open(opening(name, texts[name], sampling=sampling, tenant=name), 0.0)
-    out: dict[str, list[Verdict | Resync]] = {name: [] for name in askers}
+    out: dict[str, list[Verdict | Resync]] = {name: [] for name in cases}
     for round_id in range(1, ROUNDS + 1):
         found: list[VerifyResult] = []
         for name, tokens in texts.items():
             fence = Fence(name, "v", 1, round_id, len(tokens), PrefixDigest(tokens).value)
-            answer = verifier.submit("r", VerifyTask(fence, askers[name].proposal(tokens)), 0.0)
-            found += [answer] if answer else []
+            immediate = verifier.submit("r", VerifyTask(fence, cases[name].proposal(tokens)), 0.0)
+            found += [immediate] if immediate else []
         while (plan := verifier.plan(0.0)) is not None:
             served = verifier.complete(plan, isolation.step(engine, plan), 0.0)
             verifier.check_integrity()
-            found += [each.result for each in served if each.result]
+            found += [entry.result for entry in served if entry.result]
         assert len(found) == len(texts)
         for result in found:
             name, outcome = result.fence.session_id, result.outcome
@@ -138,42 +138,45 @@ def answers(askers: Mapping[str, Asker], step_tokens: int = 4096) -> dict[str, l
     return out
 
 
-good = st.builds(Asker, st.sampled_from(sorted(MODES)))
-bad = st.builds(Asker, st.sampled_from(sorted(MODES)), st.sampled_from(sorted(LOGITS))) | st.builds(
-    Asker, st.just("rejection"), st.just(""), st.sampled_from(sorted(DISTRIBUTIONS))
+good = st.builds(Case, st.sampled_from(sorted(MODES)))
+bad = st.builds(Case, st.sampled_from(sorted(MODES)), st.sampled_from(sorted(LOGITS))) | st.builds(
+    Case, st.just("rejection"), st.just(""), st.sampled_from(sorted(DISTRIBUTIONS))
 )
 
 
-def split(askers: list[Asker]) -> tuple[dict[str, Asker], dict[str, Asker]]:
-    """All of them by name, and those with whom nothing is wrong."""
-    named = {chr(ord("a") + place): each for place, each in enumerate(askers)}
-    return named, {name: asker for name, asker in named.items() if asker.good}
+def split(cases: list[Case]) -> tuple[dict[str, Case], dict[str, Case]]:
+    """Return all sessions by name, and those without a fault."""
+    named = {chr(ord("a") + position): entry for position, entry in enumerate(cases)}
+    return named, {name: case for name, case in named.items() if case.good}
 
 
 @settings(max_examples=100)
 @given(st.lists(good | bad, min_size=1, max_size=7))
-@example([Asker(mode, wrong) for mode in MODES for wrong in ("", *LOGITS)])
-@example([Asker("rejection", drafts=wrong) for wrong in ("", *DISTRIBUTIONS)])
-def test_failing_sessions_do_not_affect_others(askers: list[Asker]) -> None:
-    named, alone = split(askers)
-    together = answers(named)
-    assert {name: together[name] for name in alone} == answers(alone)
-    for name, asker in named.items():
-        assert not asker.logits or isinstance(together[name][0], Resync), name
+@example([Case(mode, wrong) for mode in MODES for wrong in ("", *LOGITS)])
+@example([Case("rejection", drafts=wrong) for wrong in ("", *DISTRIBUTIONS)])
+def test_failing_sessions_do_not_affect_others(cases: list[Case]) -> None:
+    named, alone = split(cases)
+    together = run_rounds(named)
+    assert {name: together[name] for name in alone} == run_rounds(alone)
+    for name, case in named.items():
+        assert not case.logits or isinstance(together[name][0], Resync), name
 
 
 @settings(max_examples=30)
 @given(st.lists(good | bad, min_size=2, max_size=7), st.sampled_from([9, 16, 40]))
-@example([*[Asker("greedy")] * 3, Asker("greedy", "nothing is left"), Asker("relaxed")], 9)
-def test_failing_sessions_do_not_affect_others_with_chunked_prefill(askers: list[Asker], step_tokens: int) -> None:
-    """Rounds get fewer rows then, and may commit fewer tokens, but the same ones. In rejection mode, and with relaxed
-    acceptance, it is another text, for drafts were left out that could have been accepted."""
-    named, alone = split([each for each in askers if each.mode != "rejection"])
-    together, apart = answers(named, step_tokens), answers(alone, step_tokens)
+@example([*[Case("greedy")] * 3, Case("greedy", "nothing is left"), Case("relaxed")], 9)
+def test_failing_sessions_do_not_affect_others_with_chunked_prefill(cases: list[Case], step_tokens: int) -> None:
+    """Rounds get fewer rows and may commit fewer tokens, but the same ones.
+
+    In rejection mode and with relaxed acceptance the text differs, because drafts that could have been accepted are
+    left out.
+    """
+    named, alone = split([entry for entry in cases if entry.mode != "rejection"])
+    together, apart = run_rounds(named, step_tokens), run_rounds(alone, step_tokens)
     for name in alone:
         texts = [
-            [token for verdict in each[name] if isinstance(verdict, Verdict) for token in verdict.tokens]
-            for each in (together, apart)
+            [token for verdict in entry[name] if isinstance(verdict, Verdict) for token in verdict.tokens]
+            for entry in (together, apart)
         ]
         same = all(one == other for one, other in zip(*texts, strict=False))
         assert same or alone[name].mode == "relaxed", name

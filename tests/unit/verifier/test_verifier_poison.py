@@ -22,11 +22,11 @@ FAILED = ResyncReason.FAILED
 
 
 class PanicException(BaseException):
-    """As libraries written in Rust raise it."""
+    """The BaseException that Rust extensions raise when they panic."""
 
 
 class Broken:
-    """Fails at whatever it is asked."""
+    """Raises on every call."""
 
     def __init__(self, how: type[BaseException]) -> None:
         self.how = how
@@ -64,7 +64,7 @@ def outcomes(results: Sequence[VerifyResult]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("how", [ZeroDivisionError, PanicException])
 @pytest.mark.parametrize("what", BREAKS)
-def test_whatever_breaks_in_the_verifier_ends_that_session_alone(what: str, how: type[BaseException]) -> None:
+def test_any_error_in_the_verifier_ends_only_its_session(what: str, how: type[BaseException]) -> None:
     verifier, engine = make_verifier()
     sources = {name: opening(name, tokens=(1, 2, 3, number)) for number, name in enumerate(NAMES)}
     for source in sources.values():
@@ -83,14 +83,14 @@ def test_whatever_breaks_in_the_verifier_ends_that_session_alone(what: str, how:
 async def test_sessions_that_break_their_steps_never_end_the_process_and_others_go_on() -> None:
     engine = ScriptedEngine(poison={"bad"})
     sources = {name: opening(name, tokens=(1, 2, 3, number), max_tokens=9) for number, name in enumerate(NAMES)}
-    answers: dict[str, tuple[int, ...]] = dict.fromkeys(sources, ())
+    outputs: dict[str, tuple[int, ...]] = dict.fromkeys(sources, ())
     async with served(engine) as target:
         stream = target.rounds()
         for round_id in range(1, 10):
             sources["bad"] = opening("bad", lease_epoch=round_id)
             await target.open(*(sources.values() if round_id == 1 else [sources["bad"]]))
             await stream.write(
-                batch(*(task(source, answers[name], round_id=round_id) for name, source in sources.items()))
+                batch(*(task(source, outputs[name], round_id=round_id) for name, source in sources.items()))
             )
             results: list[VerifyResult] = []
             while len(results) < len(NAMES):
@@ -100,11 +100,11 @@ async def test_sessions_that_break_their_steps_never_end_the_process_and_others_
                 if name == "bad":
                     assert result.outcome == Resync(FAILED, 3)
                 else:
-                    answers[name] += tokens_of(result)
+                    outputs[name] += tokens_of(result)
         assert not target.service.failed.is_set()
         target.verifier.check_integrity()
     for name in set(NAMES) - {"bad"}:
-        assert answers[name] == plain(sources[name])[0]
+        assert outputs[name] == plain(sources[name])[0]
 
 
 async def test_log_probabilities_that_fit_no_message_are_refused_before_anything_is_computed() -> None:

@@ -28,14 +28,16 @@ def small(kv_tokens: int, **limits: int) -> tuple[Verifier, ScriptedEngine]:
 
 def chat(number: int, **changes: int) -> SessionOpen:
     """A session with a prompt of its own."""
-    prompt = [(number + place * (number + 2)) % VOCAB for place in range(20)]
+    prompt = [(number + position * (number + 2)) % VOCAB for position in range(20)]
     return opening(f"s{number}", prompt, **{"max_tokens": 150, **changes})
 
 
-def answers(verifier: Verifier, engine: ScriptedEngine, sources: Sequence[SessionOpen]) -> dict[str, tuple[int, ...]]:
-    """Serve sessions that are open to their ends, each released then; what they committed."""
-    said: dict[str, tuple[int, ...]] = {source.session_id: () for source in sources}
-    numbers = dict.fromkeys(said, 1)
+def run_to_completion(
+    verifier: Verifier, engine: ScriptedEngine, sources: Sequence[SessionOpen]
+) -> dict[str, tuple[int, ...]]:
+    """Run open sessions to completion, releasing each when it finishes. Return their committed tokens."""
+    outputs: dict[str, tuple[int, ...]] = {source.session_id: () for source in sources}
+    numbers = dict.fromkeys(outputs, 1)
     for source in sources:
         verifier.submit("r1", task(source), 0.0)
     by_name, now = {source.session_id: source for source in sources}, 0.0
@@ -44,15 +46,15 @@ def answers(verifier: Verifier, engine: ScriptedEngine, sources: Sequence[Sessio
             engine.table.check_integrity()
             name, outcome = result.fence.session_id, result.outcome
             assert isinstance(outcome, Verdict), outcome
-            said[name] += outcome.tokens
+            outputs[name] += outcome.tokens
             if outcome.finish is not None:
                 assert verifier.release(name, 1)
                 continue
             numbers[name] += 1
-            ahead = plain(by_name[name], CONTEXT)[0][len(said[name]) :][: numbers[name] % 4]
-            verifier.submit("r1", task(by_name[name], said[name], ahead, round_id=numbers[name]), now)
+            ahead = plain(by_name[name], CONTEXT)[0][len(outputs[name]) :][: numbers[name] % 4]
+            verifier.submit("r1", task(by_name[name], outputs[name], ahead, round_id=numbers[name]), now)
         now += STEP_S
-    return said
+    return outputs
 
 
 def test_preemption_oversubscribes_the_kv_cache_without_changing_outputs() -> None:
@@ -60,7 +62,9 @@ def test_preemption_oversubscribes_the_kv_cache_without_changing_outputs() -> No
     sources = [chat(number) for number in range(8)]
     for source in sources:
         verifier.open(source, 0.0)
-    assert answers(verifier, engine, sources) == {each.session_id: plain(each, CONTEXT)[0] for each in sources}
+    assert run_to_completion(verifier, engine, sources) == {
+        entry.session_id: plain(entry, CONTEXT)[0] for entry in sources
+    }
     together = max(len(plan.slices) for plan in engine.plans)
     report = verifier.report(engine.plans[-1], 0.0)
     assert together > 3

@@ -37,7 +37,7 @@ SLOW = ((1, 1.0), (16, 16.0))  # a step's cost: reading is always sooner
 
 @dataclass
 class Node:
-    """A verifier of its own over tiers that may be shared."""
+    """A verifier whose cache tiers may be shared with others."""
 
     engine: FakeEngine
     verifier: Verifier
@@ -45,8 +45,8 @@ class Node:
     thread: ComputeThread
     woken: asyncio.Event
 
-    async def answer(self, source: SessionOpen, *, looks: bool = True) -> tuple[int, tuple[int, ...]]:
-        """How many tokens a session found computed, and the first it commits. It may look in the tiers, or not."""
+    async def first_round(self, source: SessionOpen, *, looks: bool = True) -> tuple[int, tuple[int, ...]]:
+        """Return a session's cached token count and first committed tokens. ``looks`` enables the tier lookup."""
         self.woken.clear()
         assert self.verifier.open(source, 0.0)
         if looks:
@@ -77,14 +77,14 @@ class Node:
 
 
 class Late(DictStore):
-    """Finds nothing at the first question, for it has yet to look for its servers, as Redis."""
+    """Misses on the first lookup, as the Redis store does before it has discovered its servers."""
 
     async def match_prefix(self, keys: Sequence[bytes]) -> int:
         return await super().match_prefix(keys) if self.num_lookups else await super().match_prefix([])
 
 
 class Gate(DictStore):
-    """Answers while it is open."""
+    """A store that responds only while its gate is open."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -111,7 +111,7 @@ def projector(fingerprint: str) -> Projector:
 def node(
     tiers: TieredCache, kv_tokens: int = 1024, *projectors: str, model: FakeOptions | None = None
 ) -> Iterator[Node]:
-    kept = [projector(each) for each in projectors]
+    kept = [projector(entry) for entry in projectors]
     engine = FakeEngine(model, kv_tokens=kv_tokens, sleep=None, projectors=kept)
     thread = ComputeThread("test")
     verifier = Verifier(
@@ -134,29 +134,29 @@ def node(
 async def test_a_session_starts_on_what_another_engine_computed(tiers: TieredCache) -> None:
     source = opening(tokens=PROMPT, tenant="a")
     with node(tiers) as first, node(tiers) as second:
-        reused, tokens = await first.answer(source)
+        reused, tokens = await first.first_round(source)
         assert reused == 0
-        assert await second.answer(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
+        assert await second.first_round(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
 
 
 async def test_another_tenant_finds_nothing(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
-        _, tokens = await first.answer(opening(tokens=PROMPT, tenant="a"))
-        assert await second.answer(opening(tokens=PROMPT, tenant="b")) == (0, tokens)
+        _, tokens = await first.first_round(opening(tokens=PROMPT, tenant="a"))
+        assert await second.first_round(opening(tokens=PROMPT, tenant="b")) == (0, tokens)
 
 
 async def test_evicted_blocks_are_loaded_again(tiers: TieredCache) -> None:
     with node(tiers, kv_tokens=len(PROMPT) + PAGE) as only:
-        _, tokens = await only.answer(opening("s1", PROMPT, max_tokens=2))
+        _, tokens = await only.first_round(opening("s1", PROMPT, max_tokens=2))
         only.verifier.release("s1", 1)
-        await only.answer(opening("s2", PROMPT[::-1], max_tokens=2))
+        await only.first_round(opening("s2", PROMPT[::-1], max_tokens=2))
         only.verifier.release("s2", 1)
-        assert await only.answer(opening("s3", PROMPT, max_tokens=2)) == (len(PROMPT) // BLOCK * BLOCK, tokens)
+        assert await only.first_round(opening("s3", PROMPT, max_tokens=2)) == (len(PROMPT) // BLOCK * BLOCK, tokens)
 
 
 async def test_a_shared_prefix_is_loaded_once(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
-        await first.answer(opening(tokens=PROMPT))
+        await first.first_round(opening(tokens=PROMPT))
         hits = tiers.memory.counts.hits
         for name in ("s1", "s2", "s3"):
             source = opening(name, PROMPT)
@@ -165,17 +165,17 @@ async def test_a_shared_prefix_is_loaded_once(tiers: TieredCache) -> None:
         await until(lambda: not second.connector.num_loading, "all to go on")
         assert tiers.memory.counts.hits == hits + len(PROMPT) // BLOCK
         second.engine.check_integrity()
-        assert (await second.answer(opening("s4", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
+        assert (await second.first_round(opening("s4", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
 
 
 async def test_a_session_that_is_opened_again_waits_for_its_own_blocks(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
-        _, tokens = await first.answer(opening(tokens=PROMPT))
+        _, tokens = await first.first_round(opening(tokens=PROMPT))
         older = opening(tokens=PROMPT)
         assert second.verifier.open(older, 0.0)
         second.connector.start_load(older)
         await asyncio.sleep(0)  # its blocks are on their way
-        found = await second.answer(replace(older, lease_epoch=older.lease_epoch + 1))
+        found = await second.first_round(replace(older, lease_epoch=older.lease_epoch + 1))
         assert found == (len(PROMPT) // BLOCK * BLOCK, tokens)
 
 
@@ -186,32 +186,32 @@ async def test_page_changes_during_a_store_lookup_are_safe(meanwhile: str) -> No
     writing = asyncio.create_task(full.run())
     model = FakeOptions(row_ms=1e3)  # as it says, without taking that long
     with node(full, model=model) as first, node(TieredCache(MemoryTier(1), {"shelf": shelf}), model=model) as second:
-        _, tokens = await first.answer(opening(tokens=prompt))
+        _, tokens = await first.first_round(opening(tokens=prompt))
         await until(lambda: len(shelf.records) == len(prompt) // BLOCK, "all to be written")
-        await second.answer(opening("s1", prompt[: BLOCK + 1], max_tokens=1), looks=False)
+        await second.first_round(opening("s1", prompt[: BLOCK + 1], max_tokens=1), looks=False)
         second.verifier.release("s1", 1)
         shelf.open.clear()
-        answer = asyncio.create_task(second.answer(opening("s2", prompt)))
+        first_round = asyncio.create_task(second.first_round(opening("s2", prompt)))
         await until(lambda: shelf.waiting, "the store to be asked")
         if meanwhile == "evicted":
             assert second.engine.reserve("all", second.engine.info.kv_tokens)
             second.engine.free("all", keep=False)
         elif meanwhile == "computed":
-            await second.answer(opening("s3", prompt[: 3 * BLOCK + 1]), looks=False)
+            await second.first_round(opening("s3", prompt[: 3 * BLOCK + 1]), looks=False)
         shelf.open.set()
-        reused, found = await answer
+        reused, found = await first_round
         assert found == tokens
         assert reused == (0 if meanwhile == "evicted" else len(prompt) // BLOCK * BLOCK)
         second.engine.check_integrity()
     writing.cancel()
 
 
-async def test_a_process_that_takes_over_goes_on_from_what_the_killed_one_had_written() -> None:
+async def test_a_replacement_process_loads_the_killed_ones_blocks() -> None:
     shelf = Late()
     before = TieredCache(MemoryTier(1 << 20), {"shelf": shelf}, write=WritePolicy.THROUGH)
     writing = asyncio.create_task(before.run())
     with node(before) as first:
-        _, tokens = await first.answer(opening(tokens=PROMPT))
+        _, tokens = await first.first_round(opening(tokens=PROMPT))
         await until(lambda: len(shelf.records) == len(PROMPT) // BLOCK, "all to be written")
     writing.cancel()
     shelf.num_lookups = 0  # as every new process finds it
@@ -220,7 +220,7 @@ async def test_a_process_that_takes_over_goes_on_from_what_the_killed_one_had_wr
     await until(lambda: shelf.num_lookups, "the process to have started")
     with node(after) as second:
         resumed = replace(opening(tokens=PROMPT), tokens=(*PROMPT, *tokens))
-        assert (await second.answer(resumed))[0] == len(PROMPT) // BLOCK * BLOCK
+        assert (await second.first_round(resumed))[0] == len(PROMPT) // BLOCK * BLOCK
     writing.cancel()
 
 
@@ -235,49 +235,49 @@ async def test_a_cache_that_breaks_costs_neither_request_nor_step() -> None:
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     with node(Broken(MemoryTier(1 << 20), {})) as broken, node(TieredCache(MemoryTier(1 << 20), {})) as whole:
         source = opening(tokens=PROMPT)
-        assert await broken.answer(source) == await whole.answer(source)
+        assert await broken.first_round(source) == await whole.first_round(source)
 
 
 async def test_a_damaged_block_is_computed_again(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
-        _, tokens = await first.answer(opening(tokens=PROMPT))
+        _, tokens = await first.first_round(opening(tokens=PROMPT))
         key = list(tiers.memory.keys())[1]
         tiers.memory.delete([key])
         tiers.memory.put(key, (b"something else",), None)
-        assert await second.answer(opening(tokens=PROMPT)) == (BLOCK, tokens)
+        assert await second.first_round(opening(tokens=PROMPT)) == (BLOCK, tokens)
 
 
 async def test_a_session_released_while_loading_holds_no_pages(tiers: TieredCache) -> None:
     with node(tiers) as first, node(tiers) as second:
-        await first.answer(opening(tokens=PROMPT))
+        await first.first_round(opening(tokens=PROMPT))
         source = opening(tokens=PROMPT)
         assert second.verifier.open(source, 0.0)
         second.connector.start_load(source)
         assert second.verifier.release(source.session_id, 1)
         await until(lambda: not second.connector.num_loading, "what came to be settled")
         second.engine.check_integrity()
-        assert (await second.answer(opening("s2", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
+        assert (await second.first_round(opening("s2", PROMPT)))[0] == len(PROMPT) // BLOCK * BLOCK
 
 
-async def test_features_are_read_too_and_where_there_are_none_a_session_starts_without(tiers: TieredCache) -> None:
+async def test_features_are_loaded_with_blocks_and_are_optional(tiers: TieredCache) -> None:
     end = len(PROMPT) // BLOCK * BLOCK
     with node(tiers, 1024, "old") as first, node(tiers, 1024, "old") as same, node(tiers, 1024, "new") as other:
-        _, tokens = await first.answer(opening(tokens=PROMPT))
+        _, tokens = await first.first_round(opening(tokens=PROMPT))
         held = [first.engine.locate_features("s1", "old", 0, end)]
-        assert await same.answer(opening(tokens=PROMPT)) == (end, tokens)
+        assert await same.first_round(opening(tokens=PROMPT)) == (end, tokens)
         located = same.engine.locate_features("s1", "old", 0, end)
         assert same.engine.read_features([located]) == first.engine.read_features(held)
         assert not located.missing
-        assert await other.answer(opening(tokens=PROMPT)) == (end, tokens), "nothing is computed for their sake"
+        assert await other.first_round(opening(tokens=PROMPT)) == (end, tokens), "nothing is computed for their sake"
         assert other.engine.locate_features("s1", "new", 0, 1).missing
         assert not other.engine.locate_features("s1", "new", end, len(PROMPT)).missing
 
 
 async def test_missing_features_are_not_saved(tiers: TieredCache) -> None:
     with node(tiers, 1024, "old") as first, node(tiers, len(PROMPT) + 2 * PAGE, "new") as other:
-        await first.answer(opening(tokens=PROMPT[: BLOCK + 1]))
+        await first.first_round(opening(tokens=PROMPT[: BLOCK + 1]))
         before = set(tiers.memory.keys())
-        await other.answer(opening(tokens=PROMPT))
+        await other.first_round(opening(tokens=PROMPT))
         blocks = other.engine.blocks.split(other.engine.blocks.page_hashes("", PROMPT))
         assert len(set(tiers.memory.keys()) - before) == 2 * (len(blocks) - 1), "of what it computed itself"
 
@@ -287,8 +287,8 @@ async def test_a_draining_verifier_flushes_unwritten_blocks() -> None:
     mine, theirs = (TieredCache(MemoryTier(1 << 20), {"shelf": shelf}) for _ in range(2))
     writing = asyncio.create_task(mine.run())
     with node(mine) as leaving, node(theirs) as staying:
-        _, tokens = await leaving.answer(source)
+        _, tokens = await leaving.first_round(source)
         assert mine.counters()["shelf"]["written"] == 0
         await leaving.connector.flush(PATIENCE_S)
-        assert await staying.answer(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
+        assert await staying.first_round(source) == (len(PROMPT) // BLOCK * BLOCK, tokens)
     writing.cancel()

@@ -17,8 +17,8 @@ from tests.unit.verifier.verifier_kit import EOS, VOCAB, ScriptedEngine, make_ve
 
 NAMES = tuple("abcde")
 CONTEXT = 56
-TRUNK = tuple((3 * place + place // 5) % VOCAB for place in range(40))  # prompts often begin alike
-PLACES = st.integers(0, len(NAMES) - 1)
+TRUNK = tuple((3 * position + position // 5) % VOCAB for position in range(40))  # prompts often begin alike
+SESSION_INDEXES = st.integers(0, len(NAMES) - 1)
 SAMPLING = st.fixed_dictionaries(
     {
         "temperature": st.sampled_from([0.0, 0.7, 1.3]),
@@ -34,7 +34,7 @@ SAMPLING = st.fixed_dictionaries(
 
 @dataclass
 class Client:
-    """What a router knows of one session: the lease, and what its verdicts committed since the answer began."""
+    """A router's view of one session: its lease, and the tokens committed so far."""
 
     first: SessionOpen
     lease: SessionOpen
@@ -68,24 +68,26 @@ class Rounds(RuleBasedStateMachine):
         )
 
     @rule(
-        place=PLACES,
+        session_index=SESSION_INDEXES,
         trunk=st.sampled_from([0, 16, 17, 35, 40]),
         tail=st.lists(st.integers(0, VOCAB - 1), min_size=1, max_size=14),
         tenant=st.sampled_from(["", "other"]),
         sampling=SAMPLING,
     )
-    def open(self, place: int, trunk: int, tail: list[int], tenant: str, sampling: dict[str, Any]) -> None:
-        name = NAMES[place]
+    def open(self, session_index: int, trunk: int, tail: list[int], tenant: str, sampling: dict[str, Any]) -> None:
+        name = NAMES[session_index]
         if name in self.clients:
             return
         prompt = (*TRUNK[:trunk], *tail)
-        source = opening(name, tokens=prompt, router_id=f"r{place % 2}", choice=place, tenant=tenant, **sampling)
+        source = opening(
+            name, tokens=prompt, router_id=f"r{session_index % 2}", choice=session_index, tenant=tenant, **sampling
+        )
         if self.try_open(source):
             self.clients[name] = Client(source, source)
 
-    @rule(place=PLACES, router=st.integers(0, 1))
-    def reopen(self, place: int, router: int) -> None:
-        client = self.clients.get(NAMES[place])
+    @rule(session_index=SESSION_INDEXES, router=st.integers(0, 1))
+    def reopen(self, session_index: int, router: int) -> None:
+        client = self.clients.get(NAMES[session_index])
         if client is None or client.ended:
             return
         tokens = (*client.first.tokens, *client.committed)
@@ -93,9 +95,9 @@ class Rounds(RuleBasedStateMachine):
         if self.try_open(lease):
             client.lease, client.sent, client.round_id, client.lost = lease, None, 0, False
 
-    @rule(place=PLACES)
-    def open_twice_or_stale(self, place: int) -> None:
-        client = self.clients.get(NAMES[place])
+    @rule(session_index=SESSION_INDEXES)
+    def open_twice_or_stale(self, session_index: int) -> None:
+        client = self.clients.get(NAMES[session_index])
         if client is None or client.lost:
             return
         self.verifier.open(client.lease, self.now)
@@ -105,9 +107,9 @@ class Rounds(RuleBasedStateMachine):
             return
         raise AssertionError("different content under the same lease was taken")
 
-    @rule(place=PLACES, right=st.integers(0, 7), wrong=st.lists(st.integers(0, VOCAB + 1), max_size=3))
-    def submit(self, place: int, right: int, wrong: list[int]) -> None:
-        client = self.clients.get(NAMES[place])
+    @rule(session_index=SESSION_INDEXES, right=st.integers(0, 7), wrong=st.lists(st.integers(0, VOCAB + 1), max_size=3))
+    def submit(self, session_index: int, right: int, wrong: list[int]) -> None:
+        client = self.clients.get(NAMES[session_index])
         if client is None or client.ended or client.lost or client.sent is not None:
             return
         ahead = plain(client.first, CONTEXT)[0][len(client.committed) :][:right]
@@ -115,15 +117,15 @@ class Rounds(RuleBasedStateMachine):
         client.sent = task(client.lease, client.since_lease, (*ahead, *wrong), round_id=client.round_id)
         self.take(self.verifier.submit(client.lease.router_id, client.sent, self.now))
 
-    @rule(place=PLACES)
-    def send_again(self, place: int) -> None:
-        client = self.clients.get(NAMES[place])
+    @rule(session_index=SESSION_INDEXES)
+    def send_again(self, session_index: int) -> None:
+        client = self.clients.get(NAMES[session_index])
         if client is not None and client.sent is not None and not client.lost:
             self.take(self.verifier.submit(client.lease.router_id, client.sent, self.now))
 
-    @rule(place=PLACES, how=st.sampled_from(["incarnation", "epoch", "round", "prefix", "router"]))
-    def submit_wrongly(self, place: int, how: str) -> None:
-        client = self.clients.get(NAMES[place])
+    @rule(session_index=SESSION_INDEXES, how=st.sampled_from(["incarnation", "epoch", "round", "prefix", "router"]))
+    def submit_wrongly(self, session_index: int, how: str) -> None:
+        client = self.clients.get(NAMES[session_index])
         if client is None or (how == "round" and client.sent is not None):
             return
         fresh = task(client.lease, client.since_lease, round_id=client.round_id + 1)
@@ -137,9 +139,9 @@ class Rounds(RuleBasedStateMachine):
         if how == "round" and client.round_id == 0:
             return
         router = "r9" if how == "router" else client.lease.router_id
-        answer = self.verifier.submit(router, replace(fresh, fence=replace(fresh.fence, **changes[how])), self.now)
-        assert answer is not None, how
-        assert isinstance(answer.outcome, Resync), (how, answer)
+        immediate = self.verifier.submit(router, replace(fresh, fence=replace(fresh.fence, **changes[how])), self.now)
+        assert immediate is not None, how
+        assert isinstance(immediate.outcome, Resync), (how, immediate)
 
     @precondition(lambda self: self.plan is None)
     @rule()
@@ -163,12 +165,12 @@ class Rounds(RuleBasedStateMachine):
         self.take_all(self.verifier.fail(self.plan, self.now))
         self.plan = None
 
-    @rule(place=PLACES)
-    def release(self, place: int) -> None:
-        client = self.clients.get(NAMES[place])
+    @rule(session_index=SESSION_INDEXES)
+    def release(self, session_index: int) -> None:
+        client = self.clients.get(NAMES[session_index])
         if client is not None and not client.lost:
-            assert not self.verifier.release(NAMES[place], client.lease.lease_epoch - 1)
-            assert self.verifier.release(NAMES[place], client.lease.lease_epoch)
+            assert not self.verifier.release(NAMES[session_index], client.lease.lease_epoch - 1)
+            assert self.verifier.release(NAMES[session_index], client.lease.lease_epoch)
             client.lost, client.sent = True, None
 
     @rule(router=st.integers(0, 1))
@@ -204,28 +206,28 @@ class Rounds(RuleBasedStateMachine):
                 assert (client.committed, client.text) == (tokens, text)
 
     def teardown(self) -> None:
-        """Every answer can still be brought to its end."""
+        """Check that every session can still run to completion."""
         if self.plan is not None:
             self.end_step(True)
-        for place, name in enumerate(NAMES):
+        for session_index, name in enumerate(NAMES):
             client = self.clients.get(name)
             if client is None:
                 continue
             if client.lost:
-                for other in NAMES:  # make room
+                for other in NAMES:  # free KV pages
                     self.verifier.release(other, 10**6)
                     if other in self.clients:
                         self.clients[other].lost, self.clients[other].sent = True, None
-                self.reopen(place, 0)
-            self.finish(place, client)
+                self.reopen(session_index, 0)
+            self.finish(session_index, client)
             self.sound()
 
-    def finish(self, place: int, client: Client) -> None:
+    def finish(self, session_index: int, client: Client) -> None:
         for _ in range(1000):
             if client.ended:
                 return
-            self.send_again(place)
-            self.submit(place, 2, [EOS])
+            self.send_again(session_index)
+            self.submit(session_index, 2, [EOS])
             self.begin_step()
             if self.plan is not None:
                 self.end_step(True)
@@ -240,9 +242,9 @@ class Rounds(RuleBasedStateMachine):
         return True
 
     def take_all(self, served: list[RoundOutput]) -> None:
-        for each in served:
-            if each.result is not None:
-                self.take(each.result)
+        for entry in served:
+            if entry.result is not None:
+                self.take(entry.result)
 
     def take(self, result: VerifyResult | None) -> None:
         if result is None:

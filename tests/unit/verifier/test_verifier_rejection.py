@@ -51,8 +51,8 @@ def verify(target: Verifier, tokens: list[int], proposal: Proposal, round_id: in
     return served.result.outcome
 
 
-def answer(params: SamplingParams, drafter: Drafter | None, k: int) -> tuple[list[int], int]:
-    """A whole answer, and how many drafts were accepted."""
+def generate(params: SamplingParams, drafter: Drafter | None, k: int) -> tuple[list[int], int]:
+    """Generate a whole output. Return it and the number of accepted drafts."""
     target = verifier()
     begun = opening("s", PROMPT, sampling=params)
     target.open(begun, 0.0)
@@ -86,31 +86,31 @@ DRAFTERS: dict[str, Callable[[], Drafter]] = {"model": model, "ngram": lambda: N
 
 @pytest.mark.parametrize("name", DRAFTERS)
 def test_the_same_drafts_give_the_same_text_and_some_are_accepted(name: str) -> None:
-    first, accepted = answer(REJECTING, DRAFTERS[name](), 4)
-    assert (first, accepted) == answer(REJECTING, DRAFTERS[name](), 4)
+    first, accepted = generate(REJECTING, DRAFTERS[name](), 4)
+    assert (first, accepted) == generate(REJECTING, DRAFTERS[name](), 4)
     assert accepted > 0
 
 
-def test_without_drafts_it_is_agreement() -> None:
+def test_without_drafts_the_output_matches_agreement_mode() -> None:
     agreement = replace(REJECTING, verification_mode=VerificationMode.AGREEMENT)
-    assert answer(REJECTING, None, 0) == answer(agreement, None, 0)
+    assert generate(REJECTING, None, 0) == generate(agreement, None, 0)
 
 
 @pytest.mark.parametrize("name", DRAFTERS)
-def test_greedy_it_is_agreement(name: str) -> None:
+def test_greedy_output_matches_agreement_mode(name: str) -> None:
     greedy = replace(REJECTING, temperature=0.0)
     agreement = replace(greedy, verification_mode=VerificationMode.AGREEMENT)
-    assert answer(greedy, DRAFTERS[name](), 4) == answer(agreement, DRAFTERS[name](), 4)
+    assert generate(greedy, DRAFTERS[name](), 4) == generate(agreement, DRAFTERS[name](), 4)
 
 
 def test_a_perfect_drafter_is_always_accepted() -> None:
     """TV is 0 where the whole vocabulary fits into the distribution sent."""
-    tokens, accepted = answer(REJECTING, model(1.0), 3)
+    tokens, accepted = generate(REJECTING, model(1.0), 3)
     assert accepted >= len(tokens) * 3 // 4 - 1
 
 
-def test_drafts_go_on_after_an_end() -> None:
-    """A draft that ended early would come in time more often: whether it is verified would depend on what it is."""
+def test_drafting_continues_past_a_stop_token() -> None:
+    """A shorter draft would meet the deadline more often, so whether it is verified would depend on its content."""
     ending = FakeEngine(FakeOptions(vocab_size=VOCAB, eos=1.0), sleep=None)
     drafter = ModelDrafter(ending)
     drafter.open(DraftSession.opened(opening("s", PROMPT, sampling=REJECTING), ""))
@@ -118,7 +118,7 @@ def test_drafts_go_on_after_an_end() -> None:
     assert len(proposal.tokens) == len(proposal.distributions) == 4
 
 
-def test_what_a_lookup_finds_is_certain() -> None:
+def test_lookup_drafts_are_point_masses() -> None:
     drafter = NgramDrafter()
     drafter.open(DraftSession.opened(opening("s", PROMPT, sampling=REJECTING), ""))
     drafter.open(DraftSession.opened(opening("a", PROMPT), ""))
@@ -168,7 +168,7 @@ def test_distributions_are_clipped_with_their_drafts() -> None:
 
 def test_relaxed_acceptance_is_reported_only_if_it_changed_a_token() -> None:
     plain = SamplingParams(seed=3, max_tokens=1 + 3)
-    own, _ = answer(plain, None, 0)
+    own, _ = generate(plain, None, 0)
     relaxed = replace(plain, relaxed_acceptance=1e-6)
     for draft in range(VOCAB - 1):
         target = verifier()

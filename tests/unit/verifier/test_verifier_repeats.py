@@ -20,7 +20,7 @@ from tests.unit.verifier.verifier_kit import (
 )
 
 
-def test_a_repeated_round_is_answered_once_while_it_runs_and_again_afterwards() -> None:
+def test_a_repeated_round_gets_one_result_while_running_and_another_afterwards() -> None:
     verifier, engine = make_verifier()
     verifier.open(S1, 0.0)
     assert verifier.submit("r1", task(S1), 0.0) is None
@@ -88,9 +88,9 @@ def test_a_newer_round_during_the_sampling_step_gets_a_resync() -> None:
 def test_a_fence_mismatch_is_returned_at_once(router: str, sent: object, reason: ResyncReason, known: int) -> None:
     verifier, _ = make_verifier()
     verifier.open(S1, 0.0)
-    answer = verifier.submit(router, sent, 0.0)  # type: ignore[arg-type]
-    assert answer is not None
-    assert answer.outcome == Resync(reason, known)
+    immediate = verifier.submit(router, sent, 0.0)  # type: ignore[arg-type]
+    assert immediate is not None
+    assert immediate.outcome == Resync(reason, known)
     assert verifier.num_waiting_rounds == 0
 
 
@@ -102,8 +102,8 @@ def test_rounds_of_all_routers_share_a_step_and_a_full_step_is_fair() -> None:
         verifier.submit(source.router_id, task(source), 0.0)
     first = {result.fence.session_id: result for _ in range(2) for result in run_step(verifier, engine)}
     for source in sources:
-        said = verdict_of([first[source.session_id]]).tokens
-        verifier.submit(source.router_id, task(source, said, round_id=2), 0.0)
+        committed = verdict_of([first[source.session_id]]).tokens
+        verifier.submit(source.router_id, task(source, committed, round_id=2), 0.0)
     run_step(verifier, engine)
     run_step(verifier, engine)
     served = [[piece.session_id for piece in plan.slices] for plan in engine.plans]

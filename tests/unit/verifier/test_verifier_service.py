@@ -43,10 +43,10 @@ async def test_sixteen_sessions_in_one_message_share_a_step_and_a_response() -> 
     async with served(observe=steps.append) as target:
         await target.open(*sources)
         stream = target.rounds()
-        await stream.write(batch(*(task(each, drafts=plain(each)[0][:2]) for each in sources)))
+        await stream.write(batch(*(task(source, drafts=plain(source)[0][:2]) for source in sources)))
         results, step = await read(stream)
-        assert [result.fence.session_id for result in results] == [each.session_id for each in sources]
-        assert [tokens_of(result) for result in results] == [plain(each)[0][:3] for each in sources]
+        assert [result.fence.session_id for result in results] == [source.session_id for source in sources]
+        assert [tokens_of(result) for result in results] == [plain(source)[0][:3] for source in sources]
         assert step == StepReport(1, 16, 64, round(STEP_S * 1e6))
         assert len(target.engine.plans) == 1
     (span,) = steps
@@ -96,7 +96,7 @@ async def test_rounds_that_arrive_during_a_step_share_the_next_one_and_go_to_the
         assert (step_one.step_id, step_one.sessions) == (2, 2)
 
 
-async def test_repetitions_and_resyncs_are_answered_without_a_step() -> None:
+async def test_repeats_and_resyncs_need_no_step() -> None:
     source, stranger = opening(), opening("stranger")
     async with served() as target:
         await target.open(source)
@@ -106,7 +106,7 @@ async def test_repetitions_and_resyncs_are_answered_without_a_step() -> None:
         await stream.write(batch(task(source), task(stranger), task(source, incarnation="inc-0")))
         results, step = await read(stream)
         assert results[0].outcome == first.outcome
-        assert [each.outcome for each in results[1:]] == [
+        assert [entry.outcome for entry in results[1:]] == [
             Resync(ResyncReason.UNKNOWN_SESSION),
             Resync(ResyncReason.OTHER_INCARNATION, 4),
         ]
@@ -130,10 +130,10 @@ async def test_refusals_have_their_status() -> None:
             is grpc.StatusCode.INVALID_ARGUMENT
         )
         for released in (True, False):
-            answer = await target.stub.Release(
+            response = await target.stub.Release(
                 common.ReleaseRequest(session_id="s1", lease_epoch=5), timeout=PATIENCE_S
             )
-            assert answer.released is released
+            assert response.released is released
 
 
 async def test_the_tokenizer_comes_in_pieces() -> None:
@@ -152,12 +152,12 @@ async def test_idle_sessions_expire() -> None:
         await until(lambda: target.verifier.sessions == 0)
 
 
-async def test_health_and_reflection_answer() -> None:
+async def test_health_and_reflection() -> None:
     async with served() as target:
         health: Any = health_pb2_grpc.HealthStub(target.channel)
         for name in ("", SERVICE_NAME):
-            answer = await health.Check(health_pb2.HealthCheckRequest(service=name), timeout=PATIENCE_S)
-            assert answer.status == health_pb2.HealthCheckResponse.SERVING
+            response = await health.Check(health_pb2.HealthCheckRequest(service=name), timeout=PATIENCE_S)
+            assert response.status == health_pb2.HealthCheckResponse.SERVING
         reflection: Any = reflection_pb2_grpc.ServerReflectionStub(target.channel)
         call = reflection.ServerReflectionInfo(timeout=PATIENCE_S)
         await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
@@ -169,7 +169,7 @@ async def test_health_and_reflection_answer() -> None:
 
 
 class MovingEngine(ScriptedEngine):
-    """Its pages may be moved, for all that is asked of it here."""
+    """An engine that claims to support moving KV pages."""
 
     @property
     def blocks(self) -> Blocks:
@@ -178,15 +178,15 @@ class MovingEngine(ScriptedEngine):
 
 async def test_cache_tiers_are_reported() -> None:
     async with served() as target:
-        told = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
-        assert told == pb.CacheDescription()
+        description = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
+        assert description == pb.CacheDescription()
     tiers = TieredCache(MemoryTier(100), {})
     tiers.put(ChainedKey(b"key", None), b"a record", "ann")
     async with served(MovingEngine(), tiers=tiers) as target:
-        told = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
-    assert [tier.name for tier in told.tiers] == ["engine", "memory"]
-    assert (told.tiers[1].counters["kept"], told.tiers[1].counters["bytes"]) == (1, 8)
-    assert list(told.tenants) == [pb.TenantUsage(tenant="ann", bytes=8)]
+        description = await target.stub.DescribeCache(pb.DescribeCacheRequest(), timeout=PATIENCE_S)
+    assert [tier.name for tier in description.tiers] == ["engine", "memory"]
+    assert (description.tiers[1].counters["kept"], description.tiers[1].counters["bytes"]) == (1, 8)
+    assert list(description.tenants) == [pb.TenantUsage(tenant="ann", bytes=8)]
 
 
 async def test_a_draining_verifier_does_not_wait_for_orphaned_sessions() -> None:
@@ -196,4 +196,4 @@ async def test_a_draining_verifier_does_not_wait_for_orphaned_sessions() -> None
         left = target.service.drain()
         assert await anext(left) == 1
         now = 1.1 * DRAIN_SESSION_TTL_S
-        assert [each async for each in left] == [0]
+        assert [entry async for entry in left] == [0]

@@ -87,7 +87,7 @@ async def test_a_router_that_reconnected_keeps_its_sessions_when_the_old_stream_
         assert tokens_of(result) == plain(source)[0][1:2]
 
 
-async def test_a_stream_belongs_to_one_router_and_goes_on_after_messages_of_others() -> None:
+async def test_a_stream_belongs_to_one_router_and_survives_messages_of_others() -> None:
     source = opening()
     async with served() as target:
         await target.open(source)
@@ -160,14 +160,14 @@ async def test_results_for_disconnected_routers_are_dropped() -> None:
 async def test_results_too_large_for_one_message_are_split() -> None:
     logprobs = (TokenLogprobs(-1.0, 1, tuple(range(2**20, 2**20 + 20)), (-1.0,) * 20),) * 2000
     verdict = Verdict((1,), (TokenSource.TARGET_ONLY,), 0, 0, logprobs=logprobs[:1], prompt_logprobs=logprobs)
-    answers = [VerifyResult(task(opening(f"s{i}")).fence, verdict) for i in range(9)]
+    results = [VerifyResult(task(opening(f"s{i}")).fence, verdict) for i in range(9)]
     streams = VerdictStreams()
     stream = streams.add()
     stream.name("r1")
-    streams.deliver({"r1": answers}, StepReport(7, 9, 9, 1))
+    streams.deliver({"r1": results}, StepReport(7, 9, 9, 1))
     stream.close()
     messages = [message async for message in stream]
     assert len(messages) > 1
     assert all(message.ByteSize() < MAX_MESSAGE_BYTES / 2 for message in messages)
-    assert [wire.from_verify_result(result) for message in messages for result in message.results] == answers
+    assert [wire.from_verify_result(result) for message in messages for result in message.results] == results
     assert [message.step.step_id for message in messages] == [7] + [0] * (len(messages) - 1)

@@ -9,7 +9,7 @@ from paceline.verifier.verifier import RoundOutput, Verifier
 
 from tests.unit.verifier.verifier_kit import VOCAB, ScriptedEngine, make_verifier, opening, plain, task
 
-PROMPT = tuple((5 * place + place // 7) % VOCAB for place in range(40))
+PROMPT = tuple((5 * position + position // 7) % VOCAB for position in range(40))
 
 
 def one_round(verifier: Verifier, engine: ScriptedEngine, source: SessionOpen) -> RoundOutput:
@@ -47,16 +47,16 @@ def test_a_prompt_is_computed_once() -> None:
     assert starts(engine) == {"a": 0, "b": 32, "c": 32}
 
 
-def test_what_a_session_committed_is_shared_as_well() -> None:
+def test_committed_tokens_are_shared_too() -> None:
     verifier, engine = make_verifier()
     first = opening("a", PROMPT, max_tokens=20)
-    answer = plain(first)[0]
+    output = plain(first)[0]
     verifier.open(first, 0.0)
-    verifier.submit("r1", task(first, drafts=answer[:12]), 0.0)
+    verifier.submit("r1", task(first, drafts=output[:12]), 0.0)
     plan = verifier.plan(0.0)
     assert plan is not None
     verifier.complete(plan, engine.step(plan), 0.0)
-    assert one_round(verifier, engine, opening("b", (*PROMPT, *answer[:10], 3))).part.reused == 48
+    assert one_round(verifier, engine, opening("b", (*PROMPT, *output[:10], 3))).part.reused == 48
 
 
 def test_equal_prompts_that_arrive_together_are_computed_once() -> None:
@@ -120,7 +120,7 @@ def test_a_prompt_whose_log_probabilities_are_wanted_is_computed() -> None:
     assert plan.slices[0].start == 0
 
 
-def test_a_newer_lease_far_back_starts_over_on_what_is_published() -> None:
+def test_a_lease_far_back_restarts_from_the_prefix_cache() -> None:
     verifier, engine = make_verifier()
     first = opening("a", PROMPT)
     one_round(verifier, engine, first)

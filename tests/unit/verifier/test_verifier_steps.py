@@ -24,8 +24,7 @@ def plan(number: int) -> StepPlan:
 
 
 class Script:
-    """A verifier that has some plans, and an engine whose second step ends only once the first one's answers were
-    delivered."""
+    """A scripted verifier and engine. The second step ends only after the first one's results are delivered."""
 
     def __init__(self, *plans: StepPlan) -> None:
         self.plans = list(plans)
@@ -65,11 +64,11 @@ async def test_results_are_delivered_while_the_next_step_runs() -> None:
         kv_connector=None, observe=None, clock=time.monotonic,
     )  # fmt: skip
     running = asyncio.create_task(loop.run())
-    await until(lambda: "deliver 2" in script.events, "both steps' answers", lambda: str(script.events))
+    await until(lambda: "deliver 2" in script.events, "both steps' results", lambda: str(script.events))
     assert script.events == ["complete 1", "deliver 1", "complete 2", "deliver 2"]
     script.plans.append(plan(3))
     loop.wake()
-    await until(lambda: "deliver 3" in script.events, "the last step's answers, with nothing after it")
+    await until(lambda: "deliver 3" in script.events, "the last step's results, with nothing after it")
     running.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await running

@@ -81,7 +81,7 @@ class ScriptedEngine:
 
     @property
     def held(self) -> dict[str, tuple[int, ...]]:
-        """What it holds of each session."""
+        """Return the KV state of each session."""
         return {name: self._read(name, self.table.session_pages(name).length) for name in self._ids}
 
     @property
@@ -115,8 +115,8 @@ class ScriptedEngine:
 
     def read_features(self, rows: Sequence[FeatureRows]) -> list[bytes]:
         return [
-            b"".join(self._slots[slot].to_bytes(self.features[each.projector], "little") for slot in each.slots)
-            for each in rows
+            b"".join(self._slots[slot].to_bytes(self.features[entry.projector], "little") for slot in entry.slots)
+            for entry in rows
         ]
 
     def step(self, plan: StepPlan) -> StepResult:
@@ -166,7 +166,7 @@ class Words(Detokenizer):
     """A detokenizer that spells each token."""
 
     def __init__(self, prompt: Sequence[int]) -> None:
-        """It depends on nothing before its tokens."""
+        """The text does not depend on earlier tokens."""
 
     def is_text(self, token: int) -> bool:
         return bool(WORDS[token])
@@ -179,7 +179,7 @@ class Words(Detokenizer):
 
 
 def plain(opening: SessionOpen, context_length: int = 64) -> tuple[tuple[int, ...], str]:
-    """The answer's tokens and text, decoded by the target alone, one token at a time, with stops found naively."""
+    """Return the tokens and text of plain decoding, one token at a time, with a naive search for stops."""
     params, tokens = opening.sampling, list(opening.tokens[: opening.prompt_len])
     stop_tokens = set(params.stop_token_ids) | (set() if params.ignore_eos else {EOS})
     text = ""
@@ -238,16 +238,16 @@ def task(
 
 
 def run_step(verifier: Verifier, engine: ScriptedEngine, now: float = 0.0) -> list[VerifyResult]:
-    """One step; the answers that came out of it."""
+    """Run one step and return its results."""
     plan = verifier.plan(now)
     assert plan is not None, "nothing waits"
     served = verifier.complete(plan, engine.step(plan), now + STEP_S)
     verifier.check_integrity()
-    return [each.result for each in served if each.result is not None]
+    return [entry.result for entry in served if entry.result is not None]
 
 
 def verdict_of(results: Sequence[VerifyResult]) -> Verdict:
-    """The verdict of the only answer."""
+    """Return the verdict of the only result."""
     assert len(results) == 1, results
     outcome = results[0].outcome
     assert isinstance(outcome, Verdict), outcome

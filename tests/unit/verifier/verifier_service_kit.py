@@ -81,11 +81,11 @@ async def served(engine: ScriptedEngine | None = None, *, limits: Any = None, **
 
 
 def batch(*tasks: VerifyTask, router: str = "r1") -> pb.VerifyBatch:
-    return pb.VerifyBatch(router_id=router, tasks=[wire.to_verify_task(each) for each in tasks])
+    return pb.VerifyBatch(router_id=router, tasks=[wire.to_verify_task(task) for task in tasks])
 
 
 async def read(stream: Any) -> tuple[list[VerifyResult], StepReport]:
-    """The next answers; heartbeats are passed over."""
+    """Return the next results, skipping heartbeats."""
     message = await bounded(stream.read())
     assert message is not grpc.aio.EOF
     if message.HasField("heartbeat"):

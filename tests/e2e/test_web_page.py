@@ -1,4 +1,4 @@
-"""The page at ``/`` in a real browser, over a router whose workers are scripted."""
+"""The web page at ``/`` in a real browser, served by a router with scripted workers."""
 
 from __future__ import annotations
 
@@ -27,47 +27,47 @@ pytestmark = [pytest.mark.e2e, pytest.mark.skipif(CHROMIUM is None, reason="no c
 
 
 @asynccontextmanager
-async def browsing(router: Router, keys: Keys = OPEN, **device: Any) -> AsyncIterator[Any]:
-    """The page, open in a browser. Whatever the browser complains about fails the test."""
+async def open_page(router: Router, keys: Keys = OPEN, **device: Any) -> AsyncIterator[Any]:
+    """Open the page in a browser. Script errors, console errors and requests to other hosts fail the test."""
     listener = shared_socket("127.0.0.1", 0)
     url = f"http://127.0.0.1:{listener.getsockname()[1]}"
     server = HttpServer(http_app(router, keys), listener, grace_s=1)
     await server.start()
-    complaints: list[str] = []
+    errors: list[str] = []
     try:
-        async with playwright.async_playwright() as started:
-            browser = await started.chromium.launch(
+        async with playwright.async_playwright() as driver:
+            browser = await driver.chromium.launch(
                 executable_path=CHROMIUM, args=["--no-sandbox"], timeout=1e3 * PATIENCE_S
             )
             page = await browser.new_page(**device)
             page.set_default_timeout(1e3 * PATIENCE_S)
-            page.on("pageerror", lambda error: complaints.append(str(error)))
-            page.on("console", lambda said: complaints.append(said.text) if said.type == "error" else None)
-            page.on("request", lambda asked: None if asked.url.startswith(url) else complaints.append(asked.url))
+            page.on("pageerror", lambda error: errors.append(str(error)))
+            page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+            page.on("request", lambda request: None if request.url.startswith(url) else errors.append(request.url))
             await page.goto(url)
             yield page
             await browser.close()
     finally:
         await server.stop()
-    assert not [each for each in complaints if "401 (Unauthorized)" not in each]
+    assert not [text for text in errors if "401 (Unauthorized)" not in text]
 
 
-async def answered(page: Any, prompt: str, *, texts: int = 1) -> Sequence[str]:
-    """Ask, and wait for the answers; their texts."""
+async def send_prompt(page: Any, prompt: str, *, texts: int = 1) -> Sequence[str]:
+    """Send a prompt, wait for ``texts`` responses, and return their texts."""
     await page.get_by_label("Message").fill(prompt)
     await page.get_by_role("button", name="Send").click()
     await page.locator("[aria-busy=false] .text").nth(texts - 1).wait_for()
     await page.get_by_role("button", name="Send").wait_for()
-    found: Sequence[str] = await page.locator(".text").all_text_contents()
-    return found
+    responses: Sequence[str] = await page.locator(".text").all_text_contents()
+    return responses
 
 
-async def test_a_chat_tells_who_wrote_it() -> None:
-    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, browsing(router) as page:
+async def test_a_chat_shows_the_provenance_of_its_tokens() -> None:
+    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(router) as page:
         await page.get_by_label("Compare with speculation off").check()
-        speculating, plain = await answered(page, "Ride", texts=2)
+        speculating, plain = await send_prompt(page, "Ride", texts=2)
         assert speculating == plain
-        assert len(plain) == 512, "one letter a token, as many as the page asks for"
+        assert len(plain) == 512, "expected one letter per token, up to the page's max_tokens"
         await page.get_by_text("Identical output").wait_for()
         assert await page.locator(".text").nth(1).locator(".accepted").count() == 0
         await page.locator(".text .accepted").first.hover()
@@ -78,8 +78,8 @@ async def test_a_chat_tells_who_wrote_it() -> None:
         assert await page.locator("#positions li").count() > 1
 
 
-async def test_keys_alone_go_from_token_to_token() -> None:
-    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, browsing(router) as page:
+async def test_tokens_can_be_navigated_by_keyboard() -> None:
+    async with cluster([ScriptedVerifier()], [ScriptedDraft()]) as router, open_page(router) as page:
         await page.get_by_label("Message").fill("Ride")
         await page.keyboard.press("Enter")
         await page.locator("[aria-busy=false] .text").wait_for()
@@ -93,23 +93,23 @@ async def test_keys_alone_go_from_token_to_token() -> None:
 
 async def test_a_killed_draft_worker_is_down_on_the_map_until_it_is_back() -> None:
     drafts = [ScriptedDraft(DraftScript(), f"d-{number}") for number in range(2)]
-    async with cluster([ScriptedVerifier()], drafts, reconnect_max_s=0.2) as router, browsing(router) as page:
-        up, down, reserve = (page.locator(f"#map [data-state={state}]") for state in ("up", "down", "standby"))
+    async with cluster([ScriptedVerifier()], drafts, reconnect_max_s=0.2) as router, open_page(router) as page:
+        up, down, standby = (page.locator(f"#map [data-state={state}]") for state in ("up", "down", "standby"))
         await up.nth(2).wait_for()
         killed = drafts[1].address
         await drafts[1].kill()
         await down.wait_for()
         assert killed in await down.text_content()
         await page.get_by_text(f"Draft worker {killed} is down").wait_for()
-        assert await answered(page, "Ride")
+        assert await send_prompt(page, "Ride")
         await drafts[1].start(int(killed.rpartition(":")[2]))
-        await reserve.wait_for()
-        assert killed in await reserve.text_content()
+        await standby.wait_for()
+        assert killed in await standby.text_content()
 
 
-async def test_a_wrong_key_is_told_and_the_right_one_opens_the_page() -> None:
+async def test_a_wrong_api_key_is_reported_and_the_right_one_opens_the_page() -> None:
     keys = Keys({hashlib.sha256(b"the-right-key").hexdigest(): Caller("acme")})
-    async with cluster([ScriptedVerifier()]) as router, browsing(router, keys, **PHONE) as page:
+    async with cluster([ScriptedVerifier()]) as router, open_page(router, keys, **PHONE) as page:
         field = page.get_by_label("API key")
         await field.fill("a-wrong-key")
         await field.press("Enter")
@@ -117,7 +117,7 @@ async def test_a_wrong_key_is_told_and_the_right_one_opens_the_page() -> None:
         await field.fill("the-right-key")
         await field.press("Enter")
         await field.wait_for(state="hidden")
-        assert await answered(page, "Ride")
+        assert await send_prompt(page, "Ride")
         await page.get_by_role("button", name="Statistics").click()
         await page.get_by_text("The cluster map requires an admin key.").wait_for()
-        assert await page.locator("#map li").count() == 0, "workers are named to admins only"
+        assert await page.locator("#map li").count() == 0, "only admins may see the workers"

@@ -1,4 +1,4 @@
-"""Who else is on the machine: strangers at the workers' ports, and a Ray that is killed under the router."""
+"""Other processes on the machine can neither call the workers nor, by killing Ray, break a request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline_client import AsyncClient
 
-from tests.e2e.hosting import Hosted, on_failure
+from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.unit.verifier.verifier_kit import opening
 from tests.waiting import PATIENCE_S
 
@@ -23,10 +23,12 @@ pytestmark = pytest.mark.e2e
 
 PROMPT = "Who rides in front?"
 TOKENS = 200
-BEFORE = 20
+TOKENS_BEFORE_KILL = 20
 
 
-async def test_strangers_open_no_session_and_see_no_token(fake_cluster: Hosted) -> None:
+async def test_workers_reject_callers_without_the_cluster_token_and_it_does_not_leak(
+    fake_cluster: HostedCluster,
+) -> None:
     cluster = fake_cluster.cluster
     stubs: list[tuple[str, Any]] = [(address, VerifierServiceStub) for address in cluster.verifiers]
     stubs += [(address, DraftServiceStub) for address in cluster.drafts]
@@ -37,34 +39,34 @@ async def test_strangers_open_no_session_and_see_no_token(fake_cluster: Hosted) 
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await getattr(stub(channel), call)(request, timeout=PATIENCE_S)
                 assert caught.value.code() is grpc.StatusCode.UNAUTHENTICATED
-    assert not places_of(Path(cluster.cluster_token_file))
+    assert not leaks_of(Path(cluster.cluster_token_file))
 
 
-def places_of(file: Path) -> list[str]:
-    """Where else the content of a file is to be read: command lines, and files beside it."""
+def leaks_of(file: Path) -> list[str]:
+    """Return the command lines and sibling files that contain this file's secret."""
     secret = file.read_text()
     lines = [" ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])]
     return [text for text in (*lines, *(path.read_text() for path in file.parent.glob("*.*"))) if secret in text]
 
 
-async def test_an_answer_survives_the_end_of_ray(fake_cluster: Hosted) -> None:
-    async with on_failure(fake_cluster.tails), AsyncClient(fake_cluster.address) as client:
-        usual = await client.generate(PROMPT, max_tokens=TOKENS, seed=3)
+async def test_a_request_survives_a_ray_crash(fake_cluster: HostedCluster) -> None:
+    async with logs_on_failure(fake_cluster.log_tails), AsyncClient(fake_cluster.address) as client:
+        expected = await client.generate(PROMPT, max_tokens=TOKENS, seed=3)
         before = fake_cluster.cluster.processes
         async with client.stream(PROMPT, max_tokens=TOKENS, seed=3) as stream:
             count = 0
-            while count < BEFORE:
+            while count < TOKENS_BEFORE_KILL:
                 count += len((await anext(stream)).tokens)
             kill_raylet(fake_cluster)
-            answer = await stream.result()
-        assert (answer.token_ids, answer.text) == (usual.token_ids, usual.text)
-        assert answer.resumes >= 1
+            response = await stream.result()
+        assert (response.token_ids, response.text) == (expected.token_ids, expected.text)
+        assert response.resumes >= 1
     changed = {name for name, info in fake_cluster.cluster.processes.items() if info.pid != before[name].pid}
     assert changed == {"router"}
 
 
-def kill_raylet(hosted: Hosted) -> None:
-    """SIGKILL the process that all of Ray's hang on."""
+def kill_raylet(hosted: HostedCluster) -> None:
+    """Send SIGKILL to the raylet, on which all Ray processes depend."""
     children = psutil.Process(hosted.cluster.processes["router"].pid).children()
     [raylet] = [child for child in children if child.name() == "raylet"]
     raylet.kill()

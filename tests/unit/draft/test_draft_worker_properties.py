@@ -1,4 +1,4 @@
-"""The draft worker's books under any interleaving of openings, rounds, releases and runs of two lanes."""
+"""The draft worker's bookkeeping under any interleaving of opens, rounds, releases and runs of two lanes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ROUTERS = st.sampled_from("rq")
 
 
 class Books(RuleBasedStateMachine):
-    """Every answer is to the round its session was asked last, under the lease it has."""
+    """Every result is for its session's latest round, under its current lease."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class Books(RuleBasedStateMachine):
         self.now = 0.0
         self.epoch = self.round_id = 0
         self.leases: dict[str, int] = {}
-        self.due: dict[str, int] = {}  # session -> the round that waits for its answer
+        self.due: dict[str, int] = {}  # session -> the round that waits for its result
 
     @rule(name=NAMES, lane=LANES, router=ROUTERS)
     def open(self, name: str, lane: str, router: str) -> None:
@@ -46,14 +46,14 @@ class Books(RuleBasedStateMachine):
     @rule(name=NAMES, newer=st.booleans(), seconds=st.sampled_from([0.0, 0.001, 5.0]))
     def round(self, name: str, newer: bool, seconds: float) -> None:
         self.round_id += newer
-        asked = task(
+        request = task(
             PROMPT,
             session_id=name,
             round_id=self.round_id,
             epoch=self.leases.get(name, 0),
             deadline_us=int(seconds * 1e6),
         )
-        if self.worker.submit("r", asked, self.now) is None:
+        if self.worker.submit("r", request, self.now) is None:
             self.due[name] = self.round_id
         elif newer:
             self.due.pop(name, None)
@@ -78,19 +78,19 @@ class Books(RuleBasedStateMachine):
         if batch is not None:
             assert lane not in self.running
             self.running[lane] = batch
-            for answer in batch.expired:
-                self.check(answer)
+            for routed in batch.expired:
+                self.check(routed)
 
     @precondition(lambda self: self.running)
     @rule(data=st.data(), works=st.booleans())
     def complete(self, data: st.DataObject, works: bool) -> None:
         batch = self.running.pop(data.draw(st.sampled_from(sorted(self.running))))
         outcome = self.worker.run(batch, lambda: self.now)
-        for answer in self.worker.complete(batch, outcome if works else None, self.now):
-            self.check(answer)
+        for routed in self.worker.complete(batch, outcome if works else None, self.now):
+            self.check(routed)
 
-    def check(self, answer: RoutedResult) -> None:
-        fence = answer[1].fence
+    def check(self, routed: RoutedResult) -> None:
+        fence = routed[1].fence
         assert fence.lease_epoch == self.leases[fence.session_id]
         assert self.due.pop(fence.session_id) == fence.round_id
 

@@ -25,7 +25,7 @@ BLOCKS = len(PROMPT) // BLOCK
 
 @asynccontextmanager
 async def tiers_on(url: str) -> AsyncIterator[TieredCache]:
-    """A verifier's own, over a Redis that it shares."""
+    """Build one verifier's cache tiers over a shared Redis."""
     async with redis_client(url) as shards:
         tiers = TieredCache(MemoryTier(1 << 20), {"redis": RedisStore(shards)}, write=WritePolicy.THROUGH)
         writing = asyncio.create_task(tiers.run())
@@ -52,7 +52,7 @@ async def test_only_verifiers_of_one_model_read_each_others_blocks() -> None:
         found = []
         for model, count in zip(models, (BLOCKS, 2 * BLOCKS, 2 * BLOCKS), strict=True):
             async with tiers_on(server.url) as tiers:
-                with node(tiers, model=model) as each:
-                    found.append((await each.answer(source))[0])
+                with node(tiers, model=model) as member:
+                    found.append((await member.first_round(source))[0])
                     await kept(count)
     assert found == [0, 0, BLOCKS * BLOCK]
