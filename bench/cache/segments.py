@@ -30,7 +30,7 @@ from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
-from bench.serving.start import held
+from bench.lib.resources import process_memory
 
 MAX_MEMORY_MB = 300
 BUDGET_HEADROOM = 1.25  # the writer's budget over the data size, so that nothing is evicted while it writes
@@ -61,7 +61,7 @@ def measure(folder: Path, num_records: int) -> bool:
         for _ in track(range(num_records), "records written"):
             written = read_report(writer)
         write_s = time.perf_counter() - started
-        writer_peak_mb = held(writer).peak
+        writer_peak_mb = process_memory(writer).peak
         writer.kill()
     num_segments = sum(path.suffix == SUFFIX for path in folder.iterdir())
     print(
@@ -75,7 +75,7 @@ def measure(folder: Path, num_records: int) -> bool:
         scanned = read_report(reader)
         verified = read_report(reader)
         collected = read_report(reader)
-        reader_peak_mb = held(reader).peak
+        reader_peak_mb = process_memory(reader).peak
         assert reader.stdin is not None
         reader.stdin.close()
     remaining_bytes = sum(file.stat().st_size for file in folder.iterdir())

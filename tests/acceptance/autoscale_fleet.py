@@ -38,7 +38,7 @@ from paceline_client import AsyncClient
 from bench.lib import stats
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
-from tests.acceptance.chaos.riders import End, Rider, over_sdk
+from tests.acceptance.chaos.probes import ProbeClient, ResponseOutcome, sdk_sender
 from tests.kube_api import KubeApi, kube_api
 
 
@@ -150,7 +150,7 @@ class Launcher:
 
 
 async def run_phases(
-    launcher: Launcher, autoscaler: Autoscaler, clients: list[Rider], *, quick: bool
+    launcher: Launcher, autoscaler: Autoscaler, clients: list[ProbeClient], *, quick: bool
 ) -> list[list[PoolSizes]]:
     """Print every decision, and return the pool sizes at each decision, by phase."""
     started = time.monotonic()
@@ -161,7 +161,7 @@ async def run_phases(
 
         async def generate_load(requests_per_s: float) -> None:
             while True:
-                tasks.create_task(next(rotation).once())
+                tasks.create_task(next(rotation).request_once())
                 await asyncio.sleep(1 / requests_per_s)
 
         for phase in PHASES:
@@ -190,22 +190,23 @@ async def measure(*, quick: bool) -> bool:
         await launcher.wait_until_started()
         sdk = await enter(AsyncClient(launcher.ready("router")[0].address))
         clients = [
-            Rider(str(index), over_sdk(sdk, f"Number {index}", {"max_tokens": MAX_TOKENS, "seed": index}))
+            ProbeClient(str(index), sdk_sender(sdk, f"Number {index}", {"max_tokens": MAX_TOKENS, "seed": index}))
             for index in range(NUM_CLIENTS)
         ]
-        await asyncio.gather(*(client.learn() for client in clients))
+        await asyncio.gather(*(client.record_baseline() for client in clients))
         kube = await enter(connected())
         autoscaler = Autoscaler(
             CONFIG, kube, launcher.scrape, is_leader=lambda: True, clock=time.monotonic, tracer=NoOpTracer()
         )
         history = await run_phases(launcher, autoscaler, clients, quick=quick)
-    outcomes = Counter(response.end for client in clients for response in client.answers)
-    num_identical = outcomes[End.SAME]
+    outcomes = Counter(response.outcome for client in clients for response in client.responses)
+    num_identical = outcomes[ResponseOutcome.IDENTICAL]
     low, high, degraded, final = (sizes[-1].verifiers for sizes in history)
     drafts_return = min(sizes.drafts for sizes in history[2]) == 0 < history[3][-1].drafts
     return stats.bars(
         {
-            f"responses equal the baseline: {num_identical} of {outcomes.total()}": set(outcomes) == {End.SAME},
+            f"responses equal the baseline: {num_identical} of {outcomes.total()}": set(outcomes)
+            == {ResponseOutcome.IDENTICAL},
             f"verifiers follow the demand: {low}, {high}, {degraded}, {final}": low == final < high < degraded,
             "draft workers scale to zero and come back:": drafts_return,
         }

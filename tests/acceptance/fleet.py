@@ -46,8 +46,15 @@ from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
-from tests.acceptance.chaos.__main__ import Span, came, judge, lasting, questions, tell
-from tests.acceptance.chaos.riders import DEADLINE_S, Rider, over_http, over_sdk
+from tests.acceptance.chaos.probes import DEADLINE_S, ProbeClient, http_sender, sdk_sender
+from tests.acceptance.chaos.workload import (
+    FaultSpan,
+    check_response_bars,
+    count_responses,
+    mixed_requests,
+    print_fault_table,
+    record_fault_span,
+)
 from tests.pki import Authority, https_client
 
 POOL_SIZES = {"verifier": 3, "draft": 3, "router": 2}
@@ -254,23 +261,23 @@ async def served_without_credentials(address: str, ca_file: str) -> list[str]:
     return served
 
 
-async def open_clients(fleet: Fleet, stack: AsyncExitStack) -> list[Rider]:
+async def open_clients(fleet: Fleet, stack: AsyncExitStack) -> list[ProbeClient]:
     """Half of the clients prefer each router."""
     credentials = Certificates(fleet.client_tls, "client").channel()
     ssl_context = https_client(fleet.client_tls)
     clients = []
-    for index, (prompt, options) in enumerate(questions()[::2][:NUM_CLIENTS]):
+    for index, (prompt, options) in enumerate(mixed_requests()[::2][:NUM_CLIENTS]):
         options["max_tokens"] = min(MAX_TOKENS, options.get("max_tokens") or MAX_TOKENS)
         hosts = ROUTER_HOSTS if index < NUM_CLIENTS / 2 else ROUTER_HOSTS[::-1]
         if index % HTTP_EVERY:
             sdk = AsyncClient([f"{host}:{GRPC_PORT}" for host in hosts], credentials=credentials)
-            send = over_sdk(await stack.enter_async_context(sdk), prompt, options)
+            send = sdk_sender(await stack.enter_async_context(sdk), prompt, options)
         else:
             url = f"https://{hosts[0]}:{HTTP_PORT}"
             http = httpx.AsyncClient(base_url=url, verify=ssl_context, trust_env=False, timeout=DEADLINE_S)
             stream = index % (2 * HTTP_EVERY) == 0
-            send = over_http(await stack.enter_async_context(http), prompt, options, stream=stream)
-        clients.append(Rider(prompt, send))
+            send = http_sender(await stack.enter_async_context(http), prompt, options, stream=stream)
+        clients.append(ProbeClient(prompt, send))
     return clients
 
 
@@ -283,27 +290,31 @@ async def measure(min_responses: int, *, quick: bool) -> bool:
         await fleet.start()
         met = await check_unauthenticated_access(fleet)
         clients = await open_clients(fleet, stack)
-        await asyncio.gather(*(client.learn() for client in clients))
+        await asyncio.gather(*(client.record_baseline() for client in clients))
         changes = plan_changes(fleet, quick=quick)
-        spans: list[Span] = []
+        spans: list[FaultSpan] = []
         num_timeouts = 0
         async with asyncio.TaskGroup() as tasks:
             for client in clients:
-                tasks.create_task(client.ride(lambda: len(spans) == len(changes) and came(clients) >= min_responses))
+                tasks.create_task(
+                    client.repeat_until(
+                        lambda: len(spans) == len(changes) and count_responses(clients) >= min_responses
+                    )
+                )
             for number, (name, apply) in enumerate(changes, 1):
                 print(f"change {number} of {len(changes)}: {name}", file=sys.stderr)
                 try:
-                    with lasting(name, spans):
+                    with record_fault_span(name, spans):
                         await apply()
                 except TimeoutError:
                     print(f"{name}: the routers did not see it within {DEADLINE_S:g} s")
                     num_timeouts += 1
-        tell(clients, spans)
+        print_fault_table(clients, spans)
     for event, seconds in fleet.discovery_s.items():
         bar = f"both routers see {len(seconds)} {event}s within {MAX_DISCOVERY_S:g} s"
         figure = stats.spread(seconds) if seconds else "no data"
         met &= stats.bars({f"{bar}: {figure}": bool(seconds) and max(seconds) <= MAX_DISCOVERY_S})
-    return judge(clients, min_responses, len(changes), all_struck=num_timeouts == 0) and met
+    return check_response_bars(clients, min_responses, len(changes), all_injected=num_timeouts == 0) and met
 
 
 def main() -> int:

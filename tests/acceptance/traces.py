@@ -29,13 +29,14 @@ from playwright.sync_api import sync_playwright
 
 from bench.lib import stats
 from bench.lib.arguments import LONG_DRAFT_DEADLINE, base_parser
+from bench.lib.checkout import paceline_up
+from bench.lib.machine import ROOT
 from bench.lib.report import benchmark_run
-from bench.serving.start import HERE, running
 
 PHOENIX_URL = "http://127.0.0.1:6006"
 JAEGER_URL = "http://127.0.0.1:16686"
 ZIPKIN_ADDRESS = "127.0.0.1:9411"
-SCREENSHOT = HERE / "docs/pictures/trace.png"
+SCREENSHOT = ROOT / "docs/pictures/trace.png"
 REQUEST_ID = "traced"
 TOKEN_ARRAYS = (names.COMMITTED_POSITIONS, names.COMMITTED_IDS, names.COMMITTED_MODEL_IDS, names.COMMITTED_SOURCES)
 
@@ -69,7 +70,7 @@ def start_backends(phoenix: Path, jaeger: Path, stack: ExitStack) -> None:
 
 
 def save_screenshot(trace_id: str) -> None:
-    print(f"saving {SCREENSHOT.relative_to(HERE)}", file=sys.stderr, flush=True)
+    print(f"saving {SCREENSHOT.relative_to(ROOT)}", file=sys.stderr, flush=True)
     project_id = next(project["id"] for project in poll(f"{PHOENIX_URL}/v1/projects") if project["name"] == "default")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
@@ -112,7 +113,7 @@ def measure(stack: ExitStack) -> bool:
     print("starting the cluster", file=sys.stderr, flush=True)
     telemetry = f"router.telemetry={{otlp_endpoint: '{PHOENIX_URL}', otlp_protocol: http, level: round}}"
     settings = (telemetry, LONG_DRAFT_DEADLINE, "router.content=text")
-    _, addresses = stack.enter_context(running(HERE, [f"--set={setting}" for setting in settings]))
+    _, addresses = stack.enter_context(paceline_up(ROOT, [f"--set={setting}" for setting in settings]))
     with Client(addresses["grpc"]) as client:
         messages = [{"role": "user", "content": "What is the capital of France? Say a little about it."}]
         response = client.generate(

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.congruence.small_cluster import small_cluster
+from bench.lib.small_cluster import small_cluster
 from tests.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.e2e

@@ -16,7 +16,7 @@ import pytest
 import torch
 from paceline.engine.backends.cpu import native
 
-from tests.congruence.small_cluster import small_cluster
+from bench.lib.small_cluster import small_cluster
 from tools.compat.commands import Delegated, run_cli, run_until_parsing
 from tools.compat.config_keys import load_config_key
 from tools.compat.record import SourceTree, class_members

@@ -13,7 +13,7 @@ from paceline.config.common import EngineConfig
 from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.verifier.assembly import build_cache_tiers
 
-from tests.congruence.small_cluster import small_cluster
+from bench.lib.small_cluster import small_cluster
 from tests.redis_servers import redis_server
 from tests.waiting import PATIENCE_S, until
 

@@ -28,7 +28,7 @@ from paceline.training.capture.conversations import Conversation
 from paceline_client import AsyncClient
 from torch import Tensor
 
-from tests.congruence.small_cluster import connected, small_cluster
+from bench.lib.small_cluster import connected, small_cluster
 from tests.unit.runtime.main_kit import start, stop_worker
 from tests.waiting import PATIENT_ROUTER, until
 

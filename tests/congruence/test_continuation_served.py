@@ -9,7 +9,7 @@ from paceline.config.common import EngineConfig
 from paceline.config.draft import ContinuationConfig, DraftConfig
 from paceline_client import Speculation
 
-from tests.congruence.small_cluster import small_cluster
+from bench.lib.small_cluster import small_cluster
 from tests.redis_servers import redis_client, redis_server, run_command
 from tests.waiting import PATIENCE_S, until
 

@@ -20,8 +20,8 @@ from paceline.types.workers import DrafterInfo, DraftInfo, VerifierInfo
 from paceline_client import AsyncClient, Speculation
 from transformers import LlamaConfig
 
+from bench.lib.small_cluster import small_cluster
 from tests.congruence.engine_tiny import tiny_model
-from tests.congruence.small_cluster import small_cluster
 from tests.waiting import until
 
 TARGET = "fake:eos=0,step_ms=1"

@@ -18,8 +18,8 @@ from paceline.engine.torch_engine import TorchEngine
 from paceline_client import Speculation
 from torch import Tensor
 
+from bench.lib.small_cluster import small_cluster
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
-from tests.congruence.small_cluster import small_cluster
 
 TOKENS = random_tokens(1, 90)
 

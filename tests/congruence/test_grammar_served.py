@@ -28,7 +28,7 @@ from paceline.verifier import assembly as verifier_assembly
 from paceline.verifier import service as verifier_service
 from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
-from tests.congruence.small_cluster import connected, serving
+from bench.lib.small_cluster import connected, serving
 from tests.waiting import PATIENCE_S, PATIENT_ROUTER
 
 MODEL = "fake:seed=3,spread=2"

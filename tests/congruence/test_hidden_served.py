@@ -21,7 +21,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
 from paceline_client import AsyncClient, Speculation
 
-from tests.congruence.small_cluster import small_cluster
+from bench.lib.small_cluster import small_cluster
 from tests.unit.drafters.hidden_folder import DEMO, demo_drafter, demo_eagle
 
 pytestmark = pytest.mark.model

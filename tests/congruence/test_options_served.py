@@ -14,8 +14,8 @@ from paceline.sampling.sampler import Row, sample
 from paceline.types.params import SamplingParams
 from paceline_client import AsyncClient, InvalidRequestError, Speculation
 
+from bench.lib.small_cluster import small_cluster
 from tests.congruence.generation_kit import CODEC
-from tests.congruence.small_cluster import small_cluster
 from tests.congruence.test_options import EOS, OPTIONS, PROMPT, TARGET
 from tests.unit.sampling.logits_processors_reference import shaped_slowly
 

@@ -15,7 +15,7 @@ from paceline.config.common import EngineConfig
 from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline_client import Speculation
 
-from tests.congruence.small_cluster import small_cluster
+from bench.lib.small_cluster import small_cluster
 
 PACKAGE = Path(paceline.__file__).parent
 DESIGN = Path(__file__).parents[2] / "docs" / "design" / "token-path.md"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paceline_client import Generation, Speculation
 
-from tests.congruence.small_cluster import small_cluster
+from bench.lib.small_cluster import small_cluster
 
 TARGET, DRAFT = "fake:seed=7,eos=0", "fake:seed=7,eos=0,quality=0.6"
 PROMPT = [72, 101, 108, 108, 111]

@@ -143,7 +143,7 @@ def test_every_referenced_metric_is_exported_by_its_component() -> None:
         ("verifiers.main.config.engine.kv_token", 2, "'kv_token' not allowed"),
         ("verifiers.Main_Pool", {}, "Main_Pool"),
         ("pool.scaling.owner", ["hpa", "keda"], "scaling/owner"),
-        ("pool.scaling", {"owner": "hpa", "min": 0}, "expected 1 or more, since hpa asks the pods"),
+        ("pool.scaling", {"owner": "hpa", "min": 0}, "expected 1 or more, since hpa reads the pods"),
         ("pool.scaling.min", 9, "expected at most scaling.max"),
         ("pool.scaling.owner", "keda", "monitoring.prometheusUrl: expected"),
         ("router", {"mode": "rayservice", "scaling": {"owner": "hpa"}}, "expected no other owner"),

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from paceline_client import AsyncClient
 
-from tests.acceptance.chaos.riders import End, Rider, over_sdk
+from tests.acceptance.chaos.probes import ProbeClient, ResponseOutcome, sdk_sender
 from tests.deploy import helm
 from tests.deploy.control_plane import NETWORK, Kubelet, control_plane
 from tests.deploy.helm import CHART, Object
@@ -61,17 +61,21 @@ async def test_an_upgrade_rolls_workers_then_routers_and_loses_no_token(
     await asyncio.to_thread(helm.run, "helm", "test", "it")
     kubelet.history.clear()
     async with client_of(kubelet) as client:
-        probes = [Rider(str(n), over_sdk(client, f"Number {n}", {"max_tokens": 100, "seed": n})) for n in range(8)]
-        await asyncio.gather(*(probe.learn() for probe in probes))
-        load = asyncio.gather(*(probe.ride(lambda: "router ends" in kubelet.history) for probe in probes))
+        probes = [
+            ProbeClient(str(n), sdk_sender(client, f"Number {n}", {"max_tokens": 100, "seed": n})) for n in range(8)
+        ]
+        await asyncio.gather(*(probe.record_baseline() for probe in probes))
+        load = asyncio.gather(*(probe.repeat_until(lambda: "router ends" in kubelet.history) for probe in probes))
         await upgrade(SMALL, "--set=router.config.grpc_port=9100", "--set=image.tag=next")
         await until(load.done, "the old router to end")
         assert [(model.verifiers, model.drafts) for model in await client.models()] == [(1, 1)]
-    outcomes = Counter(response.end for probe in probes for response in probe.answers)
-    assert set(outcomes) == {End.SAME}
+    outcomes = Counter(response.outcome for probe in probes for response in probe.responses)
+    assert set(outcomes) == {ResponseOutcome.IDENTICAL}
     assert set(kubelet.history[:2]) == {"verifier starts", "draft starts"}
     assert kubelet.history[-1] == "router ends"
-    record_property("helm upgrade", f"{', '.join(kubelet.history)}; {outcomes[End.SAME]} responses, all unchanged")
+    record_property(
+        "helm upgrade", f"{', '.join(kubelet.history)}; {outcomes[ResponseOutcome.IDENTICAL]} responses, all unchanged"
+    )
 
 
 async def test_two_autoscalers_elect_one_leader_that_scales_with_the_charts_role(kubelet: Kubelet) -> None:

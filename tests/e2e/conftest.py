@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from paceline.local.cluster import ClusterSpec
 
-from tests.e2e.collector import Collecting
+from bench.lib.otlp_collector import ThreadedCollector
 from tests.e2e.hosting import KILLABLE, PATIENT, HostedCluster, hosted_cluster
 from tests.e2e.programs import PACELINE
 from tests.waiting import PATIENCE_S
@@ -39,13 +39,13 @@ def demo_cluster(demo_model: str) -> Iterator[HostedCluster]:
 
 
 @pytest.fixture(scope="package")
-def span_collector() -> Iterator[Collecting]:
-    with Collecting() as collector:
+def span_collector() -> Iterator[ThreadedCollector]:
+    with ThreadedCollector() as collector:
         yield collector
 
 
 @pytest.fixture(scope="package")
-def fake_cluster(span_collector: Collecting) -> Iterator[HostedCluster]:
+def fake_cluster(span_collector: ThreadedCollector) -> Iterator[HostedCluster]:
     """One process of each service, with a fake model (5 ms per step), few concurrency slots, and tracing."""
     otlp_settings = [
         f"{service}.telemetry.otlp_endpoint={span_collector.endpoint}" for service in ("router", "verifier", "draft")

@@ -14,9 +14,9 @@ from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline_client import AsyncClient
 
-from tests.acceptance.cache_faults.faults import FAULTS, Victim
-from tests.acceptance.cache_faults.ordeal import ordeal, questions, streams_of
-from tests.acceptance.chaos.riders import End
+from tests.acceptance.cache_faults.faults import FAULTS, RedisUnderTest
+from tests.acceptance.cache_faults.workload import make_streams, requests_per_stream, run_fault_phases
+from tests.acceptance.chaos.probes import ResponseOutcome
 from tests.e2e.hosting import PATIENT, log_tails, logs_on_failure
 from tests.redis_servers import program
 from tests.waiting import PATIENCE_S, bounded, until
@@ -41,7 +41,7 @@ STREAMS, CHARACTERS = 4, 300
 @dataclass(frozen=True, slots=True)
 class Deployment:
     cluster: LocalCluster
-    redis: Victim
+    redis: RedisUnderTest
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def deployment(keys: Path) -> AsyncIterator[Deployment]:
     program()
-    async with Victim(REDIS_BYTES) as redis:
+    async with RedisUnderTest(REDIS_BYTES) as redis:
         settings = (*PATIENT, *SMALL_CACHES, f"verifier.cache.redis={redis.url}", f"router.api_keys_file={keys}")
         async with LocalCluster(ClusterSpec(model=MODEL, verifiers=2, settings=settings)) as cluster:
             yield Deployment(cluster, redis)
@@ -72,7 +72,7 @@ async def test_two_tenants_share_no_block(deployment: Deployment) -> None:
 
     async def wait_for_blocks(count: int) -> None:
         async def stored() -> bool:
-            return len(await deployment.redis.records()) == count
+            return len(await deployment.redis.block_keys()) == count
 
         await until(stored, f"{count} blocks in Redis", lambda: log_tails(deployment.cluster.log_dir))
 
@@ -81,7 +81,7 @@ async def test_two_tenants_share_no_block(deployment: Deployment) -> None:
     expected, cached = await complete("key-of-ada")
     assert cached == 0
     await wait_for_blocks(num_blocks)
-    ada_blocks = set(await deployment.redis.records())
+    ada_blocks = set(await deployment.redis.block_keys())
     repeated, cached = await complete("key-of-ada")
     assert repeated == expected
     assert cached >= num_blocks * BLOCK_TOKENS
@@ -89,24 +89,24 @@ async def test_two_tenants_share_no_block(deployment: Deployment) -> None:
     # Only the API key selects the tenant: OpenAI's prompt_cache_key and user fields cannot claim another's blocks.
     assert await complete("key-of-bob", prompt_cache_key="ada", user="ada") == (expected, 0)
     await wait_for_blocks(2 * num_blocks)
-    assert ada_blocks < set(await deployment.redis.records())
+    assert ada_blocks < set(await deployment.redis.block_keys())
 
 
 async def test_no_redis_fault_changes_a_token(deployment: Deployment) -> None:
-    requests = questions(STREAMS, CHARACTERS)
+    requests = requests_per_stream(STREAMS, CHARACTERS)
     async with (
         logs_on_failure(lambda: log_tails(deployment.cluster.log_dir)),
         AsyncClient(deployment.cluster.grpc_address, api_key="key-of-ada") as client,
     ):
-        streams = streams_of(client, requests)
-        await bounded(asyncio.gather(*(stream.learn() for stream in streams)))  # baseline, with a cold cache
-        phases = await ordeal(
+        streams = make_streams(client, requests)
+        await bounded(asyncio.gather(*(stream.record_baseline() for stream in streams)))  # baseline, with a cold cache
+        phases = await run_fault_phases(
             deployment.cluster, streams, deployment.redis, FAULTS, FAULT_S
         )  # each phase has its own timeout
     counts = {phase.name: phase.counts for phase in phases}
     for fault in FAULTS:
         assert fault.shows_in(counts[fault.name]), f"{fault.name}: the verifiers counted {counts[fault.name]}"
-    for probe in (probe for stream in streams for probe in stream.riders):
-        assert probe.answers
-        for response in probe.answers:
-            assert response.end is End.SAME, f"{probe.name}: {response.words}"
+    for probe in (probe for stream in streams for probe in stream.probes):
+        assert probe.responses
+        for response in probe.responses:
+            assert response.outcome is ResponseOutcome.IDENTICAL, f"{probe.name}: {response.detail}"

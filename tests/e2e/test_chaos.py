@@ -14,8 +14,8 @@ from collections.abc import Callable
 import pytest
 from paceline_client import Speculation
 
-from tests.acceptance.chaos.faults import busiest, replica, signal_all
-from tests.acceptance.chaos.riders import End, riders
+from tests.acceptance.chaos.faults import busiest_replica, busiest_worker, signal_all
+from tests.acceptance.chaos.probes import ResponseOutcome, probe_clients
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.e2e.responses import fixed_length_options, fixed_speculation
 from tests.waiting import bounded
@@ -24,7 +24,10 @@ pytestmark = [pytest.mark.chaos, pytest.mark.model]
 
 SEED = 20_261_122
 WINDOW_S = 12.0
-VICTIMS = [("a draft worker", busiest("draft"))] * 3 + [("a verifier", busiest("verifier")), ("a replica", replica)]
+VICTIMS = [("a draft worker", busiest_worker("draft"))] * 3 + [
+    ("a verifier", busiest_worker("verifier")),
+    ("a replica", busiest_replica),
+]
 TOKENS = 48
 SUBJECTS = ("cranks", "wheels", "gears", "brakes", "chains", "pedals", "saddles", "spokes")
 SPECULATIONS = (Speculation(), fixed_speculation("ngram"), fixed_speculation("dspark"), Speculation("off"))
@@ -41,17 +44,17 @@ async def test_no_kill_changes_a_token(demo_cluster: HostedCluster, report: Repo
     ]
     async with (
         logs_on_failure(demo_cluster.log_tails),
-        riders(demo_cluster.address, demo_cluster.http, requests) as probes,
+        probe_clients(demo_cluster.address, demo_cluster.http, requests) as probes,
     ):
-        baseline = await bounded(asyncio.gather(*(probe.learn() for probe in probes)))
+        baseline = await bounded(asyncio.gather(*(probe.record_baseline() for probe in probes)))
         killing = asyncio.ensure_future(kill_at_random(demo_cluster, random.Random(SEED)))
-        await bounded(asyncio.gather(killing, *(probe.ride(killing.done) for probe in probes)))
+        await bounded(asyncio.gather(killing, *(probe.repeat_until(killing.done) for probe in probes)))
     kills = killing.result()
     for probe in probes:
-        assert probe.answers
-        for response in probe.answers:
-            assert response.end is End.SAME, f"{probe.name}: {response.words}; kills: {kills}"
-    responses = [response for probe in probes for response in probe.answers]
+        assert probe.responses
+        for response in probe.responses:
+            assert response.outcome is ResponseOutcome.IDENTICAL, f"{probe.name}: {response.detail}; kills: {kills}"
+    responses = [response for probe in probes for response in probe.responses]
     resumes = sum(response.resumes for response in responses)
     assert resumes, "the killed replica was serving no request"
     max_gap_s, baseline_gap_s = (

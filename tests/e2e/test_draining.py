@@ -16,7 +16,7 @@ import pytest
 from paceline.local.cluster import ClusterSpec, ProcessInfo
 from paceline_client import AsyncClient, Speculation
 
-from tests.acceptance.chaos.riders import End, riders
+from tests.acceptance.chaos.probes import ResponseOutcome, probe_clients
 from tests.e2e.conftest import FAKE
 from tests.e2e.hosting import ENDLESS_TOKENS, KILLABLE, PATIENT, HostedCluster, hosted_cluster, logs_on_failure
 from tests.e2e.responses import PROMPT, SAMPLINGS, fixed_length_options, fixed_speculation
@@ -56,9 +56,9 @@ async def test_draining_each_worker_in_turn_loses_no_round(hosted: HostedCluster
         )
         for number in range(CLIENTS)
     ]
-    async with logs_on_failure(hosted.log_tails), riders(hosted.address, hosted.http, requests) as probes:
-        await bounded(asyncio.gather(*(probe.learn() for probe in probes)))
-        tasks = [asyncio.create_task(probe.ride(done.is_set)) for probe in probes]
+    async with logs_on_failure(hosted.log_tails), probe_clients(hosted.address, hosted.http, requests) as probes:
+        await bounded(asyncio.gather(*(probe.record_baseline() for probe in probes)))
+        tasks = [asyncio.create_task(probe.repeat_until(done.is_set)) for probe in probes]
         for name in ("verifier-0", "draft-0"):
             await until_busy(hosted, name)
             timings.append(f"SIGTERM of {name}: {await stop_worker(hosted, name):.2f} s")
@@ -71,12 +71,14 @@ async def test_draining_each_worker_in_turn_loses_no_round(hosted: HostedCluster
         await bounded(asyncio.gather(*tasks))
         (status,) = (await hosted.statuses()).values()
     for probe in probes:
-        assert probe.answers
-        for response in probe.answers:
-            assert (response.end, response.resumes) == (End.SAME, 0), f"{probe.name}: {response.words}; {timings}"
+        assert probe.responses
+        for response in probe.responses:
+            assert (response.outcome, response.resumes) == (ResponseOutcome.IDENTICAL, 0), (
+                f"{probe.name}: {response.detail}; {timings}"
+            )
     lost = {name: status["stats"]["rounds"][name] for name in ("verifiers_lost", "drafts_lost", "answers_failed")}
     assert not any(lost.values()), (lost, timings)
-    responses = [response for probe in probes for response in probe.answers]
+    responses = [response for probe in probes for response in probe.responses]
     max_gap_s = max(response.stall_s(0, time.monotonic()) for response in responses)
     summary = f"{len(responses)} responses of {TOKENS} tokens and more, none lost, longest gap {max_gap_s:.2f} s"
     report(f"draining: {summary}; {', '.join(timings)}")

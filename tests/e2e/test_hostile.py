@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from tests.acceptance.hostile.canaries import canaries
-from tests.acceptance.hostile.fleet import Standing, facts_of, fleet_of
-from tests.acceptance.hostile.requests import request
-from tests.acceptance.hostile.sending import Came, Sender, distinct_faults
+from tests.acceptance.hostile.cluster import HealthMonitor, describe_workers, endpoints_of
+from tests.acceptance.hostile.mix import hostile_request
+from tests.acceptance.hostile.sender import RequestResult, Sender, describe_failures
 from tests.e2e.hosting import HostedCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.model]
@@ -20,21 +20,26 @@ SEED = 9
 
 async def test_hostile_requests_crash_no_process_and_affect_no_other_request(demo_cluster: HostedCluster) -> None:
     await demo_cluster.until_healthy()
-    fleet = fleet_of(demo_cluster.cluster)
-    facts = await facts_of(fleet)
+    endpoints = endpoints_of(demo_cluster.cluster)
+    worker_info = await describe_workers(endpoints)
     workers = {name: info.pid for name, info in demo_cluster.cluster.processes.items() if info.pid is not None}
     replicas = {f"replica {pid}": pid for pid in await demo_cluster.statuses()}
-    monitor = Standing.of(demo_cluster.cluster.log_dir, workers | replicas)
-    outcomes: list[Came] = []
-    async with canaries(fleet) as canary_sender:
+    monitor = HealthMonitor(demo_cluster.cluster.log_dir, workers | replicas)
+    outcomes: list[RequestResult] = []
+    async with canaries(endpoints) as canary_sender:
         done = asyncio.Event()
-        canary_task = asyncio.create_task(canary_sender.sing(done.is_set))
-        async with Sender(fleet) as sender:
-            await sender.send_all(((number, request(SEED, number, facts)) for number in range(REQUESTS)), outcomes)
+        canary_task = asyncio.create_task(canary_sender.repeat_until(done.is_set))
+        async with Sender(endpoints) as sender:
+            await sender.send_all(
+                ((index, hostile_request(SEED, index, worker_info)) for index in range(REQUESTS)), outcomes
+            )
         done.set()
         await canary_task
-    faults = [*distinct_faults(outcomes, lambda number: request(SEED, number, facts)), *monitor.errors()]
+    faults = [
+        *describe_failures(outcomes, lambda index: hostile_request(SEED, index, worker_info)),
+        *monitor.logged_errors(),
+    ]
     assert not faults, "\n".join(faults)
-    assert monitor.dead() == []
-    assert [heard.wrong for heard in canary_sender.heard if heard.wrong] == []
+    assert monitor.dead_processes() == []
+    assert [result.mismatch for result in canary_sender.results if result.mismatch] == []
     await demo_cluster.until_idle()

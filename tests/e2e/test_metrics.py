@@ -19,7 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.e2e.conftest import MAX_SESSIONS
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.e2e.responses import PROMPT, fixed_length_options, fixed_speculation
-from tests.promtool import checked, program
+from tests.promtool import program, run_promtool
 from tests.unit.telemetry.test_metrics import dashboard
 from tests.waiting import PATIENCE_S, bounded, until
 
@@ -86,7 +86,7 @@ async def test_metrics_match_the_totals_of_the_responses(fake_cluster: HostedClu
         assert all(
             f"# TYPE {metric.name} " in text for metric in metrics.METRICS.values() if service in metric.services
         ), service
-        checked("check", "metrics", stdin=text)
+        run_promtool("check", "metrics", stdin=text)
 
 
 @asynccontextmanager

@@ -8,10 +8,9 @@ import pytest
 from paceline.telemetry import names
 from paceline_client import AsyncClient, Generation
 
-from tests.e2e.collector import Collecting
+from bench.lib.otlp_collector import ReceivedSpan, ThreadedCollector
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.e2e.responses import fixed_length_options, fixed_speculation
-from tests.unit.telemetry.telemetry_collector import Received
 from tests.waiting import until
 
 pytestmark = pytest.mark.e2e
@@ -21,7 +20,7 @@ CALLER_SPAN_ID = "b7ad6b7169203331"
 
 
 async def test_a_request_is_one_trace_that_holds_every_token(
-    fake_cluster: HostedCluster, span_collector: Collecting
+    fake_cluster: HostedCluster, span_collector: ThreadedCollector
 ) -> None:
     async with logs_on_failure(fake_cluster.log_tails), AsyncClient(fake_cluster.address) as client:
         options = fixed_length_options("sampled", fixed_speculation("model"), 40)
@@ -40,7 +39,7 @@ async def test_a_request_is_one_trace_that_holds_every_token(
         received = Counter(span.name for span in span_collector.trace(TRACE_ID))
         return all(received[name] >= count for name, count in expected.items())
 
-    await until(complete, "the spans of the request and all its rounds", span_collector.tells)
+    await until(complete, "the spans of the request and all its rounds", span_collector.describe_recent_spans)
     spans = span_collector.trace(TRACE_ID)
     request = check_request_span(spans, response)
     rounds = check_round_spans(spans, request, response)
@@ -49,7 +48,7 @@ async def test_a_request_is_one_trace_that_holds_every_token(
     assert {span.name for span in steps} == {names.STEP}
 
 
-def check_request_span(spans: list[Received], response: Generation) -> Received:
+def check_request_span(spans: list[ReceivedSpan], response: Generation) -> ReceivedSpan:
     """Check that the paceline.generate span is a child of the caller's span, and return it."""
     (request,) = (span for span in spans if span.name == names.GENERATE)
     assert request.span.parent_span_id.hex() == CALLER_SPAN_ID
@@ -62,7 +61,7 @@ def check_request_span(spans: list[Received], response: Generation) -> Received:
     return request
 
 
-def check_round_spans(spans: list[Received], request: Received, response: Generation) -> list[Received]:
+def check_round_spans(spans: list[ReceivedSpan], request: ReceivedSpan, response: Generation) -> list[ReceivedSpan]:
     """Check that the arrays of the paceline.round spans add up to the output, and return those spans."""
     rounds = sorted(
         (span for span in spans if span.name == names.ROUND), key=lambda span: span.attributes[names.ROUND_ID]
@@ -89,7 +88,7 @@ def check_round_spans(spans: list[Received], request: Received, response: Genera
     return rounds
 
 
-def check_worker_spans(spans: list[Received], rounds: list[Received], response: Generation) -> None:
+def check_worker_spans(spans: list[ReceivedSpan], rounds: list[ReceivedSpan], response: Generation) -> None:
     """Check that the workers' paceline.draft and paceline.verify spans are children of their rounds."""
     ids = {span.span.span_id for span in rounds}
     drafts = [span for span in spans if span.name == names.DRAFT]

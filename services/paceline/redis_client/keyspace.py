@@ -41,7 +41,7 @@ class Keyspace:
             for batch, count in zip(batches, counts, strict=True):
                 if count != len(batch):
                     break
-                start += count
+                start += len(batch)
             keys = keys[start : start + _EXISTS_BATCH] if count else ()
         return start + sum(takewhile(lambda reply: reply == 1, await self._execute_per_key("EXISTS", keys)))
 

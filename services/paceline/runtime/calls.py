@@ -82,7 +82,7 @@ async def abort(context: Context, error: Exception) -> None:
     """End a call with the error's status. Unexpected errors are logged, and their details are not sent."""
     status = status_of(error)
     if not isinstance(error, PacelineError):
-        log.error("a bug: %r", error, exc_info=error)
+        log.error("internal error: %r", error, exc_info=error)
         await context.abort(status.code, "internal error; the service's log has the details")
     trailing: tuple[tuple[str, str], ...] = ()
     if error.retry_after_s is not None:

@@ -22,7 +22,7 @@ from paceline_client import AsyncClient, GenerateOptions, Speculation
 from bench.lib.arguments import prompts
 from tests.acceptance.cache_faults.faults import Fault, RedisUnderTest
 from tests.acceptance.chaos.probes import ProbeClient, ResponseRecord, sdk_sender
-from tests.e2e.answers import drafted_by, options_of
+from tests.e2e.responses import fixed_length_options, fixed_speculation
 
 REQUESTS_PER_STREAM = 2
 """Enough that the prompts of all streams together exceed a verifier's KV cache."""
@@ -31,7 +31,7 @@ DEADLINE_S = 900.0
 """The deadline of a request. It is generous because a shared machine can be slow, and only has to end lost requests."""
 DETECTION_TIMEOUT_S = 60.0
 """The time within which a fault must show in the verifiers' counters."""
-SPECULATIONS = (Speculation("off"), drafted_by("ngram"), Speculation())
+SPECULATIONS = (Speculation("off"), fixed_speculation("ngram"), Speculation())
 
 Request = tuple[str, GenerateOptions]
 
@@ -81,7 +81,7 @@ def requests_per_stream(num_streams: int, prompt_chars: int) -> list[list[Reques
     requests: list[Request] = []
     for n in range(REQUESTS_PER_STREAM * num_streams):
         prompt = " ".join(random.Random(n).sample(corpus, len(corpus)))[:prompt_chars]
-        options = options_of(samplings[n % 2], SPECULATIONS[n % 3], OUTPUT_TOKENS)
+        options = fixed_length_options(samplings[n % 2], SPECULATIONS[n % 3], OUTPUT_TOKENS)
         requests.append((prompt, {**options, "timeout": DEADLINE_S}))
     return [requests[start : start + REQUESTS_PER_STREAM] for start in range(0, len(requests), REQUESTS_PER_STREAM)]
 

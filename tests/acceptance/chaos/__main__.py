@@ -34,7 +34,7 @@ from tests.acceptance.chaos.workload import (
     print_fault_table,
     record_fault_span,
 )
-from tests.e2e.hosting import KILLABLE, Hosted, hosting
+from tests.e2e.hosting import KILLABLE, HostedCluster, hosted_cluster
 
 HTTP_EVERY = 4
 PAUSE_S = 10.0
@@ -54,7 +54,9 @@ CLUSTER = ClusterSpec(
 )
 
 
-async def inject_faults(hosted: Hosted, faults: Sequence[Fault], interval_s: float, spans: list[FaultSpan]) -> None:
+async def inject_faults(
+    hosted: HostedCluster, faults: Sequence[Fault], interval_s: float, spans: list[FaultSpan]
+) -> None:
     """Inject the faults in turn, after a period without any for comparison."""
     with record_fault_span("none", spans):
         await asyncio.sleep(2 * interval_s)
@@ -73,7 +75,7 @@ async def wait_for_end(injecting: asyncio.Task[None], probes: Sequence[ProbeClie
             await asyncio.sleep(POLL_S)
 
 
-async def measure(arguments: argparse.Namespace, hosted: Hosted) -> bool:
+async def measure(arguments: argparse.Namespace, hosted: HostedCluster) -> bool:
     """Return whether the bars are met. After Ctrl-C or the time limit, the responses so far are evaluated."""
     pause_s = QUICK_PAUSE_S if arguments.quick else PAUSE_S
     interval_s = QUICK_FAULT_INTERVAL_S if arguments.quick else FAULT_INTERVAL_S
@@ -118,7 +120,7 @@ def main() -> int:
     options.add_argument("--seed", type=int, default=0, help="seed for the choice and order of faults (default: 0)")
     with benchmark_run(options) as arguments:
         print("starting the cluster", file=sys.stderr, flush=True)
-        with hosting(CLUSTER) as hosted:
+        with hosted_cluster(CLUSTER) as hosted:
             met = asyncio.run(measure(arguments, hosted))
     return 0 if met or not arguments.check else 1
 

@@ -13,12 +13,12 @@ from functools import partial
 
 from paceline.local.child import ChildState
 
-from tests.e2e.hosting import Hosted
+from tests.e2e.hosting import HostedCluster
 from tests.waiting import running, until
 
-SelectPids = Callable[[Hosted], Awaitable[list[int]]]
+SelectPids = Callable[[HostedCluster], Awaitable[list[int]]]
 """Selects the processes that a fault hits, at the moment of injection."""
-Action = Callable[[Hosted, Sequence[int]], Awaitable[None]]
+Action = Callable[[HostedCluster, Sequence[int]], Awaitable[None]]
 """Acts on processes, and returns once the cluster has recovered."""
 
 
@@ -28,7 +28,7 @@ class Fault:
     select_pids: SelectPids
     action: Action
 
-    async def inject(self, hosted: Hosted) -> None:
+    async def inject(self, hosted: HostedCluster) -> None:
         """Inject the fault, and return once the cluster has recovered."""
         pids = await self.select_pids(hosted)
         if not pids:
@@ -42,7 +42,7 @@ class Fault:
 def busiest_worker(side: str) -> SelectPids:
     """Select the verifier or draft worker with the most sessions."""
 
-    async def select(hosted: Hosted) -> list[int]:
+    async def select(hosted: HostedCluster) -> list[int]:
         num_sessions = Counter[str]()
         for status in (await hosted.statuses(wanted=1)).values():
             for worker in status["stats"]["workers"]:
@@ -54,7 +54,7 @@ def busiest_worker(side: str) -> SelectPids:
     return select
 
 
-async def busiest_replica(hosted: Hosted) -> list[int]:
+async def busiest_replica(hosted: HostedCluster) -> list[int]:
     """Select the router replica with the most running requests, waiting until one has any."""
     num_running: dict[int, int] = {}
 
@@ -63,58 +63,58 @@ async def busiest_replica(hosted: Hosted) -> list[int]:
         num_running.update({pid: int(status["stats"]["under_way"]) for pid, status in statuses.items()})
         return any(num_running.values())
 
-    await until(any_running, "a replica to have a running request", hosted.tails)
+    await until(any_running, "a replica to have a running request", hosted.log_tails)
     return [max(num_running, key=lambda pid: num_running[pid])]
 
 
 def all_of(*services: str) -> SelectPids:
     """Select every process of these services. For the router, that is the process that hosts the replicas."""
 
-    async def select(hosted: Hosted) -> list[int]:
+    async def select(hosted: HostedCluster) -> list[int]:
         return _running_pids(hosted, *(name for name in hosted.cluster.processes if name.partition("-")[0] in services))
 
     return select
 
 
 def combined(*selectors: SelectPids) -> SelectPids:
-    async def select(hosted: Hosted) -> list[int]:
+    async def select(hosted: HostedCluster) -> list[int]:
         return [pid for selector in selectors for pid in await selector(hosted)]
 
     return select
 
 
-def _running_pids(hosted: Hosted, *names: str) -> list[int]:
+def _running_pids(hosted: HostedCluster, *names: str) -> list[int]:
     return [info.pid for name, info in hosted.cluster.processes.items() if name in names and info.pid is not None]
 
 
 # Actions --------------------------------------------------------------------------------------------------------------
 
 
-async def kill(hosted: Hosted, pids: Sequence[int]) -> None:
+async def kill(hosted: HostedCluster, pids: Sequence[int]) -> None:
     signal_all(pids, signal.SIGKILL)
     await _wait_until_replaced(hosted, pids)
 
 
-async def terminate(hosted: Hosted, pids: Sequence[int]) -> None:
+async def terminate(hosted: HostedCluster, pids: Sequence[int]) -> None:
     """Send SIGTERM. Workers first hand their sessions over, if other workers have capacity."""
     signal_all(pids, signal.SIGTERM)
     await _wait_until_replaced(hosted, pids)
 
 
-async def rolling_drain(hosted: Hosted, pids: Sequence[int]) -> None:
+async def rolling_drain(hosted: HostedCluster, pids: Sequence[int]) -> None:
     """Run `paceline drain` on each worker in turn, then terminate it."""
     for pid in pids:
         await hosted.drain(next(name for name, info in hosted.cluster.processes.items() if info.pid == pid))
         await terminate(hosted, [pid])
 
 
-async def pause(hosted: Hosted, pids: Sequence[int], *, duration_s: float) -> None:
+async def pause(hosted: HostedCluster, pids: Sequence[int], *, duration_s: float) -> None:
     signal_all(pids, signal.SIGSTOP)
     try:
         await asyncio.sleep(duration_s)
     finally:
         signal_all(pids, signal.SIGCONT)
-    await hosted.until_whole()
+    await hosted.until_healthy()
 
 
 def signal_all(pids: Collection[int], signum: signal.Signals) -> None:
@@ -124,15 +124,15 @@ def signal_all(pids: Collection[int], signum: signal.Signals) -> None:
             os.kill(pid, signum)
 
 
-async def _wait_until_replaced(hosted: Hosted, pids: Collection[int]) -> None:
+async def _wait_until_replaced(hosted: HostedCluster, pids: Collection[int]) -> None:
     def replaced() -> bool:
         # A killed process stays READY under its old pid until the supervisor notices its exit.
         infos = hosted.cluster.processes.values()
         all_ready = all(info.state is ChildState.READY and info.pid not in (None, *pids) for info in infos)
         return all_ready and not any(map(running, pids))
 
-    await until(replaced, f"processes {pids} to be replaced", hosted.tails)
-    await hosted.until_whole()
+    await until(replaced, f"processes {pids} to be replaced", hosted.log_tails)
+    await hosted.until_healthy()
 
 
 def all_faults(pause_s: float) -> list[Fault]:

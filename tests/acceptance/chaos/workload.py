@@ -13,11 +13,11 @@ from paceline_client import GenerateOptions, Speculation
 
 from bench.lib import stats
 from tests.acceptance.chaos.probes import ProbeClient, ResponseOutcome, ResponseRecord
-from tests.e2e.answers import drafted_by, options_of
+from tests.e2e.responses import fixed_length_options, fixed_speculation
 
 NUM_CLIENTS = 32
 OUTPUT_LENGTHS = (32, 64, 96, 256)
-SPECULATIONS = (Speculation(), drafted_by("ngram"), drafted_by("model"), Speculation("off"))
+SPECULATIONS = (Speculation(), fixed_speculation("ngram"), fixed_speculation("model"), Speculation("off"))
 FAILURES = (ResponseOutcome.LOST, ResponseOutcome.DIFFERENT, ResponseOutcome.TRUNCATED)
 MAX_FAILURES_PRINTED = 10
 
@@ -35,7 +35,10 @@ def mixed_requests() -> list[tuple[str, GenerateOptions]]:
     """Return one request per client, covering every speculation mode and length, greedy and sampled."""
     samplings = ("greedy", "sampled")
     return [
-        (f"Number {n}", options_of(samplings[n // 16], SPECULATIONS[(n + n // 4) % 4], OUTPUT_LENGTHS[n // 4 % 4]))
+        (
+            f"Number {n}",
+            fixed_length_options(samplings[n // 16], SPECULATIONS[(n + n // 4) % 4], OUTPUT_LENGTHS[n // 4 % 4]),
+        )
         for n in range(NUM_CLIENTS)
     ]
 

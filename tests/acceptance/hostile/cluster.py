@@ -19,7 +19,7 @@ from tests.waiting import running
 
 _TRACEBACK_HEADER = "Traceback (most recent call last):"
 _EXCEPTION_LINE = re.compile(r"(?:\w+\.)*\w*(?:Error|Exception|Interrupt)\b")
-_INTERNAL_ERROR_MESSAGE = re.compile(r"\b(?:internal error|a bug)\b")
+_INTERNAL_ERROR_MESSAGE = re.compile(r"\binternal error\b")
 _DESCRIBE_TIMEOUT_S = 30.0
 _MAX_LINE_CHARS = 300
 

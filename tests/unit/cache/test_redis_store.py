@@ -18,7 +18,7 @@ from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import LOCATION_PREFIX
 
 from tests.redis_servers import redis_client, redis_server, run_command
-from tests.waiting import bounded, longer_and_longer, until
+from tests.waiting import bounded, doubling_deadlines, until
 
 pytestmark = pytest.mark.e2e
 
@@ -228,7 +228,7 @@ async def test_a_write_that_failed_leaves_nothing_to_find() -> None:
     """LMCache #4991: a record stayed visible after a failed write and was read as if it were complete."""
     keys = KEYS[:3]
     async with redis_server() as server, redis_client(server.url) as patient:
-        for budget_s in longer_and_longer():
+        for budget_s in doubling_deadlines():
             async with redis_client(server.url, budget_s=budget_s / 1000) as impatient:
                 stored = [await RedisStore(impatient).put(key, record(key, 4 << 20), None) for key in keys]
             found = await RedisStore(patient).fetch(keys)

@@ -27,7 +27,7 @@ from paceline.types.errors import Unavailable
 from tests.redis_servers import program
 from tests.signals import ignoring
 from tests.unit.cli.cli_scripted import TARGET_ONLY, Scripted, completed, service_commands, started, tokens
-from tests.waiting import PATIENCE_S, until, until_blocking, until_gone
+from tests.waiting import PATIENCE_S, until, until_blocking, until_exited
 
 READY = re.compile(r"paceline ready http=(http://127\.0\.0\.1:\d+) grpc=(127\.0\.0\.1:\d+) logs=(\S+)\n")
 DRIVER = """
@@ -58,7 +58,7 @@ def up(
         yield process, children
         with contextlib.suppress(ProcessLookupError):
             process.kill()
-    until_gone(children)
+    until_exited(children)
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])

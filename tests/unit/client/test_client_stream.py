@@ -36,7 +36,7 @@ from tests.unit.client.test_client_scripted import (
     FakeRouter,
     Server,
 )
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, longer_and_longer, until
+from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines, until
 
 Code = grpc.StatusCode
 ACCEPTED = common_pb2.TOKEN_SOURCE_ACCEPTED
@@ -171,7 +171,7 @@ async def test_cancelling_the_task_cancels_on_the_server() -> None:
 
 async def test_the_timeout_ends_a_response_and_keeps_partial_output(kind: str) -> None:
     async with Server(FakeRouter(Act(tokens=4, hang=True))) as server, AnyClient(kind, server.address) as client:
-        for timeout_s in longer_and_longer():
+        for timeout_s in doubling_deadlines():
             server.router.acts, server.router.requests = [Act(tokens=4, hang=True)], []
             with pytest.raises(DeadlineExceededError) as caught:
                 await client.generate(timeout=timeout_s)

@@ -27,7 +27,7 @@ from paceline.v1.draft_pb2_grpc import DraftServiceStub
 
 from tests.unit.draft.draft_kit import opening
 from tests.unit.runtime.main_kit import start, stop_worker, taken_port, wait_for_exit
-from tests.waiting import FOREVER_S, PATIENCE_S, until, until_gone
+from tests.waiting import FOREVER_S, PATIENCE_S, until, until_exited
 
 
 def config(**values: Any) -> DraftConfig:
@@ -156,7 +156,7 @@ def test_a_worker_does_not_outlive_its_parent(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=PATIENCE_S, check=True)
     ready = parse_ready(done.stdout.splitlines()[1])
     assert ready is not None
-    until_gone([ready.pid])
+    until_exited([ready.pid])
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from paceline.drafters.hidden.eagle.kernels import use_kernels
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
-from paceline.drafters.shaping import DraftShaping
+from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import select_backend
 from paceline.engine.layers.projection import Projection
 from paceline.sampling.sampler import Row, sample
@@ -51,7 +51,7 @@ class CountingDrafter(EagleDrafter):
 
 def make_drafter(network: EagleDrafter, tokens: int = 1024) -> ContextDrafter:
     served = ServedNetwork(network, EagleBackend(network, tokens), projector="p", model_id="tiny-eagle3")
-    return ContextDrafter(served, DraftShaping(vocab_size=VOCAB, eos=(2,)), clock=lambda: 0.0)
+    return ContextDrafter(served, DraftProcessors(vocab_size=VOCAB, eos=(2,)), clock=lambda: 0.0)
 
 
 def session(name: str = "a", *, known: int = len(TOKENS), sampling: SamplingParams = GREEDY) -> DraftSession:

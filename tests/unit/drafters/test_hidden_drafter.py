@@ -17,7 +17,7 @@ from paceline.drafters.hidden.native_backend import NativeBackend, kernels_for
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features
-from paceline.drafters.shaping import DraftShaping
+from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine.backends.registry import select_backend
 from paceline.sampling.sampler import Row, sample
 from paceline.types.messages import Proposal, SessionOpen
@@ -58,7 +58,7 @@ def native_or_skip(network: HiddenDrafter, tokens: int = 512) -> NativeBackend:
 
 def make_drafter(backend: DrafterBackend, network: HiddenDrafter) -> ContextDrafter:
     served = ServedNetwork(network, backend, projector="p", model_id="tiny-dspark")
-    return ContextDrafter(served, DraftShaping(vocab_size=VOCAB, eos=(EOS,)), clock=lambda: 0.0)
+    return ContextDrafter(served, DraftProcessors(vocab_size=VOCAB, eos=(EOS,)), clock=lambda: 0.0)
 
 
 def session(
@@ -286,7 +286,7 @@ def test_an_insufficient_time_budget_gives_no_drafts() -> None:
     network = small_drafter().requires_grad_(False)
     served = ServedNetwork(network, TorchBackend(network, 512), projector="p", model_id="m")
     times = iter(range(10**6))
-    drafter = ContextDrafter(served, DraftShaping(vocab_size=VOCAB, eos=(EOS,)), clock=lambda: float(next(times)))
+    drafter = ContextDrafter(served, DraftProcessors(vocab_size=VOCAB, eos=(EOS,)), clock=lambda: float(next(times)))
     drafter.open(session())  # a pass takes a second by this clock
     drafter.feed([features(0, 29)])
     assert drafter.propose([DraftRequest("a", 30, 4, budget_s=0.01)])[0].tokens == ()

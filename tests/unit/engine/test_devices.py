@@ -12,7 +12,7 @@ from paceline.drafters.hidden.drafter import ContextDrafter, ServedNetwork
 from paceline.drafters.hidden.eagle.backend import EagleBackend
 from paceline.drafters.hidden.torch_backend import TorchBackend
 from paceline.drafters.interface import DraftRequest, Features
-from paceline.drafters.shaping import DraftShaping
+from paceline.drafters.logits_processing import DraftProcessors
 from paceline.engine import step_output
 from paceline.engine.interface import Slice, StepPlan
 from paceline.sampling.batch_sampler import draw
@@ -23,7 +23,7 @@ from paceline.types.messages import Draft, Proposal, SparseDistribution
 from paceline.types.params import SamplingParams, VerificationMode
 from torch import Tensor
 
-from tests.elsewhere import CPU, ELSEWHERE, Elsewhere
+from tests.fake_device import CPU, FAKE_DEVICE, FakeDeviceMode
 from tests.unit.draft.draft_kit import session
 from tests.unit.drafters.eagle_kit import small_eagle
 from tests.unit.drafters.hidden_kit import HIDDEN, small_drafter
@@ -42,16 +42,16 @@ MIXED: dict[str, Callable[[Tensor, Tensor], object]] = {
 
 @pytest.mark.parametrize("name", MIXED)
 def test_simulated_device_detects_mixed_devices(name: str) -> None:
-    with Elsewhere(), pytest.raises(RuntimeError, match="same device"):
-        MIXED[name](torch.arange(3), torch.arange(3, device=ELSEWHERE))
+    with FakeDeviceMode(), pytest.raises(RuntimeError, match="same device"):
+        MIXED[name](torch.arange(3), torch.arange(3, device=FAKE_DEVICE))
 
 
 def test_simulated_device_allows_what_torch_allows() -> None:
-    with Elsewhere():
-        here, there = torch.arange(3), torch.arange(3).to(ELSEWHERE)
+    with FakeDeviceMode():
+        here, there = torch.arange(3), torch.arange(3).to(FAKE_DEVICE)
         values, indices = (there + here[1]).topk(2)
         for result in (there[here], there[1:], *there, values, indices, torch.where(there > 1, there, 0)):
-            assert result.device == ELSEWHERE
+            assert result.device == FAKE_DEVICE
         assert (there.cpu() + here).tolist() == [0, 2, 4]
         assert there.to(torch.float32).to("cpu", torch.int64).device.type == "cpu"
 
@@ -123,8 +123,8 @@ def _a_step(logits: Tensor, rows: list[Row]) -> object:
 def test_sampling_is_the_same_on_any_device(compute: Callable[[Tensor, list[Row]], object]) -> None:
     logits, rows = _step()
     expected = compute(logits, rows)
-    with Elsewhere():
-        assert compute(logits.to(ELSEWHERE), rows) == expected
+    with FakeDeviceMode():
+        assert compute(logits.to(FAKE_DEVICE), rows) == expected
 
 
 BACKENDS: dict[str, Any] = {"dspark": (small_drafter, TorchBackend), "eagle3": (small_eagle, EagleBackend)}
@@ -135,7 +135,7 @@ def _proposals(kind: str, device: torch.device) -> list[Proposal]:
     make, backend = BACKENDS[kind]
     network = make().requires_grad_(False).to(device)
     served = ServedNetwork(network, backend(network, 512), projector="p", model_id="m")
-    drafter = ContextDrafter(served, DraftShaping(vocab_size=DRAFTED, eos=(2,)), clock=lambda: 0.0)
+    drafter = ContextDrafter(served, DraftProcessors(vocab_size=DRAFTED, eos=(2,)), clock=lambda: 0.0)
     modes = {"a": GREEDY, "b": TRUNCATED, "c": replace(OPEN, verification_mode=VerificationMode.REJECTION)}
     for name, params in modes.items():
         drafter.open(session(name, range(3, 33), sampling=replace(params, max_tokens=64)))
@@ -151,5 +151,5 @@ def _proposals(kind: str, device: torch.device) -> list[Proposal]:
 def test_drafts_are_the_same_on_any_device(kind: str) -> None:
     expected = _proposals(kind, CPU)
     assert all(proposal.tokens for proposal in expected)
-    with Elsewhere():
-        assert _proposals(kind, ELSEWHERE) == expected
+    with FakeDeviceMode():
+        assert _proposals(kind, FAKE_DEVICE) == expected

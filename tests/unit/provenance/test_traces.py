@@ -25,16 +25,17 @@ from paceline.types.params import SamplingParams
 from paceline.types.requests import Resume
 from paceline_client import Generation, Speculation
 
+from bench.lib.otlp_collector import ReceivedSpan
 from tests.pki import Authority
 from tests.unit.provenance.kit import run, watched
 from tests.unit.router.router_workers import ScriptedDraft
-from tests.unit.telemetry.telemetry_collector import Collector, Received, collecting
+from tests.unit.telemetry.telemetry_collector import Collector, collecting
 from tests.unit.telemetry.telemetry_kit import CALLER, REQUEST, completed, fact
 from tests.unit.telemetry.test_telemetry_provider import serve
 from tests.waiting import FOREVER_S, PATIENCE_S
 
 
-def fake_jaeger(spans: list[Received]) -> test_utils.RawTestServer:
+def fake_jaeger(spans: list[ReceivedSpan]) -> test_utils.RawTestServer:
     """Return a fake of Jaeger's query API. ``make traces`` tests the command against a real Jaeger."""
     traces = defaultdict(list)
     for received in reversed(spans):

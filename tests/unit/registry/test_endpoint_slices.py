@@ -51,7 +51,7 @@ async def watcher(tmp_path: Path) -> AsyncIterator[Watcher]:
         watching = Watcher(api)
         reading = asyncio.create_task(watching.read())
         await watching.sees("verifier a:1")
-        await until(lambda: len(api.asked) == 2)
+        await until(lambda: len(api.requests) == 2)
         yield watching
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)
@@ -78,7 +78,7 @@ async def test_a_lost_watch_resumes_from_its_version(watcher: Watcher) -> None:
     watcher.api.cut_watches()
     watcher.api.put("endpointslices", slice_of("v", c=READY))
     await watcher.sees("verifier c:1")
-    assert watcher.api.asked == ["list endpointslices", "watch endpointslices 1", "watch endpointslices 2"]
+    assert watcher.api.requests == ["list endpointslices", "watch endpointslices 1", "watch endpointslices 2"]
 
 
 async def test_410_triggers_a_new_list(watcher: Watcher) -> None:
@@ -87,15 +87,15 @@ async def test_410_triggers_a_new_list(watcher: Watcher) -> None:
     watcher.api.put("endpointslices", slice_of("w", c=READY))
     watcher.api.compact()
     await watcher.sees("verifier c:1")
-    assert watcher.api.asked.count("list endpointslices") == 2
+    assert watcher.api.requests.count("list endpointslices") == 2
 
 
 async def test_the_last_list_stays_during_an_outage(watcher: Watcher) -> None:
-    watcher.api.away = True
+    watcher.api.unreachable = True
     watcher.api.put("endpointslices", slice_of("v", b=READY))
     await until(lambda: watcher.paused_s > 60)
     assert set(watcher.lists[1:]) == {"verifier a:1"}
-    watcher.api.away = False
+    watcher.api.unreachable = False
     await watcher.sees("verifier b:1")
 
 
@@ -120,10 +120,10 @@ def deployment(seen: int, pods: int, updated: int) -> Object:
 async def test_available_old_pods_do_not_complete_a_rollout(watcher: Watcher, rolling: Object) -> None:
     watcher.api.put("deployments", rolling)
     waiting = asyncio.create_task(rollout.wait("a=b", FOREVER_S))
-    await until(lambda: "list deployments" in watcher.api.asked)
+    await until(lambda: "list deployments" in watcher.api.requests)
     watcher.api.put("deployments", deployment(2, 2, 2))
     await bounded(waiting)
-    assert watcher.api.asked.count("list deployments") > 1
+    assert watcher.api.requests.count("list deployments") > 1
 
 
 async def test_a_stuck_rollout_does_not_block_the_router(watcher: Watcher, capsys: pytest.CaptureFixture[str]) -> None:

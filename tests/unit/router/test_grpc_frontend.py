@@ -22,7 +22,7 @@ from paceline.v1 import generation_pb2_grpc as generation_grpc
 from paceline_client._config import ROUNDS_KEY
 
 from tests.unit.router.scripted_router import MODEL, Round, ScriptedRouter
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, longer_and_longer
+from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines
 
 SECRET_DIGEST = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b"
 
@@ -208,7 +208,7 @@ async def test_a_cancelled_call_closes_the_routers_generator() -> None:
 async def test_a_deadline_closes_the_routers_generator() -> None:
     router = ScriptedRouter(hold=True)
     async with served(router) as wire:
-        for timeout_s in longer_and_longer():
+        for timeout_s in doubling_deadlines():
             error = await failure(wire.stub.Generate(generation.GenerateRequest(text="x"), timeout=timeout_s))
             assert error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
             if router.requests:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from paceline.types.errors import InvalidRequest
 
-from tests.acceptance.hostile.bodies import SOUND
+from tests.acceptance.hostile.bodies import VALID_BODIES
 from tests.unit.router.test_http_api_table import COMMON, ENDPOINTS, rows
 from tests.unit.router.test_http_endpoints import client_of
 
@@ -27,7 +27,7 @@ def variants(value: object) -> Iterator[Any]:
             yield from ([*value[:index], other, *value[index + 1 :]] for other in (*KINDS, *variants(part)))
 
 
-@pytest.mark.parametrize(("path", "valid_body"), SOUND)
+@pytest.mark.parametrize(("path", "valid_body"), VALID_BODIES)
 async def test_no_json_value_causes_an_internal_error(path: str, valid_body: dict[str, Any]) -> None:
     async with client_of() as client:
 

@@ -13,7 +13,7 @@ from paceline.types.messages import NO_TRACE, Finish, FinishReason, TokenSource,
 from paceline.types.requests import Committed, Completed, Waits
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.promtool import checked
+from tests.promtool import run_promtool
 
 A, C, B, T = TokenSource.ACCEPTED, TokenSource.CORRECTED, TokenSource.BONUS, TokenSource.TARGET_ONLY
 
@@ -112,4 +112,4 @@ def test_vllm_names_report_the_same_values() -> None:
 
 
 def test_promtool_accepts_the_exposition() -> None:
-    checked("check", "metrics", stdin=recorded_metrics().pages()["/metrics"]())
+    run_promtool("check", "metrics", stdin=recorded_metrics().pages()["/metrics"]())

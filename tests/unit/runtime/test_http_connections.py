@@ -231,7 +231,7 @@ def test_peer_with_the_most_connections_is_evicted() -> None:
     few, many = [[connection_of(peer, closed) for _ in range(count)] for peer, count in (("a", 3), ("b", 7))]
     for connection in (*few, *many):
         crowd.wait(connection)
-    crowd.answer(many[0])
+    crowd.mark_active(many[0])
     assert not closed
     for peer in "cd":
         crowd.wait(connection_of(peer, closed))

@@ -10,7 +10,7 @@ import pytest
 from paceline.runtime.command import log_line
 from paceline.runtime.process import READY_PREFIX, WARNING, ReadyLine, announce, parse_ready, parse_warning
 
-from tests.waiting import FOREVER_S, until_gone
+from tests.waiting import FOREVER_S, until_exited
 
 READY = ReadyLine("router", "127.0.0.1:9000", 7, "abc", "demo", http="127.0.0.1:8000", pids=(8, 9))
 
@@ -70,4 +70,4 @@ def test_a_process_ends_with_its_parent() -> None:
     child.kill()
     child.wait()
     child.stdout.close()
-    until_gone([pid])
+    until_exited([pid])

@@ -18,7 +18,7 @@ from paceline.runtime.command import EXIT_RETRY
 from paceline.runtime.process import ADDRESS_PREFIX, READY_PREFIX
 from paceline.types.errors import Unavailable
 
-from tests.waiting import FOREVER_S, PATIENCE_S, bounded, longer_and_longer, until_gone
+from tests.waiting import FOREVER_S, PATIENCE_S, bounded, doubling_deadlines, until_exited
 
 CHILD = f"""
 import json, os, signal, subprocess, sys, time
@@ -137,7 +137,7 @@ async def test_a_start_that_is_cancelled_lets_its_children_end_in_order(
 
 
 async def test_a_start_timeout_reports_the_log_tail(supervisor: Supervisor, specs: Specs) -> None:
-    for timeout_s in longer_and_longer():
+    for timeout_s in doubling_deadlines():
         with pytest.raises(StartFailed, match=f"mute: .* not ready within {timeout_s:g} s; .*") as caught:
             await supervisor.start(specs("mute", "mute", timeout_s=timeout_s))
         assert caught.value.returncode is None
@@ -249,7 +249,7 @@ async def test_descendants_are_killed_with_the_child(tmp_path: Path, specs: Spec
     if hard:
         supervisor.kill_now()
     await supervisor.stop()
-    until_gone([grandchild])
+    until_exited([grandchild])
 
 
 PARENT = """
@@ -276,7 +276,7 @@ def test_sigkill_of_the_supervisor_leaves_no_child(tmp_path: Path, specs: Specs,
         assert len(pids) == 2
         assert all(psutil.pid_exists(pid) for pid in pids)
         parent.send_signal(signal.SIGKILL)
-    until_gone(pids)
+    until_exited(pids)
 
 
 def _words(path: Path) -> list[str]:

@@ -92,10 +92,10 @@ class FakeCluster:
         self.decisions = []
         for _ in range(round(seconds / 10)):
             self.advance()
-            writes, decision = self.api.asked.count("update deployments"), await self.scaler.run_once()
+            writes, decision = self.api.requests.count("update deployments"), await self.scaler.run_once()
             assert decision is not None
             assert decision.message
-            assert self.api.asked.count("update deployments") <= writes + 1
+            assert self.api.requests.count("update deployments") <= writes + 1
             self.decisions.append((self.now, decision))
         return [reason for reason, _ in groupby(entry.reason.value for _, entry in self.decisions)]
 
@@ -219,9 +219,9 @@ async def test_a_change_between_reading_and_writing_is_not_overwritten_nor_fough
 
 
 async def test_api_server_errors_are_reported_and_retried(cluster: FakeCluster) -> None:
-    cluster.rate, cluster.api.away = 20, True
+    cluster.rate, cluster.api.unreachable = 20, True
     assert await cluster.run(60) == ["api_error"]
-    cluster.api.away, cluster.api.denied = False, {"deployments"}
+    cluster.api.unreachable, cluster.api.denied = False, {"deployments"}
     await cluster.run(10)
     assert "needs a Role" in cluster.decisions[0][1].message
     cluster.api.denied = {"events"}
@@ -262,7 +262,7 @@ async def test_the_standby_takes_over_only_after_the_leader_stops_acting(cluster
     assert await acting(first, second) == [False, True]
     await second.resign()
     assert await acting(first) == [True, False]
-    cluster.api.away = True
+    cluster.api.unreachable = True
     with pytest.raises(KubeError):
         await acting(first)
     assert await acting() == [False, False]

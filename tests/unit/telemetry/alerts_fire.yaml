@@ -16,15 +16,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: No verifier is up; nothing can be answered.
-              action: See the verifiers' logs, and whether the router reaches them (`paceline status`).
+              summary: No verifier is up, so no request can be served.
+              action: Check the verifiers' logs, and run `paceline status` to see whether the router can reach them.
       - eval_time: 30m
         alertname: PacelineRequestsFail
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
               summary: 14.29% of requests fail.
-              action: internal is a bug, and the router's log has it; else look at the workers.
+              action: The outcome `internal` is a bug; see the router's log. For other outcomes, check the workers.
   - interval: 1m
     input_series:
       - {series: 'paceline_draft_tokens_total{drafter="ngram", fate="accepted"}', values: "0+10x80"}
@@ -38,4 +38,4 @@ tests:
           - exp_labels: {severity: ticket, drafter: ngram}
             exp_annotations:
               summary: The target accepts 10% of what drafter ngram proposes.
-              action: Train a drafter on this traffic (`paceline train`), or take another.
+              action: Train a drafter on this traffic (`paceline train`), or choose another drafter.

@@ -13,7 +13,7 @@ import yaml
 from paceline.telemetry.exposition import parse_samples, render
 from paceline.telemetry.metrics import METRICS, PROMPT_TOKENS, VLLM_ALIASES, Kind, all_metrics
 
-from tests.promtool import checked
+from tests.promtool import run_promtool
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DASHBOARD, ALERTS = DEPLOY / "grafana" / "paceline.json", DEPLOY / "prometheus" / "alerts.yaml"
@@ -125,7 +125,7 @@ def test_a_malformed_line_is_skipped(line: str) -> None:
 
 
 def test_promtool_accepts_the_rules_and_queries(tmp_path: Path) -> None:
-    checked("check", "config", str(DEPLOY / "prometheus" / "prometheus.yaml"))  # the alerts, too
+    run_promtool("check", "config", str(DEPLOY / "prometheus" / "prometheus.yaml"))  # the alerts, too
     queries = [*dashboard(), *(metric.query for metric in METRICS.values())]
     rules = [
         {"record": f"query:{number}", "expr": query.replace("$__rate_interval", "5m")}
@@ -133,5 +133,5 @@ def test_promtool_accepts_the_rules_and_queries(tmp_path: Path) -> None:
     ]
     file = tmp_path / "queries.yaml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "queries", "rules": rules}]}))
-    checked("check", "rules", str(file))
-    checked("test", "rules", str(Path(__file__).with_name("alerts_fire.yaml")))
+    run_promtool("check", "rules", str(file))
+    run_promtool("test", "rules", str(Path(__file__).with_name("alerts_fire.yaml")))

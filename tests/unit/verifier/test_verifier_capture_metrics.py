@@ -39,7 +39,7 @@ async def test_a_collector_receives_stored_and_dropped_counts(tmp_path: Path) ->
         await asyncio.to_thread(figures.shutdown)
     found = TargetCache.open(tmp_path / "000000")
     held = len(opening("under way").tokens) * 2 * 3 * info.hidden_size
-    assert collector.figures.latest == {
+    assert collector.metrics.latest == {
         (names.CAPTURE_SAMPLES,): 1,
         (names.CAPTURE_TOKENS,): int(found.lengths.sum()),
         (names.CAPTURE_BYTES,): found.shard_end(0),
@@ -50,7 +50,7 @@ async def test_a_collector_receives_stored_and_dropped_counts(tmp_path: Path) ->
         (names.CAPTURE_MEMORY, "serving"): held,
         (names.CAPTURE_MEMORY, "waiting"): 0,
     }
-    assert collector.figures.resource[names.SERVICE_NAME] == "paceline-verifier"
+    assert collector.metrics.resource[names.SERVICE_NAME] == "paceline-verifier"
 
 
 async def test_export_to_an_unresponsive_collector_times_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,7 @@ from torch import Tensor
 
 from tests.unit.verifier.verifier_kit import make_verifier, opening, task
 from tests.unit.verifier.verifier_service_kit import batch, code_of, read, served, tokens_of
-from tests.waiting import PATIENCE_S, longer_and_longer, until
+from tests.waiting import PATIENCE_S, doubling_deadlines, until
 
 REGEX = Grammar(GrammarKind.REGEX, "(yes|no), [a-z]{3}")
 
@@ -87,7 +87,7 @@ async def test_the_compiler_gets_committed_tokens_off_the_event_loop() -> None:
 
 
 async def test_a_slow_compilation_is_refused_and_queued_ones_may_retry() -> None:
-    for timeout_s in longer_and_longer():
+    for timeout_s in doubling_deadlines():
         compiler = Gated()
         async_compiler = AsyncGrammarCompiler(compiler, timeout_s=timeout_s)
         slow, behind = await asyncio.gather(

@@ -11,7 +11,7 @@ from paceline.text.codec import TextCodec
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
 
-from tests.congruence.engine_tiny import VOCAB, configs, tiny_engine, tokens_of
+from tests.congruence.engine_tiny import VOCAB, configs, random_tokens, tiny_engine
 from tests.unit.verifier.verifier_kit import opening, task
 
 EARLY, LATE = 200, 1000
@@ -20,7 +20,7 @@ EARLY, LATE = 200, 1000
 def run_session(verifier: Verifier, engine: TorchEngine, number: int) -> None:
     """Run two rounds of one session, whose prompt may share a prefix."""
     name, seed = f"session {number}", number // 2
-    source = opening(name, tokens_of(seed, 10 + seed % 60), max_tokens=20, temperature=1.0, seed=number)
+    source = opening(name, random_tokens(seed, 10 + seed % 60), max_tokens=20, temperature=1.0, seed=number)
     verifier.open(source, 0.0)
     committed: tuple[int, ...] = ()
     for round_id in (1, 2):

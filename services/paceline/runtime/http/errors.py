@@ -49,7 +49,7 @@ def error_body(error: Exception) -> dict[str, Any]:
     """Build an error body. Unexpected errors are logged, and their details are not sent."""
     known = isinstance(error, errors.PacelineError)
     if not known:
-        log.error("a bug: %r", error, exc_info=error)
+        log.error("internal error: %r", error, exc_info=error)
     code = next((code for kind, code in _CODES if isinstance(error, kind)), "internal_error")
     message = str(error)[:MAX_DETAILS_CHARS] if known else "internal error; the service's log has the details"
     param = error.field if isinstance(error, errors.InvalidRequest) else None
