@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import takewhile
 from typing import Any
 
 from paceline.redis_client.bulk import Buffer, encode_command
@@ -43,7 +42,8 @@ class Keyspace:
                     break
                 start += len(batch)
             keys = keys[start : start + _EXISTS_BATCH] if count else ()
-        return start + sum(takewhile(lambda reply: reply == 1, await self._execute_per_key("EXISTS", keys)))
+        replies = await self._execute_per_key("EXISTS", keys)
+        return start + next((index for index, reply in enumerate(replies) if reply != 1), len(replies))
 
     async def find(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values in key order, with None for a miss."""
