@@ -20,8 +20,8 @@ The spike scenario is the mean of five runs with the spike at different times, b
 of the 16 oscillating HPA settings happens to be large just then. On the single spike at 600 s, which was the original
 scenario, Paceline loses to the best HPA.
 
---quick runs only the middle spike and tries fewer baseline settings. That weakens the baselines, so it is no basis for
-a comparison.
+--quick runs only the middle spike and tries fewer baseline settings, so it is no basis for a comparison. With Poisson
+arrivals it misses both bars: Paceline loses that spike, and ties with the HPA on another scenario but for 0.01 points.
 
 Bars, against the best HPA:
 - Paceline is no worse in both attainment and GPU-hours in at least four of the five scenarios.
