@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import re
 from collections.abc import Iterable, Sequence
 
@@ -21,7 +22,15 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def _row(cells: Sequence[str]) -> str:
-    return "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
+    return "| " + " | ".join(map(_cell, cells)) + " |"
+
+
+def _cell(text: str) -> str:
+    # Renderers disagree on how to escape a pipe inside backticks, so such spans become HTML.
+    def code(span: re.Match[str]) -> str:
+        return f"<code>{html.escape(span[1]).translate(_ESCAPES)}</code>" if "|" in span[1] else span[0]
+
+    return re.sub(r"`([^`]*)`", code, " ".join(text.split())).replace("|", "&#124;")
 
 
 def page(title: str, *parts: str) -> str:
