@@ -96,7 +96,7 @@ def stats(
     tiers = parse_cache_tiers(get_json(http, STATUS_PATH, api_key))
     if tiers is None:
         raise Failure(f"{http}: cache statistics require an admin key; see --api-key")
-    found = [(tier, *_tier_usage(tier)) for tier in tiers if tier["location"]]
+    found = [(tier, *_tier_usage(tier)) for tier in tiers if tier["place"]]
     if as_json:
         click.echo(
             json.dumps(
@@ -106,17 +106,17 @@ def stats(
         return
     click.echo(format_cache_tiers(tiers))
     for tier, _, lines, failure in found:
-        click.echo("\n".join([f"\n{tier['name']:<10} {tier['location']}", *(lines or [f"           {failure}"])]))
+        click.echo("\n".join([f"\n{tier['name']:<10} {tier['place']}", *(lines or [f"           {failure}"])]))
 
 
 def _tier_usage(tier: Mapping[str, str]) -> tuple[dict[str, Any], list[str], str]:
     """Return a tier's usage as JSON fields and as text lines, and an error message if it is unreachable."""
     try:
         if tier["name"] == "folder":
-            held = _folder_usage(Path(tier["location"]))
+            held = _folder_usage(Path(tier["place"]))
             return dataclasses.asdict(held), _folder_lines(held), ""
-        scheme = "unix" if tier["location"].startswith("/") else "redis"
-        used = usage(Address.parse(f"{scheme}://{tier['location']}"), time.monotonic() + REDIS_TIMEOUT_S)
+        scheme = "unix" if tier["place"].startswith("/") else "redis"
+        used = usage(Address.parse(f"{scheme}://{tier['place']}"), time.monotonic() + REDIS_TIMEOUT_S)
     except (PacelineError, OSError) as error:
         return {}, [], str(error) or "timed out"
     limit = f" of {format_bytes(used.max_size)}" if used.max_size else ""

@@ -112,4 +112,4 @@ def test_capture_executes_the_capture_job(tmp_path: Path) -> None:
     assert len(TargetCache.open(tmp_path / "cache")) == 1
     wrong = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert wrong.returncode == 2
-    assert "Error: prompts: expected a file at least" in wrong.stderr
+    assert "Error: prompts: expected at least one file" in wrong.stderr
