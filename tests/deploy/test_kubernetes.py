@@ -86,6 +86,6 @@ async def test_two_autoscalers_elect_one_leader_that_scales_with_the_charts_role
     await upgrade(with_value(values, "autoscaler.config.goals.interval_s", 1), *options)
     await until(lambda: kubelet.history[-1] == "verifier starts", "a second verifier")
     events = kubelet.call("GET", "events?fieldSelector=reason=Load")["items"]
-    assert [event["message"].partition(":")[0] for event in events] == ["verifiers to 2 (load)"]
+    assert [event["message"].partition(":")[0] for event in events] == ["scale verifiers to 2 (load)"]
     logs = [path.read_text() for path in kubelet.folder.glob("*autoscaler*/log")]
     assert sorted("no change" in log or "(load)" in log for log in logs) == [False, True]
