@@ -29,9 +29,9 @@ from paceline.text.codec import TextCodec
 from paceline.types.messages import NO_TRACE, Fence, PrefixDigest, Proposal, SessionOpen, Verdict, VerifyTask
 from paceline.types.params import SamplingParams
 from paceline.types.workers import CacheTier
-from paceline.verifier.kv_connector import KvConnector
+from paceline.verifier.native.kv_connector import KvConnector
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 from bench.cache.polling import wait_until
 from bench.lib.progress import progress
@@ -80,7 +80,7 @@ class StandaloneVerifier:
     def __init__(self, thread: ComputeThread, loaded: LoadedEngine) -> None:
         self._thread = thread
         self._engine = loaded.engine
-        self._verifier = Verifier(
+        self._verifier = NativeVerifier(
             self._engine,
             self._engine.info,
             limits=VerifierLimits(),

@@ -8,8 +8,7 @@ from typing import Any
 
 import httpx
 import psutil
-from paceline.config.common import EngineConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline_client import AsyncClient
 
 from bench.lib.progress import progress
@@ -28,7 +27,7 @@ async def check_for_leaks(num_requests: int) -> str:
 
     Raises AssertionError if a KV page, session, task or file descriptor leaks, or if nothing was preempted.
     """
-    target = VerifierConfig(engine=EngineConfig(model=TARGET, kv_tokens=KV_TOKENS))
+    target = VerifierConfig(engine=TargetEngineConfig(model=TARGET, kv_tokens=KV_TOKENS))
     async with small_cluster(target, DRAFT_MODEL) as (http, client):
         rng = random.Random(1)  # noqa: S311
         await _send_requests(client, CONCURRENCY * 2, rng)  # creates the connections, caches and threads that persist

@@ -12,7 +12,7 @@ import httpx
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.draft import assembly as drafting
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
@@ -87,7 +87,9 @@ def _engine_config(model: str | EngineConfig) -> EngineConfig:
 
 
 def _verifier_config(target: str | EngineConfig | VerifierConfig) -> VerifierConfig:
-    return target if isinstance(target, VerifierConfig) else VerifierConfig(engine=_engine_config(target))
+    if isinstance(target, VerifierConfig):
+        return target
+    return VerifierConfig(engine=TargetEngineConfig(**_engine_config(target).model_dump()))
 
 
 def _draft_config(draft: str | EngineConfig | DraftConfig) -> DraftConfig:

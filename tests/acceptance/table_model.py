@@ -19,8 +19,8 @@ from paceline.sampling.sampler import Row, probabilities, processed_logits
 from paceline.text.codec import TextCodec
 from paceline.types.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
 from paceline.types.params import SamplingParams
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 from torch import Tensor
 
 VOCAB_SIZE = 5
@@ -119,7 +119,7 @@ def generate(case: Case, num_responses: int, engine: FakeEngine, drafter: Drafte
     """Generate responses in batches, each with its own pair of seed and choice index."""
     limits = VerifierLimits(max_sessions=BATCH_SIZE, max_queue=BATCH_SIZE, step_tokens=STEP_TOKENS, max_draft_tokens=K)
     detokenizer = TextCodec(fake_tokenizer_files()).detokenizer
-    verifier = Verifier(engine, engine.info, limits=limits, incarnation="bench", detokenizer=detokenizer)
+    verifier = NativeVerifier(engine, engine.info, limits=limits, incarnation="bench", detokenizer=detokenizer)
     for start in range(0, num_responses, BATCH_SIZE):
         yield from _Batch(case, range(start, min(num_responses, start + BATCH_SIZE)), verifier, engine, drafter).run()
 
@@ -127,7 +127,9 @@ def generate(case: Case, num_responses: int, engine: FakeEngine, drafter: Drafte
 class _Batch:
     """Plays the router's part for one batch of sessions."""
 
-    def __init__(self, case: Case, indices: range, verifier: Verifier, engine: FakeEngine, drafter: Drafter) -> None:
+    def __init__(
+        self, case: Case, indices: range, verifier: NativeVerifier, engine: FakeEngine, drafter: Drafter
+    ) -> None:
         self._verifier = verifier
         self._engine = engine
         self._drafter = drafter

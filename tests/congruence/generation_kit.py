@@ -23,8 +23,8 @@ from paceline.types.messages import (
     Verdict,
     VerifyTask,
 )
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 CODEC = TextCodec(fake_tokenizer_files())
 
@@ -68,7 +68,7 @@ class GenerationRun:
         self.opening = replace(self.opening, tokens=self.tokens, lease_epoch=self.opening.lease_epoch + 1)
         self.engine = FakeEngine(self.target_options, sleep=None)
         limits = VerifierLimits(step_tokens=self.step_tokens)
-        self.verifier = Verifier(
+        self.verifier = NativeVerifier(
             self.engine, self.engine.info, limits=limits, incarnation="i", detokenizer=CODEC.detokenizer
         )
         grammar = self.opening.sampling.grammar

@@ -9,8 +9,7 @@ from paceline.cache.blocks import KEY_BYTES, seal
 from paceline.cache.segment_folder import METADATA_FILE
 from paceline.cache.store import Store
 from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
-from paceline.config.common import EngineConfig
-from paceline.config.verifier import CacheConfig, VerifierConfig
+from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
 from paceline.verifier.assembly import build_cache_tiers
 
 from bench.lib.small_cluster import small_cluster
@@ -21,7 +20,7 @@ from tests.waiting import PATIENCE_S, until
 async def test_status_lists_the_active_tiers_and_why_one_is_unavailable(tmp_path: Path) -> None:
     unreachable_url = "redis://:secret@127.0.0.1:1"
     cache = CacheConfig(redis=unreachable_url, folder=str(tmp_path / "kept"), folder_bytes=1 << 27)
-    target = VerifierConfig(engine=EngineConfig(model="fake"), cache=cache)
+    target = VerifierConfig(engine=TargetEngineConfig(model="fake"), cache=cache)
     async with small_cluster(target, "fake") as (http, _):
         line = ""
 

@@ -16,7 +16,7 @@ import pytest
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.draft import assembly as draft_assembly
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
@@ -49,7 +49,7 @@ def quiet(line: str) -> None:
 
 @contextlib.asynccontextmanager
 async def target() -> AsyncIterator[str]:
-    config = VerifierConfig(engine=EngineConfig(model=MODEL))
+    config = VerifierConfig(engine=TargetEngineConfig(model=MODEL))
     loaded = verifier_assembly.load(config, quiet)
     verifier = verifier_assembly.build_verifier(config, loaded, "t-1")
     description = verifier_assembly.describe(verifier, loaded)

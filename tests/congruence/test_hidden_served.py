@@ -13,9 +13,8 @@ from typing import Any
 
 import grpc
 import pytest
-from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig, HiddenDrafterConfig
-from paceline.config.verifier import VerifierConfig
+from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.runtime.trust import OPEN, Connect
 from paceline.types.errors import InvalidRequest
 from paceline.verifier.assembly import load
@@ -47,7 +46,9 @@ def configs(
     folder: Path, *, projector: bool = True, name: str = "dspark", wait_ms: float = LONG_WAIT_MS
 ) -> tuple[VerifierConfig, DraftConfig]:
     projectors = (str(folder),) if projector else ()
-    target = VerifierConfig(engine=EngineConfig(model=DEMO, kv_tokens=4096), projectors=projectors, step_tokens=32)
+    target = VerifierConfig(
+        engine=TargetEngineConfig(model=DEMO, kv_tokens=4096), projectors=projectors, step_tokens=32
+    )
     hidden = HiddenDrafterConfig(checkpoint=str(folder), context_tokens=1024, wait_ms=wait_ms)
     drafters = ("ngram", name, "auto")
     return target, DraftConfig(engine=None, drafters=drafters, default_drafter=name, hidden=hidden)
@@ -128,6 +129,6 @@ async def test_a_verifier_without_features_uses_another_drafter(folder: Path) ->
 
 def test_a_drafter_trained_for_another_target_is_rejected(folder: Path) -> None:
     target, _ = configs(folder)
-    other = target.model_copy(update={"engine": EngineConfig(model="demo@layers=3", kv_tokens=256)})
+    other = target.model_copy(update={"engine": TargetEngineConfig(model="demo@layers=3", kv_tokens=256)})
     with pytest.raises(InvalidRequest, match=r"projectors: expected drafters for .*trained for another target"):
         load(other, print)

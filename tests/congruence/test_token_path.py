@@ -11,8 +11,7 @@ from pathlib import Path
 from types import FrameType
 
 import paceline
-from paceline.config.common import EngineConfig
-from paceline.config.verifier import CacheConfig, VerifierConfig
+from paceline.config.verifier import CacheConfig, TargetEngineConfig, VerifierConfig
 from paceline_client import Speculation
 
 from bench.lib.small_cluster import small_cluster
@@ -59,7 +58,7 @@ async def trace_rounds(speculation: Speculation) -> CallsByFile:
     calls: CallsByFile = {}
     with tracing(calls):
         # Cache tiers outside the engine are not on the token path.
-        target = VerifierConfig(engine=EngineConfig(model="fake:eos=0"), cache=CacheConfig(memory_bytes=0))
+        target = VerifierConfig(engine=TargetEngineConfig(model="fake:eos=0"), cache=CacheConfig(memory_bytes=0))
         async with small_cluster(target, "fake:quality=0.8,eos=0") as (_, client):
             rounds = 0
             async with client.stream("a b", max_tokens=60, speculation=speculation) as stream:

@@ -33,8 +33,8 @@ from paceline.types.messages import (
 )
 from paceline.types.workers import DrafterInfo, DraftInfo, VerifierInfo
 from paceline.verifier.feeds import FeatureRange
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 from tests.sim.world import World
 
@@ -123,7 +123,7 @@ class SimVerifier:
         self.engine.poison = self.world.poison
         limits = VerifierLimits(max_sessions=self._max_sessions, step_tokens=128)
         incarnation = f"{self.address}#{self.generation}"
-        self.verifier = Verifier(
+        self.verifier = NativeVerifier(
             self.engine, self.engine.info, limits=limits, incarnation=incarnation, detokenizer=codec().detokenizer
         )
 

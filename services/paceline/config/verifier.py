@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig, WorkerConfig
@@ -52,17 +52,56 @@ class CacheConfig(StrictConfig):
     from memory (`back`; blocks still in memory are lost at exit)."""
 
 
+class VllmConfig(StrictConfig):
+    """Settings of the vLLM engine."""
+
+    args: tuple[str, ...] = ()
+    """vLLM's own engine arguments, such as [--tensor-parallel-size=2, --max-model-len=8192]."""
+    num_speculative_tokens: int = Field(7, ge=1, le=64)
+    """Maximum number of draft tokens per round. vLLM captures CUDA graphs and reserves recurrent state for it."""
+    max_padded_rows: int | None = Field(None, ge=0)
+    """Pad drafts to `num_speculative_tokens`, which full CUDA graphs need, if the step then has at most this many rows.
+    Defaults to 128 with full CUDA graphs, and to 0 without."""
+
+
+# The native engine's settings that vLLM cannot honour, with their replacements.
+_NATIVE_ONLY = {
+    "weights": "--quantization",
+    "kv_tokens": "--kv-cache-memory-bytes",
+    "kv_memory_fraction": "--gpu-memory-utilization",
+}
+
+
+class TargetEngineConfig(EngineConfig):
+    """The target model and the engine that runs it."""
+
+    name: Literal["native", "vllm"] = "native"
+    """`native` is Paceline's own engine, for CPUs. `vllm` is for GPUs and needs the `vllm` extra; it uses `model`,
+    `model_id`, `dtype` and `vllm`, and the GPUs in CUDA_VISIBLE_DEVICES."""
+    vllm: VllmConfig = VllmConfig()
+
+    @model_validator(mode="after")
+    def _check_engine_settings(self) -> Self:
+        if self.name == "native" and self.vllm.args:
+            raise ValueError("vllm.args needs name: vllm")
+        for key, argument in _NATIVE_ONLY.items():
+            if self.name == "vllm" and getattr(self, key):
+                raise ValueError(f"{key} applies to the native engine; put {argument} in vllm.args instead")
+        return self
+
+
 class VerifierConfig(WorkerConfig):
     """A verifier runs the target model."""
 
     alias_scope = "verifier"
 
-    engine: EngineConfig = EngineConfig()
+    engine: TargetEngineConfig = TargetEngineConfig()
     step_tokens: int = Field(256, ge=2)
-    """Token budget of one step (vLLM's max_num_batched_tokens). Longer prompts are prefilled in chunks."""
+    """Token budget of one step of the native engine; vLLM has --max-num-batched-tokens. Longer prompts are prefilled in
+    chunks."""
     target_itl_ms: float = Field(0.0, ge=0)
     """Approximate inter-token latency to hold for running requests during prefill; prefill chunks are sized to meet it.
-    0 means three times the latency without prefill."""
+    0 means three times the latency without prefill. Native engine only."""
     projectors: tuple[str, ...] = ()
     """Checkpoint folders of the hidden-state drafters for which context features are kept for draft workers."""
     share_prefixes: bool = True

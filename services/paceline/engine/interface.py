@@ -17,6 +17,7 @@ from torch import Tensor
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.engine.kv_cache.pages import KvRequest
 from paceline.sampling.logits_processors import RowLogitsProcessor
+from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
@@ -180,6 +181,7 @@ class EngineInfo:
     hidden_size: int = 0
     features: dict[str, int] = field(default_factory=dict)  # projector fingerprint -> bytes per position
     feature_dtype: str = "bfloat16"
+    capabilities: Capabilities = field(default_factory=Capabilities)
 
 
 class Engine(Protocol):

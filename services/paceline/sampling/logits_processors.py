@@ -141,6 +141,21 @@ class LogitsProcessor:
         """Return ``len(drafts) + 1`` processors, one for the position after each prefix of ``drafts``."""
         return tuple(self.row(drafts[:count]) for count in range(len(drafts) + 1))
 
+    @property
+    def has_masks(self) -> bool:
+        """Whether ``mask`` can exclude a token, now or later."""
+        below_min_tokens = self.length - self._prompt_len < self.params.min_tokens
+        return self._grammar is not None or below_min_tokens or bool(self._banned or self._bad_words)
+
+    def mask(self, following: Sequence[int]) -> tuple[list[int], Tensor | None]:
+        """Return the tokens forbidden after ``following``, and the grammar's allowed tokens if there is a grammar."""
+        forbidden = list(self._banned)
+        if self.length + len(following) - self._prompt_len < self.params.min_tokens:
+            forbidden += self._stop_token_ids
+        if self._bad_words:
+            forbidden += self._bad_word_endings((*self._tail, *following))
+        return forbidden, None if self._grammar is None else self._grammar.allowed(following)
+
     def apply(self, logits: Tensor, following: Sequence[int]) -> Tensor:
         """Process the logits of the position after the committed tokens and ``following``.
 
@@ -153,7 +168,7 @@ class LogitsProcessor:
             float32 [V], all -inf if every token is masked.
         """
         out = logits.to(torch.float32, copy=True)
-        self._mask(out, following)
+        self._apply_mask(out, following)
         if self._bias:
             index = torch.tensor([token for token, _ in self._bias], device=out.device)
             out[index] += torch.tensor([bias for _, bias in self._bias], dtype=torch.float32, device=out.device)
@@ -170,15 +185,10 @@ class LogitsProcessor:
         if self._tail_len:
             self._tail = (*self._tail, *tokens)[-self._tail_len :]
 
-    def _mask(self, out: Tensor, following: Sequence[int]) -> None:
-        forbidden = list(self._banned)
-        if self.length + len(following) - self._prompt_len < self.params.min_tokens:
-            forbidden += self._stop_token_ids
-        if self._bad_words:
-            forbidden += self._bad_word_endings((*self._tail, *following))
+    def _apply_mask(self, out: Tensor, following: Sequence[int]) -> None:
+        forbidden, allowed = self.mask(following)
         if forbidden:
             out[torch.tensor(forbidden, device=out.device)] = -math.inf
-        allowed = self._grammar.allowed(following) if self._grammar is not None else None
         if allowed is not None:
             out.masked_fill_(~allowed.to(out.device), -math.inf)
 

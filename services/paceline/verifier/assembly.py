@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import os
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from paceline.cache.disk_store import DiskStore
 from paceline.cache.memory import MemoryTier
@@ -18,33 +20,69 @@ from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.interface import EngineInfo
 from paceline.engine.layers.projection import Projector
+from paceline.engine.loader import resolver
+from paceline.engine.loader.tokenizer import tokenizer_files
+from paceline.engine.round_engine import EngineFailed, RoundEngine
 from paceline.redis_client.client import RedisClient
 from paceline.runtime.command import Progress
 from paceline.runtime.server import MAX_MESSAGE_BYTES
 from paceline.text import codec as text
 from paceline.types import wire
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.capabilities import VLLM
+from paceline.types.errors import InvalidRequest, Unavailable, Unsupported
 from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
+from paceline.verifier.delegating.verifier import DelegatingVerifier
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
+from paceline.vllm_adapter import release
 
 
-def load(config: VerifierConfig, progress: Progress) -> LoadedEngine:
+@dataclass(frozen=True, slots=True)
+class LoadedRoundEngine:
+    engine: RoundEngine
+    tokenizer_files: dict[str, bytes]
+
+
+LoadedTarget = LoadedEngine | LoadedRoundEngine
+
+
+def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
     """Load the target model and its projectors. Raise InvalidRequest for a projector that does not match it."""
     projectors = [_load_projector(folder) for folder in config.projectors]
     if len({projector.fingerprint for projector in projectors}) < len(projectors):
         raise InvalidRequest("projectors", expected="each projector once", got=list(config.projectors))
     for folder, projector in zip(config.projectors, projectors, strict=True):
         progress(f"projector {projector.fingerprint}: layers {', '.join(map(str, projector.layers))}, from {folder}")
-    loaded = load_engine(
-        EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes), progress, projectors
-    )
+    loaded: LoadedTarget
+    if config.engine.name == VLLM:
+        loaded = _load_vllm(config, progress)
+    else:
+        settings = config.engine.model_dump(exclude={"name", "vllm"})
+        loaded = load_engine(EngineSpec(**settings, host_reserved_bytes=config.host_cache_bytes), progress, projectors)
     if not config.engine.weights:  # a quantised target has another fingerprint, but is close enough for its drafters
         for folder, projector in zip(config.projectors, projectors, strict=True):
             _check_projector_target(folder, projector, loaded.engine.info)
     return loaded
+
+
+def _load_vllm(config: VerifierConfig, progress: Progress) -> LoadedRoundEngine:
+    release.require_supported(release.installed_release())  # before the download
+    if config.capture.folder:
+        raise Unsupported("capture.folder", got=config.capture.folder, hint="only the native engine captures traffic")
+    model = resolver.resolve(config.engine.model, progress)
+    if model.layers is not None:
+        raise Unsupported("model", got=config.engine.model, hint="only the native engine can drop layers")
+    progress(f"loading {model.model_id} from {model.folder} with vLLM")
+    from paceline.vllm_adapter import loading  # noqa: PLC0415  # vLLM is optional
+
+    try:
+        engine = loading.load(config, model, progress)
+    except EngineFailed as error:
+        raise Unavailable(f"vLLM cannot serve {model.model_id}: {error}") from error
+    return LoadedRoundEngine(engine, tokenizer_files(model.folder, model.sampling))
 
 
 def _check_projector_target(folder: str, projector: Projector, info: EngineInfo) -> None:
@@ -63,7 +101,7 @@ def _load_projector(folder: str) -> Projector:
         ) from error
 
 
-def build_verifier(config: VerifierConfig, loaded: LoadedEngine, incarnation: str) -> Verifier:
+def build_verifier(config: VerifierConfig, loaded: LoadedTarget, incarnation: str) -> Verifier[Any, Any]:
     """Build the verifier for a loaded engine. Raise InvalidRequest if the model's tokenizer is invalid."""
     codec = text.TextCodec(loaded.tokenizer_files)
     limits = VerifierLimits(
@@ -75,8 +113,13 @@ def build_verifier(config: VerifierConfig, loaded: LoadedEngine, incarnation: st
         share_prefixes=config.share_prefixes,
         max_itl_s=config.target_itl_ms / 1e3,
     )
+    if isinstance(loaded, LoadedRoundEngine):
+        limits = replace(limits, max_draft_tokens=min(limits.max_draft_tokens, loaded.engine.max_draft_tokens))
+        return DelegatingVerifier(
+            loaded.engine.info, limits=limits, incarnation=incarnation, detokenizer=codec.detokenizer
+        )
     engine = loaded.engine
-    return Verifier(
+    return NativeVerifier(
         engine,
         engine.info,
         limits=limits,
@@ -106,12 +149,12 @@ def build_cache_tiers(config: CacheConfig) -> TieredCache | None:
     return TieredCache(memory, stores, write=WritePolicy(config.write))
 
 
-def build_grammar_compiler(loaded: LoadedEngine) -> Grammars:
+def build_grammar_compiler(loaded: LoadedTarget) -> Grammars:
     info = loaded.engine.info
     return make_grammars(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
 
 
-def describe(verifier: Verifier, loaded: LoadedEngine) -> pb.VerifierDescription:
+def describe(verifier: Verifier[Any, Any], loaded: LoadedTarget) -> pb.VerifierDescription:
     info = verifier.info
     limits = verifier.limits
     return pb.VerifierDescription(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import cache, partial
 from importlib import metadata
+from typing import Any
 
 from paceline.cache.tiers import TieredCache
 from paceline.telemetry import metrics
@@ -14,7 +15,7 @@ from paceline.verifier.verifier import Verifier
 
 
 class VerifierMetrics:
-    def __init__(self, verifier: Verifier, tiers: TieredCache | None) -> None:
+    def __init__(self, verifier: Verifier[Any, Any], tiers: TieredCache | None) -> None:
         self._verifier = verifier
         self._tiers = tiers
         registry = self._registry = MetricRegistry()

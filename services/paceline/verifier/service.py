@@ -1,4 +1,4 @@
-"""The verifier's gRPC service, its result streams to routers, and the loop that runs engine steps."""
+"""The verifier's gRPC service and its result streams to routers."""
 
 from __future__ import annotations
 
@@ -6,16 +6,13 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import grpc
 
 from paceline.cache.tiers import TieredCache
-from paceline.engine import isolation
-from paceline.engine.interface import Engine, StepPlan, StepResult
+from paceline.engine.interface import Engine
+from paceline.engine.round_engine import RoundEngine
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -30,12 +27,14 @@ from paceline.types.workers import CacheTier
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
-from paceline.verifier.feature_sender import FeatureSender
-from paceline.verifier.feeds import FeatureRange
+from paceline.verifier.delegating.executor import DelegatingExecutor
+from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.grammars import AsyncGrammarCompiler, Compiler
-from paceline.verifier.kv_connector import KvConnector
-from paceline.verifier.sessions import PREEMPT_IDLE_S, wants_prompt_logprobs
-from paceline.verifier.verifier import RoundOutput, Verifier
+from paceline.verifier.native.executor import NativeExecutor
+from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.sessions import wants_prompt_logprobs
+from paceline.verifier.step_loop import STEP_TIMEOUT_S, Executor, StepLoop
+from paceline.verifier.verifier import Verifier
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +44,6 @@ RETRY_STUCK_S = 1.0
 HEARTBEAT_S = 1.0
 SPLIT_MESSAGE_BYTES = MAX_MESSAGE_BYTES // 4
 MAX_RESULT_BYTES = MAX_MESSAGE_BYTES - 1024  # leaves space for the message's other fields
-MAX_CONSECUTIVE_FAILURES = 3  # failed engine steps; errors of single sessions do not count
-STEP_TIMEOUT_S = 120.0
 
 
 def check_prompt_logprobs_size(opening: SessionOpen) -> None:
@@ -128,7 +125,7 @@ class VerdictStreams(Streams):
 class Heartbeats:
     """Periodically sends each router its pending rounds and the KV cache usage."""
 
-    def __init__(self, streams: Streams, verifier: Verifier) -> None:
+    def __init__(self, streams: Streams, verifier: Verifier[Any, Any]) -> None:
         self._streams = streams
         self._verifier = verifier
 
@@ -162,163 +159,6 @@ class CacheTierReporter:
         pass
 
 
-class EngineFailed(Exception):
-    """The engine is no longer usable, and the process should be replaced."""
-
-
-@dataclass(frozen=True, slots=True)
-class _RunningStep:
-    plan: StepPlan
-    feature_ranges: Sequence[FeatureRange]
-    start_ns: int  # wall clock, for tracing
-    started_s: float  # monotonic clock
-    future: asyncio.Future[tuple[StepResult, list[bytes] | None]]  # the result, and the features of those ranges
-
-
-class StepLoop:
-    """Plans, runs and completes steps. Rounds for the next step queue up while the engine's thread runs one.
-
-    Args:
-        thread: The engine's thread, which ``close`` closes.
-        deliver: Sends a step's results, grouped by router id.
-        observe: Called after every step.
-        clock: Returns monotonic seconds.
-    """
-
-    def __init__(
-        self,
-        verifier: Verifier,
-        engine: Engine,
-        thread: ComputeThread,
-        *,
-        deliver: Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None],
-        feature_sender: FeatureSender,
-        kv_connector: KvConnector | None,
-        observe: Callable[[StepRun], None] | None,
-        clock: Callable[[], float],
-        step_timeout_s: float = STEP_TIMEOUT_S,
-    ) -> None:
-        self._verifier = verifier
-        self._engine = engine
-        self._thread = thread
-        self._deliver = deliver
-        self._feature_sender = feature_sender
-        self._kv_connector = kv_connector
-        self._observe = observe
-        self._clock = clock
-        self._step_timeout_s = step_timeout_s
-        self._has_work = asyncio.Event()
-        self._num_failures = 0
-
-    def wake(self) -> None:
-        self._has_work.set()
-
-    def close(self) -> None:
-        """Close the engine's thread without interrupting a running step."""
-        self._thread.close()
-
-    async def run(self) -> None:
-        """Run steps until cancelled. Raise EngineFailed if one times out or too many fail in a row.
-
-        The next step is launched before the previous step's results are sent, so that the two overlap. Only a
-        prefill-only step first waits briefly, for the decodes that those results trigger.
-        """
-        send_results: Callable[[], None] | None = None
-        while True:
-            if send_results is not None and (wait_s := self._verifier.decode_wait_s(self._clock())):
-                send_results()
-                send_results = None
-                await self._wait_for_decodes(wait_s)
-            plan = self._verifier.plan(self._clock())
-            step = None if plan is None else self._launch(plan)
-            if send_results is not None:
-                send_results()
-            if step is not None:
-                send_results = await self._finish(step)
-            elif send_results is not None:
-                send_results = None  # sending may have triggered new rounds, so plan again before sleeping
-            else:
-                self._has_work.clear()
-                with suppress(TimeoutError):  # a waiting session may be admitted once an idle one can be preempted
-                    async with asyncio.timeout(PREEMPT_IDLE_S if self._verifier.num_waiting_rounds else None):
-                        await self._has_work.wait()
-
-    async def _wait_for_decodes(self, timeout_s: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self._verifier.decode_wait_s(self._clock()):
-                    self._has_work.clear()
-                    await self._has_work.wait()
-
-    def _launch(self, plan: StepPlan) -> _RunningStep:
-        ranges = self._verifier.feeds.step_ranges(plan)
-        start_ns = time.time_ns()
-        started_s = self._clock()
-        work = partial(self._execute, plan, self._feature_sender.prepare_read(ranges) if ranges else None)
-        return _RunningStep(plan, ranges, start_ns, started_s, self._thread.start(work, limit_s=self._step_timeout_s))
-
-    async def _finish(self, step: _RunningStep) -> Callable[[], None]:
-        """Wait for a step, commit it, and return a function that sends its results."""
-        plan = step.plan
-        try:
-            result, features = await step.future
-        except Exception as error:
-            log.exception("step %d failed; its %d sessions must be reopened", plan.step_id, len(plan.slices))
-            self._num_failures += 1
-            # A stuck engine may still write to the freed KV pages, but no further step is planned after a timeout.
-            outputs = self._verifier.fail(plan, self._clock())
-            send_results = partial(self._report, step, outputs, self._clock() - step.started_s, repr(error))
-            if isinstance(error, TimeoutError):
-                send_results()
-                raise EngineFailed(f"step {plan.step_id}: {error}") from error
-            if self._num_failures >= MAX_CONSECUTIVE_FAILURES:
-                send_results()
-                raise EngineFailed(f"{self._num_failures} steps in a row failed, the last with {error!r}") from error
-            return send_results
-        self._num_failures = 0
-        outputs = self._verifier.complete(plan, result, self._clock())
-        if self._kv_connector is not None:
-            self._kv_connector.save_new_blocks(plan)
-        if features is not None:
-            for feature_range, data in zip(step.feature_ranges, features, strict=True):
-                self._verifier.feeds.send_step_features(feature_range, data)
-        if self._verifier.feeds.addresses:
-            self._feature_sender.wake()
-        return partial(self._report, step, outputs, result.duration_s)
-
-    def _execute(
-        self, plan: StepPlan, read_features: Callable[[], list[bytes]] | None
-    ) -> tuple[StepResult, list[bytes] | None]:
-        result = isolation.step(self._engine, plan)  # a session that breaks the step fails alone
-        if read_features is None:
-            return result, None
-        try:
-            return result, read_features()
-        except Exception:  # the tokens are still valid; features are optional and can be backfilled
-            log.exception("step %d: failed to read context features", plan.step_id)
-            return result, None
-
-    def _report(self, step: _RunningStep, outputs: Sequence[RoundOutput], duration_s: float, error: str = "") -> None:
-        report = self._verifier.report(step.plan, duration_s)
-        results_by_router: dict[str, list[VerifyResult]] = {}
-        for output in outputs:
-            if output.result is not None:
-                results_by_router.setdefault(output.router_id, []).append(output.result)
-        self._deliver(results_by_router, report)
-        if self._observe is None:
-            return
-        self._observe(
-            StepRun(
-                step=report,
-                model_id=self._verifier.info.model_id,
-                start_ns=step.start_ns,
-                end_ns=time.time_ns(),
-                parts=tuple(output.part for output in outputs),
-                error=error,
-            )
-        )
-
-
 class VerifierService(WorkerService, VerifierServiceServicer):
     """Serves a ``Verifier`` over grpc.aio. Only the event loop's thread may access the verifier.
 
@@ -335,8 +175,8 @@ class VerifierService(WorkerService, VerifierServiceServicer):
 
     def __init__(
         self,
-        verifier: Verifier,
-        engine: Engine,
+        verifier: Verifier[Any, Any],
+        engine: Engine | RoundEngine,
         description: pb.VerifierDescription,
         files: Mapping[str, bytes],
         *,
@@ -351,32 +191,29 @@ class VerifierService(WorkerService, VerifierServiceServicer):
     ) -> None:
         thread = thread or ComputeThread("engine")
         streams = VerdictStreams()
-        connector = None if tiers is None else KvConnector(verifier, engine.blocks, thread, tiers, wake=self._wake)
+        executor = _make_executor(verifier, engine, thread, connect=connect, tiers=tiers, wake=self._wake)
         self._verifier = verifier
         self._tokenizer_files = files
         self._tiers = tiers
         self._results = streams
-        self._kv_connector = connector
-        self._feature_sender = FeatureSender(verifier.feeds, engine, thread, connect=connect)
+        self._executor = executor
         self._grammars = AsyncGrammarCompiler(compiler)
         self._step_loop = StepLoop(
             verifier,
-            engine,
+            executor,
             thread,
             deliver=streams.deliver,
-            feature_sender=self._feature_sender,
-            kv_connector=connector,
             observe=observe,
             clock=clock,
             step_timeout_s=step_timeout_s,
         )
-        cache_runners = (connector, CacheTierReporter(streams, tiers)) if connector and tiers else ()
+        cache_runners = () if tiers is None else (CacheTierReporter(streams, tiers),)
         super().__init__(
             "the verifier",
             verifier,
             description,
             streams,
-            [self._step_loop, self._feature_sender, Heartbeats(streams, verifier), *cache_runners],
+            [self._step_loop, *executor.runners, Heartbeats(streams, verifier), *cache_runners],
             log=log,
             clock=clock,
             housekeeping_s=housekeeping_s,
@@ -390,10 +227,10 @@ class VerifierService(WorkerService, VerifierServiceServicer):
 
     def _start_draining(self) -> None:
         """Announce draining only after the sessions' KV blocks are stored where other verifiers can load them."""
-        if self._kv_connector is None:
+        if self._tiers is None:
             super()._start_draining()
             return
-        flush = asyncio.create_task(self._kv_connector.flush())
+        flush = asyncio.create_task(self._executor.flush())
         flush.add_done_callback(lambda _: self._results.notify_draining())
         self._tasks.append(flush)
 
@@ -404,8 +241,8 @@ class VerifierService(WorkerService, VerifierServiceServicer):
             check_prompt_logprobs_size(opening)
             grammar = await self._grammars.state(opening)
             self._require_not_draining()
-            if self._verifier.open(opening, self._clock(), grammar) and self._kv_connector is not None:
-                self._kv_connector.start_load(opening)
+            if self._verifier.open(opening, self._clock(), grammar):
+                self._executor.on_open(opening)
         return common.OpenResponse(incarnation=self._verifier.incarnation, model_id=self._verifier.info.model_id)
 
     async def FetchTokenizer(  # noqa: N802
@@ -448,14 +285,29 @@ class VerifierService(WorkerService, VerifierServiceServicer):
 
     def _wake(self) -> None:
         self._step_loop.wake()
-        if self._verifier.feeds.addresses:
-            self._feature_sender.wake()
+        self._executor.wake()
 
     def _changed(self) -> None:
-        pass  # the verifier itself updates the engine's sessions, between steps
+        self._step_loop.wake()  # freed KV space may admit a waiting round, and an engine may have requests to close
 
     def _on_router_gone(self, router_id: str, dropped: int) -> None:
         log.info("router %s disconnected; released %d sessions", router_id, dropped)
+        self._changed()
+
+
+def _make_executor(
+    verifier: Verifier[Any, Any],
+    engine: Engine | RoundEngine,
+    thread: ComputeThread,
+    *,
+    connect: Connect,
+    tiers: TieredCache | None,
+    wake: Callable[[], None],
+) -> Executor[Any, Any]:
+    if isinstance(verifier, DelegatingVerifier):
+        return DelegatingExecutor(verifier, cast("RoundEngine", engine))
+    assert isinstance(verifier, NativeVerifier), verifier
+    return NativeExecutor(verifier, cast("Engine", engine), thread, connect=connect, tiers=tiers, wake=wake)
 
 
 def add_to(service: VerifierService) -> Callable[[grpc.aio.Server], None]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import uuid
-from dataclasses import replace
 from functools import partial
 
 from paceline.config.verifier import VerifierConfig
+from paceline.engine.assembly import LoadedEngine
 from paceline.registry.heartbeats import announce
 from paceline.runtime.command import Progress, loading
 from paceline.runtime.compute import ComputeThread
@@ -29,16 +29,17 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
     with loading():
         loaded = await thread.run(partial(load, config, progress))
     incarnation = uuid.uuid4().hex
-    capture = build_capture(config, loaded.engine)
+    capture = build_capture(config, loaded.engine) if isinstance(loaded, LoadedEngine) else None
     if capture is not None:
-        loaded = replace(loaded, engine=capture.engine)
+        loaded = LoadedEngine(capture.engine, loaded.tokenizer_files)
     verifier = build_verifier(config, loaded, incarnation)
     tracing = setup(config.telemetry, "verifier", incarnation)
     meters = metering.setup(config.telemetry, "verifier", incarnation)  # exports nothing without instruments
     if capture is not None:
         register_capture_metrics(capture, meters.meter)
     description = describe(verifier, loaded)
-    progress(f"{verifier.info.model_id}: {verifier.info.kv_tokens} KV tokens, {config.step_tokens} tokens per step")
+    budget = f", {config.step_tokens} tokens per step" if isinstance(loaded, LoadedEngine) else ""
+    progress(f"{verifier.info.model_id}: {verifier.info.kv_tokens} KV tokens{budget}")
     trust = load_worker_trust(config)
     tiers = build_cache_tiers(config.cache)
     metrics = VerifierMetrics(verifier, tiers) if config.exposes_metrics else None
@@ -59,6 +60,8 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
     def shut_down() -> None:
         if capture is not None:
             progress(capture.close())
+        if not isinstance(loaded, LoadedEngine):
+            loaded.engine.close()
         meters.shutdown()
         tracing.shutdown()
 

@@ -1,14 +1,12 @@
-"""The verifier's sessions: fencing, committed tokens, KV cache admission and preemption. No I/O, clock or threads."""
+"""The verifier's sessions: fencing, committed tokens and stop conditions. No I/O, clock or threads."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import takewhile
-from typing import Protocol
 
-from paceline.engine.interface import EngineInfo, Slice, SliceResult
-from paceline.engine.kv_cache.pages import KvRequest
+from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.sampling.acceptance import agree
 from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
 from paceline.sampling.sampler import NO_TOKEN
@@ -31,10 +29,9 @@ from paceline.types.messages import (
     Verdict,
     VerifyTask,
 )
-from paceline.verifier.schedule import MIN_TOKEN_BUDGET, TokenAllocation
 
+MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
 RETRY_FULL_S = 1.0  # a running request has to finish first
-HEADROOM_TOKENS = 64  # admission leaves every running session KV pages for this many more tokens
 PREEMPT_IDLE_S = 1.0  # a session without a round for this long has a slow client, and is preempted first
 
 
@@ -225,38 +222,6 @@ class VerifierSession:
             return tuple(Draft(token) for token in tokens)
         return tuple(Draft(token, SparseDistribution((token,), (1.0,))) for token in tokens)
 
-    def build_slice(self, allocation: TokenAllocation, vocab_size: int) -> Slice:
-        assert self.round is not None
-        opening = self.ledger.opening
-        start = self.num_computed_tokens
-        drafts = self.round.drafts[: allocation.num_scheduled_drafts]
-        engine_judges_drafts = opening.sampling.rejects or opening.sampling.relaxed_acceptance is not None
-        # An out-of-vocabulary draft is never accepted, so any token can stand in for it.
-        draft_ids = tuple(draft.token if draft.token < vocab_size else 0 for draft in drafts)
-        return Slice(
-            session_id=self.session_id,
-            start=start,
-            tokens=tuple(self.ledger.tokens[start : start + allocation.num_scheduled_tokens]) + draft_ids,
-            samples=allocation.num_scheduled_drafts + 1 if allocation.is_sampled else 0,
-            sampling=opening.sampling,
-            prompt_len=opening.prompt_len,
-            choice=opening.choice,
-            logits_processors=self.logits_processor.rows(draft_ids)
-            if self.logits_processor and allocation.is_sampled
-            else (),
-            logprobs=opening.sampling.logprobs,
-            scored=self._prompt_logprob_targets(allocation.num_scheduled_tokens),
-            prompt_logprobs=opening.sampling.prompt_logprobs or 0,
-            drafts=drafts if engine_judges_drafts else (),
-        )
-
-    def _prompt_logprob_targets(self, num_tokens: int) -> tuple[int, ...]:
-        """Return the prompt tokens that the next ``num_tokens`` positions predict, if their logprobs are wanted."""
-        if self.prompt_logprobs is None:
-            return ()
-        start = self.num_computed_tokens + 1
-        return tuple(self.ledger.tokens[start : min(start + num_tokens, self.ledger.opening.prompt_len)])
-
     def advance_prefill(self, num_tokens: int, result: SliceResult) -> None:
         """Record a prefill chunk that was not the last, or raise its error."""
         if result.error is not None:
@@ -307,7 +272,7 @@ class VerifierSession:
             self.logits_processor.commit(verdict.tokens)
         return verdict
 
-    def trace_part(self, pending: PendingRound, allocation: TokenAllocation, verdict: Verdict | None) -> StepPart:
+    def trace_part(self, pending: PendingRound, num_rows: int, verdict: Verdict | None) -> StepPart:
         opening = self.ledger.opening
         return StepPart(
             trace=pending.task.trace,
@@ -315,7 +280,7 @@ class VerifierSession:
             request_id=opening.request_id,
             tenant=opening.tenant,
             round_id=pending.fence.round_id,
-            rows=allocation.total_tokens,
+            rows=num_rows,
             verify_len=verdict.verify_len if verdict else 0,
             accepted=verdict.accepted if verdict else 0,
             tokens=verdict.tokens if verdict else (),
@@ -347,17 +312,6 @@ def to_us(seconds: float) -> int:
     return max(0, round(seconds * 1e6))
 
 
-class KvAllocator(Protocol):
-    """The methods of ``Engine`` that manage the KV cache."""
-
-    def admit(self, request: KvRequest) -> int | None: ...
-    def reserve(self, session_id: str, max_len: int) -> bool: ...
-    def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None: ...
-    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None: ...
-    @property
-    def num_used_kv_tokens(self) -> int: ...
-
-
 @dataclass(frozen=True, slots=True)
 class VerifierLimits:
     max_sessions: int = 256
@@ -379,36 +333,16 @@ class VerifierLimits:
 
 
 class SessionTable:
-    """Holds a verifier's sessions, and admits and preempts them between steps.
-
-    KV pages are allocated for existing tokens, not for ``max_tokens``, so more sessions run than would fit at full
-    length. When pages run out, an idle session is preempted, or else the newest. It keeps its tokens, sampler, lease,
-    pending round and queue position. Its pages stay in the prefix cache until they are evicted, and recomputation is
-    bitwise reproducible, so preemption affects only latency.
-
-    Every session eventually finishes: the oldest active one is never preempted for another, and one that could not
-    fit alone is refused by ``open``.
-    """
+    """A verifier's open sessions by id."""
 
     def __init__(
-        self,
-        kv: KvAllocator,
-        info: EngineInfo,
-        limits: VerifierLimits,
-        detokenizer: Callable[[Sequence[int]], Detokenizer],
-        on_preempt: Callable[[str], None],
+        self, info: EngineInfo, limits: VerifierLimits, detokenizer: Callable[[Sequence[int]], Detokenizer]
     ) -> None:
-        self._kv = kv
         self._info = info
         self._limits = limits
         self._detokenizer = detokenizer
-        self._on_preempt = on_preempt
         self._sessions: dict[str, VerifierSession] = {}
         self._num_opened = 0
-        self._pinned: frozenset[str] = frozenset()  # sessions in the running step
-        self._deferred_frees: dict[str, bool] = {}  # pinned session id -> whether the session has finished
-        self.num_preemptions = 0
-        self.num_recomputed_tokens = 0
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -416,11 +350,14 @@ class SessionTable:
     def __iter__(self) -> Iterator[VerifierSession]:
         return iter(self._sessions.values())
 
+    def __getitem__(self, session_id: str) -> VerifierSession:
+        return self._sessions[session_id]
+
     def get(self, session_id: str) -> VerifierSession | None:
         return self._sessions.get(session_id)
 
     def open(self, opening: SessionOpen, now: float, grammar: GrammarState | None = None) -> VerifierSession | None:
-        """Add a waiting session, and return the older lease's session that it replaces, if any. Idempotent.
+        """Add a session, and return the older lease's session that it replaces, if any. Idempotent.
 
         A replacement inherits the arrival index. ``grammar`` is the grammar's state after the committed tokens.
 
@@ -457,118 +394,25 @@ class SessionTable:
         )
         arrival_index = self._num_opened if existing is None else existing.arrival_index
         self._num_opened += 1
-        if existing is not None:
-            self._free(existing, finished=False)
         session = VerifierSession(
             opening, output, arrival_index=arrival_index, now=now, logits_processor=logits_processor
         )
         self._sessions[opening.session_id] = session
         return existing
 
-    def publish(self, session: VerifierSession) -> None:
-        """Add the session's computed tokens to the prefix cache."""
-        self._kv.publish(session.session_id, session.ledger.tokens, session.num_computed_tokens)
-
-    def drop(self, session: VerifierSession, *, failed: bool = False) -> None:
-        """Remove a session and free its KV pages. If it ``failed``, they may be corrupt and are not cached."""
+    def remove(self, session: VerifierSession) -> None:
         assert self._sessions[session.session_id] is session, session.session_id
         del self._sessions[session.session_id]
-        self._free(session, keep=not failed)
-
-    def pin(self, session_ids: Collection[str]) -> None:
-        """Defer freeing the KV pages of a step's sessions until ``unpin``."""
-        assert not self._pinned, sorted(self._pinned)
-        self._pinned = frozenset(session_ids)
-
-    def unpin(self, *, failed: bool = False) -> None:
-        self._pinned = frozenset()
-        for session_id, finished in self._deferred_frees.items():
-            self._kv.free(session_id, keep=not failed, finished=finished)
-        self._deferred_frees.clear()
-
-    def reserve_or_preempt(self, session_ids: Sequence[str], now: float) -> None:
-        """Reserve KV pages for the committed tokens of those sessions that are running, preempting as needed."""
-        for session in map(self._sessions.__getitem__, session_ids):
-            while session.running and not self._kv.reserve(session.session_id, len(session.ledger.tokens)):
-                self._preempt(self._longest_idle(now) or max(self._running(), key=lambda other: other.arrival_index))
-
-    def reserve_drafts(self, session: VerifierSession, num_drafts: int) -> int:
-        """Reserve KV pages for all drafts or none, without preempting, and return how many fit."""
-        return num_drafts if self._kv.reserve(session.session_id, len(session.ledger.tokens) + num_drafts) else 0
-
-    def admit(self, session: VerifierSession, now: float) -> bool:
-        """Try to allocate KV pages for a waiting session, preempting only idle ones."""
-        while True:
-            running = self._running()
-            headroom = sum(min(HEADROOM_TOKENS, other.output.remaining) for other in (*running, session))
-            request = KvRequest(
-                session_id=session.session_id,
-                tokens=session.ledger.tokens,
-                max_len=len(session.ledger.tokens),
-                tenant=session.ledger.opening.tenant,
-                share=self._limits.share_prefixes and session.prompt_logprobs is None,
-                headroom=headroom if running else 0,
-            )
-            num_cached_tokens = self._kv.admit(request)
-            if num_cached_tokens is not None:
-                break
-            idle = self._longest_idle(now)
-            if idle is None:
-                return False
-            self._preempt(idle)
-        session.running = True
-        session.num_computed_tokens = session.num_cached_tokens = num_cached_tokens
-        self.num_recomputed_tokens += max(0, session.num_preempted_tokens - num_cached_tokens)
-        session.num_preempted_tokens = 0
-        return True
-
-    def count_decode_tokens(self, now: float) -> tuple[int, int]:
-        """Return the decode tokens of queued rounds, and an estimate for the rounds still in flight from routers."""
-        num_queued = num_in_flight = 0
-        for session in self._running():
-            if session.num_uncomputed_tokens == 1 and session.round is not None:
-                num_queued += 1 + len(session.round.drafts)
-            elif session.num_uncomputed_tokens == 1 and session.output.finish is None:
-                num_in_flight += session.last_active_s > now - PREEMPT_IDLE_S
-        return num_queued, num_in_flight
 
     def check_integrity(self) -> None:
-        state = f"{len(self)} of {self._limits.max_open_sessions} sessions, {self._pinned=} {self._deferred_frees=}"
-        assert len(self) <= self._limits.max_open_sessions, state
-        assert self._deferred_frees.keys() <= self._pinned, state
+        assert len(self) <= self._limits.max_open_sessions, f"{len(self)} of {self._limits.max_open_sessions} sessions"
         for session_id, session in self._sessions.items():
-            assert session.session_id == session_id, state
-            assert not (session.running and session_id in self._deferred_frees), f"{session_id}: {state}"
+            assert session.session_id == session_id, session_id
             session.check_integrity()
-
-    def _running(self) -> list[VerifierSession]:
-        return [session for session in self if session.running]
-
-    def _longest_idle(self, now: float) -> VerifierSession | None:
-        cutoff_s = now - PREEMPT_IDLE_S
-        idle = [session for session in self._running() if session.round is None and session.last_active_s <= cutoff_s]
-        return min(idle, key=lambda session: session.last_active_s, default=None)
-
-    def _preempt(self, session: VerifierSession) -> None:
-        self.num_preemptions += 1
-        session.num_preempted_tokens = session.num_computed_tokens
-        self._free(session, finished=False)
-        session.running = False
-        session.num_computed_tokens = 0
-        if session.prompt_logprobs is not None:
-            session.prompt_logprobs = []
-        self._on_preempt(session.session_id)
-
-    def _free(self, session: VerifierSession, *, keep: bool = True, finished: bool = True) -> None:
-        if not session.running:
-            return
-        if session.session_id in self._pinned:
-            self._deferred_frees[session.session_id] = finished
-        else:
-            self._kv.free(session.session_id, keep=keep, finished=finished)
 
     def _validate(self, opening: SessionOpen, grammar: GrammarState | None) -> None:
         info = self._info
+        info.capabilities.require(opening.sampling)
         if (requested := opening.sampling.grammar) is not None and grammar is None:
             hint = "this verifier has no compiler for grammars"
             raise Unsupported(f"grammar.{requested.kind.value}", got="a grammar", hint=hint)

@@ -1,24 +1,24 @@
-"""The verifier's core: accepts rounds, plans steps and commits their results. No I/O, clock or threads.
+"""The verifier's core and its seam to engines: sessions are opened, verified in rounds and closed.
 
     open ─▶ session ─▶ submit(round) ─▶ plan ─▶ (the engine runs the step) ─▶ complete ─▶ verdicts
                  ▲          │ repeat, resync: returned at once     │
                  └──────────┴── release, drop_router, expire ◀─────┘ fail: the step's sessions must be reopened
 
-An error in one session, here or in the engine, ends only that session: it is dropped, its KV pages are not cached,
-and its round gets a resync with the reason FAILED.
+``Verifier`` fences rounds and commits tokens in the same way for every engine. A subclass decides who schedules steps
+and owns the KV cache: ``native.verifier`` does both itself, and ``delegating.verifier`` leaves them to an engine such
+as vLLM. None of them has I/O, a clock or threads.
 
-All other methods may be called while a step runs, between ``plan`` and ``complete`` or ``fail``. Only ``plan``
-allocates KV pages and preempts; the pages of sessions outside the running step may be freed at any time.
+An error in one session, here or in the engine, ends only that session: it is dropped, and its round gets a resync with
+the reason FAILED. All other methods may be called while a step runs, between ``plan`` and ``complete`` or ``fail``.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
-from paceline.engine.interface import EngineInfo, SliceResult, StepPlan, StepResult
-from paceline.rounds.cost import CostCurve
+from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.logits_processors import GrammarState
 from paceline.text.output_processor import Detokenizer
@@ -34,17 +34,17 @@ from paceline.types.messages import (
     VerifyTask,
 )
 from paceline.verifier.feeds import FeatureFeeds
-from paceline.verifier.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
 from paceline.verifier.sessions import (
-    KvAllocator,
     PendingRound,
     Repeat,
     SessionTable,
     VerifierLimits,
     VerifierSession,
-    to_us,
     unknown_session_resync,
 )
+
+PlanT = TypeVar("PlanT")
+ResultT = TypeVar("ResultT")
 
 
 class RoundOutput(NamedTuple):
@@ -53,75 +53,49 @@ class RoundOutput(NamedTuple):
     part: StepPart
 
 
-class _BatchEntry(NamedTuple):
-    session: VerifierSession
-    round: PendingRound
-    allocation: TokenAllocation
-
-    def output(self, outcome: Verdict | Resync | None, now: float) -> RoundOutput:
-        result = VerifyResult(self.round.fence, outcome, self.round.timing(now)) if outcome else None
-        part = self.session.trace_part(self.round, self.allocation, outcome if isinstance(outcome, Verdict) else None)
-        return RoundOutput(self.session.router_id, result, part)
+def round_output(
+    session: VerifierSession, pending: PendingRound, num_rows: int, outcome: Verdict | Resync | None, now: float
+) -> RoundOutput:
+    result = VerifyResult(pending.fence, outcome, pending.timing(now)) if outcome else None
+    part = session.trace_part(pending, num_rows, outcome if isinstance(outcome, Verdict) else None)
+    return RoundOutput(session.router_id, result, part)
 
 
-class Verifier:
-    """Schedules all sessions of one target model.
-
-    Args:
-        detokenizer: Creates the detokenizer for the output of a given prompt.
-        cost_curve: Measured (tokens, seconds) of steps. If empty, the curve is learned while serving.
-    """
+class Verifier(ABC, Generic[PlanT, ResultT]):
+    """All sessions of one target model. ``detokenizer`` creates the detokenizer for the output of a given prompt."""
 
     def __init__(
         self,
-        kv: KvAllocator,
         info: EngineInfo,
         *,
         limits: VerifierLimits,
         incarnation: str,
         detokenizer: Callable[[Sequence[int]], Detokenizer],
-        cost_curve: Sequence[tuple[int, float]] = (),
     ) -> None:
         self.info = info
         self.limits = limits
         self.incarnation = incarnation
         self.feeds = FeatureFeeds(info.features, info.feature_dtype)
-        self._kv = kv
-        self._pacer = PrefillPacer(CostCurve(cost_curve), limits.max_itl_s)
-        self._table = SessionTable(kv, info, limits, detokenizer, partial(self.feeds.set_computed, num_tokens=0))
-        self._queue = FairQueue()
-        self._plan: StepPlan | None = None  # the running step
-        self._batch: dict[str, _BatchEntry] = {}  # its rounds by session id, in the plan's order
-        self._num_steps = 0
-        self._loading_kv: set[str] = set()
+        self._table = SessionTable(info, limits, detokenizer)
 
     @property
     def sessions(self) -> int:
         return len(self._table)
 
     @property
+    @abstractmethod
     def num_used_kv_tokens(self) -> int:
         """The number of KV cache positions allocated to sessions."""
-        return self._kv.num_used_kv_tokens
 
     @property
+    @abstractmethod
     def num_waiting_rounds(self) -> int:
-        return len(self._queue)
+        """The number of rounds that wait for a step."""
 
     def tokens(self, session_id: str) -> tuple[int, ...] | None:
         """Return a session's prompt and committed tokens, or None if it is not open."""
         session = self._table.get(session_id)
         return tuple(session.ledger.tokens) if session else None
-
-    def tenant(self, session_id: str) -> str | None:
-        session = self._table.get(session_id)
-        return session.ledger.opening.tenant if session else None
-
-    def tenants_and_tokens(self) -> list[tuple[str, tuple[int, ...]]]:
-        return [(session.ledger.opening.tenant, tuple(session.ledger.tokens)) for session in self._table]
-
-    def estimate_prefill_s(self, num_tokens: int) -> float:
-        return num_tokens * self._pacer.prefill_token_s()
 
     def open(self, opening: SessionOpen, now: float, grammar: GrammarState | None = None) -> bool:
         """Open a session as ``SessionTable.open`` does. Return False if this lease was already open."""
@@ -132,15 +106,8 @@ class Verifier:
             self.feeds.drop(opening.session_id)
             self.feeds.set_computed(opening.session_id, 0)
         if replaced is not None:
-            self._queue.remove(replaced.router_id, replaced.session_id)
+            self._on_replace(replaced)
         return session is not existing
-
-    def begin_kv_load(self, session_id: str) -> None:
-        """Keep a session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
-        self._loading_kv.add(session_id)
-
-    def end_kv_load(self, session_id: str) -> None:
-        self._loading_kv.discard(session_id)
 
     def release(self, session_id: str, lease_epoch: int) -> bool:
         """Drop a session unless it is open under a newer lease epoch. Return whether it was dropped."""
@@ -188,111 +155,44 @@ class Verifier:
         return self._enqueue(session, task, now)
 
     def decode_wait_s(self, now: float) -> float:
-        """Return how long the next step should wait for decodes in flight: 0 unless it would be prefill-only."""
-        num_queued, num_in_flight = self._table.count_decode_tokens(now)
-        prefill_only = num_in_flight and not num_queued and self._schedulable()
-        return self._pacer.decode_wait_s(num_in_flight) if prefill_only else 0.0
+        """Return how long the next step should wait for rounds that are still in flight from routers."""
+        return 0.0
 
-    def plan(self, now: float) -> StepPlan | None:
-        """Schedule the next step, if any round can run. The previous step must have been completed or failed."""
-        assert self._plan is None, f"step {self._plan.step_id} is still running"
-        session_ids = self._schedulable()
-        self._table.reserve_or_preempt(session_ids, now)
-        entries = [self._batch_entry(session_id, now) for session_id in session_ids]
-        num_queued, num_in_flight = self._table.count_decode_tokens(now)
-        max_prefill_tokens = self._pacer.max_prefill_tokens(num_queued + num_in_flight, in_flight=num_in_flight > 0)
-        schedule_step([entry.allocation for entry in entries], self.limits.step_tokens, max_prefill_tokens)
-        self._batch = {entry.session.session_id: entry for entry in entries if entry.allocation.total_tokens}
-        if not self._batch:
-            return None
-        self._queue.rotate()
-        for session_id, entry in self._batch.items():
-            self._queue.remove(entry.session.router_id, session_id)
-            if entry.round.started_s is None:
-                entry.round.started_s = now
-        self._table.pin(self._batch.keys())
-        self._num_steps += 1
-        slices = (entry.session.build_slice(entry.allocation, self.info.vocab_size) for entry in self._batch.values())
-        self._plan = StepPlan(self._num_steps, tuple(slices))
-        return self._plan
+    @abstractmethod
+    def plan(self, now: float) -> PlanT | None:
+        """Return the next step, if there is work. The previous step must have been completed or failed."""
 
-    def complete(self, plan: StepPlan, result: StepResult, now: float) -> list[RoundOutput]:
+    @abstractmethod
+    def complete(self, plan: PlanT, result: ResultT, now: float) -> list[RoundOutput]:
         """Commit a step's samples, except for sessions that were released or replaced while it ran."""
-        entries = self._end_step(plan)
-        assert len(result.samples) == len(entries), (len(result.samples), len(entries))
-        num_decode_tokens = sum(entry.allocation.total_tokens for entry in entries if entry.allocation.is_decode)
-        self._pacer.observe(num_decode_tokens, plan.rows - num_decode_tokens, result.duration_s)
-        outputs = []
-        for entry, slice_result in zip(entries, result.by_slice(), strict=True):
-            outcome: Verdict | Resync | None = None
-            if self._is_current(entry):
-                entry.round.step_s += result.duration_s
-                try:
-                    with panics_as_errors():
-                        outcome = self._advance(entry, slice_result, now)
-                except Exception as error:  # noqa: BLE001  # any error fails only this session
-                    outcome = self._fail_session(entry.session, error)
-            outputs.append(entry.output(outcome, now))
-        return outputs
 
-    def fail(self, plan: StepPlan, now: float) -> list[RoundOutput]:
+    @abstractmethod
+    def fail(self, plan: PlanT, now: float) -> list[RoundOutput]:
         """Drop the sessions of a step in which the engine failed, because their KV cache contents are unknown."""
-        outputs = []
-        for entry in self._end_step(plan, failed=True):
-            outcome = None
-            if self._is_current(entry):
-                self._drop([entry.session], failed=True)
-                outcome = Resync(ResyncReason.UNKNOWN_SESSION)
-            outputs.append(entry.output(outcome, now))
-        return outputs
 
-    def report(self, plan: StepPlan, duration_s: float) -> StepReport:
-        return StepReport(
-            step_id=plan.step_id,
-            sessions=len(plan.slices),
-            tokens=plan.rows,
-            duration_us=to_us(duration_s),
-            waiting=sum(session.round is not None and not session.running for session in self._table),
-            preemptions=self._table.num_preemptions,
-            recomputed_tokens=self._table.num_recomputed_tokens,
-        )
+    @abstractmethod
+    def report(self, plan: PlanT, duration_s: float) -> StepReport:
+        """Describe the step that was last completed or failed. The next one may already be running."""
 
     def check_integrity(self) -> None:
         self._table.check_integrity()
         self.feeds.check_integrity()
-        state = f"{self.sessions} sessions, {self.num_waiting_rounds} waiting rounds, batch {sorted(self._batch)}"
-        assert bool(self._batch) == (self._plan is not None), state
-        num_queued = 0
-        for session in self._table:
-            in_batch = self._in_batch(session)
-            queued = (session.router_id, session.session_id) in self._queue
-            has_round = session.round is not None
-            assert queued + in_batch == has_round, f"{session.session_id}: {queued=} {in_batch=} {has_round=}; {state}"
-            num_queued += queued
-        assert num_queued == len(self._queue), f"{num_queued=}; {state}"
 
-    def _schedulable(self) -> list[str]:
-        return [session_id for session_id in self._queue.order() if session_id not in self._loading_kv]
+    @abstractmethod
+    def _on_round(self, session: VerifierSession) -> None:
+        """Queue a session that had no pending round and now has one."""
 
-    def _batch_entry(self, session_id: str, now: float) -> _BatchEntry:
-        session = self._table.get(session_id)
-        assert session is not None, session_id
-        assert session.round is not None, session_id
-        allocation = TokenAllocation(session.num_uncomputed_tokens, len(session.round.drafts), session.arrival_index)
-        if session.running:
-            allocation.num_draft_tokens = self._table.reserve_drafts(session, allocation.num_draft_tokens)
-        else:
-            allocation.admit = partial(self._admit, session, now)
-        return _BatchEntry(session, session.round, allocation)
+    @abstractmethod
+    def _may_commit(self, session: VerifierSession) -> bool:
+        """Return whether the running step may commit tokens for the session."""
 
-    def _admit(self, session: VerifierSession, now: float, allocation: TokenAllocation) -> bool:
-        """Try to admit a waiting session, and deduct its prefix cache hits from ``allocation``."""
-        if not self._table.admit(session, now):
-            return False
-        self.feeds.set_computed(session.session_id, session.num_computed_tokens)
-        allocation.num_uncomputed_tokens = session.num_uncomputed_tokens
-        allocation.num_draft_tokens = self._table.reserve_drafts(session, allocation.num_draft_tokens)
-        return True
+    @abstractmethod
+    def _on_replace(self, session: VerifierSession) -> None:
+        """Release the resources of a session that a newer lease has replaced."""
+
+    @abstractmethod
+    def _on_close(self, session: VerifierSession, *, failed: bool) -> None:
+        """Release the resources of a dropped session. If it ``failed``, its KV cache entries may be corrupt."""
 
     def _enqueue(self, session: VerifierSession, task: VerifyTask, now: float) -> VerifyResult | None:
         fence = task.fence
@@ -302,8 +202,8 @@ class Verifier:
                 return None
             if fence.round_id <= pending.fence.round_id:
                 return _resync(session, fence, ResyncReason.OLD_ROUND)
-            if self._in_batch(session) and self._batch[session.session_id].allocation.is_sampled:
-                # The running step will commit tokens, so this round's prefix is already stale.
+            if self._may_commit(session):
+                # The running step may commit tokens, so this round's prefix would be stale.
                 return _resync(session, fence, ResyncReason.PREFIX_MISMATCH)
         max_drafts = self.limits.max_draft_tokens
         try:
@@ -314,53 +214,32 @@ class Verifier:
             return VerifyResult(fence, self._fail_session(session, error))
         session.round = PendingRound(task, drafts or forced, arrived_s=now, from_grammar=bool(forced))
         if pending is None:
-            self._queue.push(session.router_id, session.session_id)
+            self._on_round(session)
         return None
 
     def _fail_session(self, session: VerifierSession, cause: Exception) -> Resync:
         self._drop([session], failed=True)
         return Resync(ResyncReason.FAILED, len(session.ledger.tokens), cause)
 
-    def _advance(self, entry: _BatchEntry, result: SliceResult, now: float) -> Verdict | Resync | None:
-        """Apply a step's result to one round. Return None if its prefill continues in a later step."""
-        session, pending, allocation = entry
-        session.last_active_s = now
-        if not allocation.is_sampled:
-            session.advance_prefill(allocation.num_scheduled_tokens, result)
-            self._table.publish(session)
-            self.feeds.set_computed(session.session_id, session.num_computed_tokens)
-            self._queue.push(session.router_id, session.session_id)
-            return None
+    def _commit(
+        self, session: VerifierSession, pending: PendingRound, num_drafts: int, result: SliceResult
+    ) -> Verdict | Resync:
         session.round = None
-        outcome = session.commit(pending, allocation.num_scheduled_drafts, result, self.info.model_id)
-        self._table.publish(session)
+        outcome = session.commit(pending, num_drafts, result, self.info.model_id)
         if session.output.finish is None:
             self.feeds.set_computed(session.session_id, session.num_computed_tokens)
         else:  # a finished request needs no more drafts
             self.feeds.drop(session.session_id)
         return outcome
 
-    def _end_step(self, plan: StepPlan, *, failed: bool = False) -> list[_BatchEntry]:
-        assert plan is self._plan, f"step {plan.step_id} is not running"
-        entries = list(self._batch.values())
-        self._plan = None
-        self._batch = {}
-        self._table.unpin(failed=failed)
-        return entries
-
-    def _is_current(self, entry: _BatchEntry) -> bool:
-        return self._table.get(entry.session.session_id) is entry.session
-
-    def _in_batch(self, session: VerifierSession) -> bool:
-        entry = self._batch.get(session.session_id)
-        return entry is not None and entry.session is session
+    def _is_open(self, session: VerifierSession) -> bool:
+        return self._table.get(session.session_id) is session
 
     def _drop(self, sessions: Sequence[VerifierSession], *, failed: bool = False) -> int:
         for session in sessions:
-            self._queue.remove(session.router_id, session.session_id)
             self.feeds.drop(session.session_id)
-            self.end_kv_load(session.session_id)
-            self._table.drop(session, failed=failed)
+            self._table.remove(session)
+            self._on_close(session, failed=failed)
         return len(sessions)
 
 

@@ -9,8 +9,8 @@ from paceline.datasets import Sample
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.types.messages import SessionOpen, Verdict
 from paceline.verifier.capture import CapturePolicy, CapturingEngine
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import VOCAB, Words, task
 
@@ -55,7 +55,7 @@ class Target:
         put = store or self.kept.put
         self.engine = CapturingEngine(engine(), policy, layers=LAYERS, store=put, memory_bytes=memory)
         info = self.engine.info
-        self.verifier = Verifier(
+        self.verifier = NativeVerifier(
             self.engine, info, limits=VerifierLimits(**limits), incarnation="inc-1", detokenizer=Words
         )
         self.committed: dict[str, list[int]] = {}

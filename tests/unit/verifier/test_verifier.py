@@ -14,9 +14,9 @@ from paceline.types.messages import (
     Trace,
     Verdict,
 )
-from paceline.verifier.schedule import MIN_PREFILL_CHUNK
+from paceline.verifier.native.schedule import MIN_PREFILL_CHUNK
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.expected_outputs import EXPECTED, S1, WRONG
 from tests.unit.verifier.verifier_kit import (
@@ -200,7 +200,7 @@ def test_steps_end_in_order() -> None:
 def test_prefills_are_chunked_however_long_decodes_have_waited() -> None:
     engine = ScriptedEngine(context_length=1000)
     curve = ((1, 0.010), (64, 0.073))
-    verifier = Verifier(
+    verifier = NativeVerifier(
         engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=Words, cost_curve=curve
     )
     decoding, prompt = opening("answer", max_tokens=9), opening("prompt", [1] * 300, max_tokens=1)
@@ -220,7 +220,7 @@ def test_prefills_are_chunked_however_long_decodes_have_waited() -> None:
 
 def test_a_prefill_only_step_waits_for_decodes_in_flight() -> None:
     engine = ScriptedEngine(context_length=1000)
-    verifier = Verifier(
+    verifier = NativeVerifier(
         engine,
         engine.info,
         limits=VerifierLimits(),

@@ -10,8 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from paceline.config.common import EngineConfig
-from paceline.config.verifier import CaptureConfig, VerifierConfig
+from paceline.config.verifier import CaptureConfig, TargetEngineConfig, VerifierConfig
 from paceline.datasets import Sample, TargetCache, TargetCacheWriter
 from paceline.datasets.verify import verify
 from paceline.engine.bits import bf16_bits
@@ -203,7 +202,7 @@ def test_a_sample_that_cannot_be_written_is_lost_and_no_other(tmp_path: Path, ca
 
 def test_a_configuration_is_refused_by_name(tmp_path: Path) -> None:
     def configured(**capture: Any) -> VerifierConfig:
-        return VerifierConfig(engine=EngineConfig(model="fake"), capture=CaptureConfig(**capture))
+        return VerifierConfig(engine=TargetEngineConfig(model="fake"), capture=CaptureConfig(**capture))
 
     assert build_capture(configured(), engine()) is None
     with pytest.raises(InvalidRequest, match=r"capture.tenants: expected at least one tenant"):

@@ -21,9 +21,9 @@ from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 from paceline.verifier import grammars
 from paceline.verifier.grammars import AsyncGrammarCompiler
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 from torch import Tensor
 
 from tests.unit.verifier.verifier_kit import make_verifier, opening, task
@@ -138,7 +138,9 @@ async def test_over_grpc_a_bad_grammar_is_an_error_by_name_and_a_good_one_holds(
     engine, files = FakeEngine(FakeOptions(seed=2), sleep=None), fake_tokenizer_files()
     eos = engine.info.eos_token_ids
     detokenizer = TextCodec(files).detokenizer
-    verifier = Verifier(engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=detokenizer)
+    verifier = NativeVerifier(
+        engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=detokenizer
+    )
     compiler = make_grammars(files, eos=eos, vocab_size=engine.info.vocab_size)
     service = VerifierService(verifier, engine, pb.VerifierDescription(), files, compiler=compiler)
     server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))

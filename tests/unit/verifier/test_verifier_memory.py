@@ -8,8 +8,8 @@ import psutil
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.torch_engine import TorchEngine
 from paceline.text.codec import TextCodec
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 from tests.congruence.engine_tiny import VOCAB, configs, random_tokens, tiny_engine
 from tests.unit.verifier.verifier_kit import opening, task
@@ -17,7 +17,7 @@ from tests.unit.verifier.verifier_kit import opening, task
 EARLY, LATE = 200, 1000
 
 
-def run_session(verifier: Verifier, engine: TorchEngine, number: int) -> None:
+def run_session(verifier: NativeVerifier, engine: TorchEngine, number: int) -> None:
     """Run two rounds of one session, whose prompt may share a prefix."""
     name, seed = f"session {number}", number // 2
     source = opening(name, random_tokens(seed, 10 + seed % 60), max_tokens=20, temperature=1.0, seed=number)
@@ -39,7 +39,9 @@ def run_session(verifier: Verifier, engine: TorchEngine, number: int) -> None:
 def test_the_resident_set_after_many_sessions_is_that_after_a_few() -> None:
     engine = tiny_engine(configs()["llama"], kv_tokens=1024)
     detokenizer = TextCodec(fake_tokenizer_files()).detokenizer
-    verifier = Verifier(engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=detokenizer)
+    verifier = NativeVerifier(
+        engine, engine.info, limits=VerifierLimits(), incarnation="inc-1", detokenizer=detokenizer
+    )
     process, sizes = psutil.Process(), {}
     for number in range(1, LATE + 1):
         run_session(verifier, engine, number)

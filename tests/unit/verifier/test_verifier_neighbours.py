@@ -25,8 +25,8 @@ from paceline.types.messages import (
     VerifyTask,
 )
 from paceline.types.params import SamplingParams, VerificationMode
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 from torch import Tensor
 
 from tests.unit.draft.draft_kit import opening
@@ -109,7 +109,7 @@ def run_rounds(cases: Mapping[str, Case], step_tokens: int = 4096) -> dict[str, 
     """Run all sessions through shared rounds and return their results. A failed session gets no more rounds."""
     engine = Poisoned({name: LOGITS[case.logits] for name, case in cases.items() if case.logits})
     limits = VerifierLimits(step_tokens=step_tokens)
-    verifier = Verifier(engine, engine.info, limits=limits, incarnation="v", detokenizer=CODEC.detokenizer)
+    verifier = NativeVerifier(engine, engine.info, limits=limits, incarnation="v", detokenizer=CODEC.detokenizer)
     texts = {name: [(ord(name) + 7 * position) % VOCAB for position in range(PROMPT_LEN)] for name in cases}
     for name, case in cases.items():
         sampling = replace(MODES[case.mode], max_tokens=32)

@@ -11,8 +11,8 @@ from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, VerifyResult
 from paceline.types.params import SamplingParams
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierSession
-from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, make_verifier, opening, plain, run_step, task
 from tests.unit.verifier.verifier_service_kit import batch, code_of, read, served, tokens_of
@@ -35,24 +35,24 @@ class Broken:
         raise self.how(name)
 
 
-def session_of(verifier: Verifier, name: str = "bad") -> VerifierSession:
+def session_of(verifier: NativeVerifier, name: str = "bad") -> VerifierSession:
     session = verifier._table.get(name)
     assert session is not None
     return session
 
 
-def break_grammar(verifier: Verifier, how: type[BaseException]) -> None:
+def break_grammar(verifier: NativeVerifier, how: type[BaseException]) -> None:
     grammar = Broken(how)
     session_of(verifier).logits_processor = LogitsProcessor(
         SamplingParams(), (1,), prompt_len=1, vocab_size=12, stop_token_ids=(), grammar=grammar
     )
 
 
-def break_text(verifier: Verifier, how: type[BaseException]) -> None:
+def break_text(verifier: NativeVerifier, how: type[BaseException]) -> None:
     session_of(verifier).output._detokenizer = cast(Detokenizer, Broken(how))
 
 
-BREAKS: dict[str, Callable[[Verifier, type[BaseException]], None]] = {
+BREAKS: dict[str, Callable[[NativeVerifier, type[BaseException]], None]] = {
     "its grammar": break_grammar,
     "its text": break_text,
 }

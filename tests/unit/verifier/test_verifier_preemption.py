@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paceline.types.messages import SessionOpen, Verdict
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S
-from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import (
     STEP_S,
@@ -22,7 +22,7 @@ from tests.unit.verifier.verifier_kit import (
 CONTEXT = 400
 
 
-def small(kv_tokens: int, **limits: int) -> tuple[Verifier, ScriptedEngine]:
+def small(kv_tokens: int, **limits: int) -> tuple[NativeVerifier, ScriptedEngine]:
     return make_verifier(ScriptedEngine(kv_tokens=kv_tokens, context_length=CONTEXT), **limits)
 
 
@@ -33,7 +33,7 @@ def chat(number: int, **changes: int) -> SessionOpen:
 
 
 def run_to_completion(
-    verifier: Verifier, engine: ScriptedEngine, sources: Sequence[SessionOpen]
+    verifier: NativeVerifier, engine: ScriptedEngine, sources: Sequence[SessionOpen]
 ) -> dict[str, tuple[int, ...]]:
     """Run open sessions to completion, releasing each when it finishes. Return their committed tokens."""
     outputs: dict[str, tuple[int, ...]] = {source.session_id: () for source in sources}

@@ -21,9 +21,9 @@ from paceline.engine.layers.projection import Projector
 from paceline.runtime.compute import ComputeThread
 from paceline.text.codec import TextCodec
 from paceline.types.messages import SessionOpen, Verdict
-from paceline.verifier.kv_connector import KvConnector
+from paceline.verifier.native.kv_connector import KvConnector
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 from tests.unit.cache.test_cache_tiers import DictStore
 from tests.unit.verifier.verifier_kit import opening, task
@@ -40,7 +40,7 @@ class Node:
     """A verifier whose cache tiers may be shared with others."""
 
     engine: FakeEngine
-    verifier: Verifier
+    verifier: NativeVerifier
     connector: KvConnector
     thread: ComputeThread
     woken: asyncio.Event
@@ -114,7 +114,7 @@ def node(
     kept = [projector(entry) for entry in projectors]
     engine = FakeEngine(model, kv_tokens=kv_tokens, sleep=None, projectors=kept)
     thread = ComputeThread("test")
-    verifier = Verifier(
+    verifier = NativeVerifier(
         engine,
         engine.info,
         limits=VerifierLimits(),

@@ -11,7 +11,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from paceline.engine.interface import StepPlan
 from paceline.types.errors import Overloaded, StaleLease
 from paceline.types.messages import Resync, SessionOpen, Verdict, VerifyResult, VerifyTask
-from paceline.verifier.verifier import RoundOutput, Verifier
+from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.verifier import RoundOutput
 
 from tests.unit.verifier.verifier_kit import EOS, VOCAB, ScriptedEngine, make_verifier, opening, plain, task
 
@@ -51,7 +52,7 @@ class Client:
 
 
 class Rounds(RuleBasedStateMachine):
-    verifier: Verifier
+    verifier: NativeVerifier
     engine: ScriptedEngine
 
     def __init__(self) -> None:
@@ -183,10 +184,13 @@ class Rounds(RuleBasedStateMachine):
     @rule(seconds=st.sampled_from([1.0, 60.0]))
     def wait(self, seconds: float) -> None:
         self.now += seconds
+        pending = {name for router in ("r0", "r1") for name in self.verifier.pending_session_ids(router)}
         self.verifier.expire(self.now)
         for name, client in self.clients.items():
             client.lost = self.verifier.tokens(name) is None
-            assert client.sent is None or not client.lost
+            if client.lost:
+                assert name not in pending
+                client.sent = None  # its verdict may have been lost on the way
 
     @invariant()
     def sound(self) -> None:

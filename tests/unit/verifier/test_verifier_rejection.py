@@ -16,8 +16,8 @@ from paceline.text.codec import TextCodec
 from paceline.types import wire
 from paceline.types.messages import DraftResult, Fence, PrefixDigest, Proposal, SparseDistribution, Verdict, VerifyTask
 from paceline.types.params import SamplingParams, VerificationMode
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 from tests.unit.draft.draft_kit import opening
 
@@ -26,10 +26,12 @@ PROMPT = (1, 2, 3, 1, 2)
 TARGET = FakeOptions(vocab_size=VOCAB, order=1, spread=1.0, eos=0)
 
 
-def verifier(**limits: Any) -> Verifier:
+def verifier(**limits: Any) -> NativeVerifier:
     engine = FakeEngine(TARGET, sleep=None)
     detokenizer = TextCodec(fake_tokenizer_files()).detokenizer
-    made = Verifier(engine, engine.info, limits=VerifierLimits(**limits), incarnation="v", detokenizer=detokenizer)
+    made = NativeVerifier(
+        engine, engine.info, limits=VerifierLimits(**limits), incarnation="v", detokenizer=detokenizer
+    )
     made.engine = engine  # type: ignore[attr-defined]
     return made
 
@@ -38,7 +40,7 @@ def fence(tokens: list[int], round_id: int) -> Fence:
     return Fence("s", "v", 1, round_id, len(tokens), PrefixDigest(tokens).value)
 
 
-def verify(target: Verifier, tokens: list[int], proposal: Proposal, round_id: int = 1) -> Verdict:
+def verify(target: NativeVerifier, tokens: list[int], proposal: Proposal, round_id: int = 1) -> Verdict:
     """One round, over the wire."""
     message = wire.to_verify_task(VerifyTask(fence(tokens, round_id), proposal))
     assert target.submit("r", wire.from_verify_task(message), 0.0) is None

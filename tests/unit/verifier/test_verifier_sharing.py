@@ -5,14 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from paceline.types.messages import SessionOpen, Verdict
-from paceline.verifier.verifier import RoundOutput, Verifier
+from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.verifier import RoundOutput
 
 from tests.unit.verifier.verifier_kit import VOCAB, ScriptedEngine, make_verifier, opening, plain, task
 
 PROMPT = tuple((5 * position + position // 7) % VOCAB for position in range(40))
 
 
-def one_round(verifier: Verifier, engine: ScriptedEngine, source: SessionOpen) -> RoundOutput:
+def one_round(verifier: NativeVerifier, engine: ScriptedEngine, source: SessionOpen) -> RoundOutput:
     """Open a session and serve its first round."""
     verifier.open(source, 0.0)
     verifier.submit(source.router_id, task(source), 0.0)

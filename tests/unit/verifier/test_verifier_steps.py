@@ -14,7 +14,7 @@ from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.runtime.compute import ComputeThread
 from paceline.types.messages import StepReport, VerifyResult
 from paceline.types.params import SamplingParams
-from paceline.verifier.service import StepLoop
+from paceline.verifier.step_loop import StepLoop
 
 from tests.waiting import PATIENCE_S, until
 
@@ -31,7 +31,6 @@ class Script:
         self.events: list[str] = []
         self.info = SimpleNamespace(model_id="m")
         self.num_waiting_rounds = 0
-        self.feeds = SimpleNamespace(step_ranges=lambda plan: [], addresses=frozenset())
         self._delivered = threading.Event()
 
     def decode_wait_s(self, now: float) -> float:
@@ -43,9 +42,12 @@ class Script:
     def report(self, plan: StepPlan, duration_s: float) -> StepReport:
         return StepReport(plan.step_id)
 
-    def complete(self, plan: StepPlan, result: StepResult, now: float) -> list[Any]:
+    def complete(self, plan: StepPlan, result: StepResult, now: float) -> tuple[list[Any], float]:
         self.events.append(f"complete {plan.step_id}")
-        return []
+        return [SimpleNamespace(result=None)], 0.0
+
+    def prepare(self, plan):
+        return lambda: self.step(plan)
 
     def step(self, plan: StepPlan) -> StepResult:
         if plan.step_id == 2:
@@ -60,9 +62,8 @@ class Script:
 async def test_results_are_delivered_while_the_next_step_runs() -> None:
     script, thread = Script(plan(1), plan(2)), ComputeThread("test")
     loop = StepLoop(
-        cast("Any", script), cast("Any", script), thread, deliver=script.deliver, feature_sender=cast("Any", None),
-        kv_connector=None, observe=None, clock=time.monotonic,
-    )  # fmt: skip
+        cast("Any", script), cast("Any", script), thread, deliver=script.deliver, observe=None, clock=time.monotonic
+    )
     running = asyncio.create_task(loop.run())
     await until(lambda: "deliver 2" in script.events, "both steps' results", lambda: str(script.events))
     assert script.events == ["complete 1", "deliver 1", "complete 2", "deliver 2"]

@@ -27,8 +27,8 @@ from paceline.types.messages import (
     VerifyTask,
 )
 from paceline.types.params import SamplingParams
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
-from paceline.verifier.verifier import Verifier
 
 VOCAB = 12
 EOS = 11
@@ -198,9 +198,9 @@ def plain(opening: SessionOpen, context_length: int = 64) -> tuple[tuple[int, ..
             return out, text
 
 
-def make_verifier(engine: ScriptedEngine | None = None, **limits: Any) -> tuple[Verifier, ScriptedEngine]:
+def make_verifier(engine: ScriptedEngine | None = None, **limits: Any) -> tuple[NativeVerifier, ScriptedEngine]:
     engine = engine or ScriptedEngine()
-    return Verifier(
+    return NativeVerifier(
         engine, engine.info, limits=VerifierLimits(**limits), incarnation="inc-1", detokenizer=Words
     ), engine
 
@@ -237,7 +237,7 @@ def task(
     return VerifyTask(fence, Proposal(tuple(drafts), "scripted"), Trace(f"00-{round_id}"))
 
 
-def run_step(verifier: Verifier, engine: ScriptedEngine, now: float = 0.0) -> list[VerifyResult]:
+def run_step(verifier: NativeVerifier, engine: ScriptedEngine, now: float = 0.0) -> list[VerifyResult]:
     """Run one step and return its results."""
     plan = verifier.plan(now)
     assert plan is not None, "nothing waits"

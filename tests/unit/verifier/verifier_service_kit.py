@@ -22,8 +22,8 @@ from paceline.types.messages import (
 )
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
+from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.service import FILE_CHUNK_BYTES, SERVICE_NAME, VerifierService, add_to
-from paceline.verifier.verifier import Verifier
 
 from tests.unit.verifier.verifier_kit import ScriptedEngine, make_verifier
 from tests.waiting import PATIENCE_S, bounded
@@ -48,7 +48,7 @@ class GatedEngine(ScriptedEngine):
 class Served:
     """A served verifier and a channel to it."""
 
-    verifier: Verifier
+    verifier: NativeVerifier
     engine: ScriptedEngine
     service: VerifierService
     channel: grpc.aio.Channel

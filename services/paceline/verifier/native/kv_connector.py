@@ -28,7 +28,7 @@ from paceline.engine.kv_cache.blocks import KV, Block, Blocks, FullBlock
 from paceline.engine.kv_cache.pages import PendingPrefix
 from paceline.runtime.compute import ComputeThread
 from paceline.types.messages import SessionOpen
-from paceline.verifier.verifier import Verifier
+from paceline.verifier.native.verifier import NativeVerifier
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,13 @@ class KvConnector:
     """Use it from the event loop only. ``thread`` is the engine's, and ``wake`` is called when a session resumes."""
 
     def __init__(
-        self, verifier: Verifier, blocks: Blocks, thread: ComputeThread, tiers: TieredCache, *, wake: Callable[[], None]
+        self,
+        verifier: NativeVerifier,
+        blocks: Blocks,
+        thread: ComputeThread,
+        tiers: TieredCache,
+        *,
+        wake: Callable[[], None],
     ) -> None:
         self._verifier = verifier
         self._blocks = blocks

@@ -19,10 +19,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from paceline.rounds.cost import CostCurve, Ema
+from paceline.verifier.sessions import MIN_TOKEN_BUDGET
 
 MIN_PREFILL_CHUNK = 16  # smaller chunks re-read the prompt's KV cache too often to pay off
 PREFILL_RESERVE_DIVISOR = 4
-MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
 MAX_ITL_SLOWDOWN = 3.0  # default ITL limit during prefills, relative to a decode-only step
 DECODE_WAIT_FRACTION = 0.25  # how long a prefill-only step waits for decodes, relative to a decode-only step
 

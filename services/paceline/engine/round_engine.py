@@ -1,0 +1,84 @@
+"""The interface of engines that schedule their own steps and own their KV cache, such as vLLM.
+
+``interface.Engine`` is told which rows to compute and returns a sample for each. A round engine is given all pending
+rounds. It decides which of them run, chunks prefills, preempts and rolls back by itself, and returns only the accepted
+drafts and one more token. A request is opened by its first round and lives until a batch closes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+from paceline.engine.interface import EngineInfo, Scores
+from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.types.messages import SessionOpen
+
+NO_SCORES = Scores()
+
+
+class EngineFailed(Exception):
+    """The engine is no longer usable, and the process should be replaced."""
+
+
+class Round(NamedTuple):
+    """A pending round. It is repeated in every batch until it has produced tokens or an error.
+
+    It carries the session's whole state, so an engine may forget a request between rounds and recompute it.
+    """
+
+    request_id: int  # unique to one lease of a session
+    opening: SessionOpen
+    tokens: Sequence[int]  # the prompt and the committed output; unchanged while the step runs
+    drafts: Sequence[int]
+    logits_processor: LogitsProcessor | None = None  # reflects ``tokens``
+
+
+@dataclass(frozen=True, slots=True)
+class RoundBatch:
+    step_id: int
+    rounds: Sequence[Round]
+    closed: Sequence[int] = ()  # request ids to forget before the step; unknown ones are ignored
+
+
+class RoundResult(NamedTuple):
+    """What a step did for one round."""
+
+    round_index: int  # in the batch
+    num_rows: int = 0  # tokens computed, including drafts but not fillers
+    num_drafts: int = 0  # leading drafts that were verified
+    # The accepted drafts and the target's next sample, which is NO_TOKEN if every token is masked. Empty while the
+    # prefill continues.
+    tokens: Sequence[int] = ()
+    num_cached_tokens: int | None = None  # prefix cache hits, if this step admitted the request
+    scores: Scores = NO_SCORES
+    error: Exception | None = None  # the engine has forgotten the request
+
+
+@dataclass(frozen=True, slots=True)
+class BatchResult:
+    results: Sequence[RoundResult]  # rounds that did not run are absent
+    duration_s: float
+    num_used_kv_tokens: int
+    num_preemptions: int  # since the engine started
+    num_recomputed_tokens: int  # likewise, because of preemption
+
+
+class RoundEngine(Protocol):
+    """``step`` blocks, and runs on the thread that loaded the engine."""
+
+    @property
+    def info(self) -> EngineInfo: ...
+
+    @property
+    def max_draft_tokens(self) -> int: ...
+
+    def step(self, batch: RoundBatch) -> BatchResult:
+        """Run at most one forward pass. Raises EngineFailed if the engine cannot continue."""
+
+    def cost_curve(self) -> tuple[tuple[int, float], ...]:
+        """Return measured (rows, seconds per step) pairs, by ascending rows."""
+
+    def close(self) -> None:
+        """Stop the engine's worker processes, after the last step."""

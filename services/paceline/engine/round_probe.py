@@ -1,0 +1,108 @@
+"""Start-up checks and timings of a ``RoundEngine``.
+
+A broken injection of drafts changes no text: the engine only stops accepting them. The probe therefore decodes without
+drafts, and then requires that the same tokens are accepted as drafts.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Sequence
+from itertools import count
+
+from paceline.engine.round_engine import BatchResult, EngineFailed, Round, RoundBatch, RoundEngine, RoundResult
+from paceline.types.messages import SessionOpen
+from paceline.types.params import MAX_LOGPROBS, SamplingParams
+
+PROMPT_TOKENS = 12
+# At this temperature the noise picks the token, so tokens vary for any model and rounding almost never changes one.
+NOISY_TEMPERATURE = 100.0
+NUM_SEEDS = 3
+MAX_PREFILL_STEPS = 64
+TIMING_BUDGET_S = 3.0  # larger batches are skipped once it is spent; the router learns their cost while serving
+TIMED_BATCH_SIZES = (4, 16, 64)
+TIMED_STEPS = 3  # the fastest counts, since the first may compile a kernel
+
+_request_ids = count(-1, -1)  # a verifier's ids are not negative
+
+
+class _Session:
+    def __init__(self, params: SamplingParams, prompt: Sequence[int], output: Sequence[int] = ()) -> None:
+        self.request_id = next(_request_ids)
+        self.tokens = [*prompt, *output]
+        # Each has its own tenant, so that none reuses another's KV cache.
+        self.opening = SessionOpen("", 0, "", tuple(self.tokens), len(prompt), params, tenant=f"\0{self.request_id}")
+
+
+def _step(engine: RoundEngine, sessions: Sequence[_Session], drafts: Sequence[int] = ()) -> BatchResult:
+    step = engine.step(RoundBatch(0, [Round(item.request_id, item.opening, item.tokens, drafts) for item in sessions]))
+    for result in step.results:
+        if result.error is not None:
+            raise EngineFailed(f"a request of the start-up probe failed with {result.error!r}") from result.error
+        sessions[result.round_index].tokens += result.tokens
+    return step
+
+
+def _run_round(engine: RoundEngine, session: _Session, drafts: Sequence[int] = ()) -> RoundResult:
+    for _ in range(MAX_PREFILL_STEPS):
+        for result in _step(engine, [session], drafts).results:
+            if result.tokens:
+                return result
+    raise EngineFailed(f"a request of the start-up probe did not run within {MAX_PREFILL_STEPS} steps")
+
+
+def _close(engine: RoundEngine, sessions: Sequence[_Session]) -> None:
+    engine.step(RoundBatch(0, (), [session.request_id for session in sessions]))
+
+
+def _prompt(engine: RoundEngine, seed: int) -> list[int]:
+    return random.Random(seed).choices(range(engine.info.vocab_size), k=PROMPT_TOKENS)  # noqa: S311
+
+
+def probe(engine: RoundEngine) -> bool:
+    """Return whether a position's logprobs are bitwise the same alone, among K + 1 rows and at the end of a prefill.
+
+    Raises EngineFailed if correct drafts are not accepted.
+    """
+    num_drafts = min(engine.max_draft_tokens, engine.info.context_length - PROMPT_TOKENS - 2)
+    for seed in range(NUM_SEEDS):
+        params = SamplingParams(NOISY_TEMPERATURE, seed=seed, max_tokens=num_drafts + 2, logprobs=MAX_LOGPROBS)
+        prompt = _prompt(engine, seed)
+        plain = _Session(params, prompt)
+        expected = [_run_round(engine, plain).scores.samples[0] for _ in range(num_drafts + 2)]
+        output = plain.tokens[len(prompt) :]
+        _close(engine, [plain])
+        drafted = _Session(params, prompt)
+        _run_round(engine, drafted)
+        verified = _run_round(engine, drafted, output[1:-1])
+        _close(engine, [drafted])
+        if drafted.tokens == plain.tokens:
+            resumed = _Session(params, prompt, output[:-1])
+            prefilled = _run_round(engine, resumed)
+            _close(engine, [resumed])
+            return list(verified.scores.samples) == expected[1:] and prefilled.scores.samples[0] == expected[-1]
+    raise EngineFailed(
+        f"the engine accepted {len(verified.tokens) - 1} of {num_drafts} correct drafts in the start-up probe, "
+        "so speculation would only slow it down"
+    )
+
+
+def measure_costs(engine: RoundEngine) -> tuple[tuple[int, float], ...]:
+    """Time greedy steps: one request without drafts, and batches with K drafts per request."""
+    deadline_s = time.monotonic() + TIMING_BUDGET_S
+    num_rows = engine.max_draft_tokens + 1
+    max_len = PROMPT_TOKENS + 2 + TIMED_STEPS * num_rows
+    params = SamplingParams(0.0, max_tokens=max_len - PROMPT_TOKENS)
+    costs: dict[int, float] = {}
+    for num_requests, num_drafts in ((1, 0), (1, num_rows - 1), *((size, num_rows - 1) for size in TIMED_BATCH_SIZES)):
+        if max_len > engine.info.context_length or (num_requests > 1 and time.monotonic() > deadline_s):
+            break
+        sessions = [_Session(params, _prompt(engine, index)) for index in range(num_requests)]
+        fits = sum(bool(result.tokens) for result in _step(engine, sessions).results) == num_requests
+        for _ in range(TIMED_STEPS if fits else 0):
+            step = _step(engine, sessions, sessions[0].tokens[:1] * num_drafts)
+            if rows := sum(result.num_rows for result in step.results):
+                costs[rows] = min(step.duration_s, costs.get(rows, step.duration_s))
+        _close(engine, sessions)
+    return tuple(sorted(costs.items()))

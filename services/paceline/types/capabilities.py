@@ -1,0 +1,41 @@
+"""What a verifier's engine can do. Routers place requests by it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from paceline.types.errors import Unsupported
+from paceline.types.params import SamplingParams
+
+NATIVE = "native"
+VLLM = "vllm"
+
+# The request options that an engine may lack.
+REJECTION_MODE = "verification_mode"
+RELAXED_ACCEPTANCE = "relaxed_acceptance"
+
+
+def required_options(params: SamplingParams) -> dict[str, object]:
+    """Return the options that a request uses and that not every engine supports, with their values."""
+    options: dict[str, object] = {}
+    if params.rejects:
+        options[REJECTION_MODE] = "rejection"
+    if params.relaxed_acceptance is not None:
+        options[RELAXED_ACCEPTANCE] = params.relaxed_acceptance
+    return options
+
+
+@dataclass(frozen=True, slots=True)
+class Capabilities:
+    """The defaults describe the native engine, and so also a verifier that is too old to declare any."""
+
+    engine: str = NATIVE
+    unsupported_options: frozenset[str] = frozenset()
+    # The text is identical whatever the drafts, the batch and the chunking. Otherwise it is lossless up to rounding.
+    identical_text: bool = True
+
+    def require(self, params: SamplingParams) -> None:
+        """Raise Unsupported, naming the option, if the engine cannot serve a request."""
+        for option, value in required_options(params).items():
+            if option in self.unsupported_options:
+                raise Unsupported(option, got=value, hint=f"the {self.engine} engine lacks it; leave it out")

@@ -1,0 +1,181 @@
+"""Hands all pending rounds to a ``RoundEngine`` and commits those that it ran. No I/O, clock or threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import count
+
+from paceline.engine.interface import EngineInfo, SliceResult
+from paceline.engine.round_engine import BatchResult, Round, RoundBatch, RoundResult
+from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.sampling.sampler import NO_TOKEN
+from paceline.text.output_processor import Detokenizer
+from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
+from paceline.verifier.sessions import PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
+from paceline.verifier.verifier import RoundOutput, Verifier, round_output
+
+RETRY_STALLED_S = PREEMPT_IDLE_S / 2  # shorter than the step loop's sleep, so that each of its retries plans a step
+
+
+class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
+    """The engine preempts among sessions that have a round, but cannot tell a slow client from a fast one.
+
+    While rounds wait for KV space, this class therefore closes the requests of idle sessions. Their next round opens a
+    new request, which finds its prefix in the cache unless that has been evicted.
+    """
+
+    def __init__(
+        self,
+        info: EngineInfo,
+        *,
+        limits: VerifierLimits,
+        incarnation: str,
+        detokenizer: Callable[[Sequence[int]], Detokenizer],
+    ) -> None:
+        super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer)
+        self._pending: dict[VerifierSession, None] = {}  # sessions with a round, in order of arrival
+        self._request_ids: dict[VerifierSession, int] = {}  # sessions that the engine may know
+        self._next_request_id = count()
+        self._closed: list[int] = []  # for the next batch
+        self._plan: RoundBatch | None = None  # the running step
+        self._batch: dict[VerifierSession, PendingRound] = {}  # its rounds, in the plan's order
+        self._num_steps = 0
+        self._last_result = BatchResult((), 0.0, 0, 0, 0)
+        self._num_unscheduled = 0  # rounds that the last step did not run
+        self._stalled_since_s: float | None = None  # the last step ran nothing, and no round has arrived since
+        self._num_idle_preemptions = 0
+
+    @property
+    def num_used_kv_tokens(self) -> int:
+        return self._last_result.num_used_kv_tokens
+
+    @property
+    def num_waiting_rounds(self) -> int:
+        num_running = max(0, len(self._batch) - self._num_unscheduled)
+        return max(0, len(self._pending) - num_running)
+
+    def plan(self, now: float) -> RoundBatch | None:
+        assert self._plan is None, f"step {self._plan.step_id} is still running"
+        if self._num_unscheduled and self._pending:
+            self._preempt_longest_idle(now)
+        stalled = self._stalled_since_s is not None and now < self._stalled_since_s + RETRY_STALLED_S
+        if not self._closed and (stalled or not self._pending):
+            return None
+        rounds = []
+        for session in self._pending:
+            pending = session.round
+            assert pending is not None, session.session_id
+            self._batch[session] = pending
+            request_id = self._request_ids.get(session)
+            if request_id is None:
+                request_id = self._request_ids[session] = next(self._next_request_id)
+            drafts = [draft.token for draft in pending.drafts]
+            ledger = session.ledger
+            rounds.append(Round(request_id, ledger.opening, ledger.tokens, drafts, session.logits_processor))
+        self._num_steps += 1
+        self._plan = RoundBatch(self._num_steps, rounds, self._closed)
+        self._closed = []
+        return self._plan
+
+    def complete(self, plan: RoundBatch, result: BatchResult, now: float) -> list[RoundOutput]:
+        entries = self._end_step(plan, result)
+        stalled = not result.results and len(self._pending) <= len(entries)
+        self._stalled_since_s = now if stalled else None
+        outputs = []
+        for item in result.results:
+            session, pending = entries[item.round_index]
+            outcome: Verdict | Resync | None = None
+            if session in self._pending:
+                if pending.started_s is None:
+                    pending.started_s = now - result.duration_s
+                pending.step_s += result.duration_s
+                session.last_active_s = now
+                try:
+                    with panics_as_errors():
+                        outcome = self._advance(session, pending, item)
+                except Exception as error:  # noqa: BLE001  # any error fails only this session
+                    outcome = self._fail_session(session, error)
+            outputs.append(round_output(session, pending, item.num_rows, outcome, now))
+        return outputs
+
+    def fail(self, plan: RoundBatch, now: float) -> list[RoundOutput]:
+        last = self._last_result
+        nothing = BatchResult((), 0.0, last.num_used_kv_tokens, last.num_preemptions, last.num_recomputed_tokens)
+        outputs = []
+        for session, pending in self._end_step(plan, nothing):
+            outcome = None
+            if self._is_open(session):
+                self._drop([session], failed=True)
+                outcome = Resync(ResyncReason.UNKNOWN_SESSION)
+            outputs.append(round_output(session, pending, 0, outcome, now))
+        return outputs
+
+    def report(self, plan: RoundBatch, duration_s: float) -> StepReport:
+        result = self._last_result
+        return StepReport(
+            step_id=plan.step_id,
+            sessions=len(result.results),
+            tokens=sum(item.num_rows for item in result.results),
+            duration_us=to_us(duration_s),
+            waiting=self._num_unscheduled,
+            preemptions=result.num_preemptions + self._num_idle_preemptions,
+            recomputed_tokens=result.num_recomputed_tokens,
+        )
+
+    def check_integrity(self) -> None:
+        super().check_integrity()
+        state = f"{self.sessions} sessions, {len(self._pending)} rounds, {len(self._request_ids)} requests"
+        assert self._pending.keys() == {session for session in self._table if session.round is not None}, state
+        assert all(map(self._is_open, self._request_ids)), state
+
+    def _on_round(self, session: VerifierSession) -> None:
+        self._pending[session] = None
+        self._stalled_since_s = None
+
+    def _may_commit(self, session: VerifierSession) -> bool:
+        return session in self._batch
+
+    def _on_replace(self, session: VerifierSession) -> None:
+        self._on_close(session, failed=False)
+
+    def _on_close(self, session: VerifierSession, *, failed: bool) -> None:
+        self._pending.pop(session, None)
+        self._close_request(session)
+
+    def _advance(self, session: VerifierSession, pending: PendingRound, item: RoundResult) -> Verdict | Resync | None:
+        """Apply a step's result to one round. Return None if its prefill continues in a later step."""
+        if item.error is not None:
+            raise item.error
+        if item.num_cached_tokens is not None:
+            session.num_cached_tokens = item.num_cached_tokens
+        session.running = True
+        if not item.tokens:
+            return None
+        del self._pending[session]
+        # The samples after a rejected draft are never read.
+        samples = (*item.tokens, *(NO_TOKEN,) * (item.num_drafts + 1 - len(item.tokens)))
+        outcome = self._commit(session, pending, item.num_drafts, SliceResult(samples, item.scores))
+        if session.output.finish is not None:
+            self._close_request(session)
+        return outcome
+
+    def _end_step(self, plan: RoundBatch, result: BatchResult) -> list[tuple[VerifierSession, PendingRound]]:
+        assert plan is self._plan, f"step {plan.step_id} is not running"
+        entries = list(self._batch.items())
+        self._plan = None
+        self._batch = {}
+        self._last_result = result
+        self._num_unscheduled = len(entries) - len(result.results)
+        return entries
+
+    def _preempt_longest_idle(self, now: float) -> None:
+        cutoff_s = now - PREEMPT_IDLE_S
+        idle = [session for session in self._request_ids if session.round is None and session.last_active_s <= cutoff_s]
+        if idle:
+            self._num_idle_preemptions += 1
+            self._close_request(min(idle, key=lambda session: session.last_active_s))
+
+    def _close_request(self, session: VerifierSession) -> None:
+        request_id = self._request_ids.pop(session, None)
+        if request_id is not None:
+            self._closed.append(request_id)

@@ -1,0 +1,1 @@
+"""The verifier for Paceline's own engines, for which it schedules tokens and manages the KV cache itself."""

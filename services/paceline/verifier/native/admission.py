@@ -1,0 +1,141 @@
+"""KV cache admission and preemption. No I/O, clock or threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Protocol
+
+from paceline.engine.kv_cache.pages import KvRequest
+from paceline.verifier.sessions import PREEMPT_IDLE_S, SessionTable, VerifierSession
+
+HEADROOM_TOKENS = 64  # admission leaves every running session KV pages for this many more tokens
+
+
+class KvAllocator(Protocol):
+    """The methods of ``Engine`` that manage the KV cache."""
+
+    def admit(self, request: KvRequest) -> int | None: ...
+    def reserve(self, session_id: str, max_len: int) -> bool: ...
+    def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None: ...
+    def free(self, session_id: str, *, keep: bool = True, finished: bool = True) -> None: ...
+    @property
+    def num_used_kv_tokens(self) -> int: ...
+
+
+class KvAdmission:
+    """Admits and preempts a verifier's sessions between steps.
+
+    KV pages are allocated for existing tokens, not for ``max_tokens``, so more sessions run than would fit at full
+    length. When pages run out, an idle session is preempted, or else the newest. It keeps its tokens, sampler, lease,
+    pending round and queue position. Its pages stay in the prefix cache until they are evicted, and recomputation is
+    bitwise reproducible, so preemption affects only latency.
+
+    Every session eventually finishes: the oldest active one is never preempted for another, and one that could not
+    fit alone is refused when it is opened.
+    """
+
+    def __init__(
+        self, kv: KvAllocator, table: SessionTable, *, share_prefixes: bool, on_preempt: Callable[[str], None]
+    ) -> None:
+        self._kv = kv
+        self._table = table
+        self._share_prefixes = share_prefixes
+        self._on_preempt = on_preempt
+        self._pinned: frozenset[str] = frozenset()  # sessions in the running step
+        self._deferred_frees: dict[str, bool] = {}  # pinned session id -> whether the session has finished
+        self.num_preemptions = 0
+        self.num_recomputed_tokens = 0
+
+    def publish(self, session: VerifierSession) -> None:
+        """Add the session's computed tokens to the prefix cache."""
+        self._kv.publish(session.session_id, session.ledger.tokens, session.num_computed_tokens)
+
+    def free(self, session: VerifierSession, *, keep: bool = True, finished: bool = True) -> None:
+        """Free a session's KV pages, after the step if it is pinned. They stay cached if ``keep`` is set."""
+        if not session.running:
+            return
+        if session.session_id in self._pinned:
+            self._deferred_frees[session.session_id] = finished
+        else:
+            self._kv.free(session.session_id, keep=keep, finished=finished)
+
+    def pin(self, session_ids: Collection[str]) -> None:
+        """Defer freeing the KV pages of a step's sessions until ``unpin``."""
+        assert not self._pinned, sorted(self._pinned)
+        self._pinned = frozenset(session_ids)
+
+    def unpin(self, *, failed: bool = False) -> None:
+        self._pinned = frozenset()
+        for session_id, finished in self._deferred_frees.items():
+            self._kv.free(session_id, keep=not failed, finished=finished)
+        self._deferred_frees.clear()
+
+    def reserve_or_preempt(self, sessions: Sequence[VerifierSession], now: float) -> None:
+        """Reserve KV pages for the committed tokens of those sessions that are running, preempting as needed."""
+        for session in sessions:
+            while session.running and not self._kv.reserve(session.session_id, len(session.ledger.tokens)):
+                self._preempt(self._longest_idle(now) or max(self._running(), key=lambda other: other.arrival_index))
+
+    def reserve_drafts(self, session: VerifierSession, num_drafts: int) -> int:
+        """Reserve KV pages for all drafts or none, without preempting, and return how many fit."""
+        return num_drafts if self._kv.reserve(session.session_id, len(session.ledger.tokens) + num_drafts) else 0
+
+    def admit(self, session: VerifierSession, now: float) -> bool:
+        """Try to allocate KV pages for a waiting session, preempting only idle ones."""
+        while True:
+            running = self._running()
+            headroom = sum(min(HEADROOM_TOKENS, other.output.remaining) for other in (*running, session))
+            request = KvRequest(
+                session_id=session.session_id,
+                tokens=session.ledger.tokens,
+                max_len=len(session.ledger.tokens),
+                tenant=session.ledger.opening.tenant,
+                share=self._share_prefixes and session.prompt_logprobs is None,
+                headroom=headroom if running else 0,
+            )
+            num_cached_tokens = self._kv.admit(request)
+            if num_cached_tokens is not None:
+                break
+            idle = self._longest_idle(now)
+            if idle is None:
+                return False
+            self._preempt(idle)
+        session.running = True
+        session.num_computed_tokens = session.num_cached_tokens = num_cached_tokens
+        self.num_recomputed_tokens += max(0, session.num_preempted_tokens - num_cached_tokens)
+        session.num_preempted_tokens = 0
+        return True
+
+    def count_decode_tokens(self, now: float) -> tuple[int, int]:
+        """Return the decode tokens of queued rounds, and an estimate for the rounds still in flight from routers."""
+        num_queued = num_in_flight = 0
+        for session in self._running():
+            if session.num_uncomputed_tokens == 1 and session.round is not None:
+                num_queued += 1 + len(session.round.drafts)
+            elif session.num_uncomputed_tokens == 1 and session.output.finish is None:
+                num_in_flight += session.last_active_s > now - PREEMPT_IDLE_S
+        return num_queued, num_in_flight
+
+    def check_integrity(self) -> None:
+        state = f"{self._pinned=} {self._deferred_frees=}"
+        assert self._deferred_frees.keys() <= self._pinned, state
+        for session in self._running():
+            assert session.session_id not in self._deferred_frees, f"{session.session_id}: {state}"
+
+    def _running(self) -> list[VerifierSession]:
+        return [session for session in self._table if session.running]
+
+    def _longest_idle(self, now: float) -> VerifierSession | None:
+        cutoff_s = now - PREEMPT_IDLE_S
+        idle = [session for session in self._running() if session.round is None and session.last_active_s <= cutoff_s]
+        return min(idle, key=lambda session: session.last_active_s, default=None)
+
+    def _preempt(self, session: VerifierSession) -> None:
+        self.num_preemptions += 1
+        session.num_preempted_tokens = session.num_computed_tokens
+        self.free(session, finished=False)
+        session.running = False
+        session.num_computed_tokens = 0
+        if session.prompt_logprobs is not None:
+            session.prompt_logprobs = []
+        self._on_preempt(session.session_id)

@@ -1,0 +1,88 @@
+"""Runs a native verifier's steps on its engine, and moves their context features and KV blocks."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from paceline.cache.tiers import TieredCache
+from paceline.engine import isolation
+from paceline.engine.interface import Engine, StepPlan, StepResult
+from paceline.runtime.compute import ComputeThread
+from paceline.runtime.trust import Connect
+from paceline.runtime.worker import Runner
+from paceline.types.messages import SessionOpen
+from paceline.verifier.feature_sender import FeatureSender
+from paceline.verifier.feeds import FeatureRange
+from paceline.verifier.native.kv_connector import KvConnector
+from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.verifier import RoundOutput
+
+log = logging.getLogger(__name__)
+
+
+class StepOutcome(NamedTuple):
+    result: StepResult
+    features: Sequence[tuple[FeatureRange, bytes]] = ()
+
+
+class NativeExecutor:
+    """Implements ``step_loop.Executor``. ``wake`` is called when a session's prefix has been loaded."""
+
+    def __init__(
+        self,
+        verifier: NativeVerifier,
+        engine: Engine,
+        thread: ComputeThread,
+        *,
+        connect: Connect,
+        tiers: TieredCache | None,
+        wake: Callable[[], None],
+    ) -> None:
+        self._verifier = verifier
+        self._engine = engine
+        self._feature_sender = FeatureSender(verifier.feeds, engine, thread, connect=connect)
+        self._kv_connector = None if tiers is None else KvConnector(verifier, engine.blocks, thread, tiers, wake=wake)
+
+    @property
+    def runners(self) -> Sequence[Runner]:
+        return [self._feature_sender] if self._kv_connector is None else [self._feature_sender, self._kv_connector]
+
+    def on_open(self, opening: SessionOpen) -> None:
+        if self._kv_connector is not None:
+            self._kv_connector.start_load(opening)
+
+    def wake(self) -> None:
+        if self._verifier.feeds.addresses:
+            self._feature_sender.wake()
+
+    def prepare(self, plan: StepPlan) -> Callable[[], StepOutcome]:
+        ranges = self._verifier.feeds.step_ranges(plan)
+        return partial(self._execute, plan, ranges, self._feature_sender.prepare_read(ranges) if ranges else None)
+
+    def complete(self, plan: StepPlan, outcome: StepOutcome, now: float) -> tuple[list[RoundOutput], float]:
+        outputs = self._verifier.complete(plan, outcome.result, now)
+        if self._kv_connector is not None:
+            self._kv_connector.save_new_blocks(plan)
+        for feature_range, data in outcome.features:
+            self._verifier.feeds.send_step_features(feature_range, data)
+        self.wake()
+        return outputs, outcome.result.duration_s
+
+    async def flush(self) -> None:
+        if self._kv_connector is not None:
+            await self._kv_connector.flush()
+
+    def _execute(
+        self, plan: StepPlan, ranges: Sequence[FeatureRange], read_features: Callable[[], list[bytes]] | None
+    ) -> StepOutcome:
+        result = isolation.step(self._engine, plan)  # a session that breaks the step fails alone
+        if read_features is None:
+            return StepOutcome(result)
+        try:
+            return StepOutcome(result, list(zip(ranges, read_features(), strict=True)))
+        except Exception:  # the tokens are still valid; features are optional and can be backfilled
+            log.exception("step %d: failed to read context features", plan.step_id)
+            return StepOutcome(result)

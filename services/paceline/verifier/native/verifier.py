@@ -1,0 +1,260 @@
+"""Plans the steps of an ``Engine`` and applies their results. No I/O, clock or threads.
+
+Only ``plan`` allocates KV pages and preempts; the pages of sessions outside the running step may be freed at any time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from paceline.engine.interface import EngineInfo, Slice, SliceResult, StepPlan, StepResult
+from paceline.rounds.cost import CostCurve
+from paceline.runtime.failure_isolation import panics_as_errors
+from paceline.text.output_processor import Detokenizer
+from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
+from paceline.verifier.native.admission import KvAdmission, KvAllocator
+from paceline.verifier.native.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
+from paceline.verifier.sessions import PendingRound, VerifierLimits, VerifierSession, to_us
+from paceline.verifier.verifier import RoundOutput, Verifier, round_output
+
+
+class _BatchEntry(NamedTuple):
+    session: VerifierSession
+    round: PendingRound
+    allocation: TokenAllocation
+
+    def output(self, outcome: Verdict | Resync | None, now: float) -> RoundOutput:
+        return round_output(self.session, self.round, self.allocation.total_tokens, outcome, now)
+
+
+class NativeVerifier(Verifier[StepPlan, StepResult]):
+    """``cost_curve`` holds measured (tokens, seconds) of steps. If it is empty, the curve is learned while serving."""
+
+    def __init__(
+        self,
+        kv: KvAllocator,
+        info: EngineInfo,
+        *,
+        limits: VerifierLimits,
+        incarnation: str,
+        detokenizer: Callable[[Sequence[int]], Detokenizer],
+        cost_curve: Sequence[tuple[int, float]] = (),
+    ) -> None:
+        super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer)
+        self._kv = kv
+        self._pacer = PrefillPacer(CostCurve(cost_curve), limits.max_itl_s)
+        self._admission = KvAdmission(
+            kv,
+            self._table,
+            share_prefixes=limits.share_prefixes,
+            on_preempt=partial(self.feeds.set_computed, num_tokens=0),
+        )
+        self._queue = FairQueue()
+        self._plan: StepPlan | None = None  # the running step
+        self._batch: dict[str, _BatchEntry] = {}  # its rounds by session id, in the plan's order
+        self._num_steps = 0
+        self._loading_kv: set[str] = set()
+
+    @property
+    def num_used_kv_tokens(self) -> int:
+        return self._kv.num_used_kv_tokens
+
+    @property
+    def num_waiting_rounds(self) -> int:
+        return len(self._queue)
+
+    def tenant(self, session_id: str) -> str | None:
+        session = self._table.get(session_id)
+        return session.ledger.opening.tenant if session else None
+
+    def tenants_and_tokens(self) -> list[tuple[str, tuple[int, ...]]]:
+        return [(session.ledger.opening.tenant, tuple(session.ledger.tokens)) for session in self._table]
+
+    def estimate_prefill_s(self, num_tokens: int) -> float:
+        return num_tokens * self._pacer.prefill_token_s()
+
+    def begin_kv_load(self, session_id: str) -> None:
+        """Keep a session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
+        self._loading_kv.add(session_id)
+
+    def end_kv_load(self, session_id: str) -> None:
+        self._loading_kv.discard(session_id)
+
+    def decode_wait_s(self, now: float) -> float:
+        """Return how long the next step should wait for decodes in flight: 0 unless it would be prefill-only."""
+        num_queued, num_in_flight = self._admission.count_decode_tokens(now)
+        prefill_only = num_in_flight and not num_queued and self._schedulable()
+        return self._pacer.decode_wait_s(num_in_flight) if prefill_only else 0.0
+
+    def plan(self, now: float) -> StepPlan | None:
+        assert self._plan is None, f"step {self._plan.step_id} is still running"
+        sessions = [self._table[session_id] for session_id in self._schedulable()]
+        self._admission.reserve_or_preempt(sessions, now)
+        entries = [self._batch_entry(session, now) for session in sessions]
+        num_queued, num_in_flight = self._admission.count_decode_tokens(now)
+        max_prefill_tokens = self._pacer.max_prefill_tokens(num_queued + num_in_flight, in_flight=num_in_flight > 0)
+        schedule_step([entry.allocation for entry in entries], self.limits.step_tokens, max_prefill_tokens)
+        self._batch = {entry.session.session_id: entry for entry in entries if entry.allocation.total_tokens}
+        if not self._batch:
+            return None
+        self._queue.rotate()
+        for session_id, entry in self._batch.items():
+            self._queue.remove(entry.session.router_id, session_id)
+            if entry.round.started_s is None:
+                entry.round.started_s = now
+        self._admission.pin(self._batch.keys())
+        self._num_steps += 1
+        slices = (_build_slice(entry.session, entry.allocation, self.info.vocab_size) for entry in self._batch.values())
+        self._plan = StepPlan(self._num_steps, tuple(slices))
+        return self._plan
+
+    def complete(self, plan: StepPlan, result: StepResult, now: float) -> list[RoundOutput]:
+        entries = self._end_step(plan)
+        assert len(result.samples) == len(entries), (len(result.samples), len(entries))
+        num_decode_tokens = sum(entry.allocation.total_tokens for entry in entries if entry.allocation.is_decode)
+        self._pacer.observe(num_decode_tokens, plan.rows - num_decode_tokens, result.duration_s)
+        outputs = []
+        for entry, slice_result in zip(entries, result.by_slice(), strict=True):
+            outcome: Verdict | Resync | None = None
+            if self._is_open(entry.session):
+                entry.round.step_s += result.duration_s
+                try:
+                    with panics_as_errors():
+                        outcome = self._advance(entry, slice_result, now)
+                except Exception as error:  # noqa: BLE001  # any error fails only this session
+                    outcome = self._fail_session(entry.session, error)
+            outputs.append(entry.output(outcome, now))
+        return outputs
+
+    def fail(self, plan: StepPlan, now: float) -> list[RoundOutput]:
+        outputs = []
+        for entry in self._end_step(plan, failed=True):
+            outcome = None
+            if self._is_open(entry.session):
+                self._drop([entry.session], failed=True)
+                outcome = Resync(ResyncReason.UNKNOWN_SESSION)
+            outputs.append(entry.output(outcome, now))
+        return outputs
+
+    def report(self, plan: StepPlan, duration_s: float) -> StepReport:
+        return StepReport(
+            step_id=plan.step_id,
+            sessions=len(plan.slices),
+            tokens=plan.rows,
+            duration_us=to_us(duration_s),
+            waiting=sum(session.round is not None and not session.running for session in self._table),
+            preemptions=self._admission.num_preemptions,
+            recomputed_tokens=self._admission.num_recomputed_tokens,
+        )
+
+    def check_integrity(self) -> None:
+        self._admission.check_integrity()
+        super().check_integrity()
+        state = f"{self.sessions} sessions, {self.num_waiting_rounds} waiting rounds, batch {sorted(self._batch)}"
+        assert bool(self._batch) == (self._plan is not None), state
+        num_queued = 0
+        for session in self._table:
+            in_batch = self._in_batch(session)
+            queued = (session.router_id, session.session_id) in self._queue
+            has_round = session.round is not None
+            assert queued + in_batch == has_round, f"{session.session_id}: {queued=} {in_batch=} {has_round=}; {state}"
+            num_queued += queued
+        assert num_queued == len(self._queue), f"{num_queued=}; {state}"
+
+    def _schedulable(self) -> list[str]:
+        return [session_id for session_id in self._queue.order() if session_id not in self._loading_kv]
+
+    def _batch_entry(self, session: VerifierSession, now: float) -> _BatchEntry:
+        assert session.round is not None, session.session_id
+        allocation = TokenAllocation(session.num_uncomputed_tokens, len(session.round.drafts), session.arrival_index)
+        if session.running:
+            allocation.num_draft_tokens = self._admission.reserve_drafts(session, allocation.num_draft_tokens)
+        else:
+            allocation.admit = partial(self._admit, session, now)
+        return _BatchEntry(session, session.round, allocation)
+
+    def _admit(self, session: VerifierSession, now: float, allocation: TokenAllocation) -> bool:
+        """Try to admit a waiting session, and deduct its prefix cache hits from ``allocation``."""
+        if not self._admission.admit(session, now):
+            return False
+        self.feeds.set_computed(session.session_id, session.num_computed_tokens)
+        allocation.num_uncomputed_tokens = session.num_uncomputed_tokens
+        allocation.num_draft_tokens = self._admission.reserve_drafts(session, allocation.num_draft_tokens)
+        return True
+
+    def _on_round(self, session: VerifierSession) -> None:
+        self._queue.push(session.router_id, session.session_id)
+
+    def _may_commit(self, session: VerifierSession) -> bool:
+        return self._in_batch(session) and self._batch[session.session_id].allocation.is_sampled
+
+    def _on_replace(self, session: VerifierSession) -> None:
+        self._queue.remove(session.router_id, session.session_id)
+        self._admission.free(session, finished=False)
+
+    def _on_close(self, session: VerifierSession, *, failed: bool) -> None:
+        self._queue.remove(session.router_id, session.session_id)
+        self.end_kv_load(session.session_id)
+        self._admission.free(session, keep=not failed)
+
+    def _advance(self, entry: _BatchEntry, result: SliceResult, now: float) -> Verdict | Resync | None:
+        """Apply a step's result to one round. Return None if its prefill continues in a later step."""
+        session, pending, allocation = entry
+        session.last_active_s = now
+        if not allocation.is_sampled:
+            session.advance_prefill(allocation.num_scheduled_tokens, result)
+            self._admission.publish(session)
+            self.feeds.set_computed(session.session_id, session.num_computed_tokens)
+            self._queue.push(session.router_id, session.session_id)
+            return None
+        outcome = self._commit(session, pending, allocation.num_scheduled_drafts, result)
+        self._admission.publish(session)
+        return outcome
+
+    def _end_step(self, plan: StepPlan, *, failed: bool = False) -> list[_BatchEntry]:
+        assert plan is self._plan, f"step {plan.step_id} is not running"
+        entries = list(self._batch.values())
+        self._plan = None
+        self._batch = {}
+        self._admission.unpin(failed=failed)
+        return entries
+
+    def _in_batch(self, session: VerifierSession) -> bool:
+        entry = self._batch.get(session.session_id)
+        return entry is not None and entry.session is session
+
+
+def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_size: int) -> Slice:
+    assert session.round is not None
+    opening = session.ledger.opening
+    start = session.num_computed_tokens
+    drafts = session.round.drafts[: allocation.num_scheduled_drafts]
+    engine_judges_drafts = opening.sampling.rejects or opening.sampling.relaxed_acceptance is not None
+    # An out-of-vocabulary draft is never accepted, so any token can stand in for it.
+    draft_ids = tuple(draft.token if draft.token < vocab_size else 0 for draft in drafts)
+    return Slice(
+        session_id=session.session_id,
+        start=start,
+        tokens=tuple(session.ledger.tokens[start : start + allocation.num_scheduled_tokens]) + draft_ids,
+        samples=allocation.num_scheduled_drafts + 1 if allocation.is_sampled else 0,
+        sampling=opening.sampling,
+        prompt_len=opening.prompt_len,
+        choice=opening.choice,
+        logits_processors=session.logits_processor.rows(draft_ids)
+        if session.logits_processor and allocation.is_sampled
+        else (),
+        logprobs=opening.sampling.logprobs,
+        scored=_prompt_logprob_targets(session, allocation.num_scheduled_tokens),
+        prompt_logprobs=opening.sampling.prompt_logprobs or 0,
+        drafts=drafts if engine_judges_drafts else (),
+    )
+
+
+def _prompt_logprob_targets(session: VerifierSession, num_tokens: int) -> tuple[int, ...]:
+    """Return the prompt tokens that the next ``num_tokens`` positions predict, if their logprobs are wanted."""
+    if session.prompt_logprobs is None:
+        return ()
+    start = session.num_computed_tokens + 1
+    return tuple(session.ledger.tokens[start : min(start + num_tokens, session.ledger.opening.prompt_len)])

@@ -1,0 +1,180 @@
+"""The loop that runs a verifier's steps in the engine's thread."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from paceline.engine.round_engine import EngineFailed
+from paceline.runtime.compute import ComputeThread
+from paceline.runtime.worker import Runner
+from paceline.types.facts import StepRun
+from paceline.types.messages import SessionOpen, StepReport, VerifyResult
+from paceline.verifier.sessions import PREEMPT_IDLE_S
+from paceline.verifier.verifier import RoundOutput, Verifier
+
+log = logging.getLogger(__name__)
+
+MAX_CONSECUTIVE_FAILURES = 3  # failed engine steps; errors of single sessions do not count
+STEP_TIMEOUT_S = 120.0
+
+PlanT_contra = TypeVar("PlanT_contra", contravariant=True)
+OutcomeT = TypeVar("OutcomeT")
+
+
+class Executor(Protocol[PlanT_contra, OutcomeT]):
+    """The I/O between a verifier and its engine: steps, context features and cache tiers. Used on the event loop."""
+
+    @property
+    def runners(self) -> Sequence[Runner]:
+        """Its background tasks."""
+
+    def on_open(self, opening: SessionOpen) -> None: ...
+
+    def wake(self) -> None:
+        """Called after rounds were submitted."""
+
+    def prepare(self, plan: PlanT_contra) -> Callable[[], OutcomeT]:
+        """Return the function that runs a step in the engine's thread."""
+
+    def complete(self, plan: PlanT_contra, outcome: OutcomeT, now: float) -> tuple[list[RoundOutput], float]:
+        """Commit a step. Return its outputs and its duration in seconds."""
+
+    async def flush(self) -> None:
+        """Write the sessions' KV blocks to the cache tiers, in bounded time."""
+
+
+@dataclass(frozen=True, slots=True)
+class _RunningStep:
+    plan: Any
+    start_ns: int  # wall clock, for tracing
+    started_s: float  # monotonic clock
+    future: asyncio.Future[Any]
+
+
+class StepLoop:
+    """Plans, runs and completes steps. Rounds for the next step queue up while the engine's thread runs one.
+
+    Args:
+        thread: The engine's thread, which ``close`` closes.
+        deliver: Sends a step's results, grouped by router id.
+        observe: Called after every step.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        verifier: Verifier[Any, Any],
+        executor: Executor[Any, Any],
+        thread: ComputeThread,
+        *,
+        deliver: Callable[[Mapping[str, Sequence[VerifyResult]], StepReport], None],
+        observe: Callable[[StepRun], None] | None,
+        clock: Callable[[], float],
+        step_timeout_s: float = STEP_TIMEOUT_S,
+    ) -> None:
+        self._verifier = verifier
+        self._executor = executor
+        self._thread = thread
+        self._deliver = deliver
+        self._observe = observe
+        self._clock = clock
+        self._step_timeout_s = step_timeout_s
+        self._has_work = asyncio.Event()
+        self._num_failures = 0
+
+    def wake(self) -> None:
+        self._has_work.set()
+
+    def close(self) -> None:
+        """Close the engine's thread without interrupting a running step."""
+        self._thread.close()
+
+    async def run(self) -> None:
+        """Run steps until cancelled. Raise EngineFailed if one times out or too many fail in a row.
+
+        The next step is launched before the previous step's results are sent, so that the two overlap. Only a
+        prefill-only step first waits briefly, for the decodes that those results trigger.
+        """
+        send_results: Callable[[], None] | None = None
+        while True:
+            if send_results is not None and (wait_s := self._verifier.decode_wait_s(self._clock())):
+                send_results()
+                send_results = None
+                await self._wait_for_decodes(wait_s)
+            plan = self._verifier.plan(self._clock())
+            step = None if plan is None else self._launch(plan)
+            if send_results is not None:
+                send_results()
+            if step is not None:
+                send_results = await self._finish(step)
+            elif send_results is not None:
+                send_results = None  # sending may have triggered new rounds, so plan again before sleeping
+            else:
+                self._has_work.clear()
+                with suppress(TimeoutError):  # a waiting session may be admitted once an idle one can be preempted
+                    async with asyncio.timeout(PREEMPT_IDLE_S if self._verifier.num_waiting_rounds else None):
+                        await self._has_work.wait()
+
+    async def _wait_for_decodes(self, timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._verifier.decode_wait_s(self._clock()):
+                    self._has_work.clear()
+                    await self._has_work.wait()
+
+    def _launch(self, plan: Any) -> _RunningStep:
+        start_ns = time.time_ns()
+        started_s = self._clock()
+        future = self._thread.start(self._executor.prepare(plan), limit_s=self._step_timeout_s)
+        return _RunningStep(plan, start_ns, started_s, future)
+
+    async def _finish(self, step: _RunningStep) -> Callable[[], None]:
+        """Wait for a step, commit it, and return a function that sends its results."""
+        plan = step.plan
+        try:
+            outcome = await step.future
+        except Exception as error:
+            self._num_failures += 1
+            # A stuck engine may still write to the freed KV pages, but no further step is planned after a timeout.
+            outputs = self._verifier.fail(plan, self._clock())
+            log.exception("step %d failed; its %d sessions must be reopened", plan.step_id, len(outputs))
+            send_results = partial(self._report, step, outputs, self._clock() - step.started_s, repr(error))
+            if isinstance(error, TimeoutError | EngineFailed):
+                send_results()
+                raise EngineFailed(f"step {plan.step_id}: {error}") from error
+            if self._num_failures >= MAX_CONSECUTIVE_FAILURES:
+                send_results()
+                raise EngineFailed(f"{self._num_failures} steps in a row failed, the last with {error!r}") from error
+            return send_results
+        self._num_failures = 0
+        outputs, duration_s = self._executor.complete(plan, outcome, self._clock())
+        return partial(self._report, step, outputs, duration_s)
+
+    def _report(self, step: _RunningStep, outputs: Sequence[RoundOutput], duration_s: float, error: str = "") -> None:
+        if not outputs:  # the step only closed requests, or found no KV space
+            return
+        report = self._verifier.report(step.plan, duration_s)
+        results_by_router: dict[str, list[VerifyResult]] = {}
+        for output in outputs:
+            if output.result is not None:
+                results_by_router.setdefault(output.router_id, []).append(output.result)
+        self._deliver(results_by_router, report)
+        if self._observe is None:
+            return
+        self._observe(
+            StepRun(
+                step=report,
+                model_id=self._verifier.info.model_id,
+                start_ns=step.start_ns,
+                end_ns=time.time_ns(),
+                parts=tuple(output.part for output in outputs),
+                error=error,
+            )
+        )

@@ -1,0 +1,73 @@
+"""Builds vLLM's engine arguments from a verifier's configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import NoReturn
+
+from vllm.engine.arg_utils import EngineArgs
+from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+from paceline.config.verifier import VerifierConfig
+from paceline.types.errors import InvalidRequest
+from paceline.vllm_adapter.registration import VERIFIER_METHOD
+
+FIELD = "engine.vllm.args"
+_OWN_SAMPLER = "Paceline does the sampling"
+_MORE_VERIFIERS = "run more verifiers instead"
+# Arguments that must keep their defaults, with the reason or the alternative.
+RESERVED = {
+    "model": "set engine.model",
+    "tokenizer": "the tokenizer comes from engine.model",
+    "revision": "download that revision and set engine.model to its folder",
+    "speculative_config": "drafts come from draft workers; see engine.vllm.num_speculative_tokens",
+    "worker_cls": "Paceline brings its own worker",
+    "logits_processors": _OWN_SAMPLER,
+    "logprobs_mode": _OWN_SAMPLER,
+    "watermark_config": _OWN_SAMPLER,
+    "kv_transfer_config": "Paceline's cache tiers are the KV connector; see the `cache` section",
+    "enable_lora": "merge the adapter into its base model",
+    "pipeline_parallel_size": "drafts cannot be injected into a pipeline; use --tensor-parallel-size",
+    "data_parallel_size": _MORE_VERIFIERS,
+}
+
+
+class _Parser(FlexibleArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        raise InvalidRequest(FIELD, expected="vLLM's engine arguments", got=message)
+
+
+def parse(arguments: Sequence[str]) -> EngineArgs:
+    """Parse a user's arguments as ``vllm serve`` would. Raises InvalidRequest for invalid or reserved ones."""
+    parser = EngineArgs.add_cli_args(_Parser(add_help=False))
+    parsed = vars(parser.parse_args(list(arguments)))
+    defaults = vars(parser.parse_args([]))
+    for name, hint in RESERVED.items():
+        if parsed[name] != defaults[name]:
+            raise InvalidRequest(FIELD, expected=f"no --{name.replace('_', '-')}", got=parsed[name], hint=hint)
+    if parsed["async_scheduling"]:
+        hint = "a step's drafts depend on the previous step's tokens"
+        raise InvalidRequest(FIELD, expected="no --async-scheduling", got=True, hint=hint)
+    return EngineArgs(**{field.name: parsed[field.name] for field in fields(EngineArgs) if field.name in parsed})
+
+
+def build(config: VerifierConfig, folder: Path) -> EngineArgs:
+    """Combine the user's arguments with Paceline's. Where both can set a value, the user's argument wins."""
+    engine = config.engine
+    args = parse(engine.vllm.args)
+    args.model = str(folder)
+    args.skip_tokenizer_init = True
+    args.async_scheduling = False
+    args.worker_cls = "paceline.vllm_adapter.worker.VerifierWorker"
+    args.logits_processors = ["paceline.vllm_adapter.logits_processor:AgreementProcessor"]
+    args.speculative_config = {"method": VERIFIER_METHOD, "num_speculative_tokens": engine.vllm.num_speculative_tokens}
+    args.language_model_only = True  # requests are text, so a multimodal model needs no encoder
+    if args.dtype == "auto" and engine.dtype != "bfloat16":  # bfloat16 is only the default, which older GPUs lack
+        args.dtype = engine.dtype
+    if args.max_num_seqs is None:
+        args.max_num_seqs = min(config.max_sessions, config.max_queue)
+    if not config.share_prefixes:
+        args.enable_prefix_caching = False
+    return args

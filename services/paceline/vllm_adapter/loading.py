@@ -1,0 +1,107 @@
+"""Starts vLLM for a verifier, probes it and describes it."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+import torch
+from vllm import envs
+from vllm.config import CUDAGraphMode, VllmConfig
+from vllm.platforms import current_platform
+from vllm.usage.usage_lib import UsageContext
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.executor import Executor
+
+from paceline.config.verifier import VerifierConfig
+from paceline.engine import numerics, round_probe
+from paceline.engine.interface import EngineInfo
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.model_files import read_eos_token_ids
+from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
+from paceline.types.errors import InvalidRequest
+from paceline.vllm_adapter import arguments
+from paceline.vllm_adapter.engine import VllmEngine
+from paceline.vllm_adapter.registration import register
+from paceline.vllm_adapter.release import installed_release
+
+DEFAULT_MAX_PADDED_ROWS = 128  # roughly where a GPU's step stops being bound by reading the weights
+CAPABILITIES = Capabilities(VLLM, frozenset({REJECTION_MODE, RELAXED_ACCEPTANCE}), identical_text=False)
+
+
+def load(config: VerifierConfig, model: LocalModel, progress: Progress) -> VllmEngine:
+    """Raises InvalidRequest if vLLM rejects the model or the arguments, and EngineFailed if the probe fails."""
+    engine = start(config, model)
+    try:
+        progress("probing vLLM with known drafts")
+        batch_invariant = round_probe.probe(engine)
+        engine.measured_costs = round_probe.measure_costs(engine)
+    except BaseException:
+        engine.close()
+        raise
+    # Outside its batch-invariant mode, vLLM may agree on the probe's shapes and still differ on others.
+    identical_text = batch_invariant and bool(envs.VLLM_BATCH_INVARIANT)
+    engine.info = replace(engine.info, capabilities=replace(CAPABILITIES, identical_text=identical_text))
+    rows = f"one row {'equals' if batch_invariant else 'differs from'} {engine.max_draft_tokens + 1} rows"
+    claim = "identical with and without drafts" if identical_text else "lossless up to rounding"
+    progress(f"correct drafts are accepted; {rows}; the text is {claim}")
+    return engine
+
+
+def start(config: VerifierConfig, model: LocalModel) -> VllmEngine:
+    """Start vLLM without probing it."""
+    os.environ.setdefault("VLLM_WORKER_MULTIPROC_METHOD", "spawn")  # this process has threads, so it must not fork
+    os.environ.setdefault("VLLM_ENABLE_V1_MULTIPROCESSING", "0")  # the scheduler runs in this process
+    register()
+    args = arguments.build(config, model.folder)
+    weights = fingerprint(model.folder)
+    try:
+        vllm_config = args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+        core = EngineCore(vllm_config, Executor.get_class(vllm_config), collect_stats=False)
+    except (ValueError, NotImplementedError) as error:
+        expected = "a model and arguments that vLLM accepts"
+        raise InvalidRequest("engine", expected=expected, got=model.model_id, hint=str(error)) from error
+    max_padded_rows = config.engine.vllm.max_padded_rows
+    if max_padded_rows is None:
+        graph_mode = vllm_config.compilation_config.cudagraph_mode
+        max_padded_rows = DEFAULT_MAX_PADDED_ROWS if graph_mode.decode_mode() == CUDAGraphMode.FULL else 0
+    info = _describe(vllm_config, model, config.engine.model_id or model.model_id, weights)
+    return VllmEngine(core, info, max_padded_rows=max_padded_rows)
+
+
+def _describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights: str) -> EngineInfo:
+    model_config = vllm_config.model_config
+    vocab_size = model_config.get_vocab_size()
+    facts = numerics.facts(
+        fingerprint=weights,
+        dtype=model_config.dtype,
+        device=torch.device(current_platform.device_type),
+        engine={
+            "engine": f"vllm {installed_release()}",
+            "tensor_parallel": str(vllm_config.parallel_config.tensor_parallel_size),
+            "expert_parallel": str(vllm_config.parallel_config.enable_expert_parallel),
+            "quantization": str(model_config.quantization),
+            "kv_cache_dtype": vllm_config.cache_config.cache_dtype,
+            "attention_backend": str(vllm_config.attention_config.backend),
+            "hf_overrides": str(model_config.hf_overrides),
+            "load_format": str(vllm_config.load_config.load_format),
+            "eager": str(model_config.enforce_eager),
+            "batch_invariant": str(bool(envs.VLLM_BATCH_INVARIANT)),
+        },
+        portable=False,
+    )
+    return EngineInfo(
+        model_id=model_id,
+        fingerprint=weights,
+        vocab_size=vocab_size,
+        context_length=model_config.max_model_len,
+        eos_token_ids=tuple(token for token in read_eos_token_ids(model.folder) if token < vocab_size),
+        numerics=facts,
+        numerics_class=numerics.numerics_class(facts),
+        kv_tokens=vllm_config.cache_config.kv_cache_size_tokens,
+        layers=model_config.get_total_num_hidden_layers(),
+        hidden_size=model_config.get_hidden_size(),
+        feature_dtype=facts["dtype"],
+        capabilities=CAPABILITIES,
+    )

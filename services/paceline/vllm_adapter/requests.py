@@ -1,0 +1,74 @@
+"""Translates a round into vLLM's request, and vLLM's logprobs into Paceline's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+from vllm.sampling_params import SamplingParams
+from vllm.v1.outputs import LogprobsLists
+from vllm.v1.request import Request
+
+from paceline.engine.interface import EngineInfo
+from paceline.engine.round_engine import Round
+from paceline.sampling.logits_processors import LogitsProcessor
+from paceline.types.messages import TokenLogprobs
+from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions
+
+
+def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callable[..., Any] | None) -> Request:
+    """Build a request that continues the round's tokens. To vLLM, committed output looks like a preempted request's.
+
+    vLLM applies logit bias and penalties, in the same order as the native engine. Stop conditions are the verifier's.
+    """
+    opening = item.opening
+    params = opening.sampling
+    prompt_len = opening.prompt_len
+    has_masks = item.logits_processor is not None and item.logits_processor.has_masks
+    options = SamplerOptions(params.temperature, params.top_k, params.top_p, params.min_p, params.seed, opening.choice)
+    sampling_params = SamplingParams(
+        temperature=0.0,
+        max_tokens=min(params.max_tokens, info.context_length - prompt_len),
+        ignore_eos=True,
+        detokenize=False,
+        repetition_penalty=params.repetition_penalty,
+        presence_penalty=params.presence_penalty,
+        frequency_penalty=params.frequency_penalty,
+        logit_bias={token: bias for token, bias in params.logit_bias if token < info.vocab_size} or None,
+        logprobs=params.logprobs,
+        prompt_logprobs=params.prompt_logprobs if len(item.tokens) == prompt_len else None,
+        extra_args={OPTIONS_KEY: options} if has_masks or not params.greedy else None,
+    )
+    request = Request(
+        request_id=name,
+        prompt_token_ids=list(item.tokens[:prompt_len]),
+        sampling_params=sampling_params,
+        pooling_params=None,
+        cache_salt=f"tenant:{opening.tenant}",  # prefixes are shared only within a tenant
+        block_hasher=block_hasher,
+    )
+    if len(item.tokens) > prompt_len:
+        request.append_output_token_ids(list(item.tokens[prompt_len:]))
+    return request
+
+
+def make_masks(processor: LogitsProcessor, drafts: Sequence[int]) -> list[RowMask]:
+    """Return the mask of the position after each prefix of ``drafts``."""
+    masks = []
+    for num_drafts in range(len(drafts) + 1):
+        forbidden, allowed = processor.mask(drafts[:num_drafts])
+        bits = None if allowed is None else np.packbits(allowed.numpy(), bitorder="little")
+        masks.append(RowMask(tuple(forbidden), bits))
+    return masks
+
+
+def convert_logprobs(rows: LogprobsLists, num_top: int) -> tuple[TokenLogprobs, ...]:
+    """vLLM's first column is the token itself. The others are the top tokens, as many as any request wanted."""
+    columns = zip(
+        rows.logprob_token_ids.tolist(), rows.logprobs.tolist(), rows.sampled_token_ranks.tolist(), strict=True
+    )
+    return tuple(
+        TokenLogprobs(values[0], rank, tuple(ids[1 : num_top + 1]), tuple(values[1 : num_top + 1]))
+        for ids, values, rank in columns
+    )

@@ -1,0 +1,40 @@
+"""What the engine passes to vLLM's workers besides vLLM's own data. This module does not import vLLM."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+OPTIONS_KEY = "paceline"  # in the extra_args of vLLM's SamplingParams
+
+
+class SamplerOptions(NamedTuple):
+    """The options of a request that Paceline's logits processor samples for. vLLM sees it as a greedy request."""
+
+    temperature: float
+    top_k: int
+    top_p: float
+    min_p: float
+    seed: int
+    choice: int
+
+
+class RowMask(NamedTuple):
+    """The tokens that one row of logits may not sample."""
+
+    forbidden: tuple[int, ...]
+    allowed_bits: NDArray[np.uint8] | None  # a grammar's allowed tokens, packed in little bit order
+
+    def allows(self, token: int) -> bool:
+        in_grammar = self.allowed_bits is None or bool(self.allowed_bits[token >> 3] >> (token & 7) & 1)
+        return in_grammar and token not in self.forbidden
+
+
+@dataclass(frozen=True, slots=True)
+class StepMasks:
+    """Takes the place of vLLM's GrammarOutput, whose masks would also change the reported logprobs."""
+
+    by_request: dict[str, list[RowMask]]  # by vLLM's request id, for the request's leading rows

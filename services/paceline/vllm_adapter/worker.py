@@ -1,0 +1,57 @@
+"""vLLM's worker, with Paceline's drafts and token masks added to each step. One runs on every tensor-parallel rank."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+from vllm.platforms import current_platform
+from vllm.v1.core.sched.output import SchedulerOutput
+
+if current_platform.is_cpu():
+    from vllm.v1.worker.cpu_worker import CPUWorker as PlatformWorker
+else:
+    from vllm.v1.worker.gpu_worker import Worker as PlatformWorker
+
+from vllm.utils.torch_utils import async_tensor_h2d
+
+from paceline.vllm_adapter.logits_processor import AgreementProcessor
+from paceline.vllm_adapter.registration import register
+from paceline.vllm_adapter.step_inputs import StepMasks
+
+register()  # VLLM_PLUGINS may have excluded the entry point
+
+
+class VerifierWorker(PlatformWorker):
+    def execute_model(self, scheduler_output: SchedulerOutput) -> Any:
+        self._inject_drafts(scheduler_output.scheduled_spec_decode_tokens)
+        return super().execute_model(scheduler_output)
+
+    def sample_tokens(self, grammar_output: Any) -> Any:
+        state = self.model_runner.execute_model_state
+        ours = isinstance(grammar_output, StepMasks)  # vLLM's warm-up passes its own
+        if state is not None:
+            self._processor.begin_step(state.input_batch, grammar_output.by_request if ours else {})
+        return super().sample_tokens(None if ours else grammar_output)
+
+    @cached_property
+    def _processor(self) -> AgreementProcessor:
+        processors = self.model_runner.sampler.logits_processors
+        return next(processor for processor in processors if isinstance(processor, AgreementProcessor))
+
+    def _inject_drafts(self, drafts_by_request: dict[str, list[int]]) -> None:
+        """The model runner reads only the number of drafts from the scheduler, and their values from this buffer."""
+        states = self.model_runner.req_states
+        buffer = states.draft_tokens
+        width = buffer.shape[1]
+        padding = [0] * width
+        values: list[int] = []
+        for request_id, drafts in drafts_by_request.items():
+            if drafts[0] >= 0:  # vLLM pads a new request's first step with -1, and rejects those itself
+                values.append(states.req_id_to_index[request_id])
+                values += drafts
+                values += padding[len(drafts) :]
+        if values:
+            table = async_tensor_h2d(np.array(values, dtype=np.int64).reshape(-1, 1 + width), device=buffer.device)
+            buffer.index_copy_(0, table[:, 0], table[:, 1:])

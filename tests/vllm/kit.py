@@ -1,0 +1,59 @@
+"""Models, configurations and transformers' reference tokens for tests of the vLLM engine."""
+
+import torch
+import transformers
+from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
+from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
+from paceline.sampling.logits_processors import make_logits_processor
+from paceline.sampling.sampler import Row, sample
+
+from tests.congruence.engine_tiny import tiny_model
+from tests.vllm.cpu_settings import CPU_ARGS
+
+K = 4
+TINY = {
+    "vocab_size": VOCAB_SIZE,
+    "hidden_size": 128,
+    "intermediate_size": 128,
+    "num_hidden_layers": 3,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 1024,
+    "initializer_range": 0.15,  # wide enough that attention matters and logits differ
+    "bos_token_id": None,
+    "eos_token_id": IM_END,
+    "pad_token_id": None,
+}
+
+
+def save_tiny(folder, config=None):
+    """Save a random float32 model, by default a Llama, with a byte-level tokenizer. Returns transformers' model."""
+    model = tiny_model(config or transformers.LlamaConfig(**TINY), torch.float32)
+    model.save_pretrained(folder)
+    for name, content in fake_tokenizer_files().items():
+        (folder / name).write_bytes(content)
+    return model
+
+
+def verifier_config(model, *args, max_padded_rows=None, **settings):
+    """``args`` are vLLM's, and override the defaults for the CPU."""
+    vllm = VllmConfig(args=(*CPU_ARGS, *args), num_speculative_tokens=K, max_padded_rows=max_padded_rows)
+    return VerifierConfig(engine=TargetEngineConfig(name="vllm", model=str(model), vllm=vllm), **settings)
+
+
+@torch.inference_mode()
+def reference_tokens(model, prompt, params, *, choice=0, eos=(IM_END,), grammar=None):
+    """Decode ``params.max_tokens`` tokens with transformers and the native sampler, ignoring stop conditions."""
+    vocab_size = model.config.get_text_config().vocab_size
+    processor = make_logits_processor(
+        params, prompt, prompt_len=len(prompt), vocab_size=vocab_size, eos=eos, grammar=grammar
+    )
+    tokens, inputs, cache = [], list(prompt), None
+    for position in range(params.max_tokens):
+        output = model(torch.tensor([inputs]), past_key_values=cache, use_cache=True)
+        cache = output.past_key_values
+        inputs = sample(output.logits[0, -1:], [Row(params, position, choice, processor and processor.row())]).tolist()
+        tokens += inputs
+        if processor is not None:
+            processor.commit(inputs)
+    return tokens

@@ -1,0 +1,29 @@
+"""Paged attention. Both caches have the shape [blocks, KV heads, block size, head size]."""
+
+from itertools import pairwise
+
+import torch
+
+
+def store(key, value, key_cache, value_cache, slot_mapping, *_, **options):
+    rows = torch.nonzero(slot_mapping >= 0).squeeze(1)
+    blocks, offsets = slot_mapping[rows] // key_cache.shape[2], slot_mapping[rows] % key_cache.shape[2]
+    key_cache[blocks, :, offsets] = key[rows]
+    value_cache[blocks, :, offsets] = value[rows]
+
+
+def attend(*, query, key_cache, value_cache, output, query_start_loc, seq_lens, scale, block_table, **options):
+    assert options["causal"], options
+    assert not options["softcap"], options
+    assert options["alibi_slopes"] is None, options
+    assert options["s_aux"] is None, options
+    block_size = key_cache.shape[2]
+    for (start, end), seq_len, table_row in zip(
+        pairwise(query_start_loc.tolist()), seq_lens.tolist(), block_table, strict=False
+    ):
+        blocks = table_row[: -(-seq_len // block_size)].long()
+        keys, values = (cache[blocks].transpose(0, 1).flatten(1, 2)[:, :seq_len] for cache in (key_cache, value_cache))
+        visible = torch.ones(end - start, seq_len, dtype=torch.bool).tril(seq_len - (end - start))
+        output[start:end] = torch.nn.functional.scaled_dot_product_attention(
+            query[start:end].transpose(0, 1), keys, values, visible, scale=scale, enable_gqa=True
+        ).transpose(0, 1)
