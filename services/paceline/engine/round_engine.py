@@ -7,7 +7,7 @@ drafts and one more token. A request is opened by its first round and lives unti
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -42,6 +42,13 @@ class RoundBatch:
     closed: Sequence[int] = ()  # request ids to forget before the step; unknown ones are ignored
 
 
+class StepFeatures(NamedTuple):
+    """The context features of one request's rows in a step, including those of rejected drafts."""
+
+    start: int  # position of the first row
+    rows: Mapping[str, memoryview]  # bytes by projector fingerprint
+
+
 class RoundResult(NamedTuple):
     """What a step did for one round."""
 
@@ -54,15 +61,17 @@ class RoundResult(NamedTuple):
     num_cached_tokens: int | None = None  # prefix cache hits, if this step admitted the request
     scores: Scores = NO_SCORES
     error: Exception | None = None  # the engine has forgotten the request
+    features: StepFeatures | None = None  # if the engine has projectors
 
 
 @dataclass(frozen=True, slots=True)
 class BatchResult:
     results: Sequence[RoundResult]  # rounds that did not run are absent
     duration_s: float
-    num_used_kv_tokens: int
-    num_preemptions: int  # since the engine started
-    num_recomputed_tokens: int  # likewise, because of preemption
+    num_blocked: int = 0  # rounds that did not run for lack of KV space or request slots
+    num_used_kv_tokens: int = 0
+    num_preemptions: int = 0  # since the engine started
+    num_recomputed_tokens: int = 0  # likewise, because of preemption
 
 
 class RoundEngine(Protocol):

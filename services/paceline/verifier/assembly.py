@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -58,7 +59,7 @@ def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
         progress(f"projector {projector.fingerprint}: layers {', '.join(map(str, projector.layers))}, from {folder}")
     loaded: LoadedTarget
     if config.engine.name == VLLM:
-        loaded = _load_vllm(config, progress)
+        loaded = _load_vllm(config, progress, projectors)
     else:
         settings = config.engine.model_dump(exclude={"name", "vllm"})
         loaded = load_engine(EngineSpec(**settings, host_reserved_bytes=config.host_cache_bytes), progress, projectors)
@@ -68,7 +69,7 @@ def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
     return loaded
 
 
-def _load_vllm(config: VerifierConfig, progress: Progress) -> LoadedRoundEngine:
+def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[Projector]) -> LoadedRoundEngine:
     release.require_supported(release.installed_release())  # before the download
     if config.capture.folder:
         raise Unsupported("capture.folder", got=config.capture.folder, hint="only the native engine captures traffic")
@@ -79,7 +80,7 @@ def _load_vllm(config: VerifierConfig, progress: Progress) -> LoadedRoundEngine:
     from paceline.vllm_adapter import loading  # noqa: PLC0415  # vLLM is optional
 
     try:
-        engine = loading.load(config, model, progress)
+        engine = loading.load(config, model, progress, projectors)
     except EngineFailed as error:
         raise Unavailable(f"vLLM cannot serve {model.model_id}: {error}") from error
     return LoadedRoundEngine(engine, tokenizer_files(model.folder, model.sampling))

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc
 
-from paceline.engine.interface import Engine
 from paceline.runtime.calls import readable
-from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import Connect
 from paceline.types.errors import PacelineError
 from paceline.types.wire import from_want, to_chunk
@@ -26,30 +23,27 @@ MAX_BACKOFF_S = 2.0
 STABLE_STREAM_S = 5.0  # a stream that lasts this long resets the backoff
 IDLE_TIMEOUT_S = 60.0
 WRITE_TIMEOUT_S = 10.0
-READ_TIMEOUT_S = 120.0  # a read queues behind the running step
 _STREAM_ERRORS = (asyncio.InvalidStateError, grpc.aio.BaseError, OSError, TimeoutError)
 
 
 class FeatureSender:
-    """Performs the I/O for ``FeatureFeeds``. Features are read between steps in ``thread``, the engine's thread."""
+    """Performs the I/O for ``FeatureFeeds``. ``read`` returns a range's features, or None if they are missing."""
 
-    def __init__(self, feeds: FeatureFeeds, engine: Engine, thread: ComputeThread, *, connect: Connect) -> None:
+    def __init__(
+        self, feeds: FeatureFeeds, read: Callable[[FeatureRange], Awaitable[bytes | None]], *, connect: Connect
+    ) -> None:
         self._feeds = feeds
-        self._engine = engine
-        self._thread = thread
+        self._read = read
         self._connect = connect
         self._has_new_address = asyncio.Event()
         self._wake_events: dict[str, asyncio.Event] = {}
 
-    def prepare_read(self, ranges: Sequence[FeatureRange]) -> Callable[[], list[bytes]]:
-        """Return a function that reads ``ranges``. Submit it to the engine's thread before any pages can change."""
-        locate = self._engine.locate_features
-        located = [locate(span.session_id, span.feed.projector, span.start, span.end) for span in ranges]
-        return partial(self._engine.read_features, located)
-
     def wake(self) -> None:
         """Check for features to send, after rounds were submitted or a step finished."""
-        if self._feeds.addresses - self._wake_events.keys():
+        addresses = self._feeds.addresses
+        if not addresses:
+            return
+        if addresses - self._wake_events.keys():
             self._has_new_address.set()
         for wake in self._wake_events.values():
             wake.set()
@@ -125,15 +119,13 @@ class FeatureSender:
             span = self._feeds.next_backfill(address)
             if span is None:
                 return
-            located = self._engine.locate_features(span.session_id, span.feed.projector, span.start, span.end)
-            if located.missing:
-                self._feeds.mark_missing(span)
-                continue
             data: bytes | None = None
             try:
-                [data] = await self._thread.run(partial(self._engine.read_features, [located]), limit_s=READ_TIMEOUT_S)
+                data = await self._read(span)
             finally:
                 self._feeds.finish_backfill(span, data)
+            if data is None:
+                self._feeds.mark_missing(span)
 
     async def _read_credits(self, address: str, call: Any, wake: asyncio.Event) -> None:
         try:

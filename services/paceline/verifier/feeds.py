@@ -125,14 +125,17 @@ class FeatureFeeds:
 
     def step_ranges(self, plan: StepPlan) -> list[FeatureRange]:
         """Return the ranges to read right after a step and pass to ``send_step_features``."""
-        ranges = []
-        for piece in plan.slices:
-            state = self._states.get(piece.session_id)
-            if state is None or state.deferred or state.next_position != piece.start:
-                continue
-            if self._max_chunk_tokens(state) >= len(piece.tokens):
-                ranges.append(FeatureRange(piece.session_id, state.feed, piece.start, piece.end))
-        return ranges
+        ranges = (self.step_range(piece.session_id, piece.start, piece.end) for piece in plan.slices)
+        return [span for span in ranges if span is not None]
+
+    def step_range(self, session_id: str, start: int, end: int) -> FeatureRange | None:
+        """Return a session's positions in a step, if its draft worker is waiting for exactly those."""
+        state = self._states.get(session_id)
+        if state is None or state.deferred or state.next_position != start:
+            return None
+        return (
+            FeatureRange(session_id, state.feed, start, end) if self._max_chunk_tokens(state) >= end - start else None
+        )
 
     def send_step_features(self, span: FeatureRange, data: bytes) -> None:
         """Queue a completed step's features, except those of rejected drafts."""

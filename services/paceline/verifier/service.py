@@ -305,7 +305,7 @@ def _make_executor(
     wake: Callable[[], None],
 ) -> Executor[Any, Any]:
     if isinstance(verifier, DelegatingVerifier):
-        return DelegatingExecutor(verifier, cast("RoundEngine", engine))
+        return DelegatingExecutor(verifier, cast("RoundEngine", engine), connect=connect)
     assert isinstance(verifier, NativeVerifier), verifier
     return NativeExecutor(verifier, cast("Engine", engine), thread, connect=connect, tiers=tiers, wake=wake)
 

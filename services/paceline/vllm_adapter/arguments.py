@@ -11,8 +11,10 @@ from vllm.engine.arg_utils import EngineArgs
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from paceline.config.verifier import VerifierConfig
+from paceline.engine.layers.projection import Projector
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.registration import VERIFIER_METHOD
+from paceline.vllm_adapter.speculator import speculator_options
 
 FIELD = "engine.vllm.args"
 _OWN_SAMPLER = "Paceline does the sampling"
@@ -53,7 +55,7 @@ def parse(arguments: Sequence[str]) -> EngineArgs:
     return EngineArgs(**{field.name: parsed[field.name] for field in fields(EngineArgs) if field.name in parsed})
 
 
-def build(config: VerifierConfig, folder: Path) -> EngineArgs:
+def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] = ()) -> EngineArgs:
     """Combine the user's arguments with Paceline's. Where both can set a value, the user's argument wins."""
     engine = config.engine
     args = parse(engine.vllm.args)
@@ -62,7 +64,11 @@ def build(config: VerifierConfig, folder: Path) -> EngineArgs:
     args.async_scheduling = False
     args.worker_cls = "paceline.vllm_adapter.worker.VerifierWorker"
     args.logits_processors = ["paceline.vllm_adapter.logits_processor:AgreementProcessor"]
-    args.speculative_config = {"method": VERIFIER_METHOD, "num_speculative_tokens": engine.vllm.num_speculative_tokens}
+    args.speculative_config = {
+        "method": VERIFIER_METHOD,
+        "num_speculative_tokens": engine.vllm.num_speculative_tokens,
+        "speculator_options": speculator_options([Path(name).expanduser() for name in config.projectors], projectors),
+    }
     args.language_model_only = True  # requests are text, so a multimodal model needs no encoder
     if args.dtype == "auto" and engine.dtype != "bfloat16":  # bfloat16 is only the default, which older GPUs lack
         args.dtype = engine.dtype

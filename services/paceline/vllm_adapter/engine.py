@@ -20,7 +20,15 @@ from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 
 from paceline.engine.interface import EngineInfo, Scores
-from paceline.engine.round_engine import NO_SCORES, BatchResult, EngineFailed, Round, RoundBatch, RoundResult
+from paceline.engine.round_engine import (
+    NO_SCORES,
+    BatchResult,
+    EngineFailed,
+    Round,
+    RoundBatch,
+    RoundResult,
+    StepFeatures,
+)
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.vllm_adapter.requests import convert_logprobs, make_masks, make_request
@@ -71,16 +79,19 @@ class VllmEngine:
         if self._failure is None:
             started_s = time.perf_counter()
             try:
-                results = self._step(batch)
+                results, num_blocked = self._step(batch)
             except Exception as error:  # noqa: BLE001  # the scheduler's and the workers' states no longer match
                 self._failure = error
             else:
                 num_used = round(self._scheduler.get_kv_cache_usage() * self.info.kv_tokens)
                 duration_s = time.perf_counter() - started_s
-                return BatchResult(results, duration_s, num_used, self._num_preemptions, self._num_recomputed_tokens)
+                return BatchResult(
+                    results, duration_s, num_blocked, num_used, self._num_preemptions, self._num_recomputed_tokens
+                )
         raise EngineFailed(f"vLLM failed with {self._failure!r}") from self._failure
 
-    def _step(self, batch: RoundBatch) -> list[RoundResult]:
+    def _step(self, batch: RoundBatch) -> tuple[list[RoundResult], int]:
+        """Return the results, and the number of rounds that could not run although the token budget allowed it."""
         for request_id in batch.closed:
             self._abort(request_id)
         active, results = self._resume(batch.rounds)
@@ -89,13 +100,15 @@ class VllmEngine:
         forward = executor.execute_model(schedule, non_block=True)
         masks, errors = self._make_masks(schedule, active, batch.rounds)  # overlaps with the forward pass
         output: ModelRunnerOutput = forward.result() or executor.sample_tokens(StepMasks(masks))
-        results += self._collect(schedule, output, active, masks, errors)
+        sampled = self._collect(schedule, output, active, masks, errors)
+        results += self._add_features(sampled, schedule, output, active) if self.info.features and sampled else sampled
         self._scheduler.update_from_output(schedule, output)
         for name in errors:
             self._abort(batch.rounds[active[name].round_index].request_id)
         if schedule.preempted_req_ids:
             self._on_preempted(schedule.preempted_req_ids, active)
-        return results
+        has_budget = schedule.total_num_scheduled_tokens < self._scheduler.max_num_scheduled_tokens
+        return results, len(active) - len(sampled) if has_budget else 0
 
     def _resume(self, rounds: Sequence[Round]) -> tuple[dict[str, _Entry], list[RoundResult]]:
         """Make the rounds' requests schedulable. Returns them by vLLM's id, and the results of invalid rounds."""
@@ -198,6 +211,28 @@ class VllmEngine:
                 )
             )
         return results
+
+    def _add_features(
+        self,
+        results: list[RoundResult],
+        schedule: SchedulerOutput,
+        output: ModelRunnerOutput,
+        active: dict[str, _Entry],
+    ) -> list[RoundResult]:
+        """Split the step's context features by request. ``results`` are in the order of the step's rows."""
+        features: dict[str, bytes] = self._core.model_executor.collective_rpc("read_features")[0]
+        first_row = 0
+        with_features = []
+        for name, result in zip(output.req_ids, results, strict=True):
+            num_rows = schedule.num_scheduled_tokens[name]
+            rows = {
+                projector: memoryview(features[projector])[first_row * size : (first_row + num_rows) * size]
+                for projector, size in self.info.features.items()
+            }
+            start = active[name].request.num_computed_tokens - num_rows
+            with_features.append(result._replace(features=StepFeatures(start, rows)))
+            first_row += num_rows
+        return with_features
 
     def _on_preempted(self, names: set[str], active: dict[str, _Entry]) -> None:
         self._num_preemptions += len(names)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
@@ -15,7 +16,8 @@ from vllm.v1.executor import Executor
 
 from paceline.config.verifier import VerifierConfig
 from paceline.engine import numerics, round_probe
-from paceline.engine.interface import EngineInfo
+from paceline.engine.interface import EngineInfo, require_layers
+from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.model_files import read_eos_token_ids
 from paceline.engine.loader.resolver import LocalModel, Progress
@@ -30,9 +32,11 @@ DEFAULT_MAX_PADDED_ROWS = 128  # roughly where a GPU's step stops being bound by
 CAPABILITIES = Capabilities(VLLM, frozenset({REJECTION_MODE, RELAXED_ACCEPTANCE}), identical_text=False)
 
 
-def load(config: VerifierConfig, model: LocalModel, progress: Progress) -> VllmEngine:
+def load(
+    config: VerifierConfig, model: LocalModel, progress: Progress, projectors: Sequence[Projector] = ()
+) -> VllmEngine:
     """Raises InvalidRequest if vLLM rejects the model or the arguments, and EngineFailed if the probe fails."""
-    engine = start(config, model)
+    engine = start(config, model, projectors)
     try:
         progress("probing vLLM with known drafts")
         batch_invariant = round_probe.probe(engine)
@@ -49,15 +53,18 @@ def load(config: VerifierConfig, model: LocalModel, progress: Progress) -> VllmE
     return engine
 
 
-def start(config: VerifierConfig, model: LocalModel) -> VllmEngine:
+def start(config: VerifierConfig, model: LocalModel, projectors: Sequence[Projector] = ()) -> VllmEngine:
     """Start vLLM without probing it."""
     os.environ.setdefault("VLLM_WORKER_MULTIPROC_METHOD", "spawn")  # this process has threads, so it must not fork
     os.environ.setdefault("VLLM_ENABLE_V1_MULTIPROCESSING", "0")  # the scheduler runs in this process
     register()
-    args = arguments.build(config, model.folder)
+    args = arguments.build(config, model.folder, projectors)
     weights = fingerprint(model.folder)
     try:
         vllm_config = args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+        model_config = vllm_config.model_config
+        for projector in projectors:
+            _require_fits(projector, model_config.get_total_num_hidden_layers(), model_config.get_hidden_size())
         core = EngineCore(vllm_config, Executor.get_class(vllm_config), collect_stats=False)
     except (ValueError, NotImplementedError) as error:
         expected = "a model and arguments that vLLM accepts"
@@ -67,7 +74,15 @@ def start(config: VerifierConfig, model: LocalModel) -> VllmEngine:
         graph_mode = vllm_config.compilation_config.cudagraph_mode
         max_padded_rows = DEFAULT_MAX_PADDED_ROWS if graph_mode.decode_mode() == CUDAGraphMode.FULL else 0
     info = _describe(vllm_config, model, config.engine.model_id or model.model_id, weights)
-    return VllmEngine(core, info, max_padded_rows=max_padded_rows)
+    features = {projector.fingerprint: projector.width * model_config.dtype.itemsize for projector in projectors}
+    return VllmEngine(core, replace(info, features=features), max_padded_rows=max_padded_rows)
+
+
+def _require_fits(projector: Projector, num_layers: int, hidden_size: int) -> None:
+    require_layers(projector.layers, num_layers, "projectors")
+    if projector.weight.shape[1] != len(projector.layers) * hidden_size:
+        expected = f"a projector for {len(projector.layers)} layers of width {hidden_size}"
+        raise InvalidRequest("projectors", expected=expected, got=f"{projector.weight.shape[1]} inputs")
 
 
 def _describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights: str) -> EngineInfo:

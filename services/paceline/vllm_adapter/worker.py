@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import Any
 
 import numpy as np
+import torch
 from vllm.platforms import current_platform
 from vllm.v1.core.sched.output import SchedulerOutput
 
@@ -34,6 +35,11 @@ class VerifierWorker(PlatformWorker):
         if state is not None:
             self._processor.begin_step(state.input_batch, grammar_output.by_request if ours else {})
         return super().sample_tokens(None if ours else grammar_output)
+
+    def read_features(self) -> dict[str, bytes]:
+        """Return the context features of all rows of the last step, by projector. Only the first rank has any."""
+        features = self.model_runner.speculator.features.items()
+        return {name: rows.cpu().view(torch.uint8).numpy().tobytes() for name, rows in features}
 
     @cached_property
     def _processor(self) -> AgreementProcessor:

@@ -1,4 +1,4 @@
-"""Runs a delegating verifier's steps on its engine."""
+"""Runs a delegating verifier's steps on its engine, and sends their context features."""
 
 from __future__ import annotations
 
@@ -6,34 +6,43 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from paceline.engine.round_engine import BatchResult, RoundBatch, RoundEngine
+from paceline.runtime.trust import Connect
 from paceline.runtime.worker import Runner
 from paceline.types.messages import SessionOpen
 from paceline.verifier.delegating.verifier import DelegatingVerifier
+from paceline.verifier.feature_sender import FeatureSender
+from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.verifier import RoundOutput
 
 
 class DelegatingExecutor:
     """Implements ``step_loop.Executor``."""
 
-    def __init__(self, verifier: DelegatingVerifier, engine: RoundEngine) -> None:
+    def __init__(self, verifier: DelegatingVerifier, engine: RoundEngine, *, connect: Connect) -> None:
         self._verifier = verifier
         self._engine = engine
+        self._feature_sender = FeatureSender(verifier.feeds, self._backfill, connect=connect)
 
     @property
     def runners(self) -> Sequence[Runner]:
-        return ()
+        return [self._feature_sender]
 
     def on_open(self, opening: SessionOpen) -> None:
         pass
 
     def wake(self) -> None:
-        pass
+        self._feature_sender.wake()
 
     def prepare(self, plan: RoundBatch) -> Callable[[], BatchResult]:
         return partial(self._engine.step, plan)
 
     def complete(self, plan: RoundBatch, outcome: BatchResult, now: float) -> tuple[list[RoundOutput], float]:
-        return self._verifier.complete(plan, outcome, now), outcome.duration_s
+        outputs = self._verifier.complete(plan, outcome, now)
+        self.wake()
+        return outputs, outcome.duration_s
 
     async def flush(self) -> None:
         pass
+
+    async def _backfill(self, span: FeatureRange) -> bytes | None:
+        return self._verifier.read_features(span)

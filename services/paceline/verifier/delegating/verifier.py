@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import count
 
 from paceline.engine.interface import EngineInfo, SliceResult
-from paceline.engine.round_engine import BatchResult, Round, RoundBatch, RoundResult
+from paceline.engine.round_engine import BatchResult, Round, RoundBatch, RoundResult, StepFeatures
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
+from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
+from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.sessions import PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
 from paceline.verifier.verifier import RoundOutput, Verifier, round_output
 
@@ -40,10 +43,12 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         self._plan: RoundBatch | None = None  # the running step
         self._batch: dict[VerifierSession, PendingRound] = {}  # its rounds, in the plan's order
         self._num_steps = 0
-        self._last_result = BatchResult((), 0.0, 0, 0, 0)
+        self._last_result = BatchResult((), 0.0)
         self._num_unscheduled = 0  # rounds that the last step did not run
         self._stalled_since_s: float | None = None  # the last step ran nothing, and no round has arrived since
         self._num_idle_preemptions = 0
+        self._feature_caches = {name: FeatureCache(size, info.kv_tokens) for name, size in info.features.items()}
+        self._features: dict[VerifierSession, dict[str, SessionFeatures]] = {}  # by projector fingerprint
 
     @property
     def num_used_kv_tokens(self) -> int:
@@ -56,7 +61,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
 
     def plan(self, now: float) -> RoundBatch | None:
         assert self._plan is None, f"step {self._plan.step_id} is still running"
-        if self._num_unscheduled and self._pending:
+        if self._last_result.num_blocked and self._pending:
             self._preempt_longest_idle(now)
         stalled = self._stalled_since_s is not None and now < self._stalled_since_s + RETRY_STALLED_S
         if not self._closed and (stalled or not self._pending):
@@ -99,10 +104,8 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         return outputs
 
     def fail(self, plan: RoundBatch, now: float) -> list[RoundOutput]:
-        last = self._last_result
-        nothing = BatchResult((), 0.0, last.num_used_kv_tokens, last.num_preemptions, last.num_recomputed_tokens)
         outputs = []
-        for session, pending in self._end_step(plan, nothing):
+        for session, pending in self._end_step(plan, replace(self._last_result, results=())):
             outcome = None
             if self._is_open(session):
                 self._drop([session], failed=True)
@@ -117,16 +120,22 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             sessions=len(result.results),
             tokens=sum(item.num_rows for item in result.results),
             duration_us=to_us(duration_s),
-            waiting=self._num_unscheduled,
+            waiting=result.num_blocked,
             preemptions=result.num_preemptions + self._num_idle_preemptions,
             recomputed_tokens=result.num_recomputed_tokens,
         )
+
+    def read_features(self, span: FeatureRange) -> bytes | None:
+        """Return the features of an open session's computed positions, or None if they are missing."""
+        features = self._features.get(self._table[span.session_id])
+        name = span.feed.projector
+        return None if features is None else self._feature_caches[name].read(features[name], span.start, span.end)
 
     def check_integrity(self) -> None:
         super().check_integrity()
         state = f"{self.sessions} sessions, {len(self._pending)} rounds, {len(self._request_ids)} requests"
         assert self._pending.keys() == {session for session in self._table if session.round is not None}, state
-        assert all(map(self._is_open, self._request_ids)), state
+        assert all(map(self._is_open, (*self._request_ids, *self._features))), state
 
     def _on_round(self, session: VerifierSession) -> None:
         self._pending[session] = None
@@ -140,6 +149,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
 
     def _on_close(self, session: VerifierSession, *, failed: bool) -> None:
         self._pending.pop(session, None)
+        self._features.pop(session, None)
         self._close_request(session)
 
     def _advance(self, session: VerifierSession, pending: PendingRound, item: RoundResult) -> Verdict | Resync | None:
@@ -150,6 +160,8 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             session.num_cached_tokens = item.num_cached_tokens
         session.running = True
         if not item.tokens:
+            if item.features is not None:
+                self._keep_features(session, item.features, item.features.start + item.num_rows)
             return None
         del self._pending[session]
         # The samples after a rejected draft are never read.
@@ -157,7 +169,22 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
         outcome = self._commit(session, pending, item.num_drafts, SliceResult(samples, item.scores))
         if session.output.finish is not None:
             self._close_request(session)
+        elif item.features is not None:
+            self._keep_features(session, item.features, len(session.ledger.tokens) - 1)
         return outcome
+
+    def _keep_features(self, session: VerifierSession, step: StepFeatures, end: int) -> None:
+        """Store a step's features before position ``end``, and queue them for the session's draft worker."""
+        if session not in self._features:
+            tenant = session.ledger.opening.tenant
+            self._features[session] = {name: cache.new_session(tenant) for name, cache in self._feature_caches.items()}
+        for name, features in self._features[session].items():
+            rows = step.rows[name][: (end - step.start) * self.info.features[name]]
+            self._feature_caches[name].extend(features, session.ledger.tokens, step.start, rows)
+        self.feeds.set_computed(session.session_id, end)
+        span = self.feeds.step_range(session.session_id, step.start, end)
+        if span is not None and (data := self.read_features(span)) is not None:
+            self.feeds.send_step_features(span, data)
 
     def _end_step(self, plan: RoundBatch, result: BatchResult) -> list[tuple[VerifierSession, PendingRound]]:
         assert plan is self._plan, f"step {plan.step_id} is not running"

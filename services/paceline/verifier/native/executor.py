@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from paceline.cache.tiers import TieredCache
 from paceline.engine import isolation
-from paceline.engine.interface import Engine, StepPlan, StepResult
+from paceline.engine.interface import Engine, FeatureRows, StepPlan, StepResult
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import Connect
 from paceline.runtime.worker import Runner
@@ -21,6 +21,8 @@ from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.verifier import RoundOutput
 
 log = logging.getLogger(__name__)
+
+READ_TIMEOUT_S = 120.0  # a read queues behind the running step
 
 
 class StepOutcome(NamedTuple):
@@ -43,7 +45,8 @@ class NativeExecutor:
     ) -> None:
         self._verifier = verifier
         self._engine = engine
-        self._feature_sender = FeatureSender(verifier.feeds, engine, thread, connect=connect)
+        self._thread = thread
+        self._feature_sender = FeatureSender(verifier.feeds, self._backfill, connect=connect)
         self._kv_connector = None if tiers is None else KvConnector(verifier, engine.blocks, thread, tiers, wake=wake)
 
     @property
@@ -55,12 +58,11 @@ class NativeExecutor:
             self._kv_connector.start_load(opening)
 
     def wake(self) -> None:
-        if self._verifier.feeds.addresses:
-            self._feature_sender.wake()
+        self._feature_sender.wake()
 
     def prepare(self, plan: StepPlan) -> Callable[[], StepOutcome]:
         ranges = self._verifier.feeds.step_ranges(plan)
-        return partial(self._execute, plan, ranges, self._feature_sender.prepare_read(ranges) if ranges else None)
+        return partial(self._execute, plan, ranges, [self._locate(span) for span in ranges])
 
     def complete(self, plan: StepPlan, outcome: StepOutcome, now: float) -> tuple[list[RoundOutput], float]:
         outputs = self._verifier.complete(plan, outcome.result, now)
@@ -75,14 +77,23 @@ class NativeExecutor:
         if self._kv_connector is not None:
             await self._kv_connector.flush()
 
-    def _execute(
-        self, plan: StepPlan, ranges: Sequence[FeatureRange], read_features: Callable[[], list[bytes]] | None
-    ) -> StepOutcome:
+    def _locate(self, span: FeatureRange) -> FeatureRows:
+        """Submit the read to the engine's thread without yielding, before any pages can change."""
+        return self._engine.locate_features(span.session_id, span.feed.projector, span.start, span.end)
+
+    async def _backfill(self, span: FeatureRange) -> bytes | None:
+        rows = self._locate(span)
+        if rows.missing:
+            return None
+        [data] = await self._thread.run(partial(self._engine.read_features, [rows]), limit_s=READ_TIMEOUT_S)
+        return data
+
+    def _execute(self, plan: StepPlan, ranges: Sequence[FeatureRange], rows: Sequence[FeatureRows]) -> StepOutcome:
         result = isolation.step(self._engine, plan)  # a session that breaks the step fails alone
-        if read_features is None:
+        if not ranges:
             return StepOutcome(result)
         try:
-            return StepOutcome(result, list(zip(ranges, read_features(), strict=True)))
+            return StepOutcome(result, list(zip(ranges, self._engine.read_features(rows), strict=True)))
         except Exception:  # the tokens are still valid; features are optional and can be backfilled
             log.exception("step %d: failed to read context features", plan.step_id)
             return StepOutcome(result)
