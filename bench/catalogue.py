@@ -37,6 +37,10 @@ GROUPS: dict[str, dict[str, Run]] = {
         "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),
         "start": Run("bench.serving.start", "Start-up time and idle memory"),
     },
+    "vLLM engine": {
+        "gpu": Run("bench.vllm_engine.gpu", "Correctness on your GPU, and speed beside vLLM", "gpu"),
+        "vllm_host": Run("bench.vllm_engine.host_time", "Host time per step against vLLM's scheduler", "vllm-bench"),
+    },
     "Prefix cache": {
         "cache": Run("bench.cache.transfer", "KV transfer rate and lookup latency with Redis"),
         "prefixes": Run("bench.cache.prefixes", "Time to first token from each cache tier"),

@@ -88,9 +88,9 @@ def probe(engine: RoundEngine) -> bool:
     )
 
 
-def measure_costs(engine: RoundEngine) -> tuple[tuple[int, float], ...]:
+def measure_costs(engine: RoundEngine, budget_s: float = TIMING_BUDGET_S) -> tuple[tuple[int, float], ...]:
     """Time greedy steps: one request without drafts, and batches with K drafts per request."""
-    deadline_s = time.monotonic() + TIMING_BUDGET_S
+    deadline_s = time.monotonic() + budget_s
     num_rows = engine.max_draft_tokens + 1
     max_len = PROMPT_TOKENS + 2 + TIMED_STEPS * num_rows
     params = SamplingParams(0.0, max_tokens=max_len - PROMPT_TOKENS)

@@ -60,7 +60,7 @@ class VllmEngine:
         self.max_draft_tokens: int = core.vllm_config.num_speculative_tokens
         self.max_padded_rows = max_padded_rows
         self.measured_costs: tuple[tuple[int, float], ...] = ()
-        self._core = core
+        self.core = core
         self._scheduler = core.scheduler
         self._entries: dict[int, _Entry] = {}  # by the verifier's request id
         self._names = map(str, count())  # vLLM's request ids, which are never reused
@@ -73,7 +73,7 @@ class VllmEngine:
         return self.measured_costs
 
     def close(self) -> None:
-        self._core.shutdown()
+        self.core.shutdown()
 
     def step(self, batch: RoundBatch) -> BatchResult:
         if self._failure is None:
@@ -96,7 +96,7 @@ class VllmEngine:
             self._abort(request_id)
         active, results = self._resume(batch.rounds)
         schedule: SchedulerOutput = self._scheduler.schedule()
-        executor = self._core.model_executor
+        executor = self.core.model_executor
         forward = executor.execute_model(schedule, non_block=True)
         masks, errors = self._make_masks(schedule, active, batch.rounds)  # overlaps with the forward pass
         output: ModelRunnerOutput = forward.result() or executor.sample_tokens(StepMasks(masks))
@@ -144,8 +144,8 @@ class VllmEngine:
 
     def _add(self, item: Round) -> _Entry:
         self._abort(item.request_id)
-        request = make_request(next(self._names), item, self.info, self._core.request_block_hasher)
-        self._core.add_request(request)
+        request = make_request(next(self._names), item, self.info, self.core.request_block_hasher)
+        self.core.add_request(request)
         params = request.sampling_params
         entry = self._entries[item.request_id] = _Entry(
             request,
@@ -157,7 +157,7 @@ class VllmEngine:
     def _abort(self, request_id: int) -> None:
         entry = self._entries.pop(request_id, None)
         if entry is not None:
-            self._core.abort_requests([entry.request.request_id])
+            self.core.abort_requests([entry.request.request_id])
 
     def _make_masks(
         self, schedule: SchedulerOutput, active: dict[str, _Entry], rounds: Sequence[Round]
@@ -220,7 +220,7 @@ class VllmEngine:
         active: dict[str, _Entry],
     ) -> list[RoundResult]:
         """Split the step's context features by request. ``results`` are in the order of the step's rows."""
-        features: dict[str, bytes] = self._core.model_executor.collective_rpc("read_features")[0]
+        features: dict[str, bytes] = self.core.model_executor.collective_rpc("read_features")[0]
         first_row = 0
         with_features = []
         for name, result in zip(output.req_ids, results, strict=True):

@@ -26,14 +26,14 @@ register()  # VLLM_PLUGINS may have excluded the entry point
 
 class VerifierWorker(PlatformWorker):
     def execute_model(self, scheduler_output: SchedulerOutput) -> Any:
-        self._inject_drafts(scheduler_output.scheduled_spec_decode_tokens)
+        self.inject_drafts(scheduler_output.scheduled_spec_decode_tokens)
         return super().execute_model(scheduler_output)
 
     def sample_tokens(self, grammar_output: Any) -> Any:
         state = self.model_runner.execute_model_state
         ours = isinstance(grammar_output, StepMasks)  # vLLM's warm-up passes its own
         if state is not None:
-            self._processor.begin_step(state.input_batch, grammar_output.by_request if ours else {})
+            self.processor.begin_step(state.input_batch, grammar_output.by_request if ours else {})
         return super().sample_tokens(None if ours else grammar_output)
 
     def read_features(self) -> dict[str, bytes]:
@@ -42,11 +42,11 @@ class VerifierWorker(PlatformWorker):
         return {name: rows.cpu().view(torch.uint8).numpy().tobytes() for name, rows in features}
 
     @cached_property
-    def _processor(self) -> AgreementProcessor:
+    def processor(self) -> AgreementProcessor:
         processors = self.model_runner.sampler.logits_processors
         return next(processor for processor in processors if isinstance(processor, AgreementProcessor))
 
-    def _inject_drafts(self, drafts_by_request: dict[str, list[int]]) -> None:
+    def inject_drafts(self, drafts_by_request: dict[str, list[int]]) -> None:
         """The model runner reads only the number of drafts from the scheduler, and their values from this buffer."""
         states = self.model_runner.req_states
         buffer = states.draft_tokens
