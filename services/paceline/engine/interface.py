@@ -21,6 +21,7 @@ from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
+from paceline.types.static_frozen import static_frozen_dataclass
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +114,7 @@ class Scores:
     samples: tuple[TokenLogprobs, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class SliceResult:
     """One slice's part of a StepResult.
 

@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 
-@contextmanager
-def panics_as_errors() -> Iterator[None]:
+class _PanicsAsErrors:
+    """A class rather than a generator, which costs five times as much on every round."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: object) -> None:
+        if kind is not None and kind.__name__ == "PanicException":  # pyo3 makes a class for each library
+            raise RuntimeError(f"Rust panic: {error!r}") from error
+
+
+_PANICS_AS_ERRORS = _PanicsAsErrors()
+
+
+def panics_as_errors() -> _PanicsAsErrors:
     """Re-raise a panic from a Rust library as RuntimeError.
 
     pyo3 panics do not derive from ``Exception``, so ordinary handlers miss them, and one bad text or grammar could stop
     a service or leave a caller without a response.
     """
-    try:
-        yield
-    except BaseException as error:
-        if type(error).__name__ != "PanicException":  # pyo3 makes a class for each library
-            raise
-        raise RuntimeError(f"Rust panic: {error!r}") from error
+    return _PANICS_AS_ERRORS
 
 
 def isolate_failures(run: Callable[[Sequence[T]], R], items: Sequence[T]) -> list[tuple[Sequence[T], R | Exception]]:

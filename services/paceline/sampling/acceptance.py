@@ -9,12 +9,13 @@ drafter-invariant speculative decoding).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from functools import cache
 
 from paceline.types.messages import TokenSource
+from paceline.types.static_frozen import static_frozen_dataclass
 
 
-@dataclass(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class Agreement:
     tokens: tuple[int, ...]
     sources: tuple[TokenSource, ...]
@@ -30,16 +31,17 @@ def agree(draft: Sequence[int], samples: Sequence[int]) -> Agreement:
     if len(samples) != len(draft) + 1:
         raise ValueError(f"samples: expected one more than the {len(draft)} draft tokens, got {len(samples)}")
     accepted = 0
-    while accepted < len(draft) and draft[accepted] == samples[accepted]:
+    for token in draft:
+        if token != samples[accepted]:
+            break
         accepted += 1
-    if not draft:
-        last_source = TokenSource.TARGET_ONLY
-    elif accepted == len(draft):
-        last_source = TokenSource.BONUS
-    else:
-        last_source = TokenSource.CORRECTED
-    return Agreement(
-        tokens=tuple(samples[: accepted + 1]),
-        sources=(TokenSource.ACCEPTED,) * accepted + (last_source,),
-        accepted=accepted,
+    return Agreement(tuple(samples[: accepted + 1]), _sources(accepted, len(draft)), accepted)
+
+
+@cache
+def _sources(accepted: int, num_drafts: int) -> tuple[TokenSource, ...]:
+    if not num_drafts:
+        return (TokenSource.TARGET_ONLY,)
+    return (TokenSource.ACCEPTED,) * accepted + (
+        TokenSource.BONUS if accepted == num_drafts else TokenSource.CORRECTED,
     )

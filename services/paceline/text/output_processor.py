@@ -11,7 +11,7 @@ from codecs import utf_8_decode
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 
-from tokenizers import Tokenizer, pre_tokenizers
+from tokenizers import Tokenizer, decoders, pre_tokenizers
 
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.types.errors import InvalidRequest
@@ -56,6 +56,9 @@ class TokenBytes:
         # Decoders treat the first token specially, so after a partial character this token stands in as context.
         plain_tokens = (token for token in range(tokenizer.get_vocab_size()) if self._is_plain(self._decode([token])))
         self._anchor = list(islice(plain_tokens, 1))
+        # A byte-level token's text does not depend on its context, so it is decoded once if it is whole characters.
+        self._context_free = isinstance(tokenizer.decoder, decoders.ByteLevel)
+        self.known_texts: dict[int, str] = {}
 
     def is_text(self, token: int) -> bool:
         """Return whether the token is in the vocabulary and not special."""
@@ -66,6 +69,8 @@ class TokenBytes:
         preceding, text = self._decode(context), self._decode([*context, token])
         text = text[len(preceding) :]
         if REPLACEMENT not in text:
+            if self._context_free:
+                self.known_texts[token] = text
             return text.encode(), [token]
         return _bytes_of(self._tokenizer.id_to_token(token) or "") or text.encode(), self._anchor
 
@@ -108,6 +113,10 @@ class Detokenizer:
 
     def feed(self, token: int) -> str:
         """Append a token and return the text that became final, which is empty while a character is incomplete."""
+        known = self._token_bytes.known_texts.get(token)
+        if known is not None and not self._partial:
+            self._context = [token]
+            return known
         if not self._token_bytes.is_text(token):
             return self._token_bytes.special.get(token, "") if self._special else ""
         added, self._context = self._token_bytes.added(token, self._context)

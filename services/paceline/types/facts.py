@@ -95,7 +95,7 @@ class DraftRun:
     error: str = ""  # why the run failed, if it did
 
 
-@dataclass(frozen=True, slots=True)
+@static_frozen_dataclass(frozen=True, slots=True)
 class StepPart:
     """One round's share of a step. A round that needs prefill spans several steps; only the last has ``tokens``."""
 

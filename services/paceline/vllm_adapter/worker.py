@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cache, cached_property
+from struct import Struct
 from typing import Any
 
-import numpy as np
 import torch
+from torch import Tensor
 from vllm.platforms import current_platform
 from vllm.v1.core.sched.output import SchedulerOutput
 
@@ -15,7 +16,7 @@ if current_platform.is_cpu():
 else:
     from vllm.v1.worker.gpu_worker import Worker as PlatformWorker
 
-from vllm.utils.torch_utils import async_tensor_h2d
+from vllm.utils.torch_utils import PIN_MEMORY
 
 from paceline.vllm_adapter.logits_processor import AgreementProcessor
 from paceline.vllm_adapter.registration import register
@@ -46,18 +47,27 @@ class VerifierWorker(PlatformWorker):
         processors = self.model_runner.sampler.logits_processors
         return next(processor for processor in processors if isinstance(processor, AgreementProcessor))
 
+    @torch.inference_mode()
     def inject_drafts(self, drafts_by_request: dict[str, list[int]]) -> None:
         """The model runner reads only the number of drafts from the scheduler, and their values from this buffer."""
+        if not drafts_by_request:
+            return
         states = self.model_runner.req_states
-        buffer = states.draft_tokens
-        width = buffer.shape[1]
-        padding = [0] * width
-        values: list[int] = []
+        staging, staging_bytes = self._staging
+        row_bytes = staging.shape[1] * staging.element_size()
         for request_id, drafts in drafts_by_request.items():
             if drafts[0] >= 0:  # vLLM pads a new request's first step with -1, and rejects those itself
-                values.append(states.req_id_to_index[request_id])
-                values += drafts
-                values += padding[len(drafts) :]
-        if values:
-            table = async_tensor_h2d(np.array(values, dtype=np.int64).reshape(-1, 1 + width), device=buffer.device)
-            buffer.index_copy_(0, table[:, 0], table[:, 1:])
+                _int64s(len(drafts)).pack_into(staging_bytes, states.req_id_to_index[request_id] * row_bytes, *drafts)
+        states.draft_tokens.copy_(staging, non_blocking=True)
+
+    @cached_property
+    def _staging(self) -> tuple[Tensor, memoryview]:
+        """A host copy of the drafts, and its bytes. It can be reused because steps do not overlap."""
+        drafts = self.model_runner.req_states.draft_tokens
+        staging = torch.zeros(drafts.shape, dtype=torch.int64, device="cpu", pin_memory=PIN_MEMORY)
+        return staging, staging.numpy().data.cast("B")
+
+
+@cache
+def _int64s(count: int) -> Struct:
+    return Struct(f"{count}q")
