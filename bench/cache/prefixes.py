@@ -35,11 +35,11 @@ from paceline.router.router import Router
 from paceline.types.requests import Committed, Request, SamplingRequest
 
 from bench.cache import slow_stores
-from bench.cache.polling import wait_until
 from bench.cache.slow_stores import TimedOutput
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, parser
 from bench.lib.harness import OFF, connected
+from bench.lib.polling import wait_until
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 

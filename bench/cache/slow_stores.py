@@ -33,7 +33,7 @@ from paceline.verifier.native.kv_connector import KvConnector
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
-from bench.cache.polling import wait_until
+from bench.lib.polling import wait_until
 from bench.lib.progress import progress
 
 SLOWDOWN = 2.0  # load time over compute time

@@ -11,8 +11,9 @@ import psutil
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline_client import AsyncClient
 
+from bench.lib.polling import wait_until
 from bench.lib.progress import progress
-from bench.lib.small_cluster import small_cluster, wait_until
+from bench.lib.small_cluster import small_cluster
 
 CONCURRENCY = 16
 CANCELLED_SHARE = 0.3

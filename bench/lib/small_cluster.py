@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import httpx
@@ -29,16 +28,10 @@ from paceline.verifier import assembly as verifying
 from paceline.verifier import service as verifier_service
 from paceline_client import AsyncClient
 
+from bench.lib.polling import wait_until
+
 TIMEOUT_S = 240.0
 """Long enough to end only a hang, so that a slow machine loses no draft and fails no check."""
-_POLL_INTERVAL_S = 0.02
-
-
-async def wait_until(condition: Callable[[], Awaitable[bool]], description: str) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not await condition():
-        assert time.monotonic() < deadline, f"waited {TIMEOUT_S:g} s for {description}"
-        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 @asynccontextmanager
