@@ -6,6 +6,7 @@ another controller has resized is left alone for ``OTHER_OWNER_HOLD_S``, or the 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -93,7 +94,8 @@ class Autoscaler:
     async def _observe(self) -> Observation:
         scrapes = await self._scrape()
         now = self._clock()
-        activity = self._tracker.update(scrapes, now)
+        # Parsing a large fleet's metrics must not delay the renewal of the leader's lease.
+        activity = await asyncio.to_thread(self._tracker.update, scrapes, now)
         for side, name in self._deployments.items():
             self._scales[side] = await self._kube.call("GET", f"deployments/{name}/scale")
         resolved = any(scrapes.values())  # without DNS results, there is no evidence that workers are missing
