@@ -56,8 +56,9 @@ class VerifierWorker(PlatformWorker):
         staging, staging_bytes = self._staging
         row_bytes = staging.shape[1] * staging.element_size()
         for request_id, drafts in drafts_by_request.items():
-            if drafts[0] >= 0:  # vLLM pads a new request's first step with -1, and rejects those itself
-                _int64s(len(drafts)).pack_into(staging_bytes, states.req_id_to_index[request_id] * row_bytes, *drafts)
+            slot = states.req_id_to_index.get(request_id)
+            if slot is not None:  # vLLM may pad a new request's first step with placeholders, which it rejects itself
+                _int64s(len(drafts)).pack_into(staging_bytes, slot * row_bytes, *drafts)
         states.draft_tokens.copy_(staging, non_blocking=True)
 
     @cached_property
