@@ -173,6 +173,15 @@ class VerifierContract:
         assert session.tokens == session.expected
         assert len(session.tokens) == 11
 
+    def test_a_session_reopened_here_reuses_the_cached_part_of_its_output(self, harness):
+        prompt, sampling = random_prompt(44, 28), params(**SEEDED)
+        harness.finish(harness.open(prompt, sampling), drafter=lambda session: session.true_drafts())
+        session = harness.open(prompt, sampling, num_committed=8)
+        harness.round(session)
+        assert harness.reports[-1].tokens == 4
+        harness.finish(session)
+        assert session.tokens == session.expected
+
     def test_a_repeated_round_gets_its_verdict_again_without_a_step(self, harness):
         session = harness.open(random_prompt(33), params())
         harness.round(session)

@@ -65,6 +65,10 @@ class VllmEngine:
         self._entries: dict[int, _Entry] = {}  # by the verifier's request id
         self._names = map(str, count())  # vLLM's request ids, which are never reused
         self._fillers = [info.vocab_size - 1] * self.max_draft_tokens  # a valid token that is rarely sampled
+        # vLLM orders a decode without drafts after a prefill of K + 1 tokens. Mamba2 layers then treat it as a prefill,
+        # which ignores how many drafts the previous round accepted. One filler keeps it in front.
+        model_config = core.vllm_config.model_config
+        self._min_drafts = int(model_config.is_hybrid or model_config.is_attention_free)
         self._num_preemptions = 0
         self._num_recomputed_tokens = 0
         self._failure: Exception | None = None
@@ -136,10 +140,10 @@ class VllmEngine:
             while drafts and not 0 <= min(drafts) <= max(drafts) < vocab_size:  # it would crash the embedding
                 drafts.pop()
             entry.num_drafts = len(drafts)
-            request.spec_token_ids = drafts
+            request.spec_token_ids = drafts or self._fillers[: self._min_drafts]
         if all_decodes and len(active) * (self.max_draft_tokens + 1) <= self.max_padded_rows:
             for entry in active.values():
-                entry.request.spec_token_ids += self._fillers[entry.num_drafts :]
+                entry.request.spec_token_ids += self._fillers[len(entry.request.spec_token_ids) :]
         return active, failures
 
     def _add(self, item: Round) -> _Entry:

@@ -50,6 +50,7 @@ def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callabl
     )
     if len(item.tokens) > prompt_len:
         request.append_output_token_ids(list(item.tokens[prompt_len:]))
+        request.prefill_stats = None  # for these, vLLM asserts that a prefix cache hit ends within the prompt
     return request
 
 
