@@ -18,7 +18,8 @@ class StepBudget:
 
     The curve is measured at start-up, possibly under different load, so it is rescaled from observed steps. A refused
     batch yields no observation, so each refusal lowers the scale: a drafter that was once slow is retried within a
-    bounded number of batches.
+    bounded number of batches. If it then proves as slow as before, the scale is restored. Otherwise a CPU drafter
+    would keep delaying a much faster GPU verifier with retries.
 
     Args:
         curve: measured (rows, seconds) in ascending order of rows. If it is empty, steps count as free.
@@ -30,12 +31,19 @@ class StepBudget:
         fitted = CostCurve(curve)
         self._step_times_s = [fitted.seconds(rows) for rows in range(1, step_tokens + 1)]
         self._scale = 1.0  # current step cost relative to the curve
+        self._observed_scale = 1.0  # the scale after the last step, before any decay
 
     def observe(self, rows: int, seconds: float) -> None:
         expected_s = self._step_times_s[min(rows, len(self._step_times_s)) - 1]
         if expected_s > 0:
-            scale = min(MAX_SLOWDOWN * self._scale, max(MIN_SCALE, seconds / expected_s))
-            self._scale += LEARNING_RATE * (scale - self._scale)
+            scale = max(MIN_SCALE, seconds / expected_s)
+            self._scale = max(self._scale, min(scale, self._observed_scale))
+            self._scale += LEARNING_RATE * (min(scale, MAX_SLOWDOWN * self._scale) - self._scale)
+            self._observed_scale = self._scale
+
+    def step_s(self, rows: int) -> float:
+        """Return the estimated time of a step of ``rows`` rows."""
+        return rows * self.per_row_s(rows)
 
     def per_row_s(self, rows: int) -> float:
         """Return the estimated time per row in a step of ``rows`` rows."""
