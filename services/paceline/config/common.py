@@ -50,9 +50,10 @@ class EngineConfig(StrictConfig):
     """Data type of activations, the KV cache and unquantised weights."""
     weights: str = Field("", pattern=f"^({'|'.join(WEIGHTS)})?$")
     """Quantise linear layers at load time: int8 and int4 are weight-only, w8a8 also quantises activations to int8. The
-    result counts as a different model and gets its own name."""
+    result counts as a different model and gets its own name. It saves memory and time only on a CPU; on a GPU use the
+    vLLM engine's `--quantization`."""
     device: str = "cpu"
-    """cpu, cuda or cuda:N."""
+    """cpu, cuda or cuda:N. On a GPU the native engine is a slow reference implementation."""
     threads: int | None = Field(None, ge=1, le=512)
     """CPU threads per step. Defaults to all cores. Part of the numerics class."""
     kv_tokens: int | None = Field(None, ge=16)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -103,6 +103,8 @@ def _load_torch(
         raise InvalidRequest("dtype", expected=" or ".join(_DTYPES), got=spec.dtype)
     scheme = scheme_of(spec.weights)
     suffix = "" if scheme is None else f"@{scheme.name}"
+    for warning in _device_warnings(spec):  # before loading, which may run out of memory
+        report(f"{WARNING}{warning}")
     model_fingerprint = fingerprint(local.folder, local.layers, scheme)
     model, expected = _load(local.folder, dtype=_DTYPES[spec.dtype], layers=local.layers)
     report("checking batch invariance")
@@ -121,8 +123,8 @@ def _load_torch(
         projectors=projectors,
     )
     report(str(engine.prepared))
-    if warning := engine.prepared.choice.warning:
-        report(f"{WARNING}{warning}")
+    if fallback := engine.prepared.choice.warning:
+        report(f"{WARNING}{fallback}")
     require_agreement(engine, expected, quantised=scheme is not None)
     curve = ", ".join(f"{rows} rows {1e3 * seconds:.0f} ms" for rows, seconds in engine.cost_curve())
     info = engine.info
@@ -133,6 +135,20 @@ def _load_torch(
         report(f"{WARNING}{limit}; see engine.kv_memory_fraction")
     report(f"ready: numerics class {info.numerics_class}, step times: {curve}")
     return engine
+
+
+def _device_warnings(spec: EngineSpec) -> Iterator[str]:
+    if spec.device.partition(":")[0] == "cpu":
+        return
+    yield (
+        f"on {spec.device} the native engine is a slow reference implementation in plain torch; "
+        "run verifiers on GPUs with --engine vllm (engine.name: vllm)"
+    )
+    if spec.weights:
+        yield (
+            f"weights={spec.weights} saves no memory or time on {spec.device}: the weights are rounded but stay in "
+            f"{spec.dtype}; leave it unset, or give a verifier --engine vllm and vLLM's --quantization"
+        )
 
 
 def require_agreement(engine: TorchEngine, expected: Tensor, *, quantised: bool) -> None:

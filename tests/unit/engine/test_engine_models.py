@@ -175,6 +175,23 @@ def test_loading_a_folder(folder: Path, home: Path) -> None:
         load_engine(EngineSpec(str(folder), dtype="int4"))
 
 
+@pytest.mark.parametrize("weights", ["", "int8"])
+def test_loading_on_a_gpu_warns_and_names_the_vllm_engine(weights: str, folder: Path, home: Path) -> None:
+    lines: list[str] = []
+
+    def until_loaded(line: str) -> None:
+        lines.append(line)
+        if line == "checking batch invariance":  # the next step needs the GPU
+            raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        load_engine(EngineSpec(str(folder), device="cuda:1", weights=weights), until_loaded)
+    slow, *others = (line for line in lines if line.startswith(WARNING))
+    assert "slow reference" in slow
+    assert "--engine vllm" in slow
+    assert ["saves no memory" in line and "--quantization" in line for line in others] == [True] * bool(weights)
+
+
 @pytest.mark.parametrize(("kernels", "warnings"), [("", 0), ("torch", 1)])
 def test_loading_warns_once_where_it_is_slow(
     kernels: str, warnings: int, folder: Path, home: Path, monkeypatch: pytest.MonkeyPatch

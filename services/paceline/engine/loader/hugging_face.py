@@ -71,7 +71,7 @@ def _load_config(folder: Path) -> Any:
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     settings = read_json(folder / CONFIG)
     if settings.get("quantization_config") is not None:
-        hint = "use a bfloat16 or float32 model; engine.weights quantises it"
+        hint = "use a bfloat16 or float32 model, which engine.weights quantises on a CPU; on a GPU use --engine vllm"
         raise Unsupported("model", got="quantised weights", hint=hint)
     for key in _REDIRECTING_KEYS:
         if settings.get(key) is not None:
