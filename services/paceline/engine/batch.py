@@ -16,6 +16,7 @@ from torch import Tensor
 from paceline.engine.interface import StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.transfer import index_tensor
 
 KV_BLOCK = 128  # KV positions per matmul in torch attention
 PAGES_PER_BLOCK = KV_BLOCK // PAGE
@@ -40,7 +41,7 @@ class Bucket:
     _masks: dict[int | None, Tensor] = field(default_factory=dict)
 
     def mask(self, window: int | None) -> Tensor:
-        """Return the cached additive causal mask, [tiles, 1, 1, query_tile, blocks, KV_BLOCK].
+        """Return the cached additive causal mask, [tiles, blocks, 1, 1, query_tile, KV_BLOCK].
 
         ``window`` is the sliding window's size, including the row itself.
         """
@@ -52,7 +53,8 @@ class Bucket:
             if window is not None:
                 masked |= key <= query - window
             mask = torch.zeros(masked.shape, device=masked.device).masked_fill_(masked, -torch.inf)
-            self._masks[window] = mask.view(*self.positions.shape, self.blocks, KV_BLOCK)[:, None, None]
+            by_block = mask.view(*self.positions.shape, self.blocks, KV_BLOCK).transpose(1, 2)
+            self._masks[window] = by_block[:, :, None, None]
         return self._masks[window]
 
 
@@ -120,7 +122,7 @@ class Layout:
         return Ragged(self._tensor(tiles), self._tensor(pages))
 
     def _tensor(self, values: list[int] | list[list[int]]) -> Tensor:
-        return torch.tensor(values, dtype=torch.int64, device=self.device)
+        return index_tensor(values, self.device)
 
     def _buckets(self, plan: StepPlan, table: BlockTable) -> Iterator[Bucket]:
         by_blocks: dict[int, list[tuple[int, int, int, int]]] = defaultdict(list)  # (slice, first row, position, rows)

@@ -30,7 +30,10 @@ Forward = Callable[[StepPlan, BlockTable, KVStore], Tensor]
 
 _COST_ROWS = 8  # per session in a timed step
 _COST_HISTORY = 120  # together with the rows, a whole index of pages
-_NOISE_TOKENS = 768  # scratch noise repeats with this period, which exceeds what ``check_invariance`` uses
+_NOISE_TOKENS = 768  # scratch noise repeats with this period
+_SHORT_HISTORY = 300
+_SPARE_TOKENS = 128  # for the neighbouring session and for partly filled pages
+LONG_SPAN = 2048  # torch's CUDA reductions switch kernels, and so their order of summation, beyond this length
 
 _FULL = "full_attention"  # transformers' layer types
 _WINDOW = "sliding_attention"
@@ -184,15 +187,23 @@ def _slice(session_id: str, start: int, tokens: tuple[int, ...]) -> Slice:
     return Slice(session_id, start, tokens, samples=len(tokens), sampling=GREEDY, prompt_len=1)
 
 
-def check_invariance(forward: Forward, scratch: Scratch, *, row_tile: int, vocab_size: int) -> None:
+def check_invariance(
+    forward: Forward, make_scratch: Callable[[int], Scratch], *, row_tile: int, vocab_size: int, span: int | None = None
+) -> None:
     """Raise Unsupported unless the same tokens give identical logits as one chunk and in pieces beside others.
 
     This runs at every load, because the kernels of torch and its libraries change between versions.
+
+    Args:
+        make_scratch: creates a KV cache with the given capacity.
+        span: the first piece ends at this length, and the chunk beyond it, if the model's context allows that.
     """
+    history = _SHORT_HISTORY if span is None else max(0, span - row_tile - 1)
+    scratch = make_scratch(history + row_tile + _SPARE_TOKENS)
     rows = min(row_tile + 4, scratch.context)
     tokens = tuple((7 + 31 * i) % vocab_size for i in range(rows))
     neighbour = tuple((11 + 17 * i) % vocab_size for i in range(5))
-    history = scratch.add_session("probe", 300, rows)
+    history = scratch.add_session("probe", history, rows)
     before = scratch.add_session("neighbour", 40, 5)
     whole = forward(_plan(_slice("probe", history, tokens)), scratch.table, scratch.store)
 

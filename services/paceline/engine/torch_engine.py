@@ -32,6 +32,7 @@ from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.prepare import TorchOptions, prepare
 from paceline.engine.step_output import draw
 from paceline.sampling.sampler import Row, sample
+from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 
 _PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row tile is larger
@@ -97,6 +98,7 @@ class TorchEngine:
             hidden_size=config.hidden_size,
             features={name: width * self._dtype.itemsize for name, width in self._feature_widths.items()},
             feature_dtype=facts["dtype"],
+            capabilities=Capabilities(identical_text=options.deterministic),
         )
         page_format = (str(self._dtype), backend.kv_layout, tuple(prepared.shapes))
         self.blocks = Blocks(self._table, self._store, self.info.numerics_class, facts=page_format)
@@ -106,7 +108,8 @@ class TorchEngine:
         if options.deterministic:
             # Span more than one matmul tile and, for torch attention, more than one query tile.
             tile = max(layout.row_tile, _PROBE_ROWS if layout.ragged else options.query_tile)
-            probe.check_invariance(self._forward, self.scratch(640), row_tile=tile, vocab_size=config.vocab_size)
+            span = None if layout.ragged else probe.LONG_SPAN  # only torch attention pads a row's span
+            probe.check_invariance(self._forward, self.scratch, row_tile=tile, vocab_size=config.vocab_size, span=span)
         self._cost_curve: tuple[tuple[int, float], ...] = ()
 
     def _kv_capacity(self, wanted: int | KvBudget, context: int | None) -> int:

@@ -17,6 +17,7 @@ from paceline.engine.hardware import map_huge_pages
 from paceline.engine.kv_cache.blocks import KV
 from paceline.engine.kv_cache.pages import BlockTable, KvRequest
 from paceline.engine.kv_cache.sizes import PAGE
+from paceline.engine.transfer import index_tensor
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +108,7 @@ class KVStore:
         if not self._pages_to_zero:
             return
         fresh = [self._pages_to_zero.popleft() for _ in range(len(self._pages_to_zero))]
-        self.pages.index_fill_(0, torch.tensor(fresh, device=self.pages.device), 0)
+        self.pages.index_fill_(0, index_tensor(fresh, self.pages.device), 0)
 
     @property
     def segments(self) -> dict[str, int]:

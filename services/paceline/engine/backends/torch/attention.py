@@ -3,8 +3,11 @@
 For every query tile (a fixed number of rows of one session) and every block of 128 KV positions:
 
     scores = q · kᵀ          one matmul of fixed shape, reduced only over the head dimension
-    p      = softmax(scores) over the row's whole span; masked positions are exactly 0
-    out    = Σ p · v         one matmul of fixed shape per block; a balanced tree adds the blocks
+    p      = exp(scores - the row's maximum), by element; masked positions are exactly 0
+    out    = Σ p · v / Σ p   one matmul and one sum of fixed shape per block; a balanced tree adds the blocks
+
+No sum runs over a row's whole span, as it would in ``torch.softmax``: the span depends on the other rows of the tile,
+and CUDA chooses its kernel, and so the order of summation, by the span.
 
 Matmuls of one shape round a row identically whatever else is in the batch. Spans are padded to whole blocks. Padding
 adds exact zeros, either last or as whole subtrees, so it changes no rounding. Since torch guarantees none of this,
@@ -65,12 +68,11 @@ class TorchAttention:
         del keys
         if softcap is not None:
             scores = scores.div_(softcap).tanh_().mul_(softcap)
-        masked = torch.add(scores.permute(0, 2, 3, 4, 1, 5), bucket.mask(window))  # [T, H, G, t, B, 128]
-        weights = torch.softmax(masked.reshape(*masked.shape[:4], -1), -1).view(masked.shape)
+        scores.add_(bucket.mask(window))
+        weights = scores.sub_(scores.amax((1, 5), keepdim=True)).exp_()
         values = self._store.gather(self._store.values[layer], bucket.pages, block=KV_BLOCK, heads=shape.kv_heads)
-        per_block = weights.permute(0, 4, 1, 2, 3, 5).reshape(-1, groups * tile, KV_BLOCK)
-        partial = torch.bmm(per_block, values.view(-1, KV_BLOCK, shape.value_dim))
-        total = tree_sum(partial.view(tiles, bucket.blocks, shape.kv_heads, groups, tile, shape.value_dim))
+        partial = torch.bmm(weights.view(-1, groups * tile, KV_BLOCK), values.view(-1, KV_BLOCK, shape.value_dim))
+        total = tree_sum(partial.view(*dims, shape.value_dim)) / tree_sum(weights.sum(-1, keepdim=True))
         return total.permute(0, 3, 1, 2, 4).reshape(tiles * tile, -1)  # [T, H, G, t, D] → [T * t, H * G * D]
 
 

@@ -46,7 +46,8 @@ class TorchBackend:
         return None
 
     def numerics_facts(self, layout: Layout) -> dict[str, str]:
-        return {"attention": f"float32 tree, query tile {layout.query_tile}, block {KV_BLOCK}", "native": "none"}
+        attention = f"float32 tree, blockwise softmax, query tile {layout.query_tile}, block {KV_BLOCK}"
+        return {"attention": attention, "native": "none"}
 
     def report(self) -> dict[str, Any]:
         return {"kernels": None, "numerics": None, "rates": None}
