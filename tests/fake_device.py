@@ -2,6 +2,8 @@
 
 Its tensors are computed on the CPU but report another device, and torch's rules are enforced: an operation's tensors
 share one device, except for CPU scalars, and an index is on the CPU or on the indexed tensor's device.
+
+It also records the operations at which CUDA makes the host wait for the device.
 """
 
 from __future__ import annotations
@@ -17,6 +19,8 @@ CPU, FAKE_DEVICE = torch.device("cpu"), torch.device("meta")  # every torch buil
 
 _INDEXED = (Tensor.__getitem__, Tensor.__setitem__)
 _MOVES = (Tensor.to, Tensor.cpu, Tensor.copy_)
+_READS = {"tolist", "item", "numpy", "__bool__", "__int__", "__float__", "__index__", "equal", "allclose"}
+_DATA_DEPENDENT_SHAPES = {"nonzero", "argwhere", "masked_select", "unique", "bincount", "repeat_interleave"}
 
 
 class _FakeDeviceTensor(Tensor):
@@ -26,7 +30,15 @@ class _FakeDeviceTensor(Tensor):
 
 
 class FakeDeviceMode(TorchFunctionMode):
-    """Lets tensors move to FAKE_DEVICE and back. Raises RuntimeError if an operation mixes devices."""
+    """Lets tensors move to FAKE_DEVICE and back. Raises RuntimeError if an operation mixes devices.
+
+    Attributes:
+        synchronisations: the name of each operation that would have waited for the device.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.synchronisations: list[str] = []
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Iterable[type], args: Sequence[Any] = (), kwargs: Any = None
@@ -45,7 +57,32 @@ class FakeDeviceMode(TorchFunctionMode):
             requested = CPU if func is Tensor.cpu else next((arg for arg in args[1:] if _is_device(arg)), requested)
             args = [CPU if _is_device(arg) else arg for arg in args]
         input_device = _common_device(func, args, kwargs)
-        return _on_device(func(*args, **kwargs), input_device if requested is None else torch.device(requested))
+        output_device = input_device if requested is None else torch.device(requested)
+        if _synchronises(func, args, kwargs, input_device, output_device):
+            self.synchronisations.append(func.__name__)
+        return _on_device(func(*args, **kwargs), output_device)
+
+
+def _synchronises(
+    func: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], source: torch.device, result: torch.device
+) -> bool:
+    """Whether an operation reads device data on the host, or uploads host data with a blocking copy."""
+    if func is Tensor.copy_:
+        source = _device_of(args[1])
+    if func in _MOVES or func in (torch.tensor, torch.as_tensor):
+        return source != result and (result == CPU or not kwargs.get("non_blocking"))
+    if source == CPU:
+        return False
+    if func in _INDEXED:
+        parts = args[1] if isinstance(args[1], tuple) else (args[1],)
+        return any(isinstance(part, list) or (isinstance(part, Tensor) and _index_waits(part)) for part in parts)
+    name = getattr(func, "__name__", "")
+    return name in _READS or (name in _DATA_DEPENDENT_SHAPES and "output_size" not in kwargs)
+
+
+def _index_waits(index: Tensor) -> bool:
+    """A host index is uploaded, a mask is counted on the host, and a scalar is read."""
+    return _device_of(index) == CPU or index.dtype == torch.bool or not index.dim()
 
 
 def _expand_to_argument(argument: object) -> Sequence[object]:

@@ -62,7 +62,7 @@ class DraftLength:
     def worth_starting(self, max_tokens: int, *, round_s: float = 0.0, token_s: float = 0.0) -> bool:
         """Whether the model is expected to beat the request's alternative, given its time per round and per token."""
         prices = self._request.prices
-        mean = sum(share * probability for share, probability in self._level_stats)
+        mean = self._mean_acceptance()
         gain = -prices.cost(round_s)
         for position in range(max_tokens):
             marginal = self._expected_gain(position, mean**position) - prices.cost(token_s)
@@ -77,6 +77,11 @@ class DraftLength:
         """Whether one more token is expected to gain more than drafting and verifying it costs."""
         prices = self._request.prices
         return not prices.token_s or self._expected_gain(len(self._confidences), self._survival) > prices.cost(token_s)
+
+    def planned_length(self, max_tokens: int, token_s: float) -> int:
+        """Return how many tokens to draft, at least one, if that must be decided before any confidence is known."""
+        mean, cost = self._mean_acceptance(), self._request.prices.cost(token_s)
+        return next((length for length in range(1, max_tokens) if mean ** (length + 1) < cost), max_tokens)
 
     def block_length(self, max_tokens: int) -> int:
         """Return the draft length for a drafter that reports confidences only after a whole block."""
@@ -103,6 +108,9 @@ class DraftLength:
         length, _ = self._request.prices.best_prefix(self._confidences)
         calibrated = replace(proposal, confidence=tuple(self._confidences))
         return calibrated if self._rejects else calibrated.prefix(length)
+
+    def _mean_acceptance(self) -> float:
+        return sum(share * probability for share, probability in self._level_stats)
 
     def _expected_gain(self, position: int, survival: float) -> float:
         """Expected net gain of the next draft token. A low-confidence token is dropped and costs no verification."""

@@ -8,6 +8,9 @@ A call runs at most K engine steps, one per draft position, for all sessions at 
 token is not worth its cost (``length``). Prompts are prefilled in chunks between calls, starting from the engine's
 prefix cache. A session that is slightly behind catches up inside the draft steps. One that is far behind gets no drafts
 until its prefill is done, unless its request fixes K.
+
+On a GPU the steps run as one loop on the device (``engine.draft_loop``). Their number is then chosen in advance, and
+drafts are cut afterwards. Sessions with logits processors or rejection sampling still go step by step.
 """
 
 from __future__ import annotations
@@ -26,7 +29,16 @@ from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.step_budget import StepBudget
 from paceline.engine import isolation
 from paceline.engine.grammar import Grammars
-from paceline.engine.interface import DraftEngine, DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
+from paceline.engine.interface import (
+    DraftEngine,
+    DraftLoop,
+    DraftSequence,
+    DraftStepper,
+    Engine,
+    Slice,
+    SliceResult,
+    StepPlan,
+)
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN
@@ -35,6 +47,7 @@ from paceline.types.messages import Proposal, SparseDistribution
 log = logging.getLogger(__name__)
 
 STEP_TOKENS = 128
+DEVICE_STEP_TOKENS = 512  # on a GPU: two pending tokens for each of 256 sessions
 PREFILL_DEADLINE_SHARE = 0.25  # share of a draft deadline by which one prefill chunk may delay other sessions
 MIN_PREFILL_TOKENS = 8
 MAX_CATCH_UP_TOKENS = 32  # computed while a round waits; more are left to the prefill
@@ -109,6 +122,20 @@ class _Run:
         self.state.length.add(token, confidence)
         self.stopped = token in self.ends
 
+    def apply_loop(self, tokens: Sequence[int], confidences: Sequence[float]) -> None:
+        """Take a device loop's tokens up to where the draft ends. Their drafting time is already spent."""
+        if min(tokens) < 0:
+            self.fail_not_finite()
+        for token, confidence in zip(tokens, confidences, strict=True):
+            if not self.active or not self.state.length.worth_extending(0.0):
+                return
+            self.advance(len(self.sequence.pending))
+            self.append(token, confidence)
+
+    def fail_not_finite(self) -> None:
+        self.state.error = FloatingPointError("the logits are not finite")
+        self.stopped = True
+
     def append_forced(self) -> None:
         """Append the tokens that the grammar forces, without running the model.
 
@@ -130,18 +157,20 @@ class ModelDrafter:
     Args:
         engine: used by this drafter only.
         grammars: the grammar compiler, so that drafts obey the same constraints as the target.
-        step_tokens: the maximum number of rows per step.
+        step_tokens: the maximum number of rows per step. The default depends on the device.
     """
 
     name = "model"
     needs_features = False
 
-    def __init__(self, engine: Engine, *, grammars: Grammars | None = None, step_tokens: int = STEP_TOKENS) -> None:
+    def __init__(self, engine: Engine, *, grammars: Grammars | None = None, step_tokens: int | None = None) -> None:
         self._engine = engine
         self._info = engine.info
         self._processors = DraftProcessors(
             vocab_size=self._info.vocab_size, eos=self._info.eos_token_ids, grammars=grammars
         )
+        self._loop = engine.draft_loop() if isinstance(engine, DraftEngine) else None
+        self._step_tokens = step_tokens = step_tokens or (DEVICE_STEP_TOKENS if self._loop else STEP_TOKENS)
         self._step_budget = StepBudget(engine.cost_curve(), step_tokens)
         self._stepper = engine.draft_stepper(step_tokens) if isinstance(engine, DraftEngine) else None
         self._cache = DraftKvCache(engine)
@@ -270,10 +299,44 @@ class ModelDrafter:
         return _Run(state, sequence, computed, max_tokens, self._processors.ends(session.sampling))
 
     def _draft(self, runs: Sequence[_Run], budget_s: float) -> None:
-        if runs and self._stepper is not None and not any(run.needs_full_sampler for run in runs):
+        if self._loop is not None:
+            looped, stepped = self._split_for_loop(runs)
+            if looped:
+                budget_s -= self._draft_loop(self._loop, looped, budget_s / 2 if stepped else budget_s)
+            self._draft_steps(stepped, budget_s, None)
+        elif runs and self._stepper is not None and not any(run.needs_full_sampler for run in runs):
             self._stepper.run_consecutively(partial(self._draft_steps, runs, budget_s, self._stepper))
         else:
             self._draft_steps(runs, budget_s, None)
+
+    def _split_for_loop(self, runs: Sequence[_Run]) -> tuple[list[_Run], list[_Run]]:
+        """Return the runs for the device loop, whose pending tokens all fit its first step, and the others."""
+        looped, stepped = [], []
+        rows = 0
+        for run in sorted(runs, key=lambda run: len(run.sequence.pending)):
+            pending = len(run.sequence.pending)
+            if run.needs_full_sampler or pending > MAX_CATCH_UP_TOKENS or rows + pending > self._step_tokens:
+                stepped.append(run)
+            else:
+                looped.append(run)
+                rows += pending
+        return looped, stepped
+
+    def _draft_loop(self, loop: DraftLoop, runs: Sequence[_Run], budget_s: float) -> float:
+        """Run as many steps as are expected to pay and to fit the budget, and return their duration in seconds."""
+        budget = self._step_budget
+        token_s = budget.per_row_s(len(runs))
+        # A step on a GPU takes hardly longer for more rows, so every session uses the steps that any one needs.
+        steps = max(run.state.length.planned_length(run.max_tokens, token_s) for run in runs)
+        first_rows = sum(len(run.sequence.pending) for run in runs)
+        while steps > 1 and budget.step_s(first_rows) + (steps - 1) * budget.step_s(len(runs)) > budget_s:
+            steps -= 1
+        lengths = [min(steps, run.max_tokens) for run in runs]
+        result = loop.run([run.sequence for run in runs], lengths)
+        budget.observe((first_rows + sum(lengths) - len(runs)) // steps, result.duration_s / steps)
+        for run, tokens, confidences in zip(runs, result.tokens, result.confidences, strict=True):
+            run.apply_loop(tokens, confidences)
+        return result.duration_s
 
     def _draft_steps(self, runs: Sequence[_Run], budget_s: float, stepper: DraftStepper | None) -> None:
         steps = max((run.max_tokens for run in runs), default=0)
@@ -315,8 +378,7 @@ def _fast_step(stepper: DraftStepper, runs: Sequence[_Run]) -> float:
         sequence = run.sequence
         run.advance(len(sequence.pending))
         if sequence.sampled < 0:
-            run.state.error = FloatingPointError("the logits are not finite")
-            run.stopped = True
+            run.fail_not_finite()
         else:
             run.append(sequence.sampled, sequence.confidence)
     return duration_s

@@ -266,7 +266,29 @@ class DraftStepper(Protocol):
         """Call ``steps``, which calls ``step`` several times, and keep the compute threads awake in between."""
 
 
+@dataclass(frozen=True, slots=True)
+class DraftLoopResult:
+    """The tokens of each sequence, and the model's own confidence in each token."""
+
+    tokens: list[list[int]]  # negative where the logits were not finite
+    confidences: list[list[float]]
+    duration_s: float
+
+
+class DraftLoop(Protocol):
+    """All steps of a round on a device, for sequences without logit processors or rejection sampling."""
+
+    def run(self, sequences: Sequence[DraftSequence], lengths: Sequence[int]) -> DraftLoopResult:
+        """Sample ``lengths`` tokens, at least one, as ``Engine.step`` would. The sequences are not modified.
+
+        Afterwards the KV cache holds the pending tokens and all sampled tokens but the last.
+        """
+
+
 @runtime_checkable
 class DraftEngine(Protocol):
     def draft_stepper(self, max_rows: int) -> DraftStepper | None:
         """Return None if the model or the device does not support one."""
+
+    def draft_loop(self) -> DraftLoop | None:
+        """Return None on a CPU, where reading each token is free and stopping early saves steps."""

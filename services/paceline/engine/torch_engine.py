@@ -18,7 +18,16 @@ from torch import Tensor
 
 from paceline.engine import numerics, probe, timing
 from paceline.engine.batch import Batch
-from paceline.engine.interface import DraftStepper, EngineInfo, FeatureRows, HiddenStates, StepPlan, StepResult
+from paceline.engine.draft_loop import DeviceDraftLoop, LoopSampler
+from paceline.engine.interface import (
+    DraftLoop,
+    DraftStepper,
+    EngineInfo,
+    FeatureRows,
+    HiddenStates,
+    StepPlan,
+    StepResult,
+)
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.host_memory import available_bytes
@@ -186,6 +195,14 @@ class TorchEngine:
         fused = self.prepared.fused_model
         return None if fused is None or self._projections else fused.draft_stepper(self._table, self._store, max_rows)
 
+    def draft_loop(self) -> DraftLoop | None:
+        if self._device.type == "cpu":
+            return None
+        return DeviceDraftLoop(
+            lambda plan, tokens: self._run_model(plan, self._table, self._store, tokens)[0],
+            LoopSampler(self.info.vocab_size, self._device),
+        )
+
     def forward(self, plan: StepPlan, scratch: probe.Scratch | None = None) -> Tensor:
         """Run a plan without sampling, on ``scratch`` if given. Returns [R, V] for its slices' ``logit_rows``."""
         if scratch is None:
@@ -229,11 +246,14 @@ class TorchEngine:
 
     @torch.inference_mode()
     def _run_model(
-        self, plan: StepPlan, table: BlockTable, store: KVStore
+        self, plan: StepPlan, table: BlockTable, store: KVStore, tokens: Tensor | None = None
     ) -> tuple[Tensor, tuple[HiddenStates | None, ...]]:
+        """``tokens``, int64 [rows] on the device, replace the tokens of the plan."""
         table.begin(plan)
         store.zero_new_pages()
         batch = self._layout.lay_out(plan, table)
+        if tokens is not None:
+            batch.input_ids[0, : len(tokens)] = tokens
         hidden: tuple[HiddenStates | None, ...] = ()
         with use_attention(self._backend.attention(batch, store)):
             if plan.hidden_spec is None and not self._feature_layers:

@@ -26,7 +26,7 @@ from torch import Tensor
 from tests.fake_device import CPU, FAKE_DEVICE, FakeDeviceMode
 from tests.unit.draft.draft_kit import session
 from tests.unit.drafters.eagle_kit import small_eagle
-from tests.unit.drafters.hidden_kit import HIDDEN, small_drafter
+from tests.unit.drafters.hidden_kit import HIDDEN, dflash, small_drafter
 from tests.unit.drafters.hidden_kit import VOCAB as DRAFTED
 
 MIXED: dict[str, Callable[[Tensor, Tensor], object]] = {
@@ -54,6 +54,27 @@ def test_simulated_device_allows_what_torch_allows() -> None:
             assert result.device == FAKE_DEVICE
         assert (there.cpu() + here).tolist() == [0, 2, 4]
         assert there.to(torch.float32).to("cpu", torch.int64).device.type == "cpu"
+
+
+WAITING: dict[str, Callable[[Tensor], object]] = {
+    "a list": lambda there: there.tolist(),
+    "a copy to the host": lambda there: there.cpu(),
+    "a condition": lambda there: bool(there[0]),
+    "a mask": lambda there: there[there > 1],
+    "a host index": lambda there: there[[0, 1]],
+    "nonzero": lambda there: there.nonzero(),
+    "a blocking upload": lambda there: torch.tensor([1], device=there.device),
+}
+
+
+@pytest.mark.parametrize("name", WAITING)
+def test_simulated_device_counts_synchronisations(name: str) -> None:
+    with FakeDeviceMode() as mode:
+        there = torch.arange(3).to(FAKE_DEVICE, non_blocking=True)
+        there = there[there.argsort()].float() + torch.ones(3, device=FAKE_DEVICE)
+        assert not mode.synchronisations
+        WAITING[name](there)
+    assert len(mode.synchronisations) == 1
 
 
 GREEDY, OPEN = SamplingParams(temperature=0), SamplingParams(seed=1)
@@ -127,29 +148,50 @@ def test_sampling_is_the_same_on_any_device(compute: Callable[[Tensor, list[Row]
         assert compute(logits.to(FAKE_DEVICE), rows) == expected
 
 
-BACKENDS: dict[str, Any] = {"dspark": (small_drafter, TorchBackend), "eagle3": (small_eagle, EagleBackend)}
+BACKENDS: dict[str, Any] = {
+    "dspark": (small_drafter, TorchBackend),
+    "dflash": (lambda: small_drafter(dflash()), TorchBackend),
+    "eagle3": (small_eagle, EagleBackend),
+}
 
 
-def _proposals(kind: str, device: torch.device) -> list[Proposal]:
-    """Draft for sessions in every mode while their contexts grow."""
+PLAIN_MODES = {"a": GREEDY, "b": TRUNCATED, "c": OPEN}
+ALL_MODES = {"r": replace(OPEN, verification_mode=VerificationMode.REJECTION), **PLAIN_MODES}
+
+
+def _drafter(kind: str, device: torch.device) -> ContextDrafter:
     make, backend = BACKENDS[kind]
     network = make().requires_grad_(False).to(device)
     served = ServedNetwork(network, backend(network, 512), projector="p", model_id="m")
-    drafter = ContextDrafter(served, DraftProcessors(vocab_size=DRAFTED, eos=(2,)), clock=lambda: 0.0)
-    modes = {"a": GREEDY, "b": TRUNCATED, "c": replace(OPEN, verification_mode=VerificationMode.REJECTION)}
+    return ContextDrafter(served, DraftProcessors(vocab_size=DRAFTED, eos=(2,)), clock=lambda: 0.0)
+
+
+def _proposals(drafter: ContextDrafter, modes: dict[str, SamplingParams]) -> list[Proposal]:
+    """Draft two rounds, with different lengths, while the contexts grow."""
     for name, params in modes.items():
-        drafter.open(session(name, range(3, 33), sampling=replace(params, max_tokens=64)))
+        drafter.open(session(name, range(3, 33), prompt_len=10, sampling=replace(params, max_tokens=64)))
     out: list[Proposal] = []
     for start, end in ((0, 12), (12, 29)):
         data = torch.randn(end - start, HIDDEN, generator=torch.Generator().manual_seed(start)).view(torch.uint8)
         drafter.feed([Features(name, start, end - start, bytes(data.flatten().tolist()), "float32") for name in modes])
-        out += drafter.propose([DraftRequest(name, end + 1, 4) for name in modes])
+        out += drafter.propose([DraftRequest(name, end + 1, 4 - index % 3) for index, name in enumerate(modes)])
     return out
 
 
+@pytest.mark.parametrize("modes", [PLAIN_MODES, ALL_MODES])
 @pytest.mark.parametrize("kind", BACKENDS)
-def test_drafts_are_the_same_on_any_device(kind: str) -> None:
-    expected = _proposals(kind, CPU)
+def test_drafts_are_the_same_on_any_device(kind: str, modes: dict[str, SamplingParams]) -> None:
+    expected = _proposals(_drafter(kind, CPU), modes)
     assert all(proposal.tokens for proposal in expected)
     with FakeDeviceMode():
-        assert _proposals(kind, FAKE_DEVICE) == expected
+        assert _proposals(_drafter(kind, FAKE_DEVICE), modes) == expected
+
+
+@pytest.mark.parametrize("kind", BACKENDS)
+def test_a_round_of_a_hidden_state_drafter_waits_for_the_device_once(kind: str) -> None:
+    with FakeDeviceMode() as mode:
+        drafter = _drafter(kind, FAKE_DEVICE)
+        assert "tolist" in mode.synchronisations  # the profile times the work, not only its launch
+        mode.synchronisations.clear()
+        assert all(proposal.tokens for proposal in _proposals(drafter, PLAIN_MODES))
+    assert mode.synchronisations == ["tolist"] * 2

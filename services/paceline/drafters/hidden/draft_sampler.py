@@ -7,13 +7,15 @@ Tokens outside the draft vocabulary have probability zero.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
 
 from paceline.drafters.hidden.backend import Drafting
 from paceline.drafters.interface import DraftSession
+from paceline.engine.draft_loop import LoopSampler
+from paceline.engine.transfer import index_tensor
 from paceline.sampling import batch_sampler
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
@@ -36,6 +38,10 @@ class DraftInProgress:
         if self.blocked or len(self.drafts) >= self.max_tokens:
             return False
         return not self.drafts or self.drafts[-1] not in self.stop_tokens
+
+    @property
+    def needs_full_sampler(self) -> bool:
+        return self.logits_processor is not None or self.session.sampling.rejects
 
     @property
     def previous(self) -> int:
@@ -70,10 +76,13 @@ class DraftSampler:
         self._target_ids = target_ids
         self._vocab_size = vocab_size
         self._fast_sampler = fast_sampler
+        self._loop_sampler = None if target_ids.device.type == "cpu" else LoopSampler(vocab_size, target_ids.device)
         self._logits_buffer = torch.empty(0, vocab_size)
 
     def sample_drafts(self, drafting: Drafting, batch: Sequence[DraftInProgress]) -> list[tuple[float, ...]]:
         """Complete one draft per session. Return their confidences, which are empty without a confidence head."""
+        if self._loop_sampler is not None and not any(draft.needs_full_sampler for draft in batch):
+            return self._sample_on_device(self._loop_sampler, drafting, batch)
         device = self._target_ids.device
         previous_by_step: list[list[int]] = []
         for step in range(drafting.steps):
@@ -85,6 +94,33 @@ class DraftSampler:
             self._sample_step(drafting.logits(step, previous, active), [batch[index] for index in active])
         confidences = drafting.confidence(torch.tensor(previous_by_step, device=device)) if previous_by_step else None
         return [()] * len(batch) if confidences is None else [tuple(column) for column in confidences.T.tolist()]
+
+    def _sample_on_device(
+        self, sample: LoopSampler, drafting: Drafting, batch: Sequence[DraftInProgress]
+    ) -> list[tuple[float, ...]]:
+        """Run every step for every session, copy the results to the host once, and cut the drafts there.
+
+        Raises:
+            FloatingPointError: some logits were not finite.
+        """
+        rows = [draft.sampler_row() for draft in batch]
+        tokens = [index_tensor([draft.previous for draft in batch], self._target_ids.device)]
+        for step in range(min(drafting.steps, max(draft.max_tokens for draft in batch))):
+            # A failed row's negative token must not reach an embedding: on CUDA that would end the process.
+            logits = self._to_target_vocab(drafting.logits(step, tokens[-1].clamp(min=0), range(len(batch))))
+            step_rows = [replace(row, position=row.position + step) for row in rows]
+            tokens.append(sample(logits.float(), step_rows))
+        by_step = torch.stack(tokens)
+        estimates = drafting.confidence(by_step[:-1].clamp(min=0))
+        outputs = by_step[1:].double() if estimates is None else torch.cat((by_step[1:].double(), estimates.double()))
+        steps, columns = len(tokens) - 1, outputs.T.tolist()
+        for draft, column in zip(batch, columns, strict=True):
+            if min(column[:steps]) < 0:
+                raise FloatingPointError("the logits are not finite")
+            for token in column[:steps]:
+                if draft.needs_token:
+                    draft.add_token(int(token))
+        return [tuple(column[steps:]) for column in columns]
 
     def _sample_step(self, logits: Tensor, batch: Sequence[DraftInProgress]) -> None:
         if all(draft.logits_processor is None and draft.session.sampling.greedy for draft in batch):

@@ -26,6 +26,7 @@ from paceline.drafters.interface import FEATURE_BYTES, DraftRequest, DraftSessio
 from paceline.drafters.length import DraftLength, LengthPolicy
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.step_budget import StepBudget
+from paceline.engine.transfer import upload
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import FastSampler
 from paceline.types.messages import Proposal
@@ -68,6 +69,7 @@ class ContextDrafter:
         self.feature_width = config.hidden_size
         self._block_size = config.block_size
         self._max_draft_tokens = config.draft_tokens
+        self._vocab_size = config.vocab_size
         self._backend = served.backend
         self._processors = processors
         self._clock = clock
@@ -127,7 +129,9 @@ class ContextDrafter:
         state = self._states[request.session_id]
         session = state.session
         complete = state.context_len == request.base_len - 1 and state.context_len >= self._backend.min_context_len
-        if not complete or not self._reserve(state, state.context_len + self._block_size, pinned):
+        # A verifier's vocabulary may be padded further. On CUDA, an id beyond the embedding would end the process.
+        known_anchor = session.tokens[request.base_len - 1] < self._vocab_size
+        if not complete or not known_anchor or not self._reserve(state, state.context_len + self._block_size, pinned):
             return None
         state.logits_processor = self._processors.at(session, state.logits_processor, request.base_len)
         state.draft_length.begin(request)
@@ -153,7 +157,7 @@ class ContextDrafter:
         return confidences
 
     def _pass(self, runs: Sequence[DraftInProgress]) -> list[tuple[float, ...]]:
-        if isinstance(self._backend, NativeBackend) and all(map(self._backend.fused.supports, runs)):
+        if isinstance(self._backend, NativeBackend) and not any(run.needs_full_sampler for run in runs):
             return self._backend.fused.draft(runs)
         requests = [
             BlockRequest(run.session.session_id, run.previous, run.base_len - 1, run.session.tokens) for run in runs
@@ -192,7 +196,7 @@ class ContextDrafter:
     def _to_tensor(self, chunk: Features) -> Tensor:
         assert len(chunk.data) == chunk.count * self.feature_width * FEATURE_BYTES[chunk.dtype], chunk.start
         flat = torch.frombuffer(bytearray(chunk.data), dtype=_DTYPES[chunk.dtype])
-        return flat.view(chunk.count, self.feature_width).to(self._device, self._backend.dtype)
+        return upload(flat.view(chunk.count, self.feature_width), self._device).to(self._backend.dtype)
 
     def _reserve(self, state: _SessionState, num_tokens: int, pinned: Collection[str]) -> bool:
         """Reserve KV cache space, evicting sessions that are not pinned in LRU order."""
@@ -234,6 +238,6 @@ class ContextDrafter:
         started = self._clock()
         drafting = self._backend.begin(requests)
         previous = torch.zeros(len(requests), dtype=torch.long, device=self._device)
-        for step in range(drafting.steps):
-            drafting.logits(step, previous, range(len(requests))).argmax(-1)
+        tokens = [drafting.logits(step, previous, range(len(requests))).argmax(-1) for step in range(drafting.steps)]
+        tokens[-1].tolist()  # waits for a GPU, whose work is only enqueued so far
         return self._clock() - started

@@ -21,14 +21,7 @@ class FusedPass:
         self._model = model
         self._masks = [weights.mask_token_id] * (weights.block_size - 1)
         self._num_steps = weights.draft_tokens
-        self._target_vocab_size = len(weights.embedding)
         self._has_confidence = weights.confidence is not None
-
-    def supports(self, run: DraftInProgress) -> bool:
-        """Logit processors and rejection sampling need the general sampler."""
-        return (
-            run.logits_processor is None and not run.session.sampling.rejects and run.previous < self._target_vocab_size
-        )
 
     def draft(self, runs: Sequence[DraftInProgress]) -> list[tuple[float, ...]]:
         """Fill the runs' drafts, and return their confidences. Raises FloatingPointError on non-finite logits."""

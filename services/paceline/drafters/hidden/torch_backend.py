@@ -11,6 +11,7 @@ from paceline.drafters.hidden.attention import ContextCache
 from paceline.drafters.hidden.backend import BlockDrafting, BlockRequest, Drafting, FeatureChunk
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.transfer import index_tensor
 
 
 class TorchBackend:
@@ -51,8 +52,8 @@ class TorchBackend:
 
     def block(self, requests: Sequence[BlockRequest]) -> Tensor:
         device = self._network.target_ids.device
-        anchors = torch.tensor([request.anchor for request in requests], device=device)
-        positions = torch.tensor([request.position for request in requests], device=device)
+        anchors = index_tensor([request.anchor for request in requests], device)
+        positions = index_tensor([request.position for request in requests], device)
         caches = [self._caches.get(request.session_id) or ContextCache() for request in requests]
         return self._network.forward_cached(anchors, positions, caches).transpose(0, 1).contiguous()
 

@@ -18,6 +18,7 @@ from paceline.drafters.hidden.backend import BlockRequest, Drafting, FeatureChun
 from paceline.drafters.hidden.eagle.network import EagleDrafter
 from paceline.drafters.hidden.layers import Attend
 from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.transfer import index_tensor
 
 
 @dataclass(slots=True)
@@ -98,7 +99,9 @@ class EagleBackend:
         features = torch.cat([context.uncached_features(end) for context, _, end in pending])
         device = features.device
         positions = torch.cat([torch.arange(context.num_cached, end, device=device) for context, _, end in pending])
-        keys, values = self._network.keys_values(torch.tensor(tokens, device=device), features, positions)
+        # A verifier may know more tokens. Any id will do for those, since a wrong one only costs accepted drafts.
+        known_ids = index_tensor(tokens, device).clamp_(max=self._network.config.vocab_size - 1)
+        keys, values = self._network.keys_values(known_ids, features, positions)
         counts = [end - context.num_cached for context, _, end in pending]
         parts = zip(pending, torch.split(keys, counts), torch.split(values, counts), strict=True)
         for (context, _, _), new_keys, new_values in parts:
@@ -115,14 +118,14 @@ class _EagleDrafting:
             context.num_cached = context.length - 1  # a repeated request recomputes the last row
             context.cache.truncate(context.num_cached)
         self._hidden = torch.stack([context.features[-1] for context in contexts])
-        self._positions = torch.tensor([context.num_cached for context in contexts], device=self._hidden.device)
+        self._positions = index_tensor([context.num_cached for context in contexts], self._hidden.device)
 
     @property
     def steps(self) -> int:
         return self._network.config.draft_tokens
 
     def logits(self, step: int, previous: Tensor, active: Sequence[int]) -> Tensor:
-        indices = torch.tensor(active, device=self._hidden.device)
+        indices = index_tensor(active, self._hidden.device)
         contexts = [self._contexts[index] for index in active]
         attend = _append_and_attend([context.cache for context in contexts])
         hidden = self._network.forward(previous, self._hidden[indices], self._positions[indices] + step, attend)

@@ -1,0 +1,96 @@
+"""A draft model's K steps as one loop on a device, with one copy to the host at its end.
+
+Each step's tokens are the next step's input without leaving the device. Positions, slots and page tables do not depend
+on them, so the host prepares and enqueues a step while the device still computes the previous one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from itertools import chain
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from paceline.engine.interface import DraftLoopResult, DraftSequence, Slice, StepPlan
+from paceline.engine.transfer import index_tensor, upload
+from paceline.sampling.device_sampler import DeviceSampler
+from paceline.sampling.sampler import NO_TOKEN, Row
+
+_PLACEHOLDER = (0,)  # stands for a token that only the device knows
+
+
+class LoopSampler:
+    """Samples greedy and seeded rows without logits processors, and leaves the tokens on the device."""
+
+    def __init__(self, vocab_size: int, device: torch.device) -> None:
+        self._device = device
+        self._sampler = DeviceSampler(vocab_size, lambda array: upload(torch.from_numpy(array), device))
+        self._sampler.warm_up(max_rows=2)  # otherwise the first round would load kernels and upload constants
+
+    def __call__(self, logits: Tensor, rows: Sequence[Row]) -> Tensor:
+        """Map float32 logits [R, V] to int64 [R], with NO_TOKEN where they are not finite."""
+        peaks, tokens = logits.max(1)
+        if seeded := [index for index, row in enumerate(rows) if not row.params.greedy]:
+            positions = index_tensor([row.position for row in rows], self._device)
+            options = np.array([self._encode(rows[index]) for index in seeded], dtype=np.float64)
+            for indices, sampled in self._sampler.sample(logits, positions, np.array(seeded), options):
+                tokens.index_copy_(0, indices, sampled)
+        return torch.where(peaks.isfinite(), tokens, NO_TOKEN)
+
+    def _encode(self, row: Row) -> tuple[float, ...]:
+        params = row.params
+        # After a prompt of one token, an input's position equals the output position of the token that it predicts.
+        return self._sampler.encode(
+            params.temperature,
+            params.top_k,
+            params.top_p,
+            params.min_p,
+            seed=params.seed,
+            choice=row.choice,
+            prompt_len=1,
+        )
+
+
+class DeviceDraftLoop:
+    """Implements ``DraftLoop``.
+
+    Args:
+        forward: runs a plan and returns its logits. A tensor of tokens, if given, replaces those of the plan.
+    """
+
+    def __init__(self, forward: Callable[[StepPlan, Tensor | None], Tensor], sample: LoopSampler) -> None:
+        self._forward = forward
+        self._sample = sample
+
+    @torch.inference_mode()
+    def run(self, sequences: Sequence[DraftSequence], lengths: Sequence[int]) -> DraftLoopResult:
+        started = time.perf_counter()
+        # Longest first, so that the sequences of a step are a prefix of the previous step's.
+        order = sorted(range(len(sequences)), key=lambda index: -lengths[index])
+        steps = [[index for index in order if lengths[index] > step] for step in range(max(lengths))]
+        sampled: Tensor | None = None
+        outputs = []
+        for step, active in enumerate(steps):
+            slices = tuple(_slice(sequences[index], step) for index in active)
+            # A failed row's negative token must not reach the embedding: on CUDA that would end the process.
+            inputs = None if sampled is None else sampled[: len(active)].clamp(min=0)
+            logits = self._forward(StepPlan(step, slices), inputs).float()
+            sampled = self._sample(logits, [Row(one.sampling, one.first_noise_position, one.choice) for one in slices])
+            highest = logits.softmax(1).amax(1)
+            outputs.append(torch.stack((sampled.double(), highest.double()), dim=1))
+        on_host = torch.cat(outputs).tolist()
+        tokens: list[list[int]] = [[] for _ in sequences]
+        confidences: list[list[float]] = [[] for _ in sequences]
+        for index, (token, confidence) in zip(chain.from_iterable(steps), on_host, strict=True):
+            tokens[index].append(int(token))
+            confidences[index].append(confidence)
+        return DraftLoopResult(tokens, confidences, time.perf_counter() - started)
+
+
+def _slice(sequence: DraftSequence, step: int) -> Slice:
+    start = sequence.start + len(sequence.pending) + step - 1 if step else sequence.start
+    tokens = _PLACEHOLDER if step else tuple(sequence.pending)
+    return Slice(sequence.session_id, start, tokens, 1, sequence.sampling, sequence.prompt_len, sequence.choice)
