@@ -20,6 +20,7 @@ has 53 bits, level 1 has 32. All arithmetic on integers is exact and the same on
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 
 import torch
@@ -65,6 +66,17 @@ def philox(counter: Tensor, key: Tensor) -> Tensor:
     return torch.stack((even, odd), dim=1).flatten(0, 1)
 
 
+def _philox_unpacked(counter: Sequence[Tensor], key: Sequence[Tensor]) -> Tensor:
+    """``philox`` with one tensor per word. That doubles the eager operations, but a compiler can fuse all of them."""
+    a, b, c, d = counter
+    for index in range(_ROUNDS):
+        low_key, high_key = (key[0] + index * _WEYL[0]) & _MASK, (key[1] + index * _WEYL[1]) & _MASK
+        first, second = a * _MULTIPLIERS[0], c * _MULTIPLIERS[1]
+        a, c = ((second >> 32) & _MASK) ^ b ^ low_key, ((first >> 32) & _MASK) ^ d ^ high_key
+        b, d = second & _MASK, first & _MASK
+    return torch.stack((a, b, c, d))
+
+
 def _uniform32(words: Tensor) -> Tensor:
     return (words.to(torch.float64) + 0.5) * 2.0**-32
 
@@ -74,35 +86,28 @@ def _uniform53(high: Tensor, low: Tensor) -> Tensor:
     return ((((high << 21) | (low >> 11)).to(torch.float64) + 0.5) * 2.0**-53).clamp_(max=1 - 2.0**-53)
 
 
-class Noise:
+class TensorNoise:
     """The noise of R rows, each with coordinates (seed, choice, position), in one stream.
 
     Args:
-        seeds: R unsigned 64-bit integers.
-        choices: R choice indices.
-        positions: R output positions (0 is the first generated token).
+        key: int64 [2, R], the low and the high 32 bits of the seeds.
+        coordinates: int64 [2, R], the output positions (0 is the first generated token) and the choice indices.
         stream: which of the request's disjoint streams; see the STREAM constants.
     """
 
-    def __init__(
-        self,
-        seeds: list[int],
-        choices: list[int],
-        positions: list[int],
-        *,
-        stream: int = STREAM_TARGET,
-        device: torch.device | str = "cpu",
-    ) -> None:
-        words = [(seed & _MASK, seed >> 32) for seed in seeds]
-        self._key = torch.tensor(words, dtype=torch.int64, device=device).T.reshape(2, -1)  # [2, R]
-        self._coordinates = torch.tensor([positions, choices], dtype=torch.int64, device=device)  # [2, R]
+    def __init__(self, key: Tensor, coordinates: Tensor, stream: int = STREAM_TARGET) -> None:
+        self._key = key
+        self._coordinates = coordinates
         self._stream = stream
 
     def _words(self, index: Tensor, rows: Tensor, level: int) -> Tensor:
         """Return int64 words [4, …]. ``rows`` broadcasts against ``index``, which keeps the keys small."""
         position, choice = self._coordinates[:, rows] + torch.zeros_like(index)
         tag = torch.full_like(position, 2 * self._stream + level)
-        return philox(torch.stack((index + torch.zeros_like(position), position, choice, tag)), self._key[:, rows])
+        counter = (index + torch.zeros_like(position), position, choice, tag)
+        if torch.compiler.is_compiling():
+            return _philox_unpacked(counter, self._key[:, rows].unbind())
+        return philox(torch.stack(counter), self._key[:, rows])
 
     def uniforms(self) -> Tensor:
         """Return one 53-bit uniform in (0, 1) per row, as float64 [R]."""
@@ -138,7 +143,27 @@ class Noise:
 
     def at(self, rows: Tensor, tokens: Tensor) -> Tensor:
         """Return the exponential of each (row, token) pair: two int64 [n] -> float64 [n]."""
-        minima, offsets = self.block_minima(rows, tokens // BLOCK)
+        return self.given_minima(rows, tokens, *self.block_minima(rows, tokens // BLOCK))
+
+    def given_minima(self, rows: Tensor, tokens: Tensor, minima: Tensor, offsets: Tensor) -> Tensor:
+        """Like ``at``, given the ``block_minima`` of each token's block. ``rows`` broadcasts against the others."""
         words = self._words(tokens >> 2, rows, 1)
         word = words.gather(0, (tokens & 3)[None]).squeeze(0)
         return torch.where(tokens & (BLOCK - 1) == offsets, minima, minima - torch.log1p(-_uniform32(word)))
+
+
+class Noise(TensorNoise):
+    """Noise from coordinates on the host: R unsigned 64-bit seeds, R choice indices and R output positions."""
+
+    def __init__(
+        self,
+        seeds: list[int],
+        choices: list[int],
+        positions: list[int],
+        *,
+        stream: int = STREAM_TARGET,
+        device: torch.device | str = "cpu",
+    ) -> None:
+        words = [(seed & _MASK, seed >> 32) for seed in seeds]
+        key = torch.tensor(words, dtype=torch.int64, device=device).T.reshape(2, -1)
+        super().__init__(key, torch.tensor([positions, choices], dtype=torch.int64, device=device), stream)

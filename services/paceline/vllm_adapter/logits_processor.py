@@ -1,57 +1,106 @@
 """Makes vLLM's greedy verification follow agreement mode.
 
 vLLM's own seeded text depends on the drafts, because it verifies them by rejection sampling. Every request is therefore
-greedy to vLLM, and this processor raises the logit of Paceline's own sample above all others.
+greedy to vLLM, and this processor raises the logit of Paceline's own sample above all others. It never synchronises
+with the host, so its kernels are queued while the forward pass is still running.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 import numpy as np
-import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from vllm.config import VllmConfig
+from vllm.platforms import current_platform
 from vllm.sampling_params import SamplingParams
+from vllm.utils.torch_utils import async_tensor_h2d
 from vllm.v1.worker.gpu.input_batch import InputBatch
 from vllm.v1.worker.gpu.sample.logits_processor.interface import LogitsContext, LogitsProcessor, LogitsProcRequestState
 
-from paceline.sampling.sampler import Row, sample
-from paceline.types import params
+from paceline.sampling.device_sampler import NUM_COLUMNS, DeviceSampler
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions
 
 
 class AgreementProcessor(LogitsProcessor):
+    """Applies token masks, and samples for the requests that are not greedy. Its state is indexed by request slot."""
+
+    _batch: InputBatch
+
     def __init__(self, vllm_config: VllmConfig, req_states: LogitsProcRequestState) -> None:
-        self._states = req_states
-        self._options: dict[int, SamplerOptions | None] = {}
-        self._masks: dict[int, Sequence[RowMask]] = {}
+        num_slots = req_states.max_num_reqs
+        upload = partial(async_tensor_h2d, device=req_states.device)
+        backend = current_platform.simple_compile_backend
+        self._sampler = DeviceSampler(req_states.vocab_size, upload, compile_backend=backend)
+        self._prompt_len = req_states.prompt_len
+        self._max_rows = num_slots * (vllm_config.num_speculative_tokens + 1)
+        self._warmed_up = False
+        self._top_logit = upload(np.array([np.finfo(np.float32).max]))
+        self._is_sampled = np.zeros(num_slots, dtype=bool)
+        self._options = np.zeros((num_slots, NUM_COLUMNS))
+        self._num_rows = np.zeros(num_slots, dtype=np.int64)
+        self._masks: Mapping[str, Sequence[RowMask]] = {}
 
     def add_request(self, req_idx: int, sampling_params: SamplingParams) -> bool:
-        self._options[req_idx] = (sampling_params.extra_args or {}).get(OPTIONS_KEY)
-        return self._options[req_idx] is not None
+        options: SamplerOptions | None = (sampling_params.extra_args or {}).get(OPTIONS_KEY)
+        self._is_sampled[req_idx] = False
+        if options is None:
+            return False
+        if options.temperature > 0:
+            self._is_sampled[req_idx] = True
+            prompt_len = int(self._prompt_len.np[req_idx])
+            self._options[req_idx] = self._sampler.encode(**options._asdict(), prompt_len=prompt_len)
+        return True
 
     def begin_step(self, batch: InputBatch, masks: Mapping[str, Sequence[RowMask]]) -> None:
-        self._masks = {
-            slot: masks.get(name, ()) for name, slot in zip(batch.req_ids, batch.idx_mapping_np.tolist(), strict=True)
-        }
+        self._batch = batch
+        self._masks = masks
 
     def apply(self, logits: Tensor, ctx: LogitsContext) -> Tensor:
-        rows = zip(ctx.expanded_idx_mapping.tolist(), ctx.pos.tolist(), ctx.expanded_local_pos.tolist(), strict=True)
-        for row, (slot, pos, offset) in enumerate(rows):
-            options = self._options.get(slot)
-            position = pos + 1 - int(self._states.prompt_len.np[slot])
-            if options is None or position < 0:
-                continue
-            for mask in self._masks.get(slot, ())[offset : offset + 1]:
-                logits[row, list(mask.forbidden)] = -math.inf
-                if mask.allowed_bits is not None:
-                    allowed = np.unpackbits(mask.allowed_bits, count=logits.shape[1], bitorder="little")
-                    logits[row, torch.from_numpy(allowed == 0)] = -math.inf
-            token = 0
-            if logits[row].amax() > -math.inf:
-                values = params.SamplingParams(*options[:5])
-                token = int(sample(logits[row : row + 1], [Row(values, position, options.choice)])[0])
-            logits[row, token] = 1e30
+        """``ctx`` may cover only some of the batch's requests, or a dummy batch that had no ``begin_step``."""
+        if not self._warmed_up:
+            # On a GPU the first call is in vLLM's memory profile, so the KV cache leaves room for the sampler.
+            self._sampler.warm_up(self._max_rows)
+            self._warmed_up = True
+        slots = ctx.idx_mapping_np
+        if not self._masks and not self._is_sampled[slots].any():
+            return logits
+        num_rows = self._count_rows(slots, logits.shape[0])
+        if self._masks:
+            self._apply_masks(logits, slots, num_rows)
+        row_slots = slots.repeat(num_rows)
+        (rows,) = self._is_sampled[row_slots].nonzero()
+        for samples in self._sampler.sample(logits, ctx.pos, rows, self._options.take(row_slots[rows], axis=0)):
+            logits.index_put_(samples, self._top_logit)
         return logits
+
+    def _count_rows(self, slots: NDArray[np.int32], total: int) -> NDArray[np.int64]:
+        if total == len(slots):  # true of every dummy batch
+            return np.ones(total, dtype=np.int64)
+        ends = self._batch.cu_num_logits_np
+        self._num_rows[self._batch.idx_mapping_np] = ends[1:] - ends[:-1]
+        return self._num_rows[slots]
+
+    def _apply_masks(self, logits: Tensor, slots: NDArray[np.int32], num_rows: NDArray[np.int64]) -> None:
+        masks_by_slot = dict(
+            zip(self._batch.idx_mapping_np.tolist(), map(self._masks.get, self._batch.req_ids), strict=True)
+        )
+        forbidden_rows: list[int] = []
+        forbidden_tokens: list[int] = []
+        grammar_rows = []
+        grammar_bits = []
+        end = 0
+        for slot, count in zip(slots.tolist(), num_rows.tolist(), strict=True):
+            start, end = end, end + count
+            for row, (forbidden, bits) in zip(range(start, end), masks_by_slot.get(slot) or (), strict=False):
+                if forbidden:
+                    forbidden_rows += [row] * len(forbidden)
+                    forbidden_tokens += forbidden
+                if bits is not None:
+                    grammar_rows.append(row)
+                    grammar_bits.append(bits)
+        if forbidden_rows:
+            self._sampler.forbid(logits, forbidden_rows, forbidden_tokens)
+        self._sampler.allow_only(logits, grammar_rows, grammar_bits)
