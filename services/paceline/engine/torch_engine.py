@@ -18,7 +18,16 @@ from torch import Tensor
 
 from paceline.engine import numerics, probe, timing
 from paceline.engine.batch import Batch
-from paceline.engine.interface import DraftStepper, EngineInfo, FeatureRows, HiddenStates, StepPlan, StepResult
+from paceline.engine.draft_loop import DeviceDraftLoop, LoopSampler
+from paceline.engine.interface import (
+    DraftLoop,
+    DraftStepper,
+    EngineInfo,
+    FeatureRows,
+    HiddenStates,
+    StepPlan,
+    StepResult,
+)
 from paceline.engine.kv_cache.blocks import Blocks
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.host_memory import available_bytes
@@ -32,6 +41,7 @@ from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.prepare import TorchOptions, prepare
 from paceline.engine.step_output import draw
 from paceline.sampling.sampler import Row, sample
+from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 
 _PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row tile is larger
@@ -97,6 +107,7 @@ class TorchEngine:
             hidden_size=config.hidden_size,
             features={name: width * self._dtype.itemsize for name, width in self._feature_widths.items()},
             feature_dtype=facts["dtype"],
+            capabilities=Capabilities(identical_text=options.deterministic),
         )
         page_format = (str(self._dtype), backend.kv_layout, tuple(prepared.shapes))
         self.blocks = Blocks(self._table, self._store, self.info.numerics_class, facts=page_format)
@@ -106,7 +117,8 @@ class TorchEngine:
         if options.deterministic:
             # Span more than one matmul tile and, for torch attention, more than one query tile.
             tile = max(layout.row_tile, _PROBE_ROWS if layout.ragged else options.query_tile)
-            probe.check_invariance(self._forward, self.scratch(640), row_tile=tile, vocab_size=config.vocab_size)
+            span = None if layout.ragged else probe.LONG_SPAN  # only torch attention pads a row's span
+            probe.check_invariance(self._forward, self.scratch, row_tile=tile, vocab_size=config.vocab_size, span=span)
         self._cost_curve: tuple[tuple[int, float], ...] = ()
 
     def _kv_capacity(self, wanted: int | KvBudget, context: int | None) -> int:
@@ -183,6 +195,14 @@ class TorchEngine:
         fused = self.prepared.fused_model
         return None if fused is None or self._projections else fused.draft_stepper(self._table, self._store, max_rows)
 
+    def draft_loop(self) -> DraftLoop | None:
+        if self._device.type == "cpu":
+            return None
+        return DeviceDraftLoop(
+            lambda plan, tokens: self._run_model(plan, self._table, self._store, tokens)[0],
+            LoopSampler(self.info.vocab_size, self._device),
+        )
+
     def forward(self, plan: StepPlan, scratch: probe.Scratch | None = None) -> Tensor:
         """Run a plan without sampling, on ``scratch`` if given. Returns [R, V] for its slices' ``logit_rows``."""
         if scratch is None:
@@ -226,11 +246,14 @@ class TorchEngine:
 
     @torch.inference_mode()
     def _run_model(
-        self, plan: StepPlan, table: BlockTable, store: KVStore
+        self, plan: StepPlan, table: BlockTable, store: KVStore, tokens: Tensor | None = None
     ) -> tuple[Tensor, tuple[HiddenStates | None, ...]]:
+        """``tokens``, int64 [rows] on the device, replace the tokens of the plan."""
         table.begin(plan)
         store.zero_new_pages()
         batch = self._layout.lay_out(plan, table)
+        if tokens is not None:
+            batch.input_ids[0, : len(tokens)] = tokens
         hidden: tuple[HiddenStates | None, ...] = ()
         with use_attention(self._backend.attention(batch, store)):
             if plan.hidden_spec is None and not self._feature_layers:
