@@ -12,6 +12,7 @@ from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.rounds import Rounds
 from paceline.rounds.session import SessionSpec
 from paceline.rounds.workers import Workers
+from paceline.types.capabilities import VLLM, Capabilities
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
 from paceline.types.messages import (
     GRAMMAR,
@@ -33,6 +34,7 @@ from paceline.types.requests import Committed, Completed, Event, Started
 from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 
 from tests.scripts import check
+from tests.unit.router.router_workers import VLLM_CAPABILITIES
 
 SCRIPTS = sorted((Path(__file__).parent / "rounds").glob("*.txt"))
 MODEL = "m"
@@ -49,9 +51,10 @@ class Router:
 
     Times are seconds and tokens are small integers. Commands, with optional arguments in brackets:
 
-        verifier NAME [class=C] [max_sessions=N]    a verifier connects; likewise ``drafter NAME``
+        verifier NAME [class=C] [max_sessions=N] [engine=vllm] [k=N]    a verifier connects; likewise ``drafter NAME``
         draining NAME | lost NAME               a worker starts draining, or disconnects
         submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
+                  [relaxed=0.5]
         opened ID [draft]                       the verifier, or the draft worker, opened the session
         refused ID WHY [draft]                  the open failed: full, gone, invalid, stale
         drafts ID TOKENS… | none | resync       the response to the last draft request
@@ -117,6 +120,8 @@ class Router:
             context_length=200,
             tokenizer_fingerprint="",
             max_sessions=int(max_sessions),
+            max_draft_tokens=int(options.get("k", 0)),
+            capabilities=VLLM_CAPABILITIES if options.get("engine") == VLLM else Capabilities(),
         )
         self.connections += 1
         self.rounds.verifier_up(name, info, f"r.{self.connections}", self.now)
@@ -144,7 +149,10 @@ class Router:
         spec = SessionSpec(
             session_id,
             _tokens(options.get("prompt", "1,2,3")),
-            SamplingParams(max_tokens=int(options.get("max_tokens", 100))),
+            SamplingParams(
+                max_tokens=int(options.get("max_tokens", 100)),
+                relaxed_acceptance=float(options["relaxed"]) if "relaxed" in options else None,
+            ),
             SpeculationParams(SpeculationMode[options.get("mode", "fixed").upper()], int(options.get("k", 3))),
             committed=_tokens(options.get("committed", "")),
             lease_epoch=int(options.get("epoch", 0)),

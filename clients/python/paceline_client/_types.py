@@ -254,3 +254,10 @@ class Model:
     """The number of available draft workers."""
     cost_curve: tuple[tuple[int, float], ...] = ()
     """Pairs of (tokens in a target step, seconds for that step), measured at start-up."""
+    engines: tuple[str, ...] = ("native",)
+    """The engines of the model's verifiers: "native", "vllm" or both."""
+    identical_text: bool = True
+    """Whether the text is identical with and without speculation. If not, speculation is lossless up to rounding: the
+    batch's shape can change the last bits of a logit, and so decide a near-tie between two tokens."""
+    unsupported_options: tuple[str, ...] = ()
+    """The request options that no verifier of the model supports."""

@@ -97,6 +97,9 @@ def parse_models(message: generation_pb2.ListModelsResponse) -> tuple[Model, ...
             verifiers=model.verifiers,
             drafts=model.drafts,
             cost_curve=tuple((point.tokens, point.seconds) for point in model.cost_curve),
+            engines=tuple(model.engines) or ("native",),  # an older router reports neither engines nor the claim
+            identical_text=model.identical_text or not model.HasField("identical_text"),
+            unsupported_options=tuple(model.unsupported_options),
         )
         for model in message.models
     )

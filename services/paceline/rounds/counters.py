@@ -73,6 +73,7 @@ class WorkerState:
     kv_usage: float = 0.0  # verifiers only: fraction of the KV cache in use
     cache: tuple[CacheTier, ...] = ()  # prefix cache tiers outside the engine
     unused_drafters: tuple[UnusedDrafter, ...] = ()  # draft workers only
+    engine: str = ""  # verifiers only, once they have connected
 
 
 @dataclass(frozen=True, slots=True)

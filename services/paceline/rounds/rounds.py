@@ -26,6 +26,7 @@ on the verifier, so a round lost in transit is detected and its session reopened
     draining   it reports that it is draining   no               move between rounds, once opened elsewhere in class
     down       connection lost                  no               reopen elsewhere, or wait for a verifier
 
+A session considers only the verifiers whose capabilities cover its options, as if the others did not exist.
 If all other verifiers refuse a session, it keeps running on the draining one. Draft workers are up, draining or down.
 Sessions leave a draining one immediately, and a round that was waiting for its drafts proceeds without them.
 
@@ -308,6 +309,7 @@ class Rounds:
             session.model.model_id,
             session.numerics_class,
             session.max_seq_len,
+            options=session.required_options,
             exclude=session.refused_by | session.failed_on,
             suspect_since=now - self.policy.heartbeat_timeout_s,
             cached_tokens=self._affinity.cached_tokens(session.prefix_hashes, session.spec.cached_tokens),
@@ -336,8 +338,9 @@ class Rounds:
     def _fatal_error(self, session: Session) -> PacelineError | None:
         """Return the error that ends a session which must not be reopened even given capacity, or None."""
         failed = session.failed_on
-        model_id = session.model.model_id
-        has_other = self.workers.has_other_verifier(model_id, session.numerics_class, session.max_seq_len, failed)
+        has_other = self.workers.has_other_verifier(
+            session.model.model_id, session.numerics_class, session.max_seq_len, session.required_options, failed
+        )
         if failed and (len(failed) >= MAX_FAILED_VERIFIERS or not has_other):
             return isolated_failure_error(session.output_len, len(failed))
         if session.num_reopens >= MAX_REOPENS:
@@ -346,14 +349,16 @@ class Rounds:
 
     def _on_no_verifier(self, session: Session, now: float) -> None:
         """Retry or fail. A running request waits until its deadline, or for ``grace_s`` if no verifier is up."""
-        model_is_up = self.workers.serves(session.model.model_id)
+        model_id, options = session.model.model_id, session.required_options
+        model_is_up = self.workers.serves(model_id, options)
         running = session.started or session.spec.lease_epoch > 0
         if session.unplaced_since is None:
             session.unplaced_since = now
         fail_fast = not running and (session.placement_error is None or isinstance(session.placement_error, Overloaded))
         if fail_fast or (not (running and model_is_up) and now - session.unplaced_since >= self.policy.grace_s):
             condition = "has free capacity" if model_is_up else "is up"
-            message = f"no verifier of model {session.model.model_id!r} {condition}"
+            capable = f" that supports {' and '.join(options)}" if options else ""
+            message = f"no verifier of model {model_id!r}{capable} {condition}"
             self._fail(session, session.placement_error or Unavailable(message))
             return
         session.refused_by.clear()
@@ -653,9 +658,10 @@ class Rounds:
         assert controller is not None, "a draft lease always has a controller"
         max_tokens = min(lease.max_k, self._max_draft_tokens(session, worker))
         prices = FREE
-        if session.spec.speculation.mode is SpeculationMode.AUTO:  # a fixed K is drafted whatever it costs
-            if session.rounds_on_verifier == 0:
-                return False  # the step is a prefill, which a draft could only delay
+        is_auto = session.spec.speculation.mode is SpeculationMode.AUTO
+        if session.rounds_on_verifier == 0 and (is_auto or not session.model.capabilities.drafts_in_prefill):
+            return False  # the step is a prefill, which a draft could only delay
+        if is_auto:  # a fixed K is drafted whatever it costs
             if cohorts.costs.compute_bound:
                 return False
             controller.update_load(cohorts.costs.batch_size)

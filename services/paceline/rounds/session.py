@@ -9,6 +9,7 @@ from enum import StrEnum
 from paceline.rounds.affinity import prefix_hashes
 from paceline.rounds.controller import SpeculationController
 from paceline.rounds.pending_draft import PendingDraft
+from paceline.types.capabilities import required_options
 from paceline.types.errors import PacelineError
 from paceline.types.facts import UNPAIRED, Pairing
 from paceline.types.features import Feed
@@ -85,6 +86,7 @@ class Session:
         self.spec = spec
         self.session_id = spec.session_id
         self.max_seq_len = len(spec.prompt) + spec.sampling.max_tokens
+        self.required_options = required_options(spec.sampling)
         self.model = model  # from its current verifier, or from a candidate before placement
         self.numerics_class = spec.numerics_class  # pinned by the first verifier; empty until then
         self.tokens = [*spec.prompt, *spec.committed]

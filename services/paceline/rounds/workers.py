@@ -18,6 +18,7 @@ from paceline.types.workers import AUTO, DrafterInfo, DraftInfo, Side, UnusedDra
 PREFILL_TOKENS_PER_SESSION = 512  # a prefill of this length costs a verifier about as much as one more session
 MAX_DEPARTED_MODELS = 64
 NO_CACHED_TOKENS: Mapping[str, int] = {}
+NO_OPTIONS: Mapping[str, object] = {}
 
 InfoT = TypeVar("InfoT", VerifierInfo, DraftInfo)
 
@@ -127,6 +128,7 @@ class Workers:
         numerics_class: str,
         max_seq_len: int,
         *,
+        options: Collection[str] = (),
         exclude: Collection[str] = (),
         suspect_since: float = -math.inf,
         cached_tokens: Mapping[str, int] = NO_CACHED_TOKENS,
@@ -136,11 +138,12 @@ class Workers:
         Args:
             numerics_class: the class to stay in while any verifier of it is serving; empty accepts any.
             max_seq_len: the length that the session may grow to.
+            options: the session's options that not every engine supports.
             exclude: addresses of verifiers that refused or failed the session.
             suspect_since: verifiers not heard from after this time are a last resort.
             cached_tokens: the session's estimated cached prefix length, by address.
         """
-        serving = self._serving(model_id, max_seq_len)
+        serving = self._serving(model_id, max_seq_len, options)
         available = [verifier for verifier in serving if verifier.has_capacity and verifier.address not in exclude]
         same_class = [verifier for verifier in available if numerics_class in {"", verifier.info.numerics_class}]
         if not same_class and any(verifier.info.numerics_class == numerics_class for verifier in serving):
@@ -153,9 +156,11 @@ class Workers:
 
         return min(same_class or available, key=preference, default=None)
 
-    def has_other_verifier(self, model_id: str, numerics_class: str, max_seq_len: int, exclude: set[str]) -> bool:
+    def has_other_verifier(
+        self, model_id: str, numerics_class: str, max_seq_len: int, options: Collection[str], exclude: set[str]
+    ) -> bool:
         """Return whether a serving verifier outside ``exclude`` could run the session, ignoring capacity."""
-        serving = self._serving(model_id, max_seq_len)
+        serving = self._serving(model_id, max_seq_len, options)
         same_class = [verifier for verifier in serving if verifier.info.numerics_class == numerics_class]
         return any(verifier.address not in exclude for verifier in same_class or serving)
 
@@ -188,13 +193,21 @@ class Workers:
             for worker in self.draft_workers.values()
         )
 
-    def serves(self, model_id: str) -> bool:
-        """Return whether any verifier of the model is up and not draining."""
-        return bool(self._serving(model_id))
+    def serves(self, model_id: str, options: Collection[str]) -> bool:
+        """Return whether any verifier of the model that supports the options is up and not draining."""
+        return bool(self._serving(model_id, options=options))
 
-    def _serving(self, model_id: str, max_seq_len: int = 0) -> list[KnownVerifier]:
-        verifiers = [verifier for verifier in self.verifiers.values() if verifier.info.model_id == model_id]
+    def _serving(self, model_id: str, max_seq_len: int = 0, options: Collection[str] = ()) -> list[KnownVerifier]:
+        verifiers = self._known(model_id, options)
         return [verifier for verifier in verifiers if verifier.serving and max_seq_len <= verifier.info.context_length]
+
+    def _known(self, model_id: str, options: Collection[str] = ()) -> list[KnownVerifier]:
+        """Return the model's verifiers that support the options, including those that are down but still members."""
+        return [
+            verifier
+            for verifier in self.verifiers.values()
+            if verifier.info.model_id == model_id and verifier.info.capabilities.supports(options)
+        ]
 
     # Models -----------------------------------------------------------------------------------------------------
 
@@ -203,11 +216,14 @@ class Workers:
         names = dict.fromkeys(verifier.info.model_id for verifier in self.verifiers.values())
         return [self._model(name) for name in names or self._departed]
 
-    def resolve(self, name: str) -> VerifierInfo:
-        """Look up a model by name. An empty name selects the only model.
+    def resolve(self, name: str, options: Mapping[str, object] = NO_OPTIONS) -> VerifierInfo:
+        """Look up a model by name, as a verifier that supports the options describes it.
+
+        An empty name selects the only model.
 
         Raises:
             NotFound: the name is unknown, or it is empty and there is not exactly one model.
+            Unsupported: none of the model's verifiers, up or down, supports the options.
         """
         known = [model.model_id for model in self.models()]
         if not name and len(known) == 1:
@@ -215,7 +231,10 @@ class Workers:
         if name not in known and name not in self._departed:
             listed = ", ".join(known) or "none yet"
             raise NotFound(f"model: expected one of {listed}, got {quoted(name)}")
-        return self._best_verifier(name).info
+        verifiers = self._known(name)
+        if verifiers and not self._known(name, options):
+            verifiers[0].info.capabilities.require_options(options)
+        return self._best_verifier(name, options).info
 
     def drafters(self, info: VerifierInfo) -> tuple[str, ...]:
         return tuple(sorted({drafter for _, drafter in self._compatible_drafters(info)}))
@@ -228,16 +247,16 @@ class Workers:
         targets = (verifier.info for verifier in self.verifiers.values() if verifier.up)
         return tuple(dict.fromkeys(unused for info in targets for unused in worker.info.unused(default, info)))
 
-    def _best_verifier(self, name: str) -> KnownVerifier:
-        verifiers = [verifier for verifier in self.verifiers.values() if verifier.info.model_id == name]
+    def _best_verifier(self, name: str, options: Collection[str] = ()) -> KnownVerifier:
         return min(
-            verifiers or [self._departed[name]],
+            self._known(name, options) or [self._departed[name]],
             key=lambda verifier: (not verifier.serving, -verifier.info.context_length),
         )
 
     def _model(self, name: str) -> Model:
         info = self._best_verifier(name).info
         compatible = list(self._compatible_drafters(info))
+        declared = [verifier.info.capabilities for verifier in self._known(name)] or [info.capabilities]
         return Model(
             model_id=name,
             fingerprint=info.fingerprint,
@@ -247,6 +266,11 @@ class Workers:
             verifiers=len(self._serving(name)),
             drafts=len({address for address, _ in compatible}),
             cost_curve=info.cost_curve,
+            engines=tuple(sorted({capabilities.engine for capabilities in declared})),
+            identical_text=all(capabilities.identical_text for capabilities in declared),
+            unsupported_options=tuple(
+                sorted(frozenset.intersection(*(capabilities.unsupported_options for capabilities in declared)))
+            ),
         )
 
     def _compatible_drafters(self, info: VerifierInfo) -> Iterable[tuple[str, str]]:

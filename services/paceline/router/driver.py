@@ -289,4 +289,5 @@ class Driver:
             kv_usage=known.kv_usage if up and isinstance(known, KnownVerifier) else 0.0,
             cache=self._caches.get(address, ()) if up else (),
             unused_drafters=self._rounds.workers.unused_drafters(address, self._config.default_drafter),
+            engine=known.info.capabilities.engine if isinstance(known, KnownVerifier) else "",
         )

@@ -13,16 +13,18 @@ from paceline.rounds.workers import Workers
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits
 from paceline.text.output_processor import resume as replay_output
+from paceline.types.capabilities import required_options
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.messages import Finish
 from paceline.types.params import SamplingParams
-from paceline.types.requests import MAX_CHOICES, SEED_BITS, Request, Resume
+from paceline.types.requests import MAX_CHOICES, SEED_BITS, Request, Resume, SamplingRequest
 from paceline.types.workers import VerifierInfo
 
 SESSION_ID_BITS = 96
 MAX_SESSION_ID_CHARS = 128
 MAX_PROMPT_LOGPROBS = 2**16  # they must fit in one message
 MAX_LEASE_EPOCH = 2**62  # leaves room for many more opens below the wire format's 2**64
+_ACCEPTANCE_FIELDS = ("verification_mode", "relaxed_acceptance", "temperature")  # greedy decoding never rejects
 
 
 def texts_to_encode(request: Request, codec: TextCodec | None) -> RequestTexts:
@@ -38,6 +40,13 @@ def texts_to_encode(request: Request, codec: TextCodec | None) -> RequestTexts:
     # A bad word is banned both with and without a leading space.
     forms = tuple(form for word in words for form in (word.lstrip(), " " + word.lstrip()))
     return RequestTexts(request.text, request.messages, forms, request.tools, request.template_kwargs)
+
+
+def engine_options(request: Request, codec: TextCodec | None, config: RouterConfig) -> dict[str, object]:
+    """Return the request's options that not every engine supports. They are known before it is tokenised."""
+    requested = _with_model_defaults(request.sampling, codec, config)
+    given = {name: value for name in _ACCEPTANCE_FIELDS if (value := getattr(requested, name)) is not None}
+    return required_options(SamplingParams(**given))
 
 
 def resolve(
@@ -63,11 +72,7 @@ def resolve(
         _check_resume(resume, max_output)
     _check_tokens("prompt", prompt, model)
     _check_tokens("resume.committed_token_ids", committed, model)
-    if codec is not None and config.generation_config:
-        unset: dict[str, Any] = {
-            name: value for name, value in codec.sampling.items() if getattr(request.sampling, name) is None
-        }
-        request = replace(request, sampling=replace(request.sampling, **unset))
+    request = replace(request, sampling=_with_model_defaults(request.sampling, codec, config))
     sampling = _sampling(request, max_output, encoded.words, config, rng)
     _check_tokens("logit_bias", [token for token, _ in sampling.logit_bias], model)
     _check_tokens("bad_words", [token for word in sampling.bad_words for token in word], model)
@@ -91,6 +96,13 @@ def resolve(
         domain=request.domain,
     )
     return spec, _previous_finish(spec, model, codec)
+
+
+def _with_model_defaults(requested: SamplingRequest, codec: TextCodec | None, config: RouterConfig) -> SamplingRequest:
+    if codec is None or not config.generation_config:
+        return requested
+    unset: dict[str, Any] = {name: value for name, value in codec.sampling.items() if getattr(requested, name) is None}
+    return replace(requested, **unset)
 
 
 def _sampling(

@@ -29,7 +29,7 @@ from paceline.router.affinity_index import AffinityIndex
 from paceline.router.backend import TokenReader
 from paceline.router.driver import Driver
 from paceline.router.monitors import Monitors
-from paceline.router.resolve import resolve, texts_to_encode
+from paceline.router.resolve import engine_options, resolve, texts_to_encode
 from paceline.router.spans import NoSpans, RouterSpans
 from paceline.runtime.trust import Trust
 from paceline.text.codec import TextCodec
@@ -310,6 +310,8 @@ class Router:
             raise Leaving(_SHUTTING_DOWN)
         model = self._workers.resolve(request.model)
         codec = self._driver.codecs.get(model.codec_fingerprint)
+        if options := engine_options(request, codec, self.config):
+            model = self._workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
         if codec is not None and request.text is not None:
             require_text_fits(codec, request.text, model.context_length)
         return model, codec, texts_to_encode(request, codec)

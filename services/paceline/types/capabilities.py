@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from paceline.types.errors import Unsupported
@@ -13,6 +14,8 @@ VLLM = "vllm"
 # The request options that an engine may lack.
 REJECTION_MODE = "verification_mode"
 RELAXED_ACCEPTANCE = "relaxed_acceptance"
+
+UP_TO_ROUNDING = "lossless up to rounding"  # the claim of a verifier without ``identical_text``
 
 
 def required_options(params: SamplingParams) -> dict[str, object]:
@@ -33,9 +36,16 @@ class Capabilities:
     unsupported_options: frozenset[str] = frozenset()
     # The text is identical whatever the drafts, the batch and the chunking. Otherwise it is lossless up to rounding.
     identical_text: bool = True
+    drafts_in_prefill: bool = True  # drafts are verified in the step that prefills their session
+
+    def supports(self, options: Iterable[str]) -> bool:
+        return self.unsupported_options.isdisjoint(options)
 
     def require(self, params: SamplingParams) -> None:
         """Raise Unsupported, naming the option, if the engine cannot serve a request."""
-        for option, value in required_options(params).items():
+        self.require_options(required_options(params))
+
+    def require_options(self, options: Mapping[str, object]) -> None:
+        for option, value in options.items():
             if option in self.unsupported_options:
                 raise Unsupported(option, got=value, hint=f"the {self.engine} engine lacks it; leave it out")

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+from paceline.types.capabilities import NATIVE
 from paceline.types.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
 from paceline.types.params import Grammar, SamplingParams, SpeculationParams, VerificationMode
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -208,3 +209,6 @@ class Model:
     verifiers: int
     drafts: int
     cost_curve: tuple[tuple[int, float], ...] = ()  # (rows of a step, seconds)
+    engines: tuple[str, ...] = (NATIVE,)
+    identical_text: bool = True  # on every verifier
+    unsupported_options: tuple[str, ...] = ()  # on every verifier

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
+from paceline.types.capabilities import Capabilities
 from paceline.types.vocabulary import VocabularyDigest
 
 AUTO = "auto"  # the drafter that combines lookups and a model
@@ -42,6 +43,7 @@ class VerifierInfo:
     projectors: tuple[str, ...] = ()  # projectors for which it keeps context features
     codec_fingerprint: str = ""  # of its tokenizer and chat template; empty if it offers none
     vocabulary: VocabularyDigest | None = None
+    capabilities: Capabilities = field(default_factory=Capabilities)
 
 
 @dataclass(frozen=True, slots=True)

@@ -228,7 +228,7 @@ class ListModelsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ModelInfo(_message.Message):
-    __slots__ = ("id", "fingerprint", "numerics_class", "context_length", "drafters", "verifiers", "drafts", "cost_curve")
+    __slots__ = ("id", "fingerprint", "numerics_class", "context_length", "drafters", "verifiers", "drafts", "cost_curve", "engines", "identical_text", "unsupported_options")
     ID_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     NUMERICS_CLASS_FIELD_NUMBER: _ClassVar[int]
@@ -237,6 +237,9 @@ class ModelInfo(_message.Message):
     VERIFIERS_FIELD_NUMBER: _ClassVar[int]
     DRAFTS_FIELD_NUMBER: _ClassVar[int]
     COST_CURVE_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_FIELD_NUMBER: _ClassVar[int]
+    IDENTICAL_TEXT_FIELD_NUMBER: _ClassVar[int]
+    UNSUPPORTED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     id: str
     fingerprint: str
     numerics_class: str
@@ -245,7 +248,10 @@ class ModelInfo(_message.Message):
     verifiers: int
     drafts: int
     cost_curve: _containers.RepeatedCompositeFieldContainer[_common_pb2.CostPoint]
-    def __init__(self, id: _Optional[str] = ..., fingerprint: _Optional[str] = ..., numerics_class: _Optional[str] = ..., context_length: _Optional[int] = ..., drafters: _Optional[_Iterable[str]] = ..., verifiers: _Optional[int] = ..., drafts: _Optional[int] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ...) -> None: ...
+    engines: _containers.RepeatedScalarFieldContainer[str]
+    identical_text: bool
+    unsupported_options: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, id: _Optional[str] = ..., fingerprint: _Optional[str] = ..., numerics_class: _Optional[str] = ..., context_length: _Optional[int] = ..., drafters: _Optional[_Iterable[str]] = ..., verifiers: _Optional[int] = ..., drafts: _Optional[int] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., engines: _Optional[_Iterable[str]] = ..., identical_text: _Optional[bool] = ..., unsupported_options: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListModelsResponse(_message.Message):
     __slots__ = ("models", "http_port")

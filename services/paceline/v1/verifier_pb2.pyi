@@ -49,7 +49,7 @@ class TenantUsage(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., bytes: _Optional[int] = ..., hits: _Optional[int] = ...) -> None: ...
 
 class VerifierDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "model", "cost_curve", "projectors", "codec_fingerprint", "capabilities")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +58,7 @@ class VerifierDescription(_message.Message):
     COST_CURVE_FIELD_NUMBER: _ClassVar[int]
     PROJECTORS_FIELD_NUMBER: _ClassVar[int]
     CODEC_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    CAPABILITIES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: str
     sampler_version: str
     incarnation: str
@@ -66,7 +67,20 @@ class VerifierDescription(_message.Message):
     cost_curve: _containers.RepeatedCompositeFieldContainer[_common_pb2.CostPoint]
     projectors: _containers.RepeatedScalarFieldContainer[str]
     codec_fingerprint: str
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ...) -> None: ...
+    capabilities: Capabilities
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ...) -> None: ...
+
+class Capabilities(_message.Message):
+    __slots__ = ("engine", "unsupported_options", "identical_text", "drafts_in_prefill")
+    ENGINE_FIELD_NUMBER: _ClassVar[int]
+    UNSUPPORTED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    IDENTICAL_TEXT_FIELD_NUMBER: _ClassVar[int]
+    DRAFTS_IN_PREFILL_FIELD_NUMBER: _ClassVar[int]
+    engine: str
+    unsupported_options: _containers.RepeatedScalarFieldContainer[str]
+    identical_text: bool
+    drafts_in_prefill: bool
+    def __init__(self, engine: _Optional[str] = ..., unsupported_options: _Optional[_Iterable[str]] = ..., identical_text: _Optional[bool] = ..., drafts_in_prefill: _Optional[bool] = ...) -> None: ...
 
 class FeatureFeed(_message.Message):
     __slots__ = ("address", "incarnation", "lease_epoch", "projector")

@@ -15,6 +15,7 @@ from paceline.runtime.server import CHANNEL_OPTIONS
 from paceline.sampling.acceptance import agree
 from paceline.text import codec as text
 from paceline.types import wire
+from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM, Capabilities
 from paceline.types.messages import (
     PROTOCOL_VERSION,
     DraftResult,
@@ -43,6 +44,9 @@ VOCAB = 258
 CONTEXT = 4096
 FILES = fake_tokenizer_files()
 TOKENIZER = text.fingerprint(FILES)
+VLLM_CAPABILITIES = Capabilities(
+    VLLM, frozenset({REJECTION_MODE, RELAXED_ACCEPTANCE}), identical_text=False, drafts_in_prefill=False
+)
 
 
 def next_token(tokens: Sequence[int], seed: int) -> int:
@@ -129,6 +133,8 @@ class VerifierScript:
     overloaded: bool = False
     sessions_first: int = 0  # the first step waits until this many sessions have been opened
     pause: bool = False  # steps do not finish while this is set
+    capabilities: Capabilities | None = None  # None declares nothing, as released verifiers do
+    context_length: int = CONTEXT
 
 
 class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
@@ -152,11 +158,12 @@ class ScriptedVerifier(Scripted, verifier_grpc.VerifierServiceServicer):
                 fingerprint="f" * 64,
                 numerics_class=self.script.numerics_class,
                 vocab_size=VOCAB,
-                context_length=CONTEXT,
+                context_length=self.script.context_length,
                 tokenizer_fingerprint=self.script.tokenizer_fingerprint,
                 eos_token_ids=[257],
             ),
             codec_fingerprint=text.codec_fingerprint(self.script.files),
+            capabilities=self.script.capabilities and wire.to_capabilities(self.script.capabilities),
         )
 
     async def Open(self, request: Any, context: Any) -> Any:  # noqa: N802

@@ -256,4 +256,7 @@ def to_model(model: Model) -> generation.ModelInfo:
         verifiers=model.verifiers,
         drafts=model.drafts,
         cost_curve=[common.CostPoint(tokens=rows, seconds=seconds) for rows, seconds in model.cost_curve],
+        engines=model.engines,
+        identical_text=model.identical_text,
+        unsupported_options=model.unsupported_options,
     )

@@ -285,6 +285,9 @@ class _Api:
             "drafters": list(model.drafters),
             "verifiers": model.verifiers,
             "drafts": model.drafts,
+            "engines": list(model.engines),
+            "identical_text": model.identical_text,
+            "unsupported_options": list(model.unsupported_options),
         }
         return {
             "id": model.model_id,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import attrgetter
 
+from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Proposal, Resync, StepReport, TokenSource, Verdict, VerifyResult, VerifyTask
 from paceline.types.wire.common import (
@@ -35,6 +36,7 @@ from paceline.v1 import verifier_pb2
 _SOURCES = {int(source): source for source in TokenSource}
 _VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict)
 _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
+_CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill")
 _step_values = attrgetter(*StepReport.__match_args__)  # in constructor order
 
 
@@ -168,6 +170,18 @@ def from_cache(message: verifier_pb2.VerifyBatchResult) -> tuple[CacheTier, ...]
     return tuple(CacheTier(tier.name, tier.place, tier.trouble) for tier in message.cache)
 
 
+def to_capabilities(capabilities: Capabilities) -> verifier_pb2.Capabilities:
+    return verifier_pb2.Capabilities(
+        **select(capabilities, _CAPABILITY_FIELDS), unsupported_options=sorted(capabilities.unsupported_options)
+    )
+
+
+def from_capabilities(message: verifier_pb2.Capabilities) -> Capabilities:
+    return Capabilities(
+        **select(message, _CAPABILITY_FIELDS), unsupported_options=frozenset(message.unsupported_options)
+    )
+
+
 def from_verifier_description(message: verifier_pb2.VerifierDescription) -> VerifierInfo:
     """Raises Unsupported if the worker speaks another protocol."""
     check_protocol(message.protocol_version)
@@ -180,4 +194,5 @@ def from_verifier_description(message: verifier_pb2.VerifierDescription) -> Veri
         cost_curve=tuple((point.tokens, point.seconds) for point in message.cost_curve),
         projectors=tuple(message.projectors),
         vocabulary=from_vocabulary(model.vocabulary),
+        capabilities=from_capabilities(message.capabilities) if message.HasField("capabilities") else Capabilities(),
     )
