@@ -19,6 +19,7 @@ from rich.table import Table
 from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
 from paceline.cli.speculation_stats import SpeculationStats
+from paceline.types.capabilities import UP_TO_ROUNDING
 
 TIMEOUT_S = 5.0
 DEFAULT_HTTP_URL = "http://127.0.0.1:8000"
@@ -211,7 +212,8 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
         drafters = ", ".join(model["drafters"]) or "none"
         click.echo(
             f"{model['id']}: {model['verifiers']} verifiers, {model['drafts']} draft workers up; "
-            f"drafters {drafters}; context {model['context_length']}; class {model['numerics_class'][:12]}"
+            f"drafters {drafters}; context {model['context_length']}; class {model['numerics_class'][:12]}; "
+            f"{_format_engines(model)}"
         )
     for line in unused_drafter_lines(status["router"]):
         click.echo(line)
@@ -225,6 +227,12 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
             console.print(_table(key, status[key]))
     for problem in status["problems"]:
         click.echo(f"warning: {problem}", err=True)
+
+
+def _format_engines(model: Mapping[str, Any]) -> str:
+    claim = "identical text" if model["identical_text"] else UP_TO_ROUNDING
+    lacks = f"; unsupported options: {', '.join(model['unsupported_options'])}" if model["unsupported_options"] else ""
+    return f"engine {', '.join(model['engines'])} ({claim}){lacks}"
 
 
 def _speculation_lines(stats: Mapping[str, Any]) -> Iterator[str]:

@@ -209,6 +209,14 @@ def test_only_prompts_completed_in_every_variant_count() -> None:
     assert "1 of 1 completions differ" in out.text(markdown=True)
 
 
+def test_the_report_says_when_the_engine_is_lossless_up_to_rounding() -> None:
+    out = evaluation()
+    assert "rounding" not in out.text(markdown=False)
+    out.begin(replace(MODEL, identical_text=False), ("d",))
+    assert "lossless up to rounding" in out.text(markdown=False)
+    assert out.record()["identical_text"] is False
+
+
 def test_outputs_may_differ_in_rejection_mode() -> None:
     out = evaluation(PromptOptions(temperature=1.0, verification_mode="rejection"))
     assert out.differing() is None

@@ -149,6 +149,15 @@ async def test_a_demo_whose_outputs_differ_fails() -> None:
         await compare(server.address, ["one"], color=False)
 
 
+async def test_a_demo_may_differ_where_the_engine_is_lossless_up_to_rounding(capsys) -> None:
+    scripts = iter([started(), tokens(0, "x", *[TARGET_ONLY] * count), completed(count)] for count in (1, 2, 3, 2, 2))
+    with Scripted(lambda *_: iter(next(scripts)), engine="vllm") as server:
+        await compare(server.address, ["one", "two"], color=False)
+    out = capsys.readouterr().out
+    assert re.findall(r"(\w+) text \(lossless up to rounding\)", out) == ["different", "same", "different"]
+    assert "identical" not in out
+
+
 async def test_the_start_timeout_grows_with_the_model(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text("{}")
     with (tmp_path / "model.safetensors").open("wb") as sparse:

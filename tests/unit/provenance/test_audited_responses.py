@@ -22,6 +22,7 @@ from paceline.types.requests import Committed, Resume, Started, ToolCall
 from paceline_client import Client, InvalidRequestError, Speculation
 from paceline_client._options import build_request
 
+from tests.unit.cli.cli_scripted import Scripted
 from tests.unit.provenance.kit import run, watched
 from tests.unit.router.router_kit import PROMPT, ask, collect, tokens_of
 
@@ -107,6 +108,10 @@ async def test_replay_reports_the_divergence_and_the_changed_fingerprint(tmp_pat
     assert not identical
     assert report.startswith("diverges at token 5: recorded 1, now ")
     assert "fingerprint: recorded older, now " in report
+    assert "rounding" not in report
+    with Scripted(engine="vllm") as server, Client(server.address) as client:
+        _, report = await asyncio.to_thread(replay, client, response)
+    assert "lossless up to rounding" in report
 
 
 @pytest.mark.parametrize("kind", GrammarKind)

@@ -14,6 +14,7 @@ from paceline.cli.errors import Failure
 from paceline.cli.streaming import INTERACTIVE_RETRY
 from paceline.cli.terminal.paint import SourceColorizer, legend
 from paceline.cli.welcome import DecodeTiming, timed_completion
+from paceline.types.capabilities import UP_TO_ROUNDING
 
 TOKENS = 96
 WARM_UP_TOKENS = 16
@@ -21,10 +22,15 @@ TIMEOUT_S = 600.0
 
 
 async def compare(address: str, prompts: Sequence[str], *, color: bool) -> None:
-    """Print both completions of each prompt and the speed-up. Raises Failure if they are empty or differ."""
+    """Print both completions of each prompt and the speed-up.
+
+    Raises Failure if they are empty, or if they differ although the verifiers claim identical text.
+    """
     console = Console(highlight=False, markup=False, emoji=False, color_system="auto" if color else None)
     all_plain, all_drafted = DecodeTiming(), DecodeTiming()
+    all_same = True
     async with AsyncClient(address, retry=INTERACTIVE_RETRY, timeout=TIMEOUT_S) as client:
+        identical_text = all(model.identical_text for model in await client.models())
         with console.status("warming up"):
             await timed_completion(client, "Count to twenty.", "auto", DecodeTiming(), WARM_UP_TOKENS)
         for prompt in prompts:
@@ -39,23 +45,30 @@ async def compare(address: str, prompts: Sequence[str], *, color: bool) -> None:
                 raise Failure("demo: the model generated no tokens; see the logs")
             painted = "".join(map(SourceColorizer(color=color).paint, right))
             console.print(_table("".join(chunk.text for chunk in left), painted))
-            if actual != expected:
+            same = actual == expected
+            if identical_text and not same:
                 raise Failure("demo: the outputs with and without speculation differ")
-            console.print(summary(plain, drafted), soft_wrap=True)
+            console.print(summary(plain, drafted, _claim(identical_text, same)), soft_wrap=True)
+            all_same &= same
             all_plain.add(plain)
             all_drafted.add(drafted)
     if color:
         console.print(Text.from_ansi(f"\n{legend()}"))
-    console.print(f"\noverall: {summary(all_plain, all_drafted)}", style="bold", soft_wrap=True)
+    overall = summary(all_plain, all_drafted, _claim(identical_text, all_same))
+    console.print(f"\noverall: {overall}", style="bold", soft_wrap=True)
 
 
-def summary(plain: DecodeTiming, drafted: DecodeTiming) -> str:
-    """Format decode throughput and speed-up for completions known to be identical."""
+def summary(plain: DecodeTiming, drafted: DecodeTiming, claim: str) -> str:
+    """Format decode throughput and speed-up, with a claim about the two texts."""
     if not plain.rate or not drafted.rate:
-        return "too short to time, identical text"
+        return f"too short to time, {claim}"
     rates = f"decode {plain.rate:.1f} → {drafted.rate:.1f} tokens/s, {drafted.rate / plain.rate:.2f}× plain"
     drafters = ", ".join(sorted(drafted.drafters))
-    return f"{rates}, identical text, {f'drafts from {drafters}' if drafters else 'no drafts accepted'}"
+    return f"{rates}, {claim}, {f'drafts from {drafters}' if drafters else 'no drafts accepted'}"
+
+
+def _claim(identical_text: bool, same: bool) -> str:
+    return "identical text" if identical_text else f"{'same' if same else 'different'} text ({UP_TO_ROUNDING})"
 
 
 def _table(plain: str, drafted: str) -> Table:

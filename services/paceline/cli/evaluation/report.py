@@ -13,6 +13,7 @@ from paceline.cli.prompts import ConversationResult, PromptOptions
 from paceline.rounds.calibration import fit_temperatures, survival_ece
 from paceline.rounds.cost import CostCurve
 from paceline.rounds.figures import AcceptanceStats, ObservedRound, mean
+from paceline.types.capabilities import UP_TO_ROUNDING
 
 PLAIN = "plain"  # the variant without speculation
 MISSING = "–"
@@ -141,7 +142,9 @@ class Evaluation:
         ]
         if differing is not None:
             results = len(self.complete) * len(self.drafters)
-            parts.append(f"{differing} of {results} completions differ from plain decoding.")
+            exact = self._model is None or self._model.identical_text
+            claim = "" if exact else f" This engine is {UP_TO_ROUNDING}, so a near-tie can change the text."
+            parts.append(f"{differing} of {results} completions differ from plain decoding.{claim}")
         return "\n\n".join(parts)
 
     def _header(self) -> str:
@@ -200,6 +203,7 @@ class Evaluation:
         return {
             "model": self._model.id if self._model is not None else None,
             "numerics_class": self._model.numerics_class if self._model is not None else None,
+            "identical_text": self._model.identical_text if self._model is not None else None,
             "ask": dataclasses.asdict(self.options),
             "speculation": self.speculation,
             "together": self.concurrency,

@@ -14,6 +14,7 @@ from paceline.cli.errors import FAILED, Failure, handle_cli_errors
 from paceline.cli.options import address_option
 from paceline.cli.provenance import render
 from paceline.cli.terminal.table import printable
+from paceline.types.capabilities import UP_TO_ROUNDING
 
 
 @click.command("replay")
@@ -46,10 +47,10 @@ def replay(client: Client, response: AuditedResponse) -> tuple[bool, str]:
         if rerun_ids.get(token.index) != token.id:
             current = rerun_ids.get(token.index, "end of output")
             where = f"diverges at token {token.index}: recorded {token.id}, now {current}"
-            return False, "\n".join([where, *_version_diff(response, token.pairing, rerun)])
+            return False, "\n".join([where, *_version_diff(client, response, token.pairing, rerun)])
     if finished and recorded and len(rerun_ids) > (length := recorded[-1].index + 1):
         where = f"diverges at token {length}: recorded end of output"
-        return False, "\n".join([where, *_version_diff(response, response.pairing, rerun)])
+        return False, "\n".join([where, *_version_diff(client, response, response.pairing, rerun)])
     rest = "" if finished else f"; originally ended as {response.outcome}, now completes with {len(rerun_ids)} tokens"
     return True, f"identical: {len(recorded)} tokens{rest}"
 
@@ -65,7 +66,7 @@ def _request_arguments(request: dict[str, Any]) -> dict[str, Any]:
     return {**given, **options, "model": request["model"], "choice": request["choice"]}
 
 
-def _version_diff(response: AuditedResponse, pairing: dict[str, str], rerun: Generation) -> list[str]:
+def _version_diff(client: Client, response: AuditedResponse, pairing: dict[str, str], rerun: Generation) -> list[str]:
     request = response.request
     options = request["options"]
     lines = []
@@ -82,4 +83,6 @@ def _version_diff(response: AuditedResponse, pairing: dict[str, str], rerun: Gen
     )
     if "relaxed_acceptance" in options or (options.get("verification_mode") == "rejection" and options["temperature"]):
         lines.append("  with rejection or relaxed acceptance, the text depends on what was drafted")
+    if any(model.id == rerun.started.model and not model.identical_text for model in client.models()):
+        lines.append(f"  this engine is {UP_TO_ROUNDING}: another batch can decide a near-tie differently")
     return lines

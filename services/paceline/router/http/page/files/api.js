@@ -24,7 +24,7 @@ export const apiKey = {
 /**
  * @typedef {{
  *   id: string,
- *   paceline: {context_length: number, drafters: string[], verifiers: number, drafts: number},
+ *   paceline: {context_length: number, drafters: string[], verifiers: number, drafts: number, identical_text: boolean},
  * }} Model
  * @typedef {{
  *   address: string, side: "verifier" | "draft", up: boolean, leaving: boolean, error: string, sessions: number,

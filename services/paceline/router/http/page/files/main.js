@@ -49,6 +49,7 @@ async function sendPrompt(text) {
   const scrollToEnd = () => conversation.scrollTo({ top: conversation.scrollHeight });
   const turnOptions = {
     compare: compare.checked,
+    identicalText: claimsIdenticalText(),
     signal: controller.signal,
     /** @param {import("./rounds.js").SpeculationStats} stats */
     onUpdate: (stats) => {
@@ -188,16 +189,26 @@ function updateModels(served) {
     modelField,
     served.map(({ id }) => [id, id]),
   );
-  updateDrafters();
+  showModel();
 }
 
-function updateDrafters() {
-  const model = models.find(({ id }) => id === modelField.value);
+function selectedModel() {
+  return models.find(({ id }) => id === modelField.value);
+}
+
+function claimsIdenticalText() {
+  return selectedModel()?.paceline.identical_text ?? true;
+}
+
+function showModel() {
+  const model = selectedModel();
+  byId("claim-identical", HTMLElement).hidden = !claimsIdenticalText();
+  byId("claim-rounding", HTMLElement).hidden = claimsIdenticalText();
   setText(byId("model-name", HTMLElement), model?.id ?? "no model is served yet");
   setOptions(drafterField, [["", "automatic"], ...(model?.paceline.drafters ?? []).map((name) => [name, name])]);
 }
 
-modelField.addEventListener("change", updateDrafters);
+modelField.addEventListener("change", showModel);
 
 /**
  * Replaces a select's options, and keeps the selection if it still exists.

@@ -52,15 +52,17 @@ class Run {
  * Sends a prompt and displays the response.
  *
  * Comparison mode runs with speculation and then without, because concurrent runs would slow each other down. Both use
- * the same seed, so that they produce the same text.
+ * the same seed, so that they produce the same text, or the same up to rounding without `identicalText`.
  *
  * @param {HTMLElement} conversation
  * @param {string} prompt
  * @param {{messages: object[], speculation: object}} request
- * @param {{compare: boolean, signal: AbortSignal, onUpdate: (stats: SpeculationStats) => void}} options
+ * @param {{
+ *   compare: boolean, identicalText: boolean, signal: AbortSignal, onUpdate: (stats: SpeculationStats) => void,
+ * }} options
  * @returns {Promise<string>} the response text, which is partial if the user stopped it
  */
-export async function runTurn(conversation, prompt, request, { compare, signal, onUpdate }) {
+export async function runTurn(conversation, prompt, request, { compare, identicalText, signal, onUpdate }) {
   const [seed] = crypto.getRandomValues(new Uint32Array(1));
   const runs = compare ? [new Run("With speculation"), new Run("Without speculation")] : [new Run("")];
   const [first, second] = runs;
@@ -71,7 +73,7 @@ export async function runTurn(conversation, prompt, request, { compare, signal, 
     await first.stream({ ...request, seed }, signal, onUpdate);
     if (second) {
       await second.stream({ ...request, seed, speculation: { mode: "off" } }, signal, () => onUpdate(first.stats));
-      setText(outcome, describeComparison(first, second));
+      setText(outcome, describeComparison(first, second, identicalText));
     }
   } catch (error) {
     outcome.classList.toggle("failed", !signal.aborted);
@@ -91,9 +93,11 @@ function summarise({ tokens, rounds, tokensPerSecond }) {
 /**
  * @param {Run} speculative
  * @param {Run} baseline
+ * @param {boolean} identicalText whether the model's verifiers claim identical text
  */
-function describeComparison(speculative, baseline) {
-  const text = speculative.text === baseline.text ? "Identical output" : "Different output";
+function describeComparison(speculative, baseline, identicalText) {
+  const observed = speculative.text === baseline.text ? "Identical output" : "Different output";
+  const text = identicalText ? observed : `${observed} (lossless up to rounding)`;
   if (!speculative.stats.tokensPerSecond || !baseline.stats.tokensPerSecond) return `${text}.`;
   return `${text}, ${(speculative.stats.tokensPerSecond / baseline.stats.tokensPerSecond).toFixed(2)} times as fast.`;
 }
