@@ -28,6 +28,7 @@ from paceline.local.cache import CacheSection, default_folder_bytes
 from paceline.redis_client.local_server import find_program
 from paceline.runtime.ports import require_free
 from paceline.types.errors import InvalidRequest, Unavailable
+from paceline.vllm_adapter import release
 
 ENGINE_TIMEOUT_S = 300.0  # kernels may have to be built first
 SLOW_MATMUL_RATIO = 2.0  # warn if a matmul takes this many times its hardware bound
@@ -85,13 +86,14 @@ def check_python() -> Iterator[Check]:
     yield Check(Severity.OK if ok else Severity.FAIL, "Python", sys.version.split()[0], hint)
 
 
-_NOT_IN_ALL = {"bench", "dev", "eval"}  # extras that serving does not need
+_NOT_IN_ALL = {"bench", "dev", "eval", "vllm"}  # extras that serving does not need
 
 
 def check_packages() -> Iterator[Check]:
     """Check the `all` extra's packages against their minimum versions and, in a checkout, constraints.txt."""
     wanted = dict(_required("paceline"))
-    pins = _pins(Path(__file__).parents[3] / "constraints.txt")
+    # vLLM pins its own dependencies, and installing ours over them would break it.
+    pins = {} if release.installed_release() else _pins(Path(__file__).parents[3] / "constraints.txt")
     differing = []
     for name, min_version in sorted(wanted.items()):
         try:
@@ -171,6 +173,20 @@ def _speeds(rates: Mapping[str, Any], load: float, processors: int) -> Iterator[
             f"{1000 * matmul['seconds']:.1f} ms for the demo model, {ratio:.2f} × the {matmul['bound']} bound",
             hint if slow else "",
         )
+
+
+def check_vllm() -> Iterator[Check]:
+    """vLLM is optional, so neither its absence nor another release is a failure."""
+    installed = release.installed_release()
+    if installed is None:
+        yield Check(Severity.OK, "vLLM", "not installed", f"for --engine vllm, {release.INSTALL_HINT}")
+        return
+    try:
+        release.require_supported(installed)
+    except InvalidRequest as error:
+        yield Check(Severity.WARN, "vLLM", installed, f"--engine vllm needs {error.expected}; {release.INSTALL_HINT}")
+    else:
+        yield Check(Severity.OK, "vLLM", installed)
 
 
 def check_ports() -> Iterator[Check]:
@@ -256,6 +272,7 @@ CHECKS: tuple[CheckRun, ...] = (
     check_python,
     check_packages,
     check_engine,
+    check_vllm,
     check_model,
     check_cache,
     check_ports,

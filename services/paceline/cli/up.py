@@ -28,6 +28,7 @@ from paceline.local.spec import Configurations
 from paceline.router.auth import load_keys
 from paceline.runtime.command import exit_now
 from paceline.runtime.process import handled_signals
+from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable
 
 # The first output is hard to predict and the second is easy, which shows the range of speed-ups.
@@ -48,6 +49,13 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     show_default=True,
     help="Target model: `demo`, a model folder, a GGUF file or a Hugging Face ID.",
 )
+@click.option(
+    "--engine",
+    type=click.Choice([NATIVE, VLLM]),
+    default=NATIVE,
+    show_default=True,
+    help="Engine of the verifiers: `native` for CPUs, or `vllm` for GPUs, which needs the `vllm` extra.",
+)
 @click.option("--draft-model", help="Draft model to run in addition to the other drafters. [default: none]")
 @click.option(
     "--drafter-checkpoint",
@@ -57,14 +65,14 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 @click.option(
     "--dtype", type=click.Choice(["float32", "bfloat16", "float16"]), help="Data type of the target and draft models."
 )
-@click.option("--weights", type=click.Choice(WEIGHTS), help="Quantise the target's weights.")
+@click.option("--weights", type=click.Choice(WEIGHTS), help="Quantise the target's weights. Native engine only.")
 @click.option(
     "--draft-weights", type=click.Choice(WEIGHTS), help="Quantise the draft model's weights. [default: int8 on a CPU]"
 )
 @click.option(
     "--threads",
     type=click.IntRange(min=1),
-    help="CPU threads per worker. [default: all CPUs for each pool, split among its workers]",
+    help="CPU threads per worker, except vLLM's. [default: all CPUs for each pool, split among its workers]",
 )
 @click.option(
     "--cache",
@@ -95,12 +103,16 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     help="Measure the speculation speed-up on short completions at startup. [default: on if stderr is a terminal]",
 )
 @click.option("--no-color", is_flag=True, help="Disable colour in the demo output.")
+@click.argument("engine_args", nargs=-1, metavar="[-- VLLM_ARGS...]")
 @handle_cli_errors
 def command(*, restart: bool, demo: bool, measure: bool | None, no_color: bool, **fields: Any) -> None:
     """Start a local cluster of draft workers, verifiers and a router.
 
     When it is ready, prints one line to stdout: `paceline ready http=URL grpc=HOST:PORT logs=FOLDER`. Ctrl-C shuts it
     down gracefully; a second Ctrl-C kills all processes.
+
+    With `--engine vllm`, everything after `--` goes to vLLM, as in `paceline up --engine vllm --model Qwen/Qwen3-32B --
+    --tensor-parallel-size 2`. Several verifiers divide the visible GPUs among them.
     """
     require("torch", "transformers", "ray", extra="all")
     spec = ClusterSpec(**fields, restart=Restart() if restart else NEVER)
@@ -112,8 +124,14 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
     """Run a cluster until a signal arrives or the demo ends, and return the exit code."""
     start_s = time.monotonic()
     progress = _Progress(start_s)
-    cluster = LocalCluster(spec, observe=progress)
     configs = Configurations(spec)
+
+    def observe(name: str, state: ChildState, detail: str) -> None:
+        if (name, state, detail) == ("verifier-0", ChildState.STARTING, "") and configs.uses_vllm:
+            progress.note(f"vLLM can take minutes to start; its log is {cluster.log_dir / name}.log")
+        progress(name, state, detail)
+
+    cluster: LocalCluster = LocalCluster(spec, observe=observe)
     router = configs.of("router", {})
     assert isinstance(router, RouterConfig)
     load_keys(router)  # rejects a public address without API keys before any model is downloaded
@@ -214,6 +232,9 @@ class _Progress:
             self._status.start()
         else:
             self.stop()
+
+    def note(self, text: str) -> None:
+        self._console.print(text, markup=False, soft_wrap=True)
 
     def _warn(self, text: str) -> None:
         """Print each distinct warning once, however many processes report it."""

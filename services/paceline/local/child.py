@@ -213,6 +213,7 @@ class Child:
                 raise self._failure(reason, log_offset, None) from None
             raise
         if ready is None:
+            _kill_group(process.pid)  # orphans, such as tensor-parallel workers, would keep their GPU memory
             raise self._failure(_describe_exit(process.returncode), log_offset, process.returncode)
         if self.ready is None:
             self._reservations = list(_reserve_ports(ready))

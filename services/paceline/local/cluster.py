@@ -24,6 +24,7 @@ import yaml
 from paceline.config.router import RouterConfig
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import file_bytes
+from paceline.local import vllm_launch
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.memory import MemoryPlan, plan_memory
@@ -35,10 +36,12 @@ from paceline.runtime.command import Progress
 from paceline.runtime.ports import is_everywhere, require_free
 from paceline.runtime.process import ReadyLine
 from paceline.types.errors import NotFound, Unavailable
+from paceline.vllm_adapter import release
 
 __all__ = ["ClusterSpec", "LocalCluster", "LocalWorkers", "ProcessInfo"]
 
 _SLOWEST_LOAD_BYTES_PER_S = 1 << 20  # weights are hashed, checked, packed and timed, perhaps from a network disk
+_VLLM_START_S = 1800.0  # whatever the model's size, a first start compiles kernels and captures CUDA graphs
 _STOP_STAGES = {"router": 0, "draft": 1, "verifier": 2}
 
 
@@ -70,6 +73,7 @@ class LocalWorkers:
         self._supervisor = Supervisor(self.log_dir, observe=self._on_change, grace_s=spec.stop_grace_s)
         self._any_failed = False
         self._memory: MemoryPlan = {}
+        self._environments: dict[str, dict[str, str]] = {}  # by process name
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -82,10 +86,13 @@ class LocalWorkers:
         """Download and check the models, and divide memory among the workers. Blocks; optional before ``start``.
 
         Raises:
-            InvalidRequest: the specification is wrong, the draft model does not fit the target, or memory is short.
+            InvalidRequest: the specification is wrong, the draft model does not fit the target, memory or GPUs are
+                short, or the supported vLLM release is needed and missing.
             Unavailable: a model cannot be downloaded.
         """
         self._configurations.check()
+        if self._configurations.uses_vllm:
+            self._plan_vllm(progress)
         fetched = fetch_models(self.models, progress)
         engines = self._configurations.engines()
         if "draft" in engines:
@@ -93,6 +100,23 @@ class LocalWorkers:
         self._memory = plan_memory(self.spec, fetched, available_bytes())
         load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
         self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
+
+    def _plan_vllm(self, progress: Progress) -> None:
+        """Check vLLM's release and divide the GPUs among the verifiers. Blocks."""
+        installed = release.installed_release()
+        release.require_supported(installed)
+        if vllm_launch.runs_on_cpu(installed):
+            return
+        gpus = vllm_launch.visible_gpus()
+        configs = self._configurations
+        shares = vllm_launch.divide_gpus(
+            gpus, self.spec.verifiers, configs.verifier.engine.vllm.args, configs.draft_devices()
+        )
+        if not gpus:
+            progress("warning: found no NVIDIA GPU; vLLM will fail unless it was built for another device")
+        for index, share in enumerate(shares):
+            self._environments[f"verifier-{index}"] = {vllm_launch.VISIBLE_DEVICES: share}
+            progress(f"verifier-{index}: {vllm_launch.VISIBLE_DEVICES}={share}")
 
     async def start(self) -> None:
         """Start all processes concurrently and wait until they are ready.
@@ -102,6 +126,8 @@ class LocalWorkers:
             StartFailed: a process did not become ready; the others are stopped.
         """
         self._configurations.check()
+        if self._configurations.uses_vllm and not self._environments:
+            await asyncio.to_thread(self._plan_vllm, lambda line: None)
         try:
             self._make_log_dir()
             self._write_token()
@@ -215,10 +241,15 @@ class LocalWorkers:
         return ProcessSpec(
             name,
             (*self.spec.commands[service], "--config", str(path)),
-            ready_timeout_s=self.start_timeout_s,
+            ready_timeout_s=self._ready_timeout_s,
             restart=self.spec.restart,
             stop_stage=_STOP_STAGES[service],
+            environment=self._environments.get(name),
         )
+
+    @property
+    def _ready_timeout_s(self) -> float:
+        return self.start_timeout_s + (_VLLM_START_S if self._configurations.uses_vllm else 0)
 
     def _make_log_dir(self) -> None:
         if self.spec.log_dir is None:
@@ -276,7 +307,7 @@ class LocalCluster(LocalWorkers):
             f"{service}s": [address for name, address in addresses.items() if name.startswith(f"{service}-")]
             for service in ("verifier", "draft")
         }
-        return self._process_spec("router", {**pools, "start_timeout_s": self.start_timeout_s})
+        return self._process_spec("router", {**pools, "start_timeout_s": self._ready_timeout_s})
 
 
 def _reachable(address: str) -> str:

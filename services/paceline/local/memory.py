@@ -1,6 +1,7 @@
 """Divides one machine's memory among the KV caches of a local cluster.
 
 Workers load concurrently and touch their KV pages only later, so each would count the same free memory as its own.
+A vLLM verifier has GPUs of its own, and sizes its KV cache itself.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from paceline.local.spec import ClusterSpec, Configurations
 from paceline.types.errors import InvalidRequest
 
 _PROCESS_BYTES = 256 << 20  # an interpreter with its libraries
+_VLLM_PROCESS_BYTES = 2 << 30  # a rough allowance for vLLM's and CUDA's libraries
 MemoryPlan = dict[str, dict[str, float]]  # default settings, by service
 
 
@@ -41,7 +43,8 @@ def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available:
     configs = Configurations(spec)
     pools = []
     for service, engine in configs.engines().items():
-        if engine.model in fetched:
+        managed_by_vllm = service == "verifier" and configs.uses_vllm
+        if engine.model in fetched and not managed_by_vllm:
             size = footprint(fetched[engine.model], engine.dtype, engine.weights)
             count = spec.drafts if service == "draft" else spec.verifiers
             projectors = () if service == "draft" else configs.verifier.projectors
@@ -88,6 +91,7 @@ def _overhead(spec: ClusterSpec, configs: Configurations) -> int:
         per_draft += size.weights + hidden.context_tokens * size.kv_per_token
     return (
         (spec.verifiers + spec.drafts + spec.routers) * _PROCESS_BYTES
+        + configs.num_vllm_processes * _VLLM_PROCESS_BYTES
         + spec.verifiers * configs.verifier.host_cache_bytes
         + spec.drafts * per_draft
         + (cache.redis_bytes if cache.redis == OWN else 0)

@@ -22,6 +22,8 @@ from paceline.config.verifier import VerifierConfig
 from paceline.drafters import selection
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
+from paceline.local.vllm_launch import num_processes
+from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest
 
 KINDS: dict[str, type[StrictConfig]] = {
@@ -83,12 +85,22 @@ class ClusterSpec:
         default_factory=lambda: {service: ("-m", f"paceline.{service}") for service in KINDS}
     )
     """Python arguments that start each service. Tests replace them."""
+    engine: str = NATIVE
+    """The verifiers' engine: `native` or `vllm`. The file and the settings win over it."""
+    engine_args: tuple[str, ...] = ()
+    """vLLM's own engine arguments. They follow any in ``verifier.engine.vllm.args``, and so win over them."""
 
     def __post_init__(self) -> None:
         for name, minimum in (("drafts", 0), ("verifiers", 1), ("routers", 1)):
             count = getattr(self, name)
             if not minimum <= count <= 64:
                 raise InvalidRequest(name, expected=f"a whole number, {minimum} to 64", got=count)
+        if self.engine == VLLM and self.weights:
+            hint = "use a quantised checkpoint, or pass vLLM's own argument: -- --quantization=fp8"
+            raise InvalidRequest("--weights", expected="it unset with --engine vllm", got=self.weights, hint=hint)
+        if self.engine_args and not self.engine_args[0].startswith("-"):
+            hint = "name a model with --model; vLLM's own arguments go after --"
+            raise InvalidRequest("arguments", expected="options only", got=self.engine_args[0], hint=hint)
 
 
 class Configurations:
@@ -130,6 +142,8 @@ class Configurations:
         except InvalidRequest as error:
             name = f"{service}.{error.field}"
             raise InvalidRequest(name, expected=error.expected, got=error.got, hint=error.hint) from error
+        if isinstance(config, VerifierConfig):
+            return self._with_engine_args(config)
         return self._prefer_draft_model(config) if isinstance(config, DraftConfig) else config
 
     @property
@@ -139,6 +153,21 @@ class Configurations:
     @property
     def draft(self) -> DraftConfig:
         return cast(DraftConfig, self.of("draft", {}))
+
+    @property
+    def uses_vllm(self) -> bool:
+        return self.verifier.engine.name == VLLM
+
+    @property
+    def num_vllm_processes(self) -> int:
+        """The processes of all vLLM verifiers. Each keeps a CPU busy."""
+        return self._spec.verifiers * num_processes(self.verifier.engine.vllm.args) if self.uses_vllm else 0
+
+    def draft_devices(self) -> set[str]:
+        """The devices on which draft workers run a model."""
+        draft = self.draft
+        models = (draft.loaded_engine, draft.hidden if draft.hidden.checkpoint else None)
+        return {model.device for model in models if model is not None and self._spec.drafts}
 
     def engines(self) -> dict[str, EngineConfig]:
         """The engines that workers will load, by service."""
@@ -152,27 +181,32 @@ class Configurations:
         """Describe the allocation of CPU threads for the user.
 
         The pools share the CPUs, since a session's draft and verify steps alternate; a pool's workers split them.
+        vLLM keeps CPUs of its own, since its GPUs would idle while it waits for one.
         """
-        parts = []
+        parts = [f"{self.num_vllm_processes} for vLLM"] if self.uses_vllm else []
         for service, count in self._pool_sizes.items():
             threads = self._threads(service)
             if count and threads:
                 parts.append(f"{count} {service} × {threads} thread{'s' if threads > 1 else ''}")
-        return f"{_cores()} CPUs, shared: {', '.join(parts)}"
+        return f"{_cores()} CPUs{'' if self.uses_vllm else ', shared'}: {', '.join(parts)}"
 
     def free_cpus(self) -> int:
         """Count the CPUs that neither pool uses."""
-        return max(0, _cores() - max(self._threads_per_pool()))
+        return max(0, _cores() - self.num_vllm_processes - max(self._threads_per_pool()))
 
     def _threads_per_pool(self) -> list[int]:
         return [count * (self._threads(service) or 0) for service, count in self._pool_sizes.items()]
 
     def _pools_share_cores(self) -> bool:
+        if self.uses_vllm:
+            return False
         draft = self.draft.loaded_engine or self.draft.hidden
         return self.verifier.engine.device == draft.device == "cpu" and sum(self._threads_per_pool()) > _cores()
 
     def _threads(self, service: str) -> int | None:
-        """Return a worker's compute threads, or None if it runs no model."""
+        """Return a worker's compute threads, or None if it runs no model or vLLM manages them."""
+        if service == "verifier" and self.uses_vllm:
+            return None
         config = self.of(service, {})
         engine = getattr(config, "engine", None)
         hidden = getattr(config, "hidden", None)
@@ -188,7 +222,8 @@ class Configurations:
             lockstep = {"cohorts": 1} if self._pools_share_cores() else {}
             return {**ports, "replicas": spec.routers, "drain_timeout_s": ROUTER_DRAIN_TIMEOUT_S, **lockstep}
         model = spec.model if service == "verifier" else spec.draft_model or NO_MODEL
-        threads = spec.threads or max(1, _cores() // max(1, self._pool_sizes[service]))
+        cores = _cores() - (self.num_vllm_processes if service == "draft" else 0)
+        threads = spec.threads or max(1, cores // max(1, self._pool_sizes[service]))
         extra = self._hidden_drafter_settings(service, threads)
         if model == NO_MODEL:
             if spec.draft_weights is not None:
@@ -196,6 +231,8 @@ class Configurations:
             return {"engine": None, **extra}
         weights = spec.weights if service == "verifier" else spec.draft_weights
         options = {"engine.dtype": spec.dtype, "engine.weights": weights}
+        if service == "verifier":
+            options["engine.name"] = spec.engine
         given = {key: value for key, value in options.items() if value is not None}
         return {"engine.model": model, "engine.threads": threads, **given, **extra}
 
@@ -210,6 +247,19 @@ class Configurations:
             return {"projectors": [path]}
         selection.checkpoint_kind(folder, "drafter_checkpoint")  # fails before any process starts
         return {"hidden.checkpoint": path, "hidden.target": self._spec.model, "hidden.threads": threads}
+
+    def _with_engine_args(self, config: VerifierConfig) -> VerifierConfig:
+        """Append the spec's engine arguments. They are not overrides, which would replace those of the file."""
+        spec, engine = self._spec, config.engine
+        if engine.name != VLLM:
+            if spec.engine_args:
+                hint = "the arguments after -- are vLLM's own"
+                raise InvalidRequest("--engine", expected=VLLM, got=engine.name, hint=hint)
+            return config
+        # The verifier takes bfloat16 for its default and lets vLLM choose, so a user's choice must be explicit.
+        dtype = (f"--dtype={engine.dtype}",) if spec.dtype else ()
+        vllm = engine.vllm.model_copy(update={"args": (*dtype, *engine.vllm.args, *spec.engine_args)})
+        return config.model_copy(update={"engine": engine.model_copy(update={"vllm": vllm})})
 
     def _prefer_draft_model(self, config: DraftConfig) -> DraftConfig:
         """A draft model that the user asked for takes precedence over a shipped drafter that they did not ask for."""

@@ -1,0 +1,179 @@
+"""``paceline up --engine vllm`` with scripted services, and what the other commands say about vLLM."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+
+import psutil
+import pytest
+from click.testing import CliRunner
+from paceline.cli.doctor import Severity, check_vllm
+from paceline.cli.main import paceline
+from paceline.config.loading import load
+from paceline.config.verifier import VerifierConfig
+from paceline.engine.loader.resolver import LocalModel
+from paceline.local.child import Child, ProcessSpec, StartFailed
+from paceline.local.cluster import ClusterSpec, LocalCluster
+from paceline.local.memory import plan_memory
+from paceline.local.spec import Configurations
+from paceline.local.vllm_launch import divide_gpus, num_ranks, visible_gpus
+from paceline.types.errors import InvalidRequest
+from paceline.vllm_adapter.release import SUPPORTED_RELEASE, installed_release
+
+from tests.unit.cli.cli_scripted import Scripted, service_commands
+from tests.waiting import until_exited
+
+GPUS = ["0", "1", "2", "3"]
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    """Make a vLLM release appear installed, by its metadata alone."""
+    monkeypatch.delenv("VLLM_TARGET_DEVICE", raising=False)
+
+    def install(release=SUPPORTED_RELEASE):
+        folder = tmp_path / release / f"vllm-{release}.dist-info"
+        folder.mkdir(parents=True)
+        (folder / "METADATA").write_text(f"Name: vllm\nVersion: {release}\n")
+        monkeypatch.syspath_prepend(folder.parent)
+
+    return install
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--engine", "vllm", "--model", "/no/such/model"], f"expected vLLM {SUPPORTED_RELEASE}, got 'vLLM 0.1.0'"),
+        (["--set", "verifier.engine.name=vllm", "--model", "/no/such/model"], "got 'vLLM 0.1.0'"),
+        (["--engine", "vllm", "--weights", "int8"], "--quantization"),
+        (["--", "-tp", "2"], "--engine: expected vllm"),
+        (["--engine", "vllm", "Qwen/Qwen3-8B"], "name a model with --model"),
+    ],
+)
+def test_mistakes_are_refused_before_the_model_is_looked_up(install, arguments, message):
+    install("0.1.0")
+    result = CliRunner().invoke(paceline, ["up", *arguments])
+    assert result.exit_code == 2
+    assert message in result.output
+
+
+async def test_verifiers_get_their_arguments_verbatim_and_gpus_of_their_own(install, tmp_path, monkeypatch):
+    install()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
+    arguments = ("-tp", "2", '--hf-overrides={"a": [1e-5, "x=y, \'$z\' #🚲\\n"]}', "--seed", "010", "--x", "no")
+    spec = ClusterSpec(
+        model="fake",
+        engine="vllm",
+        engine_args=arguments,
+        dtype="bfloat16",
+        verifiers=2,
+        settings=("verifier.engine.vllm.args=[--enforce-eager]",),
+        commands=service_commands(tmp_path),
+    )
+    async with LocalCluster(spec) as cluster:
+        config = load(VerifierConfig, str(cluster.log_dir / "verifier-1.yaml"))
+        visible = {
+            name: psutil.Process(info.pid).environ()["CUDA_VISIBLE_DEVICES"] for name, info in cluster.processes.items()
+        }
+        assert "start_timeout_s: 2100" in (cluster.log_dir / "router.yaml").read_text()
+    assert config.engine.name == "vllm"
+    assert config.engine.vllm.args == ("--dtype=bfloat16", "--enforce-eager", *arguments)
+    assert (visible["verifier-0"], visible["verifier-1"]) == ("4,5", "6,7")
+
+
+def test_verifiers_on_a_cpu_need_no_gpus(install, monkeypatch):
+    install()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    cluster = LocalCluster(ClusterSpec(model="fake", engine="vllm", verifiers=2))
+    with pytest.raises(InvalidRequest, match=r"GPUs: expected 2 .* got 0"):
+        cluster.prepare(print)
+    monkeypatch.setenv("VLLM_TARGET_DEVICE", "cpu")
+    cluster.prepare(print)
+
+
+@pytest.mark.parametrize(
+    ("args", "ranks"),
+    [
+        ("", 1),
+        ("-tp=4", 4),
+        ("--tensor_parallel_size 2 -pcp 2", 4),
+        ("--tensor-parallel 8 --tensor-parallel-size=2", 2),
+        ("-tp many", 1),
+        ("-tp", 1),
+    ],
+)
+def test_the_number_of_ranks_is_read_in_every_spelling(args, ranks):
+    assert num_ranks(args.split()) == ranks
+
+
+def test_gpus_are_divided_around_the_draft_workers():
+    assert divide_gpus(GPUS, 1, ["-tp=2"], {"cpu"}) == []
+    assert divide_gpus(GPUS, 1, ["-tp=2"], {"cuda"}) == ["1,2,3"]
+    assert divide_gpus(GPUS, 3, [], {"cuda:1"}) == ["0", "2", "3"]
+    with pytest.raises(InvalidRequest, match="--gpu-memory-utilization"):
+        divide_gpus(GPUS, 2, ["-tp=2"], {"cuda"})
+    assert divide_gpus(GPUS, 2, ["-tp=2", "--gpu-memory-utilization=0.7"], {"cuda"}) == ["0,1", "2,3"]
+    with pytest.raises(InvalidRequest, match=r"expected 8 .* got 4"):
+        divide_gpus(GPUS, 1, ["-tp=8"], ())
+    assert divide_gpus(GPUS, 1, ["-tp=8", "--nnodes=2"], ()) == divide_gpus([], 1, [], ()) == []
+
+
+def test_gpus_are_listed_by_nvidia_smi_unless_the_environment_names_them(tmp_path, monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert visible_gpus() == []
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 0; echo 1\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    assert visible_gpus() == ["0", "1"]
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "GPU-b, GPU-a")
+    assert visible_gpus() == ["GPU-b", "GPU-a"]
+
+
+def test_a_model_larger_than_host_memory_is_left_to_vllm(tmp_path):
+    config = {"model_type": "deepseek_v3", "quantization_config": {"quant_method": "fp8"}}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    with (tmp_path / "model.safetensors").open("wb") as sparse:
+        sparse.truncate(64 << 30)
+    fetched = {"m": LocalModel(tmp_path, "m")}
+    assert plan_memory(ClusterSpec(model="m", engine="vllm"), fetched, 8 << 30) == {}
+    with pytest.raises(InvalidRequest, match="memory"):
+        plan_memory(ClusterSpec(model="m"), fetched, 8 << 30)
+
+
+def test_draft_workers_stay_on_the_cpus_that_vllm_leaves():
+    configs = Configurations(ClusterSpec(engine="vllm"))
+    assert configs.draft_devices() == {"cpu"}
+    assert configs.draft.hidden.threads == max(1, len(os.sched_getaffinity(0)) - 1)
+    assert configs.verifier.projectors == (configs.draft.hidden.checkpoint,)
+    assert configs.of("router", {}).cohorts != 1  # drafting overlaps with verification
+
+
+async def test_a_verifier_that_crashes_while_loading_leaves_no_workers(tmp_path):
+    script = "import subprocess; print(subprocess.Popen(['sleep', '600']).pid)"
+    child = Child(ProcessSpec("verifier-0", ("-S", "-c", script)), tmp_path / "log", lambda *_: None)
+    with pytest.raises(StartFailed) as caught:
+        await child.start()
+    await asyncio.to_thread(until_exited, [int(caught.value.last_line)])
+
+
+def test_doctor_reports_the_release(install):
+    if installed_release() is None:
+        assert [(check.severity, check.found) for check in check_vllm()] == [(Severity.OK, "not installed")]
+    for release, severity in (("0.1.0", Severity.WARN), (f"{SUPPORTED_RELEASE}+cu129", Severity.OK)):
+        install(release)
+        assert [(check.severity, check.found) for check in check_vllm()] == [(severity, release)]
+
+
+@pytest.mark.parametrize(
+    ("engine", "line"),
+    [
+        ("", "engine native (identical text)"),
+        ("vllm", "engine vllm (lossless up to rounding); unsupported options: relaxed_acceptance"),
+    ],
+)
+def test_status_shows_the_engine_and_its_claim(engine, line):
+    with Scripted(engine=engine) as server:
+        result = CliRunner().invoke(paceline, ["status", "--address", server.address, "--http", "none"])
+    assert line in result.stdout
