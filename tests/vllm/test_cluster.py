@@ -54,13 +54,17 @@ def hosted(spans, audit_folder):
         f"router.audit.folder={audit_folder}",
         "router.generation_config=false",
         "verifier.admin_port=0",
-        "verifier.engine.name=vllm",
-        f"verifier.engine.vllm.args={json.dumps(args)}",
         f"verifier.engine.vllm.num_speculative_tokens={K}",
         f"draft.hidden.wait_ms={1e3 * PATIENCE_S}",
     )
     spec = ClusterSpec(
-        verifiers=2, draft_model=f"demo@layers={DRAFT_LAYERS}", dtype="float32", restart=KILLABLE, settings=settings
+        verifiers=2,
+        engine="vllm",
+        engine_args=tuple(args),
+        draft_model=f"demo@layers={DRAFT_LAYERS}",
+        dtype="float32",
+        restart=KILLABLE,
+        settings=settings,
     )
     with hosted_cluster(spec) as cluster:
         yield cluster

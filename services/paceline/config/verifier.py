@@ -87,6 +87,8 @@ class TargetEngineConfig(EngineConfig):
         for key, argument in _NATIVE_ONLY.items():
             if self.name == "vllm" and getattr(self, key):
                 raise ValueError(f"{key} applies to the native engine; put {argument} in vllm.args instead")
+        if self.name == "vllm" and self.device.startswith("cuda:"):
+            raise ValueError("vLLM does not use device; select its GPUs with CUDA_VISIBLE_DEVICES")
         return self
 
 

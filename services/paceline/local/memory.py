@@ -45,7 +45,7 @@ def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available:
     for service, engine in configs.engines().items():
         managed_by_vllm = service == "verifier" and configs.uses_vllm
         if engine.model in fetched and not managed_by_vllm:
-            size = footprint(fetched[engine.model], engine.dtype, engine.weights)
+            size = footprint(fetched[engine.model], engine.dtype, engine.weights if engine.device == "cpu" else "")
             count = spec.drafts if service == "draft" else spec.verifiers
             projectors = () if service == "draft" else configs.verifier.projectors
             token_bytes = size.kv_per_token + len(projectors) * size.features_per_token

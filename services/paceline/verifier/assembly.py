@@ -182,5 +182,6 @@ def describe(verifier: Verifier[Any, Any], loaded: LoadedTarget) -> pb.VerifierD
         ),
         cost_curve=[common.CostPoint(tokens=size, seconds=seconds) for size, seconds in loaded.engine.cost_curve()],
         projectors=list(info.features),
+        capabilities=wire.to_capabilities(info.capabilities),
         codec_fingerprint=text.codec_fingerprint(loaded.tokenizer_files),
     )

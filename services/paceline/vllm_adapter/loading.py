@@ -29,7 +29,9 @@ from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.release import installed_release
 
 DEFAULT_MAX_PADDED_ROWS = 128  # roughly where a GPU's step stops being bound by reading the weights
-CAPABILITIES = Capabilities(VLLM, frozenset({REJECTION_MODE, RELAXED_ACCEPTANCE}), identical_text=False)
+CAPABILITIES = Capabilities(
+    VLLM, frozenset({REJECTION_MODE, RELAXED_ACCEPTANCE}), identical_text=False, drafts_in_prefill=False
+)
 
 
 def load(
