@@ -36,12 +36,13 @@ def save(folder: Path, state: TrainingState) -> None:
 
 
 def load(folder: Path) -> TrainingState:
-    """Read the saved state. Raises InvalidRequest if there is none or its format is newer."""
+    """Read the saved state into host memory. Raises InvalidRequest if there is none or its format is newer."""
     path = folder / STATE_FILE
     if not path.is_file():
         hint = "train without --resume"
         raise InvalidRequest("resume", expected=f"a folder with {STATE_FILE}", got=str(folder), hint=hint)
-    fields = torch.load(path, weights_only=True)
+    # By default tensors return to the GPU that saved them, which may belong to another rank or not exist.
+    fields = torch.load(path, map_location="cpu", weights_only=True)
     check_format_version(path, fields, FORMAT_VERSION)
     fields.pop(FORMAT_VERSION_KEY, None)
     return TrainingState(**fields)
