@@ -1,7 +1,8 @@
 """Estimates the size of each container image from the Python packages installed here, without building it.
 
-The base image is not counted, nor is CUDA unless the installed torch has it. ``--sbom`` also writes each package list
-as CycloneDX; ``docker buildx bake`` attaches an SBOM that includes the base image.
+The base image is not counted, nor is CUDA unless the installed torch has it. The vLLM verifier is left out, as nearly
+all of it is its base image. ``--sbom`` also writes each package list as CycloneDX; ``docker buildx bake`` attaches an
+SBOM that includes the base image.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 # One stage for each service; docker-bake.hcl builds them all, for both architectures, with their SBOMs.
-#   docker build --file deploy/docker/Dockerfile --target verifier --build-arg DEVICE=cuda .
+#   docker build --file deploy/docker/Dockerfile --target draft --build-arg DEVICE=cuda .
 FROM python:3.11.13-slim-bookworm AS python
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 # Otherwise gRPC logs every failed TLS handshake.
@@ -25,7 +25,29 @@ USER 10001:10001
 EXPOSE 8000 9000 9002
 ENTRYPOINT ["python", "-m", "paceline.router"]
 
-# Verifiers and draft workers share all layers. PyPI's torch includes the CUDA libraries; the node provides the driver.
+# The verifier for GPUs. vLLM's image has the CUDA compiler and the prebuilt kernels that vLLM needs at run time.
+FROM vllm/vllm-openai:v0.35.0 AS verifier-vllm
+ENV PYTHONUNBUFFERED=1 GRPC_VERBOSITY=ERROR VLLM_NO_USAGE_STATS=1
+LABEL org.opencontainers.image.title=paceline org.opencontainers.image.licenses=Apache-2.0
+# The image's GPU packages become constraints, so a conflict fails the build instead of replacing one of them.
+# Unlike pip, uv honours the image's override of torch's NCCL pin.
+RUN --mount=from=wheel,source=/wheel,target=/wheel \
+    uv pip list --system --format freeze | grep -E '^(vllm|torch|triton|flashinfer|nvidia|cuda)' > /tmp/pinned.txt \
+    && uv pip install --system --no-cache --constraint /tmp/pinned.txt "$(echo /wheel/*.whl)[vllm,cli]" \
+    && rm /tmp/pinned.txt
+# The chart runs `python`, which this image lacks.
+RUN ln -sf /usr/bin/python3 /usr/local/bin/python \
+    && useradd --uid 10001 --user-group --home-dir /tmp paceline \
+    && install --directory --owner 10001 --group 10001 /models \
+    && mkdir /opt/paceline \
+    && ln -s "$(python -c 'import paceline; print(*paceline.__path__)')/drafters/shipped" /opt/paceline/drafters
+WORKDIR /
+USER 10001:10001
+EXPOSE 9000 9001 9002
+ENTRYPOINT ["python", "-m", "paceline.verifier"]
+
+# Native verifiers and draft workers share all layers.
+# PyPI's torch includes the CUDA libraries; the node provides the driver.
 FROM base AS worker
 ARG DEVICE=cpu
 RUN if [ "$DEVICE" = cpu ]; then set -- --no-deps --index-url https://download.pytorch.org/whl/cpu; fi \
@@ -34,7 +56,10 @@ RUN --mount=from=wheel,source=/wheel,target=/wheel \
     pip install --no-cache-dir --constraint /opt/paceline/constraints.txt "$(echo /wheel/*.whl)[verifier,draft,cli]" \
     && ln -s /opt/venv/lib/python3.11/site-packages/paceline/drafters/shipped /opt/paceline/drafters \
     && install --directory --owner 10001 --group 10001 /models
-ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
+# GKE mounts the driver in this folder without registering it with the dynamic linker.
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia/lib64
+# Otherwise torch sends some CUDA operations to Triton, which needs a C compiler at run time.
+ENV TORCH_DISABLE_NATIVE_JIT=1
 USER 10001:10001
 EXPOSE 9000 9001 9002
 

@@ -4,20 +4,21 @@ variable "REPOSITORY" { default = "localhost/paceline" }
 variable "TAG" { default = "0.2.0" }
 
 target "default" {
-  name = "${image.service}-${image.device}"
+  name = "${image.service}-${image.variant}"
   matrix = {
     image = [
-      { service = "router", device = "cpu" },
-      { service = "verifier", device = "cpu" },
-      { service = "verifier", device = "cuda" },
-      { service = "draft", device = "cpu" },
-      { service = "draft", device = "cuda" },
+      { service = "router", variant = "cpu", stage = "router" },
+      { service = "verifier", variant = "cpu", stage = "verifier" },
+      { service = "verifier", variant = "cuda", stage = "verifier" },
+      { service = "verifier", variant = "vllm", stage = "verifier-vllm" },
+      { service = "draft", variant = "cpu", stage = "draft" },
+      { service = "draft", variant = "cuda", stage = "draft" },
     ]
   }
   dockerfile = "deploy/docker/Dockerfile"
-  target     = image.service
-  args       = { DEVICE = image.device }
-  tags       = ["${REPOSITORY}/${image.service}:${TAG}${image.device == "cuda" ? "-cuda" : ""}"]
+  target     = image.stage
+  args       = { DEVICE = image.variant == "cpu" ? "cpu" : "cuda" }
+  tags       = ["${REPOSITORY}/${image.service}:${TAG}${image.variant == "cpu" ? "" : "-${image.variant}"}"]
   platforms  = ["linux/amd64", "linux/arm64"]
   attest     = ["type=sbom", "type=provenance"]
 }

@@ -295,7 +295,8 @@ def test_defaults_need_no_crds_and_image_tags_match_the_version() -> None:
         container["image"] for spec in pod_specs(list(map(objects_of, helm.EXAMPLES))) for container in containers(spec)
     }
     version = metadata.version("paceline")
-    assert {image.rpartition(":")[2] for image in images if "paceline" in image} == {version, f"{version}-cuda"}
+    tags = {image.rpartition(":")[2] for image in images if "paceline" in image}
+    assert tags == {version, f"{version}-cuda", f"{version}-vllm"}
 
 
 @pytest.mark.parametrize(

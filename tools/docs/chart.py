@@ -40,7 +40,7 @@ class Image(Group):
     repository: str = "localhost/paceline"
     """Registry path of the images; /router, /verifier and /draft are appended."""
     tag: Pinned = ""
-    """Defaults to the chart's appVersion. Pools with a `device` append -cuda."""
+    """Defaults to the chart's appVersion. Pools that run vLLM append -vllm, and others with a `device` -cuda."""
     pull_policy: Literal["IfNotPresent", "Always", "Never"] = "IfNotPresent"
     """Image pull policy of all pods."""
     pull_secrets: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ class Pods(Scheduling):
     disruptions: int = Field(1, ge=0)
     """Maximum number of pods that may be evicted at once."""
     startup_seconds: int = Field(1800, ge=600)
-    """Time allowed for a pod to load its model."""
+    """Time allowed for a pod to load its model and, with vLLM, to compile it and capture CUDA graphs."""
     pre_stop_seconds: int = Field(5, ge=1)
     """Delay between removal from the endpoints and SIGTERM."""
     drain_seconds: int = Field(40, ge=1)
@@ -119,11 +119,13 @@ class Pool(Pods):
     """Target model: a Hugging Face id or a folder under /models. A draft pool needs it only for a `drafter`."""
     drafter: Drafter = Drafter()
     device: str = ""
-    """Device resource, one per pod, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs."""
+    """Device resource, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs. A pod gets one, or with
+    vLLM as many as --tensor-parallel-size."""
     runtime_class_name: str = ""
     """RuntimeClass of the pods."""
     resources: Native = resources("2", "6Gi")
-    """Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit."""
+    """Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit. vLLM needs
+    more memory than the default."""
     models: Models = Models()
 
 
@@ -250,7 +252,8 @@ class NetworkPolicy(Group):
 class Values(Group):
     image: Image = Image()
     verifiers: dict[PoolName, VerifierPool | None] = Field({"main": {}}, json_schema_extra={"minProperties": 1})  # type: ignore[dict-item]
-    """Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/configuration.md."""
+    """Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/configuration.md.
+    For GPUs, set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args."""
     drafts: dict[PoolName, DraftPool | None] = Field({"main": {}})  # type: ignore[dict-item]
     """Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or
     config.engine."""

@@ -1,8 +1,5 @@
-# Llama 70B on H100s with an EAGLE-3 drafter on L4s, offline. The claim `models` holds the target and the drafter
-# written by `paceline drafter import`.
-#
-# This example is untested. A verifier has one GPU and no tensor parallelism yet, and the model's 141 GB of
-# bfloat16 do not fit one H100. Select a larger GPU or a smaller Llama.
+# Llama 70B on vLLM, over four H100s per verifier, with an EAGLE-3 drafter on L4s, offline. The claim `models` holds
+# the target and the drafter written by `paceline drafter import`. This example has not run on a GPU.
 pool:
   model: /models/Llama-3.3-70B-Instruct
   drafter: {kind: eagle3, checkpoint: /models/EAGLE3-Llama-3.3-70B}
@@ -12,16 +9,24 @@ pool:
 verifiers:
   main:
     nodeSelector: {nvidia.com/gpu.product: NVIDIA-H100-80GB-HBM3}
-    resources: {requests: {cpu: "8", memory: 200Gi}, limits: {memory: 200Gi}}
-    scaling: {replicas: 4}
+    resources: {requests: {cpu: "16", memory: 200Gi}, limits: {memory: 200Gi}}
+    scaling: {replicas: 2}
+    startupSeconds: 3600  # to fingerprint and load 141 GB, compile, and capture CUDA graphs
     strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}  # there is no GPU to spare
-    config: {step_tokens: 2048, cache: {memory_bytes: 34359738368}}
+    config:
+      engine:
+        name: vllm
+        vllm:
+          args: [--tensor-parallel-size=4, --max-model-len=32768]
+          num_speculative_tokens: 4
+      cache: {memory_bytes: 34359738368}
 drafts:
   main:
     nodeSelector: {nvidia.com/gpu.product: NVIDIA-L4}
     resources: {requests: {cpu: "4", memory: 24Gi}, limits: {memory: 24Gi}}
     scaling: {replicas: 2}
 router:
+  waitForWorkersSeconds: 7200  # both verifiers restart, one after the other
   scaling: {replicas: 2}
   topologySpreadConstraints: [{maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}]
 tls: {mode: certManager}

@@ -3,14 +3,15 @@
 image:
   # Registry path of the images; /router, /verifier and /draft are appended.
   repository: "localhost/paceline"
-  # Defaults to the chart's appVersion. Pools with a `device` append -cuda.
+  # Defaults to the chart's appVersion. Pools that run vLLM append -vllm, and others with a `device` -cuda.
   tag: ""
   # Image pull policy of all pods.
   pullPolicy: "IfNotPresent"
   # Names of image pull Secrets.
   pullSecrets: []
 
-# Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/configuration.md.
+# Verifier pools by name. Each takes the values of `pool`, and `config`: any setting of docs/configuration.md. For GPUs,
+# set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args.
 verifiers: {"main": {}}
 
 # Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or
@@ -47,7 +48,7 @@ pool:
   strategy: {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
   # Maximum number of pods that may be evicted at once.
   disruptions: 1
-  # Time allowed for a pod to load its model.
+  # Time allowed for a pod to load its model and, with vLLM, to compile it and capture CUDA graphs.
   startupSeconds: 1800
   # Delay between removal from the endpoints and SIGTERM.
   preStopSeconds: 5
@@ -68,11 +69,13 @@ pool:
     checkpoint: ""
     # Architecture of that checkpoint.
     kind: "dspark"
-  # Device resource, one per pod, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs.
+  # Device resource, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs. A pod gets one, or with vLLM
+  # as many as --tensor-parallel-size.
   device: ""
   # RuntimeClass of the pods.
   runtimeClassName: ""
-  # Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit.
+  # Container resources other than the device. On CPUs, the KV cache is sized to fit the memory limit. vLLM needs more
+  # memory than the default.
   resources: {"requests": {"cpu": "2", "memory": "6Gi"}, "limits": {"memory": "6Gi"}}
   models:
     # Existing PersistentVolumeClaim to mount at /models. Without one, each pod gets an empty folder.
@@ -111,7 +114,7 @@ router:
   strategy: {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
   # Maximum number of pods that may be evicted at once.
   disruptions: 1
-  # Time allowed for a pod to load its model.
+  # Time allowed for a pod to load its model and, with vLLM, to compile it and capture CUDA graphs.
   startupSeconds: 1800
   # Delay between removal from the endpoints and SIGTERM.
   preStopSeconds: 5

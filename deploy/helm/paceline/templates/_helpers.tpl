@@ -5,6 +5,8 @@ Most of these templates take a *unit*, a dict that describes a group of identica
   component  router, verifier, draft, …
   pool       the worker pool's name; empty for other components
   values     its values, merged over the defaults
+  vllm       whether it is a pool of verifiers that run vLLM
+  devices    how many of `values.device` each pod of a worker pool gets
 */}}
 
 {{- define "paceline.name" -}}
@@ -33,7 +35,13 @@ Most of these templates take a *unit*, a dict that describes a group of identica
 {{- if kindIs "map" $given -}}
 {{- $name := printf "%s-%s-%s" (include "paceline.name" $) $component $pool -}}
 {{- $values := mergeOverwrite (dict "config" dict) (deepCopy $.Values.pool) (deepCopy $given) -}}
-{{- $units = append $units (dict "name" $name "component" $component "pool" $pool "values" $values) -}}
+{{- $unit := dict "name" $name "component" $component "pool" $pool "values" $values "devices" 1 -}}
+{{- if eq (($values.config.engine).name | default "") "vllm" -}}
+{{- $_ := set $unit "vllm" true -}}
+{{- $_ = set $unit "devices" (include "paceline.vllm.ranks" $unit | atoi) -}}
+{{- include "paceline.vllm.check" $unit -}}
+{{- end -}}
+{{- $units = append $units $unit -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
@@ -109,7 +117,8 @@ securityContext:
 {{/* A Paceline container. Everything except the workers runs the router image. */}}
 {{- define "paceline.container" -}}
 {{- $image := .root.Values.image -}}
-{{- $tag := printf "%s%s" ($image.tag | default .root.Chart.AppVersion) (empty .values.device | ternary "" "-cuda") -}}
+{{- $variant := empty .vllm | ternary (empty .values.device | ternary "" "-cuda") "-vllm" -}}
+{{- $tag := printf "%s%s" ($image.tag | default .root.Chart.AppVersion) $variant -}}
 {{- $digest := empty .pool | ternary .root.Values.router.digest .values.digest -}}
 image: {{ $image.repository }}/{{ empty .pool | ternary "router" .component }}:{{ $tag }}{{ with $digest }}@{{ . }}{{ end }}
 {{ include "paceline.confined" . }}
@@ -148,7 +157,7 @@ lifecycle:
 {{/* The environment, configuration and volumes common to routers and workers. */}}
 {{- define "paceline.env" -}}
 {{- $redis := .root.Values.redis -}}
-- {name: HOME, value: /tmp}
+- {name: HOME, value: /tmp}  # vLLM, Triton, torch and CUDA cache compiled code here; the root filesystem is read-only
 - name: POD_IP
   valueFrom: {fieldRef: {fieldPath: status.podIP}}
 {{- if eq $redis.mode "trial" }}

@@ -13,7 +13,8 @@ router_name: {{ include "paceline.serverName" .root }}
 {{- end }}
 goals:
   {{- range .pools }}
-  {{ .component }}s: {{ pick .values.scaling "min" "max" | toJson }}
+  {{- $gpus := empty .vllm | ternary dict (dict "gpus" .devices) }}
+  {{ .component }}s: {{ pick .values.scaling "min" "max" | merge $gpus | toJson }}
   {{- end }}
 {{ include "paceline.telemetry" . }}
 {{- end }}

@@ -8,7 +8,12 @@ port: 9000
 admin_host: ${POD_IP}
 admin_port: 9001
 {{- if eq .component "verifier" }}
-engine: {model: {{ quote .values.model }}, device: {{ $device }}, threads: "${CPUS}"}
+engine:
+  model: {{ quote .values.model }}
+  {{- if not .vllm }}
+  device: {{ $device }}
+  threads: ${CPUS}
+  {{- end }}
 projectors: {{ list $drafter.checkpoint | compact | toJson }}
 cache:
   redis: {{ quote $redis }}
@@ -52,6 +57,9 @@ volumeMounts:
   {{- if .blobs }}
   - {name: blobs, mountPath: /blobs}
   {{- end }}
+  {{- if .vllm }}
+  - {name: shm, mountPath: /dev/shm}
+  {{- end }}
   {{- include "paceline.mounts" . | nindent 2 }}
 {{- end }}
 
@@ -91,7 +99,7 @@ storageClassName: {{ quote . }}
             - {name: grpc, containerPort: 9000}
             - {name: admin, containerPort: 9001}
             - {name: health, containerPort: 9002}
-          {{- $device := empty .values.device | ternary dict (dict "limits" (dict .values.device "1")) }}
+          {{- $device := empty .values.device | ternary dict (dict "limits" (dict .values.device (toString .devices))) }}
           resources: {{ merge $device .values.resources | toJson }}
           {{- include "paceline.worker.container" . | nindent 10 }}
           {{- include "paceline.probes" . | nindent 10 }}
@@ -109,6 +117,10 @@ storageClassName: {{ quote . }}
           ephemeral:
             volumeClaimTemplate:
               spec: {{- include "paceline.worker.claim" $.Values.blobs | nindent 16 }}
+        {{- end }}
+        {{- if .vllm }}
+        # vLLM's message queues and NCCL need more than the default 64 MiB. Only the pod's memory limit bounds it.
+        - {name: shm, emptyDir: {medium: Memory}}
         {{- end }}
         {{- include "paceline.volumes" . | nindent 8 }}
 ---

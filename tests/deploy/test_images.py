@@ -1,0 +1,61 @@
+"""The Dockerfile and the bake file agree with the package, the chart and the libraries in the images."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import tomllib
+
+import pytest
+from paceline.vllm_adapter.release import SUPPORTED_RELEASE
+from torch._native.common_utils import check_native_jit_disabled
+
+from tests.deploy import helm
+from tests.deploy.helm import DEPLOY, ROOT, containers, objects_of, pod_specs
+
+DOCKERFILE = (DEPLOY / "docker/Dockerfile").read_text()
+STAGES = {
+    name: (base, instructions)
+    for base, name, instructions in re.findall(r"(?ms)^FROM (\S+) AS (\S+)\n(.*?)(?=^FROM |\Z)", DOCKERFILE)
+}
+
+
+def environment_of(stage: str) -> dict[str, str]:
+    """Return the variables that a stage and the stages beneath it set."""
+    base, instructions = STAGES[stage]
+    own = dict(pair.split("=", 1) for line in re.findall(r"(?m)^ENV (.*)", instructions) for pair in shlex.split(line))
+    return (environment_of(base) if base in STAGES else {}) | own
+
+
+def test_the_extra_the_image_and_the_adapter_name_the_same_vllm_release() -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert f"vllm=={SUPPORTED_RELEASE}" in extras["vllm"]
+    assert STAGES["verifier-vllm"][0] == f"vllm/vllm-openai:v{SUPPORTED_RELEASE}"
+
+
+def test_every_image_of_the_examples_is_built_from_a_stage_that_runs_its_service() -> None:
+    bake = (DEPLOY / "docker/docker-bake.hcl").read_text()
+    built = {
+        (service, variant): stage
+        for service, variant, stage in re.findall(r'service = "(\w+)", variant = "(\w+)", stage = "([\w-]+)"', bake)
+    }
+    specs = pod_specs(list(map(objects_of, helm.EXAMPLES)))
+    images = " ".join(container["image"] for spec in specs for container in containers(spec))
+    used = set(re.findall(r"paceline/(\w+):[\d.]+-?(\w*)", images))
+    assert ("verifier", "vllm") in used
+    for service, variant in used:
+        _, instructions = STAGES[built[service, variant or "cpu"]]
+        assert f'ENTRYPOINT ["python", "-m", "paceline.{service}"]' in instructions
+
+
+@pytest.mark.parametrize("stage", ["verifier", "draft"])
+def test_torch_compiles_no_kernels_in_images_without_a_compiler(stage: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("TORCH_DISABLE_NATIVE_JIT", raising=False)
+    for name, value in environment_of(stage).items():
+        monkeypatch.setenv(name, value)
+    assert check_native_jit_disabled.__wrapped__()  # torch caches the result when it is imported
+
+
+@pytest.mark.parametrize("stage", ["verifier", "draft"])
+def test_workers_find_the_driver_where_gke_mounts_it(stage: str) -> None:
+    assert "/usr/local/nvidia/lib64" in environment_of(stage)["LD_LIBRARY_PATH"].split(":")

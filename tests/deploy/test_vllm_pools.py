@@ -1,0 +1,67 @@
+"""The chart gives a pool of vLLM verifiers what vLLM needs, and leaves native pools as they were."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+from paceline.config.verifier import CacheConfig
+
+from tests.deploy.helm import Object, ToolError, named, rendered
+
+GPU = "nvidia.com/gpu"
+
+
+def vllm_pool(*arguments: str, **values: object) -> Object:
+    config = {"engine": {"name": "vllm", "vllm": {"args": arguments}}}
+    return {"device": GPU, "resources": {"limits": {"memory": "64Gi"}}, "config": config, **values}
+
+
+def pod_and_config(objects: list[Object], name: str) -> tuple[Object, Object]:
+    text = named(objects, "ConfigMap")[name]["data"]["config.yaml"]
+    return named(objects, "Deployment")[name]["spec"]["template"]["spec"], yaml.safe_load(text)
+
+
+def test_only_a_vllm_pool_gets_its_image_shared_memory_and_settings() -> None:
+    objects = rendered({"verifiers": {"main": {"device": GPU}, "fast": vllm_pool("-tp=2")}})
+
+    pod, config = pod_and_config(objects, "verifier-fast")
+    (container,) = pod["containers"]
+    assert all(each["image"].endswith("-vllm") for each in (container, *pod["initContainers"]))
+    assert {"name": "shm", "mountPath": "/dev/shm"} in container["volumeMounts"]
+    assert {"name": "shm", "emptyDir": {"medium": "Memory"}} in pod["volumes"]
+    assert container["resources"]["limits"][GPU] == "2"
+    assert config["engine"] == {"model": "demo", "name": "vllm", "vllm": {"args": ["-tp=2"]}}
+
+    pod, config = pod_and_config(objects, "verifier-main")
+    (container,) = pod["containers"]
+    assert container["image"].endswith("-cuda")
+    assert "shm" not in [volume["name"] for volume in pod["volumes"]]
+    assert container["resources"]["limits"][GPU] == "1"
+    assert config["engine"] == {"model": "demo", "device": "cuda", "threads": "${CPUS}"}  # older images load these
+
+
+def test_the_autoscaler_counts_every_gpu_of_a_verifier() -> None:
+    objects = rendered({"verifiers": {"main": vllm_pool("-tp=4", scaling={"owner": "autoscaler"})}})
+    assert pod_and_config(objects, "autoscaler")[1]["goals"]["verifiers"]["gpus"] == 4
+
+
+@pytest.mark.parametrize("memory", ["7Gi", "7168Mi", "7.6G", 7 << 30])
+def test_the_memory_limit_may_have_any_unit(memory: object) -> None:
+    assert CacheConfig().memory_bytes == 1 << 30  # the chart assumes this default
+    rendered({"verifiers": {"main": vllm_pool(resources={"limits": {"memory": memory}})}})
+
+
+@pytest.mark.parametrize(
+    ("pool", "message"),
+    [
+        (vllm_pool(device=""), "main.device: expected a GPU resource"),
+        (vllm_pool("-tp", "two"), "expected a number of GPUs; got -tp two"),
+        (vllm_pool("-tp=4", resources={"limits": {GPU: 2}}), f"limits: expected 4 of {GPU}, to match .*; got 2"),
+        (vllm_pool(resources={}), "memory: expected at least 7Gi .*; got 6Gi"),
+        (vllm_pool("-tp=4", resources={"limits": {"memory": "20G"}}), "expected at least 19Gi"),
+        (vllm_pool(config={"engine": {"name": "vllm"}, "cache": {"memory_bytes": 64 << 30}}), "at least 70Gi"),
+    ],
+)
+def test_a_pool_that_cannot_start_is_rejected(pool: Object, message: str) -> None:
+    with pytest.raises(ToolError, match=message):
+        rendered({"verifiers": {"main": pool}})
