@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-import os
-import tempfile
+import json
+import subprocess
+import sys
 from pathlib import Path
 
-import pytest
 import yaml
 from paceline.config.loading import expand_env, parse
 from paceline.config.verifier import VerifierConfig
 from paceline.vllm_adapter import arguments
-from torch._inductor.runtime.cache_dir_utils import default_cache_dir
-from triton import knobs
-from vllm import envs
 
 from tests.deploy import helm
 from tests.deploy.helm import Object, named, objects_of, rendered
 from tests.deploy.test_vllm_pools import GPU, vllm_pool
+from tests.vllm.cpu_settings import CPU_ENV
+
+PRINT_FOLDERS = """
+import json
+from torch._inductor.runtime.cache_dir_utils import default_cache_dir
+from triton import knobs
+from vllm import envs
+print(json.dumps([envs.VLLM_CACHE_ROOT, envs.VLLM_CONFIG_ROOT, knobs.cache.dir, default_cache_dir()]))
+"""
 
 
 def vllm_verifiers(objects: list[Object]) -> list[tuple[VerifierConfig, Object]]:
@@ -64,16 +70,11 @@ def test_the_chart_reads_every_spelling_of_the_gpu_count_as_vllm_does() -> None:
     assert in_chart == [num_ranks(config) for config, _ in verifiers] == [2, 4, 2, 2, 4, 4]
 
 
-def test_compiled_code_is_cached_in_a_writable_volume(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiled_code_is_cached_in_a_writable_volume() -> None:
     ((_, container),) = vllm_verifiers(objects_of("llama-70b-eagle3"))
-    for name in [name for name in os.environ if name.startswith("XDG_") or "_CACHE_" in name]:
-        monkeypatch.delenv(name)
-    for variable in container["env"]:
-        monkeypatch.setenv(variable["name"], variable.get("value", ""))
+    environment = CPU_ENV | {variable["name"]: variable.get("value", "") for variable in container["env"]}
+    # A new process, because Triton reads HOME when it is imported.
+    output = subprocess.check_output([sys.executable, "-c", PRINT_FOLDERS], env=environment, text=True)
     writable = [mount["mountPath"] for mount in container["volumeMounts"] if not mount.get("readOnly")]
-    vllm_folders = [envs.environment_variables[name]() for name in ("VLLM_CACHE_ROOT", "VLLM_CONFIG_ROOT")]
-    for folder in (*vllm_folders, knobs.cache.get_triton_dir("cache")):
+    for folder in json.loads(output.splitlines()[-1]):
         assert any(Path(folder).is_relative_to(mount) for mount in writable), folder
-    # torch's is in the temporary folder, which is /tmp in the container and may be another here.
-    assert Path(default_cache_dir()).parent == Path(tempfile.gettempdir())
-    assert "/tmp" in writable
