@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -117,8 +118,47 @@ def test_vllm_serve_takes_fewer_steps_for_the_same_text_and_outlives_the_draft_w
 
 
 @pytest.mark.fleet
-def test_tensor_parallel_ranks_verify_the_same_drafts(model, tmp_path):
+def test_tensor_parallel_ranks_verify_the_same_drafts(model, tmp_path, monkeypatch):
+    monkeypatch.setenv("VLLM_CPU_OMP_THREADS_BIND", "nobind")  # otherwise each rank needs its own NUMA node
     check_serving(model, tmp_path, "--tensor-parallel-size=2")
+
+
+def test_drafts_survive_async_scheduling_chunked_prefill_and_preemption(model, monkeypatch):
+    import vllm
+    from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+    folder, expected = model
+    monkeypatch.setenv("VLLM_ENABLE_V1_MULTIPROCESSING", "0")
+    with draft_worker(folder) as (_, address):
+        config = json.dumps(speculative_config(address))
+        args = [*CPU_ARGS, f"--model={folder}", f"--speculative-config={config}", "--max-num-batched-tokens=16"]
+        parsed = vllm.EngineArgs.add_cli_args(FlexibleArgumentParser()).parse_args(args)
+        vllm_config = vllm.EngineArgs.from_cli_args(parsed).create_engine_config()
+        vllm_config.scheduler_config.async_scheduling = True  # the default on a GPU, which the CPU platform overrides
+        engine = vllm.LLMEngine.from_vllm_config(vllm_config, disable_log_stats=True)
+        assert engine.engine_core.engine_core.batch_queue_size > 1
+        params = vllm.SamplingParams(temperature=0, max_tokens=NUM_TOKENS, ignore_eos=True)
+
+        def drafted_after_preemption():
+            for number, prompt in enumerate(PROMPTS):
+                engine.add_request(str(number), {"prompt_token_ids": prompt}, params)
+            tokens, drafted, preempted = {}, [], False
+            while engine.has_unfinished_requests():
+                for output in engine.step():
+                    new = list(output.outputs[0].token_ids)
+                    if preempted and len(new) - len(tokens.get(output.request_id, ())) > 1:
+                        drafted.append(output.request_id)
+                    tokens[output.request_id] = new
+                if not preempted and len(tokens) == len(PROMPTS):
+                    preempted = engine.reset_prefix_cache(reset_running_requests=True)
+            assert [tokens["0"], tokens["1"]] == expected
+            return drafted.count("1") > 1  # one may have been in flight at the preemption
+
+        try:
+            engine.engine_core.execute_dummy_batch()  # as an idle data-parallel rank does
+            until_blocking(drafted_after_preemption, "accepted drafts after a preemption")
+        finally:
+            engine.engine_core.shutdown()
 
 
 @pytest.mark.parametrize(
@@ -129,6 +169,7 @@ def test_tensor_parallel_ranks_verify_the_same_drafts(model, tmp_path):
         ({"draft_sample_method": "probabilistic"}, "draft_sample_method: expected greedy"),
         ({"enable_adaptive_verification": True}, "enable_adaptive_verification: expected it unset"),
         ({"model": "small"}, "the draft workers load the draft model"),
+        ({"target_parallel_config": SimpleNamespace(pipeline_parallel_size=2)}, "pipeline_parallel_size: expected 1"),
     ],
 )
 def test_bad_settings_fail_before_the_model_loads(change, message):

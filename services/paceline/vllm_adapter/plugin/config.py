@@ -30,3 +30,7 @@ def _refuse_unsupported(spec: SpeculativeConfig) -> None:
         raise InvalidRequest("draft_sample_method", expected="greedy", got=spec.draft_sample_method)
     if spec.enable_adaptive_verification:
         raise Unsupported("enable_adaptive_verification", got=True)
+    parallel = spec.target_parallel_config
+    if parallel is not None and parallel.pipeline_parallel_size > 1:
+        hint = "use --tensor-parallel-size"
+        raise InvalidRequest("pipeline_parallel_size", expected="1", got=parallel.pipeline_parallel_size, hint=hint)

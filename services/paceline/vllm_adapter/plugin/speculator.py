@@ -1,8 +1,8 @@
 """The speculator in vLLM's workers. The first tensor-parallel rank asks the pool and broadcasts the drafts.
 
-``propose`` runs after sampling, outside CUDA graphs, on the last pipeline stage of each data-parallel replica. It reads
-the committed tokens from the model runner, so it also works with async scheduling, where the scheduler does not have
-them yet. That read waits for the forward pass, so the next step's input preparation no longer overlaps with it.
+``propose`` runs after sampling and outside CUDA graphs, separately in each data-parallel replica. It reads the
+committed tokens from the model runner, so it also works with async scheduling, where the scheduler does not have them
+yet. That read waits for the forward pass, so the next step's input preparation no longer overlaps with it.
 """
 
 from __future__ import annotations
