@@ -4,6 +4,8 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+VLLM_STAMP := .venv-vllm/.installed
+SITE_PACKAGES := -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])'
 SPECULATORS := speculators==0.9.0 hs-connectors==0.9.0 datasets==5.2.0 pandas==3.1.1 pyarrow==26.0.1 dill==0.4.1 \
   multiprocess==0.70.19 xxhash==4.1.0 loguru==0.7.3 pydantic-settings==2.16.3 python-dateutil==4.0.0 pytz==2026.6
 SITE := zensical==0.1.6 zensical-ui==0.0.45 mmdr==0.4.0
@@ -21,7 +23,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair wheel wheel-test arm interchange clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair wheel wheel-test arm interchange vllm vllm-quick gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -142,10 +144,31 @@ arm: install ## Check under emulation that the Arm kernels reproduce the recorde
 
 interchange: install ## Check that vLLM's speculators library computes the same logits for our drafters
 	test -x .venv-speculators/bin/python || $(PYTHON) -m venv .venv-speculators
-	$(BIN)/python -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])' \
-	  > "$$(.venv-speculators/bin/python -c 'import sysconfig; print(sysconfig.get_paths()["purelib"])')/beside.pth"
+	$(BIN)/python $(SITE_PACKAGES) > "$$(.venv-speculators/bin/python $(SITE_PACKAGES))/beside.pth"
 	.venv-speculators/bin/python -m pip install --progress-bar off -q --no-deps $(SPECULATORS)
 	PYTHONPATH=services:clients/python:. .venv-speculators/bin/python -m bench interchange --check
 
+# .venv-vllm also sees the packages of .venv, torch among them, but its own come first.
+$(VLLM_STAMP): $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyproject.toml
+	$(PYTHON) -m venv --clear .venv-vllm
+	.venv-vllm/bin/python -m pip install --progress-bar off -q --no-deps --no-compile \
+	  -r tests/vllm/requirements.txt -e . -e tests/vllm/standins
+	$(BIN)/python $(SITE_PACKAGES) > "$$(.venv-vllm/bin/python $(SITE_PACKAGES))/beside.pth"
+	touch $@
+
+vllm: $(VLLM_STAMP) ## Test the vLLM engine on vLLM's own wheel, interpreted on the CPU (x86-64 Linux)
+	$(BIN)/paceline models fetch demo
+	.venv-vllm/bin/python -m pytest tests/vllm
+
+vllm-quick: $(VLLM_STAMP) ## Run the part of those tests that CI runs
+	$(BIN)/paceline models fetch demo
+	.venv-vllm/bin/python -m pytest tests/vllm -m quick
+
+gpu: ## Check correctness and measure speed on your GPU
+	test -x .venv-gpu/bin/python || $(PYTHON) -m venv .venv-gpu
+	.venv-gpu/bin/python -m pip install --progress-bar off -q -e '.[all,vllm]'
+	.venv-gpu/bin/python -m bench gpu --check $(GPU_ARGS)
+
 clean: ## Remove the virtual environments, wheels and caches
-	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf .tools $(VENV) .venv-lowest .venv-speculators .venv-docs .venv-clients .venv-phoenix .venv-vllm .venv-gpu \
+	  site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
