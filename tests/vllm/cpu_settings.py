@@ -3,6 +3,7 @@
 CPU_ENV = {
     "VLLM_TARGET_DEVICE": "cpu",
     "CUDA_VISIBLE_DEVICES": "",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",  # by default each tensor-parallel rank needs a NUMA node
     "TRITON_INTERPRET": "1",
     "TORCHDYNAMO_DISABLE": "1",
     "VLLM_HOST_IP": "127.0.0.1",

@@ -1,17 +1,31 @@
 """Torch stand-ins for the compiled CPU operators that vLLM's own wheel lacks.
 
-`make vllm` registers ``install`` as a vLLM plugin in its environment, so that it runs in every vLLM process.
+`make vllm` installs this folder's pyproject.toml, which registers ``install`` as a plugin of every vLLM process.
 """
 
 import torch
+
+from tests.vllm.standins import attention, experts, gated_delta_net, mamba2
 
 
 def install():
     from vllm import _cpu_ops as ops
 
-    from tests.vllm.standins import attention
+    # vLLM selects operators and weight layouts by instruction set. These stand-ins are for its AVX2 path.
+    torch.cpu._is_avx512_supported = lambda: False
+    torch.cpu._is_avx512_bf16_supported = lambda: False
+    torch.cpu._is_amx_tile_supported = lambda: False
 
-    torch.ops._C.init_cpu_memory_env = lambda nodes: None
+    torch.ops._C.init_cpu_memory_env = _on_worker_start
     ops.cpu_attn_get_scheduler_metadata = lambda **options: torch.empty(0)
     ops.cpu_attn_reshape_and_cache = attention.store
     ops.cpu_attention_with_kv_cache = attention.attend
+    torch.ops._C.mla_decode_kvcache = attention.attend_to_latents
+    torch.ops._C.prepack_moe_weight = lambda weight, output, isa: output.copy_(weight)
+    torch.ops._C.cpu_fused_moe = experts.apply
+
+
+def _on_worker_start(memory_nodes):
+    """vLLM's layers must not be imported before its CPU worker, which patches torch for them."""
+    gated_delta_net.install()
+    mamba2.install()

@@ -1,4 +1,4 @@
-"""Paged attention. Both caches have the shape [blocks, KV heads, block size, head size]."""
+"""Paged attention. The key and value caches have the shape [blocks, KV heads, block size, head size]."""
 
 from itertools import pairwise
 
@@ -27,3 +27,10 @@ def attend(*, query, key_cache, value_cache, output, query_start_loc, seq_lens, 
         output[start:end] = torch.nn.functional.scaled_dot_product_attention(
             query[start:end].transpose(0, 1), keys, values, visible, scale=scale, enable_gqa=True
         ).transpose(0, 1)
+
+
+def attend_to_latents(output, query, cache, scale, block_table, seq_lens):  # noqa: PLR0917  # vLLM's signature
+    """MLA decode of one row per request. The cache is [blocks, block size, latent + RoPE]; values are the latents."""
+    for row, seq_len in enumerate(seq_lens.tolist()):
+        keys = cache[block_table[row, : -(-seq_len // cache.shape[1])].long()].flatten(0, 1)[:seq_len]
+        output[row] = torch.softmax(query[row] @ keys.T * scale, dim=-1) @ keys[:, : output.shape[-1]]
