@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
 from itertools import takewhile
+from typing import Any
 
 import numpy as np
 import torch
@@ -63,6 +64,13 @@ class GrammarLimits:
 LIMITS = GrammarLimits()
 # JSON may be compact or indented. Given unrestricted whitespace, small models generate nothing else.
 _SPACE = r" |\n[ \t]{0,40}"
+# llguidance 1.7, which vLLM pins, repeats a whitespace pattern without limit, so there it is part of the separators.
+BOUNDS_WHITESPACE = not version("llguidance").startswith("1.7.")
+_SPACING: Any = (
+    {"whitespace_pattern": _SPACE}
+    if BOUNDS_WHITESPACE
+    else {"whitespace_flexible": False, "item_separator": f",({_SPACE})?", "key_separator": f":({_SPACE})?"}
+)
 # Masks and limits affect the output, so they belong to the numerics class.
 VERSION = f"llguidance {version('llguidance')}, {LIMITS}, {_SPACE!r}"
 
@@ -76,7 +84,7 @@ def _json_grammar(schema: str) -> str:
     if options & {"whitespace_flexible", "whitespace_pattern"}:
         return str(LLMatcher.grammar_from_json_schema(schema))
     schema = "{}" if schema.strip() == "true" else schema  # only an object can carry options
-    return str(LLMatcher.grammar_from_json_schema(schema, defaults={"whitespace_pattern": _SPACE}))
+    return str(LLMatcher.grammar_from_json_schema(schema, defaults=_SPACING))
 
 
 _SOURCES: dict[GrammarKind, Callable[[str], str]] = {

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.engine.fake.tokenizer import IM_END, VOCAB_SIZE, fake_tokenizer_files
-from paceline.engine.grammar import GrammarLimits, Grammars, MatcherState, make_grammars
+from paceline.engine.grammar import BOUNDS_WHITESPACE, GrammarLimits, Grammars, MatcherState, make_grammars
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import Grammar, GrammarKind
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
@@ -222,6 +222,16 @@ def test_only_committed_tokens_can_exhaust_a_grammar_limit() -> None:
     assert tokens_allowed(state, b"a") == []
 
 
+def test_whitespace_after_a_json_separator_is_optional_and_bounded() -> None:
+    grammars, grammar = byte_grammars(), schema({"const": {"a": [1, 2]}})
+    for text in (b'{"a":[1,2]}', b'{"a": [1, 2]}', b'{"a": [1,\n\t2]}'):
+        assert IM_END in (tokens_allowed(grammars.state(grammar, tuple(text))) or ())
+    for spaces in (b" ", b"\n" + b" " * 40):
+        assert tokens_allowed(grammars.state(grammar, tuple(b'{"a":' + spaces))) == [ord("[")]
+        assert tokens_allowed(grammars.state(grammar, tuple(b'{"a":[1,' + spaces))) == [ord("2")]
+
+
+@pytest.mark.skipif(not BOUNDS_WHITESPACE, reason="with llguidance 1.7, whitespace may only follow a separator")
 def test_json_may_be_indented_and_cannot_be_all_spaces() -> None:
     grammars, grammar = (
         byte_grammars(),
