@@ -1,1 +1,1 @@
-"""Worker discovery for routers: a static list, heartbeats in Redis, or Kubernetes EndpointSlices."""
+"""Finds workers (by a static list, heartbeats in Redis or Kubernetes EndpointSlices) and keeps links to them."""

@@ -12,13 +12,13 @@ from functools import partial
 from typing import Any
 
 from paceline.config.router import RouterConfig
+from paceline.registry.links import Codecs, DraftAdapter, Info, Link, Task, VerifierAdapter, WorkerAdapter
 from paceline.registry.sources import members
 from paceline.rounds.actions import Actions, Open, Release
 from paceline.rounds.counters import WorkerState
 from paceline.rounds.membership import MembershipChange, WorkerKey
 from paceline.rounds.rounds import Rounds
 from paceline.rounds.workers import KnownDraftWorker, KnownVerifier
-from paceline.router.links import Codecs, DraftAdapter, Info, Link, Task, VerifierAdapter, WorkerAdapter
 from paceline.runtime.trust import Trust
 from paceline.types.errors import PacelineError, Unavailable
 from paceline.types.messages import DraftResult, StepReport, VerifyResult

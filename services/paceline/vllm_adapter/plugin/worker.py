@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 
+from paceline.registry.links import DraftAdapter, Info, Link, Task
 from paceline.rounds.actions import Release
-from paceline.router.links import DraftAdapter, Info, Link, Task
 from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Connect

@@ -1,4 +1,4 @@
-"""The router's connection to one worker: a long-lived ``Rounds`` stream that reconnects with backoff.
+"""A router's connection to one worker: a long-lived ``Rounds`` stream that reconnects with backoff.
 
 Tasks queued in one event-loop iteration are sent as one message. Each connection has its own router id, so a worker
 that cleans up after the old stream does not touch the sessions of the new one.
