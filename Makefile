@@ -23,7 +23,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair wheel wheel-test arm interchange vllm vllm-quick gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair wheel wheel-test arm interchange vllm vllm-quick vllm-bench gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -156,7 +156,7 @@ $(VLLM_STAMP): $(STAMP) tests/vllm/requirements.txt tests/vllm/standins/pyprojec
 	$(BIN)/python $(SITE_PACKAGES) > "$$(.venv-vllm/bin/python $(SITE_PACKAGES))/beside.pth"
 	touch $@
 
-vllm: $(VLLM_STAMP) ## Test the vLLM engine on vLLM's own wheel, interpreted on the CPU (x86-64 Linux)
+vllm: $(VLLM_STAMP) .tools/helm ## Test the vLLM engine on vLLM's own wheel, interpreted on the CPU (x86-64 Linux)
 	$(BIN)/paceline models fetch demo
 	.venv-vllm/bin/python -m pytest tests/vllm
 
@@ -164,9 +164,12 @@ vllm-quick: $(VLLM_STAMP) ## Run the part of those tests that CI runs
 	$(BIN)/paceline models fetch demo
 	.venv-vllm/bin/python -m pytest tests/vllm -m quick
 
+vllm-bench: $(VLLM_STAMP) ## Compare Paceline's host time per step with that of vLLM's scheduler
+	.venv-vllm/bin/python -m tests.vllm.on_cpu vllm_host --check --report
+
 gpu: ## Check correctness and measure speed on your GPU
 	test -x .venv-gpu/bin/python || $(PYTHON) -m venv .venv-gpu
-	.venv-gpu/bin/python -m pip install --progress-bar off -q -e '.[all,vllm]'
+	.venv-gpu/bin/python -m pip install --progress-bar off -q -e '.[all,vllm]' scipy
 	.venv-gpu/bin/python -m bench gpu --check $(GPU_ARGS)
 
 clean: ## Remove the virtual environments, wheels and caches

@@ -179,7 +179,7 @@ class TestHybrids:
     @classmethod
     def hybrid(cls, request, tmp_path_factory):
         with serve(tmp_path_factory.mktemp("hybrid"), *request.param, f"--block-size={BLOCK_SIZE}") as (engine, model):
-            assert engine._core.vllm_config.cache_config.block_size == BLOCK_SIZE  # vLLM raises it for a larger state
+            assert engine.core.vllm_config.cache_config.block_size == BLOCK_SIZE  # vLLM raises it for a larger state
             yield engine, model
 
     @pytest.mark.parametrize("max_padded_rows", [0, 64], ids=["ragged", "padded"])
@@ -199,11 +199,13 @@ class TestHybrids:
         )
         run(engine, [open_session(model, random_prompt(length), script, 0.9) for length, script in cases])
 
-    def test_a_round_without_drafts_may_share_a_step_with_a_prefill_of_k_plus_1_tokens(self, hybrid):
+    @pytest.mark.parametrize("prompt_len", [9, 505], ids=["with_a_filler", "at_the_end_of_the_context"])
+    def test_a_round_without_drafts_may_share_a_step_with_a_prefill_of_k_plus_1_tokens(self, hybrid, prompt_len):
         """vLLM would order that prefill first, and a Mamba2 layer treats whatever follows a prefill as one."""
         engine, model = hybrid
         engine.max_padded_rows = 0
-        cases = ((9, ("++++", "", "++++")), (3, (HOLD, "")), (K + 1, ("",)))
+        script = ("++++", "", "++++") if prompt_len == 9 else ("++++", "")
+        cases = ((prompt_len, script), (3, (HOLD, "")), (K + 1, ("",)))
         run(engine, [open_session(model, random_prompt(length), script, 0.9) for length, script in cases])
 
     def test_the_state_after_an_accepted_filler_is_not_reused(self, hybrid):

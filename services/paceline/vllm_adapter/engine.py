@@ -43,6 +43,7 @@ class _Entry:
     has_masks: bool
     has_logprobs: bool
     round_index: int = 0  # in the current batch
+    is_decode: bool = False
     num_drafts: int = 0  # handed to the scheduler, excluding fillers
     num_preempted_tokens: int = 0  # computed tokens lost by the last preemption
 
@@ -106,9 +107,13 @@ class VllmEngine:
         output: ModelRunnerOutput = forward.result() or executor.sample_tokens(StepMasks(masks))
         sampled = self._collect(schedule, output, active, masks, errors)
         results += self._add_features(sampled, schedule, output, active) if self.info.features and sampled else sampled
+        misordered = self._misordered(schedule, active) if self._min_drafts else set()
+        if misordered:
+            results = [result for result in results if result.round_index not in misordered]
+            results += (RoundResult(index, num_rows=1) for index in misordered)  # as if their prefill continued
+        for index in (*misordered, *(active[name].round_index for name in errors)):
+            self._abort(batch.rounds[index].request_id)
         self._scheduler.update_from_output(schedule, output)
-        for name in errors:
-            self._abort(batch.rounds[active[name].round_index].request_id)
         if schedule.preempted_req_ids:
             self._on_preempted(schedule.preempted_req_ids, active)
         has_budget = schedule.total_num_scheduled_tokens < self._scheduler.max_num_scheduled_tokens
@@ -132,7 +137,8 @@ class VllmEngine:
             request.next_decode_eligible_step = 0
             entry.round_index = index
             active[request.request_id] = entry
-            if request.is_prefill_chunk or request.status != RequestStatus.RUNNING:
+            entry.is_decode = request.status == RequestStatus.RUNNING and not request.is_prefill_chunk
+            if not entry.is_decode:
                 all_decodes = False
                 entry.num_drafts = 0
                 continue
@@ -215,6 +221,13 @@ class VllmEngine:
                 )
             )
         return results
+
+    def _misordered(self, schedule: SchedulerOutput, active: dict[str, _Entry]) -> set[int]:
+        """Return the rounds that ran behind a prefill after losing their filler; see ``_min_drafts``."""
+        without_drafts = schedule.num_scheduled_tokens.keys() - schedule.scheduled_spec_decode_tokens.keys()
+        if all(schedule.num_scheduled_tokens[name] != self.max_draft_tokens + 1 for name in without_drafts):
+            return set()
+        return {active[name].round_index for name in without_drafts if active[name].is_decode}
 
     def _add_features(
         self,
