@@ -68,6 +68,10 @@ class MemoryTier:
         self._records: dict[bytes, _Entry] = {}
 
     @property
+    def budget(self) -> int:
+        return self._policy.budget
+
+    @property
     def size(self) -> int:
         """The total size of all records in bytes."""
         return self._policy.size

@@ -121,6 +121,7 @@ class Tier:
         self._clock = clock
         self._warn = RateLimitedLogger(log)
         self._measured_at = -math.inf
+        self._refused_at = -math.inf
         self._measuring: asyncio.Task[None] | None = None
         self._written: OrderedDict[bytes, None] = OrderedDict()  # recently written, or queued
         self._queue: deque[tuple[ChainedKey, Buffer | None]] = deque()  # None means delete
@@ -179,6 +180,10 @@ class Tier:
             self._queue.append((ChainedKey(key, None), None))
         self._work.set()
 
+    def wants(self, key: bytes) -> bool:
+        """Return whether a record is worth preparing: it was not written recently, and no write just failed."""
+        return key not in self._written and self._clock() >= self._refused_at + RETRY_S
+
     def enqueue_write(self, link: ChainedKey, record: Buffer) -> None:
         """Queue a write, unless the record was written recently or the queue is full."""
         if link.key in self._written:
@@ -206,6 +211,7 @@ class Tier:
                     self.counts.written += 1
                 else:
                     self.counts.refused += 1
+                    self._refused_at = self._clock()
                     self.mark_absent([link.key])
                 self._queued_bytes -= len(record)
             self._work.clear()
@@ -267,7 +273,8 @@ class TieredCache:
     ) -> None:
         self.memory = memory
         self.tiers = [Tier(name, store, max_queued_bytes, clock) for name, store in stores.items()]
-        self._write = write
+        self.write_policy = write
+        self.unusable = ""  # why the engine cannot use any tier, for the status
         self._engine_hits = 0  # blocks found in the engine's own KV cache
         self._hits: Counter[str] = Counter()  # blocks, by tenant
         if write is WritePolicy.BACK:
@@ -378,9 +385,11 @@ class TieredCache:
                 tier.decline(links[:count], size)
         return num_in_store
 
-    def put(self, link: ChainedKey, record: Buffer, owner: str) -> None:
+    def put(self, link: ChainedKey, record: Buffer, owner: str, *, write_through: bool = False) -> None:
+        """Add a computed block. ``write_through`` overrides the write policy."""
+        policy = WritePolicy.THROUGH if write_through else self.write_policy
         stored = self.memory.put(link.key, (record,), link.parent, owner=owner)
-        if self._write is WritePolicy.THROUGH or (self._write is WritePolicy.BACK and not stored):
+        if policy is WritePolicy.THROUGH or (policy is WritePolicy.BACK and not stored):
             self._write_to_stores(link, record)
 
     def record_engine_hit(self, links: Sequence[ChainedKey], owner: str) -> None:
@@ -396,8 +405,14 @@ class TieredCache:
             for member, record in zip(link.records, self.memory.use([part.key for part in link.records]), strict=True):
                 if record is not None:
                     self._write_to_stores(member, record)
-            for tier in self.tiers:  # wait after each block, or the queues would overflow
-                await tier.idle.wait()
+            await self.wait_for_writes()  # after each block, or the queues would overflow
+
+    async def wait_for_writes(self) -> None:
+        for tier in self.tiers:
+            await tier.idle.wait()
+
+    def stores_want(self, link: ChainedKey) -> bool:
+        return any(tier.wants(link.key) for tier in self.tiers)
 
     async def run(self) -> None:
         """Drain the stores' write queues independently until cancelled."""
@@ -406,6 +421,8 @@ class TieredCache:
 
     def states(self) -> tuple[CacheTier, ...]:
         """Return the state of every tier, nearest first."""
+        if self.unusable:
+            return tuple(CacheTier(name, "", self.unusable) for name in ("memory", *(tier.name for tier in self.tiers)))
         return CacheTier("memory"), *(tier.state() for tier in self.tiers)
 
     async def close(self) -> None:
@@ -413,7 +430,7 @@ class TieredCache:
         await asyncio.gather(*(tier.close() for tier in self.tiers))
 
     def _on_reuse(self, records: Sequence[tuple[ChainedKey, Buffer | None]]) -> None:
-        if self._write is not WritePolicy.BACK:
+        if self.write_policy is not WritePolicy.BACK:
             for link, record in records:
                 if record is not None:
                     self._write_to_stores(link, record)

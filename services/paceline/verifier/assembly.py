@@ -20,6 +20,7 @@ from paceline.drafters.hidden.loading import read_projector
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.grammar import Grammars, make_grammars
 from paceline.engine.interface import EngineInfo
+from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader import resolver
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -45,6 +46,7 @@ from paceline.vllm_adapter import release
 class LoadedRoundEngine:
     engine: RoundEngine
     tokenizer_files: dict[str, bytes]
+    block_cache: BlockCache | None = None  # if the configuration gives the engine any cache tiers
 
 
 LoadedTarget = LoadedEngine | LoadedRoundEngine
@@ -83,7 +85,7 @@ def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[
         engine = loading.load(config, model, progress, projectors)
     except EngineFailed as error:
         raise Unavailable(f"vLLM cannot serve {model.model_id}: {error}") from error
-    return LoadedRoundEngine(engine, tokenizer_files(model.folder, model.sampling))
+    return LoadedRoundEngine(engine, tokenizer_files(model.folder, model.sampling), engine.block_cache)
 
 
 def _check_projector_target(folder: str, projector: Projector, info: EngineInfo) -> None:
@@ -148,6 +150,19 @@ def build_cache_tiers(config: CacheConfig) -> TieredCache | None:
         stores["folder"] = DiskStore(folders, index=index)
     memory = MemoryTier(config.memory_bytes, quota=lambda tenant: config.tenant_bytes)
     return TieredCache(memory, stores, write=WritePolicy(config.write))
+
+
+def build_target_tiers(config: CacheConfig, loaded: LoadedTarget, progress: Progress) -> TieredCache | None:
+    """Build the cache tiers of a loaded engine. If it cannot use them, their status says why."""
+    if not isinstance(loaded, LoadedRoundEngine):
+        return build_cache_tiers(config)
+    if loaded.block_cache is None:
+        return None
+    tiers = build_cache_tiers(config)
+    if tiers is not None and loaded.block_cache.unsupported:
+        tiers.unusable = loaded.block_cache.unsupported
+        progress(f"serving without cache tiers: {tiers.unusable}")
+    return tiers
 
 
 def build_grammar_compiler(loaded: LoadedTarget) -> Grammars:

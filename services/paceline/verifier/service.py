@@ -12,6 +12,7 @@ import grpc
 
 from paceline.cache.tiers import TieredCache
 from paceline.engine.interface import Engine
+from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import RoundEngine
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
@@ -28,6 +29,7 @@ from paceline.v1 import common_pb2 as common
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
 from paceline.verifier.delegating.executor import DelegatingExecutor
+from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.grammars import AsyncGrammarCompiler, Compiler
 from paceline.verifier.native.executor import NativeExecutor
@@ -169,6 +171,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         compiler: Compiles grammars. Without one, requests with a grammar are refused.
         connect: Opens channels to draft workers that need context features.
         tiers: The prefix cache tiers outside the engine.
+        block_cache: The prefix cache of a ``RoundEngine``, which uses the tiers only with it.
         observe: Called after every step.
         clock: Returns monotonic seconds.
     """
@@ -184,6 +187,7 @@ class VerifierService(WorkerService, VerifierServiceServicer):
         compiler: Compiler | None = None,
         connect: Connect = OPEN.channel,
         tiers: TieredCache | None = None,
+        block_cache: BlockCache | None = None,
         observe: Callable[[StepRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         step_timeout_s: float = STEP_TIMEOUT_S,
@@ -191,7 +195,9 @@ class VerifierService(WorkerService, VerifierServiceServicer):
     ) -> None:
         thread = thread or ComputeThread("engine")
         streams = VerdictStreams()
-        executor = _make_executor(verifier, engine, thread, connect=connect, tiers=tiers, wake=self._wake)
+        executor = _make_executor(
+            verifier, engine, thread, connect=connect, tiers=tiers, block_cache=block_cache, wake=self._wake
+        )
         self._verifier = verifier
         self._tokenizer_files = files
         self._tiers = tiers
@@ -302,10 +308,16 @@ def _make_executor(
     *,
     connect: Connect,
     tiers: TieredCache | None,
+    block_cache: BlockCache | None,
     wake: Callable[[], None],
 ) -> Executor[Any, Any]:
     if isinstance(verifier, DelegatingVerifier):
-        return DelegatingExecutor(verifier, cast("RoundEngine", engine), connect=connect)
+        kv_connector = None
+        if tiers is not None and block_cache is not None and not block_cache.unsupported:
+            kv_connector = DelegatingKvConnector(
+                verifier, engine.info, block_cache, thread, tiers, cost_curve=engine.cost_curve(), wake=wake
+            )
+        return DelegatingExecutor(verifier, cast("RoundEngine", engine), connect=connect, kv_connector=kv_connector)
     assert isinstance(verifier, NativeVerifier), verifier
     return NativeExecutor(verifier, cast("Engine", engine), thread, connect=connect, tiers=tiers, wake=wake)
 

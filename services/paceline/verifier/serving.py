@@ -16,7 +16,7 @@ from paceline.telemetry import metering
 from paceline.telemetry.provider import combine_observers, setup
 from paceline.telemetry.worker_spans import VerifierSpans
 from paceline.types.workers import Side
-from paceline.verifier.assembly import build_cache_tiers, build_grammar_compiler, build_verifier, describe, load
+from paceline.verifier.assembly import build_grammar_compiler, build_target_tiers, build_verifier, describe, load
 from paceline.verifier.capture_assembly import build_capture
 from paceline.verifier.capture_metrics import register_capture_metrics
 from paceline.verifier.metrics import VerifierMetrics
@@ -41,7 +41,7 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
     budget = f", {config.step_tokens} tokens per step" if isinstance(loaded, LoadedEngine) else ""
     progress(f"{verifier.info.model_id}: {verifier.info.kv_tokens} KV tokens{budget}")
     trust = load_worker_trust(config)
-    tiers = build_cache_tiers(config.cache)
+    tiers = build_target_tiers(config.cache, loaded, progress)
     metrics = VerifierMetrics(verifier, tiers) if config.exposes_metrics else None
     spans = VerifierSpans(tracing).verify_step
     service = VerifierService(
@@ -53,6 +53,7 @@ async def serve(config: VerifierConfig, port: Reservation, progress: Progress) -
         compiler=build_grammar_compiler(loaded),
         connect=partial(trust.channel, side=Side.DRAFT),
         tiers=tiers,
+        block_cache=None if isinstance(loaded, LoadedEngine) else loaded.block_cache,
         observe=spans if metrics is None else combine_observers(spans, metrics.record_step),
     )
     server = create_worker_server(port, trust, Side.VERIFIER, SERVICE_NAME, add_to(service))

@@ -7,10 +7,11 @@ from dataclasses import fields
 from pathlib import Path
 from typing import NoReturn
 
+from vllm.config import KVTransferConfig
 from vllm.engine.arg_utils import EngineArgs
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from paceline.config.verifier import VerifierConfig
+from paceline.config.verifier import CacheConfig, VerifierConfig
 from paceline.engine.layers.projection import Projector
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter.registration import VERIFIER_METHOD
@@ -19,6 +20,7 @@ from paceline.vllm_adapter.speculator import speculator_options
 FIELD = "engine.vllm.args"
 _OWN_SAMPLER = "Paceline does the sampling"
 _MORE_VERIFIERS = "run more verifiers instead"
+_OWN_TIERS = "Paceline's cache tiers are the KV connector; see the `cache` section"
 # Arguments that must keep their defaults, with the reason or the alternative.
 RESERVED = {
     "model": "set engine.model",
@@ -29,7 +31,8 @@ RESERVED = {
     "logits_processors": _OWN_SAMPLER,
     "logprobs_mode": _OWN_SAMPLER,
     "watermark_config": _OWN_SAMPLER,
-    "kv_transfer_config": "Paceline's cache tiers are the KV connector; see the `cache` section",
+    "kv_transfer_config": _OWN_TIERS,
+    "kv_offloading_size": _OWN_TIERS,
     "enable_lora": "merge the adapter into its base model",
     "pipeline_parallel_size": "drafts cannot be injected into a pipeline; use --tensor-parallel-size",
     "data_parallel_size": _MORE_VERIFIERS,
@@ -76,4 +79,16 @@ def build(config: VerifierConfig, folder: Path, projectors: Sequence[Projector] 
         args.max_num_seqs = min(config.max_sessions, config.max_queue)
     if not config.share_prefixes:
         args.enable_prefix_caching = False
+    elif _wants_tiers(config.cache):
+        args.kv_transfer_config = KVTransferConfig(
+            kv_connector="PacelineConnector",
+            kv_connector_module_path="paceline.vllm_adapter.kv_connector",
+            kv_role="kv_both",
+        )
     return args
+
+
+def _wants_tiers(cache: CacheConfig) -> bool:
+    """The default memory tier alone is smaller than a GPU's own cache, so it would only cost copies."""
+    has_stores = bool(cache.redis or cache.folder or cache.more_folders)
+    return cache.memory_bytes > (0 if has_stores else CacheConfig().memory_bytes)

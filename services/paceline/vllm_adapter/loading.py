@@ -25,6 +25,7 @@ from paceline.types.capabilities import REJECTION_MODE, RELAXED_ACCEPTANCE, VLLM
 from paceline.types.errors import InvalidRequest
 from paceline.vllm_adapter import arguments
 from paceline.vllm_adapter.engine import VllmEngine
+from paceline.vllm_adapter.kv_blocks import VllmBlockCache
 from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.release import installed_release
 
@@ -75,7 +76,10 @@ def start(config: VerifierConfig, model: LocalModel, projectors: Sequence[Projec
         max_padded_rows = DEFAULT_MAX_PADDED_ROWS if graph_mode.decode_mode() == CUDAGraphMode.FULL else 0
     info = _describe(vllm_config, model, config.engine.model_id or model.model_id, weights)
     features = {projector.fingerprint: projector.width * model_config.dtype.itemsize for projector in projectors}
-    return VllmEngine(core, replace(info, features=features), max_padded_rows=max_padded_rows)
+    engine = VllmEngine(core, replace(info, features=features), max_padded_rows=max_padded_rows)
+    if vllm_config.kv_transfer_config is not None:
+        engine.block_cache = VllmBlockCache(core)
+    return engine
 
 
 def _require_fits(projector: Projector, num_layers: int, hidden_size: int) -> None:

@@ -6,9 +6,6 @@
 A block may lack its context features, because a projector is new or a tier lost them. The session still uses the KV
 data, and is served by a drafter that needs no features.
 
-After a restart, many sessions share a prefix. One loads it, and the others wait for at most its prefill time instead
-of allocating pages for the same blocks.
-
 No error here fails a request or a step: blocks that do not arrive are computed. Other sessions wait only for the
 copies, which take the engine's thread about 1% of the time of computing a block.
 """
@@ -28,16 +25,14 @@ from paceline.engine.kv_cache.blocks import KV, Block, Blocks, FullBlock
 from paceline.engine.kv_cache.pages import PendingPrefix
 from paceline.runtime.compute import ComputeThread
 from paceline.types.messages import SessionOpen
+from paceline.verifier.kv_connector import FLUSH_TIMEOUT_S, KvConnectorBase
 from paceline.verifier.native.verifier import NativeVerifier
 
 log = logging.getLogger(__name__)
 
-FLUSH_TIMEOUT_S = 5.0  # part of the drain time; rounds continue meanwhile
-MAX_CONCURRENT_LOADS = 64  # further sessions compute their prefix
 
-
-class KvConnector:
-    """Use it from the event loop only. ``thread`` is the engine's, and ``wake`` is called when a session resumes."""
+class KvConnector(KvConnectorBase):
+    """``thread`` is the engine's."""
 
     def __init__(
         self,
@@ -48,74 +43,20 @@ class KvConnector:
         *,
         wake: Callable[[], None],
     ) -> None:
+        super().__init__(verifier, tiers, block_bytes=sum(blocks.segments.values()), wake=wake)
         self._verifier = verifier
         self._blocks = blocks
         self._thread = thread
-        self._tiers = tiers
-        self._wake = wake
         self._layout = make_layout_digest(*blocks.facts)
-        self._loads: dict[str, asyncio.Task[None]] = {}  # by session id
-        self._loads_by_block: dict[bytes, asyncio.Task[None]] = {}  # by the hash of the first missing block
 
-    @property
-    def num_loading(self) -> int:
-        return len(self._loads)
-
-    async def run(self) -> None:
-        """Run the tiers' background writes until cancelled."""
-        await self._tiers.run()
-
-    def close(self) -> None:
-        for task in self._loads.values():
-            task.cancel()
-
-    def start_load(self, opening: SessionOpen) -> None:
-        """Start loading a new session's prefix, unless prompt logprobs require computing all of it."""
-        session_id = opening.session_id
-        previous = self._loads.pop(session_id, None)
-        if previous is not None:  # the load of an older lease
-            previous.cancel()
-        if opening.sampling.prompt_logprobs is None and len(self._loads) < MAX_CONCURRENT_LOADS:
-            self._verifier.begin_kv_load(session_id)
-            self._loads[session_id] = asyncio.create_task(self._load_session(opening))
-        else:
-            self._verifier.end_kv_load(session_id)
-
-    async def _load_session(self, opening: SessionOpen) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        try:
-            await self._load_prefix(opening.tenant, self._blocks.page_hashes(opening.tenant, opening.tokens), task)
-        except Exception:  # the session computes the missing blocks
-            log.exception("session %s: failed to load KV blocks", opening.session_id)
-        finally:
-            if self._loads.get(opening.session_id) is task:
-                del self._loads[opening.session_id]
-                self._verifier.end_kv_load(opening.session_id)
-                self._wake()
-
-    async def _load_prefix(self, tenant: str, page_hashes: list[bytes], task: asyncio.Task[None]) -> None:
-        """Load the blocks that the engine lacks, as far as that is faster than computing them."""
-        blocks = self._blocks.split(page_hashes)
-        num_local = self._blocks.count_resident(page_hashes)
-        other_load = self._loads_by_block.get(blocks[num_local].prefix_hash) if num_local < len(blocks) else None
-        if other_load is not None:
-            await asyncio.wait([other_load], timeout=self._prefill_s(len(blocks) - num_local))
-            num_local = self._blocks.count_resident(page_hashes)
-        self._tiers.record_engine_hit(self._keys(blocks[:num_local]), tenant)
-        if num_local == len(blocks):
-            return
-        first_missing = blocks[num_local].prefix_hash
-        self._loads_by_block.setdefault(first_missing, task)
-        try:
-            keys = self._keys(blocks[num_local:])
-            num_bytes = len(keys) * sum(self._blocks.segments.values())
-            found = await self._tiers.find(keys, size=num_bytes, recompute_s=self._prefill_s(len(keys)))
-            if found is not None:
-                await self._load_blocks(tenant, page_hashes, num_local, found)
-        finally:
-            if self._loads_by_block.get(first_missing) is task:
-                del self._loads_by_block[first_missing]
+    async def _load_prefix(self, opening: SessionOpen) -> None:
+        page_hashes = self._blocks.page_hashes(opening.tenant, opening.tokens)
+        await self._load_missing(
+            opening.tenant,
+            self._keys(self._blocks.split(page_hashes)),
+            partial(self._blocks.count_resident, page_hashes),
+            partial(self._load_blocks, opening.tenant, page_hashes),
+        )
 
     def _prefill_s(self, num_blocks: int) -> float:
         return self._verifier.estimate_prefill_s(num_blocks * self._blocks.tokens)
