@@ -1,0 +1,128 @@
+"""Serves a vLLM engine with cache tiers over gRPC, and makes it forget its KV cache between verifiers."""
+
+import random
+from contextlib import asynccontextmanager, closing, contextmanager
+from dataclasses import dataclass
+
+import grpc
+import torch
+import transformers
+from paceline.config.verifier import CacheConfig
+from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.engine.loader.resolver import LocalModel
+from paceline.engine.round_engine import RoundBatch
+from paceline.runtime.server import WorkerServer
+from paceline.types import wire
+from paceline.types.messages import Verdict
+from paceline.v1 import verifier_pb2 as pb
+from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
+from paceline.verifier.assembly import LoadedRoundEngine, build_target_tiers, build_verifier
+from paceline.verifier.service import SERVICE_NAME, VerifierService, add_to
+from paceline.vllm_adapter import loading
+
+from tests.unit.verifier.verifier_kit import opening, task
+from tests.unit.verifier.verifier_service_kit import batch
+from tests.vllm.kit import TINY, K, reference_tokens, save_tiny, verifier_config
+from tests.waiting import PATIENCE_S, bounded, until
+
+ARGS = ("--block-size=32", "--kv-cache-memory-bytes=33554432")
+WIDE = transformers.LlamaConfig(**{**TINY, "num_hidden_layers": 4, "num_key_value_heads": 4}, head_dim=128)
+
+
+@dataclass
+class Target:
+    engine: object
+    model: object  # transformers'
+    folder: object
+
+    def request(self, num_blocks=3, *, extra=5, max_tokens=4, **options):
+        """Return a session whose prompt fills ``num_blocks``, and transformers' output."""
+        length = num_blocks * self.engine.block_cache.block_tokens + extra
+        source = opening(tokens=random.Random(length).choices(range(256), k=length), max_tokens=max_tokens, **options)
+        return source, reference_tokens(self.model, source.tokens, source.sampling)
+
+    def forget(self):
+        """Leave the engine as another verifier's would be, except that its pages hold garbage."""
+        core = self.engine.block_cache.core
+        self.engine.step(RoundBatch(0, (), list(self.engine._entries)))
+        assert core.reset_prefix_cache(), "pages have leaked"
+        core.model_executor.collective_rpc(fill_with_garbage)
+
+
+@torch.inference_mode()
+def fill_with_garbage(worker):
+    for cache in worker.model_runner.kv_caches:
+        cache.fill_(7)
+
+
+@contextmanager
+def start_target(folder, config, *args):
+    model = save_tiny(folder, config)
+    settings = verifier_config(folder, *ARGS, *args, cache=CacheConfig(folder="unused"))
+    with closing(loading.start(settings, LocalModel(folder, "tiny"))) as engine:
+        engine.measured_costs = ((1, PATIENCE_S),)  # so that loading always beats computing
+        yield Target(engine, model, folder)
+
+
+@dataclass
+class Client:
+    stub: object
+    service: object = None
+    tiers: object = None
+
+    async def generate(self, source, expected, *, num_rounds=None):
+        """Draft ``expected``, with the last draft wrong. Return the output and the number of cached prompt tokens."""
+        incarnation = (await self.stub.Open(wire.to_open(source), timeout=PATIENCE_S)).incarnation
+        self.stream = self.stub.Rounds(timeout=PATIENCE_S)
+        tokens, verdicts = [], []
+        while len(verdicts) != num_rounds and not (verdicts and verdicts[-1].finish):
+            drafts = expected[len(tokens) :][:K]
+            drafts[-1] ^= 1
+            round_id = len(verdicts) + 1
+            next_round = task(source, tokens, drafts, round_id=round_id, incarnation=incarnation)
+            await self.stream.write(batch(next_round, router=source.router_id))
+            while not (results := (await bounded(self.stream.read())).results):
+                pass
+            verdicts.append(wire.from_verify_result(results[0]).outcome)
+            assert isinstance(verdicts[-1], Verdict), verdicts[-1]
+            tokens += verdicts[-1].tokens
+        return tokens, verdicts[0].cached
+
+    async def until_tiers_are_up(self):
+        stream = self.stub.Rounds(timeout=PATIENCE_S)
+        while not (tiers := (await bounded(stream.read())).cache) or any(tier.trouble for tier in tiers):
+            pass
+        stream.cancel()
+
+    async def until_written(self, tier, num_blocks):
+        counters = self.tiers.counters
+        await until(lambda: counters()[tier]["written"] >= num_blocks, "blocks to be written", lambda: str(counters()))
+
+
+@asynccontextmanager
+async def new_verifier(target, *, progress=print, **cache):
+    """A verifier that shares nothing with earlier ones but its stores."""
+    target.forget()
+    engine = target.engine
+    config = CacheConfig(**{"write": "through", "redis_budget_ms": 1e3 * PATIENCE_S, "folder_bytes": 1 << 27, **cache})
+    loaded = LoadedRoundEngine(engine, fake_tokenizer_files(), engine.block_cache)
+    tiers = build_target_tiers(config, loaded, progress)
+    verifier = build_verifier(verifier_config(target.folder), loaded, "inc-1")
+    service = VerifierService(
+        verifier, engine, pb.VerifierDescription(), {}, tiers=tiers, block_cache=engine.block_cache
+    )
+    server = WorkerServer("127.0.0.1", 0, services=(SERVICE_NAME,), add=add_to(service))
+    port = await server.start()
+    service.start()
+    try:
+        if config.redis:
+            await until(lambda: "discovery" not in tiers.states()[1].trouble, "Redis to be discovered")
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            yield Client(VerifierServiceStub(channel), service, tiers)
+        verifier.check_integrity()
+        assert not service.failed.is_set()
+    finally:
+        thread = service._step_loop._thread._executor
+        await service.stop()
+        await server.stop(0)
+        thread.shutdown()  # the next verifier must not use the engine before this one's last step has ended
