@@ -63,7 +63,8 @@ def why_unsupported(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> 
     parallel = vllm_config.parallel_config
     if managers != [FullAttentionManager]:
         kinds = ", ".join(sorted({manager.__name__.removesuffix("Manager") for manager in managers}))
-        return f"cache tiers need a KV cache with one full-attention group, and this model's has: {kinds}"
+        hint = "; try --disable-hybrid-kv-cache-manager" if kinds == "FullAttention, SlidingWindow" else ""
+        return f"cache tiers need a KV cache with one full-attention group, and this model's has: {kinds}{hint}"
     if parallel.world_size != parallel.tensor_parallel_size or parallel.decode_context_parallel_size > 1:
         return "cache tiers do not support context parallelism"
     if not vllm_config.cache_config.enable_prefix_caching:
@@ -164,4 +165,4 @@ class PacelineConnector(KVConnectorBase_V1, SupportsHMA):
         pages = host.to(page_ids.device, non_blocking=True)
         parts = pages.split_with_sizes([layer[0].numel() for layer in self._layers], dim=1)
         for layer, part in zip(self._layers, parts, strict=True):
-            layer[page_ids] = part.unflatten(1, layer.shape[1:])
+            layer[page_ids] = part.reshape(-1, *layer.shape[1:])
