@@ -20,6 +20,7 @@ from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 
 from paceline.engine.interface import EngineInfo, Scores
+from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.round_engine import (
     NO_SCORES,
     BatchResult,
@@ -62,6 +63,7 @@ class VllmEngine:
         self.max_padded_rows = max_padded_rows
         self.measured_costs: tuple[tuple[int, float], ...] = ()
         self.core = core
+        self.block_cache: BlockCache | None = None  # if vLLM has Paceline's KV connector
         self._scheduler = core.scheduler
         self._entries: dict[int, _Entry] = {}  # by the verifier's request id
         self._names = map(str, count())  # vLLM's request ids, which are never reused

@@ -17,6 +17,11 @@ from paceline.types.messages import TokenLogprobs
 from paceline.vllm_adapter.step_inputs import OPTIONS_KEY, RowMask, SamplerOptions
 
 
+def cache_salt(tenant: str) -> str:
+    """Prefixes are shared only within a tenant."""
+    return f"tenant:{tenant}"
+
+
 def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callable[..., Any] | None) -> Request:
     """Build a request that continues the round's tokens. To vLLM, committed output looks like a preempted request's.
 
@@ -45,7 +50,7 @@ def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callabl
         prompt_token_ids=list(item.tokens[:prompt_len]),
         sampling_params=sampling_params,
         pooling_params=None,
-        cache_salt=f"tenant:{opening.tenant}",  # prefixes are shared only within a tenant
+        cache_salt=cache_salt(opening.tenant),
         block_hasher=block_hasher,
     )
     if len(item.tokens) > prompt_len:

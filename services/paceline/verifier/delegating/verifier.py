@@ -37,6 +37,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
     ) -> None:
         super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer)
         self._pending: dict[VerifierSession, None] = {}  # sessions with a round, in order of arrival
+        self._loading_kv: set[str] = set()  # ids of sessions whose rounds are kept out of ``_pending``
         self._request_ids: dict[VerifierSession, int] = {}  # sessions that the engine may know
         self._next_request_id = count()
         self._closed: list[int] = []  # for the next batch
@@ -58,6 +59,16 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
     def num_waiting_rounds(self) -> int:
         num_running = max(0, len(self._batch) - self._num_unscheduled)
         return max(0, len(self._pending) - num_running)
+
+    def begin_kv_load(self, session_id: str) -> None:
+        """Keep a new session out of steps until ``end_kv_load``, while its prefix is loaded from a cache tier."""
+        self._loading_kv.add(session_id)
+
+    def end_kv_load(self, session_id: str) -> None:
+        self._loading_kv.discard(session_id)
+        session = self._table.get(session_id)
+        if session is not None and session.round is not None:
+            self._on_round(session)
 
     def plan(self, now: float) -> RoundBatch | None:
         assert self._plan is None, f"step {self._plan.step_id} is still running"
@@ -134,12 +145,14 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
     def check_integrity(self) -> None:
         super().check_integrity()
         state = f"{self.sessions} sessions, {len(self._pending)} rounds, {len(self._request_ids)} requests"
-        assert self._pending.keys() == {session for session in self._table if session.round is not None}, state
+        ready = (session for session in self._table if session.session_id not in self._loading_kv)
+        assert self._pending.keys() == {session for session in ready if session.round is not None}, state
         assert all(map(self._is_open, (*self._request_ids, *self._features))), state
 
     def _on_round(self, session: VerifierSession) -> None:
-        self._pending[session] = None
-        self._stalled_since_s = None
+        if session.session_id not in self._loading_kv:
+            self._pending[session] = None
+            self._stalled_since_s = None
 
     def _may_commit(self, session: VerifierSession) -> bool:
         return session in self._batch
