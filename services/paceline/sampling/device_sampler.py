@@ -80,14 +80,29 @@ class DeviceSampler:
         return 0, temperature, top_k, top_p, log_min_p, seed & 0xFFFFFFFF, seed >> 32, choice, prompt_len, num_sorted
 
     def warm_up(self, max_rows: int) -> None:
-        """Run every variant at its largest size, which compiles it and reaches its peak memory."""
+        """Run every variant at its largest size, which compiles it and reaches its peak memory. This synchronises.
+
+        Compiled code is kept only if it samples the same tokens as eager code: inductor has miscompiled the race.
+        """
         num_rows = max(2, min(max_rows, self._max_pass_rows))
         device = self._masked.device
-        logits = torch.zeros(num_rows, self._vocab_size, dtype=torch.float32, device=device)
-        positions = torch.zeros(num_rows, dtype=torch.int64, device=device)
-        for top_k in (0, 1):
+        logits = self._upload(np.random.default_rng(0).standard_normal((num_rows, self._vocab_size), dtype=np.float32))
+        positions = torch.arange(num_rows, device=device)
+
+        def run(top_k: int) -> Tensor:
             options = np.array([self.encode(1.0, top_k, 0.5, 0.0, seed=0, choice=0, prompt_len=1)] * num_rows)
-            self.sample(logits, positions, np.arange(num_rows), options)
+            [(_, tokens)] = self.sample(logits, positions, np.arange(num_rows), options)
+            return tokens
+
+        compiled = self._truncate, self._race
+        sampled = torch.cat([run(0), run(5)])
+        if not any(function.is_compiled for function in compiled):
+            return
+        self._truncate, self._race = _Compiled(_truncate, None), _Compiled(_race, None)
+        if int((torch.cat([run(0), run(5)]) != sampled).sum()) <= 1:  # rounding may decide a near-tie
+            self._truncate, self._race = compiled
+        else:
+            log.warning("the compiled sampler gives wrong tokens, so it runs eagerly, which is slower")
 
     def sample(
         self, logits: Tensor, positions: Tensor, rows: NDArray[np.int64], options: Options
@@ -134,6 +149,10 @@ class _Compiled:
         self._eager = function
         self._compiled = torch.compile(function, fullgraph=True, dynamic=False, backend=backend) if backend else None
         self._seen: set[int | None] = set()
+
+    @property
+    def is_compiled(self) -> bool:
+        return self._compiled is not None
 
     def __call__(self, logits: Tensor, table: Tensor, argument: Tensor | int) -> Tensor:
         if self._compiled is not None:

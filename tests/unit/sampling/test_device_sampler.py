@@ -176,6 +176,18 @@ def test_the_warm_up_compiles_every_graph_and_they_give_the_same_tokens():
 
 
 @pytest.mark.usefixtures("dynamo")
+def test_the_warm_up_discards_compiled_code_that_samples_other_tokens(caplog):
+    def backend(graph, _inputs):
+        return lambda *inputs: [output.roll(1, 0) for output in graph.forward(*inputs)]
+
+    sampler = DeviceSampler(300, torch.from_numpy, compile_backend=backend)
+    sampler.warm_up(8)
+    assert "wrong tokens" in caplog.text
+    rows, logits = make_rows(12), normal(12, 300)
+    assert draw(logits, rows, sampler) == sample(logits, rows).tolist()
+
+
+@pytest.mark.usefixtures("dynamo")
 def test_a_failing_compiler_is_reported_once_per_function_and_sampling_continues(caplog):
     def backend(_graph, _inputs):
         raise RuntimeError("no C compiler")
