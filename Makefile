@@ -165,7 +165,7 @@ vllm-quick: $(VLLM_STAMP) ## Run the part of those tests that CI runs
 	.venv-vllm/bin/python -m pytest tests/vllm -m quick
 
 vllm-bench: $(VLLM_STAMP) ## Compare Paceline's host time per step with that of vLLM's scheduler
-	.venv-vllm/bin/python -m tests.vllm.on_cpu vllm_host --check --report
+	TORCHDYNAMO_DISABLE=0 .venv-vllm/bin/python -m tests.vllm.on_cpu vllm_host --check --report
 
 gpu: ## Check correctness and measure speed on your GPU
 	test -x .venv-gpu/bin/python || $(PYTHON) -m venv .venv-gpu

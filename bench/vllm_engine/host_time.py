@@ -25,7 +25,7 @@ from typing import Any
 import torch
 import transformers
 from paceline.config.verifier import TargetEngineConfig, VerifierConfig, VllmConfig
-from paceline.engine.fake.tokenizer import VOCAB_SIZE, fake_tokenizer_files
+from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.types.messages import Fence, PrefixDigest, Proposal, SessionOpen, Verdict, VerifyTask
 from paceline.types.params import SamplingParams
 from paceline.verifier.assembly import LoadedRoundEngine, build_verifier, load
@@ -38,7 +38,8 @@ from bench.lib.report import benchmark_run
 NUM_REQUESTS = 64
 NUM_DRAFTS = 4
 PROMPT_TOKENS = 8
-FORCED, WRONG = ord("a"), ord("b")  # a logit bias forces the output, so that acceptance is known
+VOCAB_SIZE = 16  # so that the sampler's arithmetic, which a GPU would do, is small beside its launches
+FORCED, WRONG = 1, 2  # a logit bias forces the output, so that acceptance is known
 DRAFTS = Proposal((FORCED, FORCED, WRONG, WRONG))
 MAX_SHARE = 0.5
 CASES = {"greedy": 0.0, "seeded": 0.8}
@@ -97,7 +98,7 @@ def instrument(stopwatch: Stopwatch, engine: Any) -> None:
 def time_steps(verifier: Any, engine: Any, stopwatch: Stopwatch, temperature: float, count: int) -> list[Counter[str]]:
     """Return the seconds by label of ``count`` steps, after the prefill and one warm-up."""
     rng = random.Random(0)  # noqa: S311
-    tokens = {str(number): rng.choices(range(32, 127), k=PROMPT_TOKENS) for number in range(NUM_REQUESTS)}
+    tokens = {str(number): rng.choices(range(VOCAB_SIZE), k=PROMPT_TOKENS) for number in range(NUM_REQUESTS)}
     for seed, (name, prompt) in enumerate(tokens.items()):
         params = SamplingParams(temperature, seed=seed, max_tokens=400, logit_bias=((FORCED, 100.0),))
         verifier.open(SessionOpen(name, 1, "router", tuple(prompt), len(prompt), params), 0.0)

@@ -56,6 +56,7 @@ async def rewrite_records(url, change):
             assert await run_command(client, "SET", name, change(key, record))
 
 
+@pytest.mark.quick
 async def test_a_verifier_in_another_process_loads_the_prefix_from_redis(target, redis, stored, monkeypatch):
     source, expected = stored
     monkeypatch.setenv("PYTHONHASHSEED", "1234")  # seeds vLLM's own block hashes
@@ -67,7 +68,6 @@ async def test_a_verifier_in_another_process_loads_the_prefix_from_redis(target,
         f"cache.redis={redis.url}",
         f"cache.redis_budget_ms={1e3 * PATIENCE_S}",
     )
-    monkeypatch.setenv("VLLM_LOGGING_STREAM", "ext://sys.stderr")
     child, ready = await asyncio.to_thread(start, "verifier", *settings)
     try:
         async with grpc.aio.insecure_channel(ready.address) as channel:

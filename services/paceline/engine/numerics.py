@@ -30,10 +30,10 @@ def device_facts(device: torch.device) -> dict[str, str]:
 
 
 def facts(
-    *, fingerprint: str, dtype: torch.dtype, device: torch.device, engine: dict[str, str], portable: bool
+    *, fingerprint: str, dtype: torch.dtype, device: torch.device | None, engine: dict[str, str]
 ) -> dict[str, str]:
-    """Collect the inputs of a numerics class. A ``portable`` one omits the torch version and the machine."""
-    machine = {} if portable else {"torch": torch.__version__, **device_facts(device)}
+    """Collect the inputs of a numerics class. Without a ``device``, it omits the torch version and the machine."""
+    machine = {} if device is None else {"torch": torch.__version__, **device_facts(device)}
     return {
         "weights": fingerprint,
         "dtype": str(dtype).removeprefix("torch."),

@@ -89,9 +89,8 @@ class TorchEngine:
         facts = numerics.facts(
             fingerprint=fingerprint,
             dtype=self._dtype,
-            device=self._device,
+            device=None if prepared.portable else self._device,
             engine=prepared.facts(),
-            portable=prepared.portable,
         )
         self.info = EngineInfo(
             model_id=model_id,

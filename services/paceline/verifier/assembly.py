@@ -39,7 +39,7 @@ from paceline.verifier.delegating.verifier import DelegatingVerifier
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 from paceline.verifier.verifier import Verifier
-from paceline.vllm_adapter import release
+from paceline.vllm_adapter import environment, release
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +79,7 @@ def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[
     if model.layers is not None:
         raise Unsupported("model", got=config.engine.model, hint="only the native engine can drop layers")
     progress(f"loading {model.model_id} from {model.folder} with vLLM")
+    environment.set_defaults()
     from paceline.vllm_adapter import loading  # noqa: PLC0415  # vLLM is optional
 
     try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -16,6 +15,7 @@ from vllm.v1.executor import Executor
 
 from paceline.config.verifier import VerifierConfig
 from paceline.engine import numerics, round_probe
+from paceline.engine.hardware import processor
 from paceline.engine.interface import EngineInfo, require_layers
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader.identity import fingerprint
@@ -58,8 +58,6 @@ def load(
 
 def start(config: VerifierConfig, model: LocalModel, projectors: Sequence[Projector] = ()) -> VllmEngine:
     """Start vLLM without probing it."""
-    os.environ.setdefault("VLLM_WORKER_MULTIPROC_METHOD", "spawn")  # this process has threads, so it must not fork
-    os.environ.setdefault("VLLM_ENABLE_V1_MULTIPROCESSING", "0")  # the scheduler runs in this process
     register()
     args = arguments.build(config, model.folder, projectors)
     weights = fingerprint(model.folder)
@@ -97,9 +95,11 @@ def _describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights
     facts = numerics.facts(
         fingerprint=weights,
         dtype=model_config.dtype,
-        device=torch.device(current_platform.device_type),
+        device=None,  # asking torch would create a CUDA context here, beside the workers' own
         engine={
             "engine": f"vllm {installed_release()}",
+            "torch": torch.__version__,
+            "device_name": processor().name if current_platform.is_cpu() else current_platform.get_device_name(),
             "tensor_parallel": str(vllm_config.parallel_config.tensor_parallel_size),
             "expert_parallel": str(vllm_config.parallel_config.enable_expert_parallel),
             "quantization": str(model_config.quantization),
@@ -110,7 +110,6 @@ def _describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights
             "eager": str(model_config.enforce_eager),
             "batch_invariant": str(bool(envs.VLLM_BATCH_INVARIANT)),
         },
-        portable=False,
     )
     return EngineInfo(
         model_id=model_id,

@@ -32,6 +32,7 @@ def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callabl
     prompt_len = opening.prompt_len
     has_masks = item.logits_processor is not None and item.logits_processor.has_masks
     options = SamplerOptions(params.temperature, params.top_k, params.top_p, params.min_p, params.seed, opening.choice)
+    prompt_logprobs = params.prompt_logprobs if len(item.tokens) == prompt_len else None
     sampling_params = SamplingParams(
         temperature=0.0,
         max_tokens=min(params.max_tokens, info.context_length - prompt_len),
@@ -41,8 +42,8 @@ def make_request(name: str, item: Round, info: EngineInfo, block_hasher: Callabl
         presence_penalty=params.presence_penalty,
         frequency_penalty=params.frequency_penalty,
         logit_bias={token: bias for token, bias in params.logit_bias if token < info.vocab_size} or None,
-        logprobs=params.logprobs,
-        prompt_logprobs=params.prompt_logprobs if len(item.tokens) == prompt_len else None,
+        logprobs=params.logprobs and min(params.logprobs, info.vocab_size),
+        prompt_logprobs=prompt_logprobs and min(prompt_logprobs, info.vocab_size),
         extra_args={OPTIONS_KEY: options} if has_masks or not params.greedy else None,
     )
     request = Request(

@@ -1,0 +1,18 @@
+"""The environment variables with which a verifier starts vLLM, unless the user has set them."""
+
+from __future__ import annotations
+
+import os
+
+DEFAULTS = {
+    "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # the verifier has threads, so it must not fork
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the scheduler runs in the verifier's process
+    "VLLM_LOGGING_STREAM": "ext://sys.stderr",  # standard output carries the ready line
+    "VLLM_NO_USAGE_STATS": "1",
+}
+
+
+def set_defaults() -> None:
+    """Call this before importing vLLM, which configures its logging on import."""
+    for name, value in DEFAULTS.items():
+        os.environ.setdefault(name, value)
