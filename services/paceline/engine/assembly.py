@@ -13,6 +13,7 @@ from torch import Tensor
 from paceline.engine.fake import engine as fake
 from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, KvBudget, format_bytes
+from paceline.engine.kv_cache.host_memory import release_free_memory
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import reference, resolver
@@ -127,6 +128,7 @@ def _load_torch(
         report(f"{WARNING}{fallback}")
     require_agreement(engine, expected, quantised=scheme is not None)
     curve = ", ".join(f"{rows} rows {1e3 * seconds:.0f} ms" for rows, seconds in engine.cost_curve())
+    release_free_memory()
     info = engine.info
     origin = "set by kv_tokens" if spec.kv_tokens else "sized from available memory"
     report(f"KV cache: {info.kv_tokens} tokens, {engine.kv_bytes} bytes ({format_bytes(engine.kv_bytes)}), {origin}")
