@@ -69,7 +69,7 @@ async def test_another_service_is_not_taken_for_an_old_verifier(worker_address):
 
 @pytest.mark.parametrize("worker_address", ["paceline.v1.DraftService"], indirect=True)
 async def test_router_refuses_an_old_draft_worker_and_names_both_versions(worker_address, caplog):
-    caplog.set_level(logging.INFO, "paceline.router")
+    caplog.set_level(logging.INFO, "paceline")
     verifier = ScriptedVerifier()
     async with AsyncExitStack() as stack:
         config = RouterConfig(verifiers=(await verifier.start(),), drafts=(worker_address,), **PATIENT_ROUTER)

@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from paceline.types import wire
+from paceline.types.capabilities import NATIVE, VLLM, Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.features import FeatureChunk, FeatureWant, Feed
 from paceline.types.messages import (
@@ -187,6 +188,12 @@ PAIRS: list[Any] = [
         wire.to_vocabulary,
         wire.from_vocabulary,
         id="vocabulary",
+    ),
+    pytest.param(
+        st.builds(Capabilities, st.sampled_from([NATIVE, VLLM]), st.frozensets(names), st.booleans(), st.booleans()),
+        wire.to_capabilities,
+        wire.from_capabilities,
+        id="capabilities",
     ),
 ]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import re
 import shlex
+from itertools import takewhile
 from pathlib import Path
 
 import click
@@ -83,7 +84,8 @@ def assert_command_parses(arguments: list[str]) -> None:
         program.make_context(program.name, arguments)
         return
     known = {option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)}
-    given = {argument.partition("=")[0] for argument in arguments if argument.startswith("--")}
+    own = takewhile(lambda argument: argument != "--", arguments)  # the rest are vLLM's
+    given = {argument.partition("=")[0] for argument in own if argument.startswith("--")}
     assert given <= known, (names, given - known)
 
 
