@@ -115,6 +115,8 @@ def _tier_usage(tier: Mapping[str, str]) -> tuple[dict[str, Any], list[str], str
         if tier["name"] == "folder":
             held = _folder_usage(Path(tier["place"]))
             return dataclasses.asdict(held), _folder_lines(held), ""
+        if "/" in tier["place"] and not tier["place"].startswith("/"):  # Sentinels that have not named a primary
+            return {}, [], tier["trouble"]
         scheme = "unix" if tier["place"].startswith("/") else "redis"
         used = usage(Address.parse(f"{scheme}://{tier['place']}"), time.monotonic() + REDIS_TIMEOUT_S)
     except (PacelineError, OSError) as error:

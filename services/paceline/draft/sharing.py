@@ -23,6 +23,7 @@ from paceline.cache.continuations import Continuation, ContinuationScope
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import CONTINUATION_PREFIX, Keyspace
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.workers import CacheTier
 
 log = logging.getLogger(__name__)
 
@@ -55,14 +56,14 @@ class RedisHistory:
     """Implements ``drafters.continuation.RemoteHistory``. Jobs execute on the event loop that awaits ``run``.
 
     Args:
-        url: the Redis server; see ``cache.redis.address``.
+        url: the Redis server; see ``redis_client.address``.
         budget_s: timeout of one Redis operation.
         ttl_s: lifetime of a stored completion.
     """
 
     def __init__(self, url: str, *, budget_s: float, ttl_s: float) -> None:
         self.counts = SharingCounts()
-        self._shards = RedisClient(url, budget_s=budget_s)
+        self._shards = RedisClient(url, budget_s=budget_s, purpose="continuations")
         self._store = Keyspace(self._shards, CONTINUATION_PREFIX, ttl_s=ttl_s)
         self._queue: deque[_PublishJob | _FetchJob] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -89,6 +90,10 @@ class RedisHistory:
                 await self._wakeup.wait()
         finally:
             await self._shards.close()
+
+    def state(self) -> CacheTier:
+        """Call this only on the event loop."""
+        return self._shards.state()
 
     def close(self) -> None:
         """Do nothing: ``run`` closes the connections when it is cancelled."""

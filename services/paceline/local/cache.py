@@ -33,8 +33,8 @@ class CacheSection(StrictConfig):
     """Cache tiers that the workers share: KV blocks of prefixes, and earlier completions to use as drafts."""
 
     redis: str = OWN
-    """Redis server. `own` starts one with the cluster. A redis://, rediss:// or unix:// URL, with user and password,
-    selects an existing one. Empty disables it."""
+    """Redis server. `own` starts one with the cluster. A redis://, rediss://, redis+sentinel:// or unix:// URL, with
+    user and password, selects an existing one. Empty disables it."""
     redis_bytes: int = Field(1 << 30, ge=1 << 24)
     """Memory limit of the server that `own` starts."""
     folder: str = Field(default_factory=lambda: str(cache_root() / "prefixes"))

@@ -14,14 +14,16 @@ import redis.retry
 from redis.asyncio import ConnectionPool, Redis, RedisCluster
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
-from redis.connection import parse_url
 from redis.exceptions import AuthenticationError, RedisError
 
 from paceline.redis_client.bulk import BulkConnection, TlsBulkConnection
-from paceline.runtime.ports import is_loopback
+from paceline.redis_client.url import OPTIONS_HINT, UrlError, parse_redis_url
+from paceline.runtime.ports import authority, is_loopback
 from paceline.types.errors import InvalidRequest
 
-URL_FORMS = "redis://USER:PASSWORD@HOST:PORT, rediss://… with TLS, or unix://PATH"
+URL_FORMS = (
+    "redis://USER:PASSWORD@HOST:PORT, rediss://… with TLS, redis+sentinel://HOST:PORT,…/MASTER_NAME, or unix://PATH"
+)
 # These override the URL. Without driver_info, a new connection does not spend a round trip on CLIENT SETINFO.
 _FIXED_OPTIONS = {"protocol": 2, "decode_responses": False, "driver_info": None}
 
@@ -30,24 +32,33 @@ class ServerRejectedError(OSError):
     """The server is unusable as configured: it rejects the credentials or is too old."""
 
 
+def error_text(error: Exception) -> str:
+    """Return an error's message without the arguments that a server quotes for an unknown command, such as AUTH."""
+    return str(error).partition(", with args beginning with")[0]
+
+
 @contextmanager
-def as_os_error() -> Iterator[None]:
+def as_os_error(credentials: str = "user and password") -> Iterator[None]:
     """Convert redis-py's exceptions to OSError. Its parsers raise built-in ones too if the peer is not Redis."""
     try:
         yield
     except OSError:
         raise
     except AuthenticationError as error:
-        reason = str(error).rstrip(".")
-        raise ServerRejectedError(f"expected user and password in its URL, got {reason!r}: {URL_FORMS}") from error
-    except Exception as error:
-        raise ConnectionError(str(error)) from error
+        reason = error_text(error).rstrip(".")
+        raise ServerRejectedError(f"expected {credentials} in its URL, got {reason!r}") from None
+    except Exception as error:  # noqa: BLE001
+        raise ConnectionError(error_text(error)) from None
 
 
 class Address:
-    """A server's location, credentials and TLS options."""
+    """A server's location, credentials and TLS options. With ``sentinels``, they know the location."""
 
-    def __init__(self, options: dict[str, Any], *, tls: bool) -> None:
+    def __init__(
+        self, options: dict[str, Any], *, tls: bool, sentinels: tuple[Address, ...] = (), master_name: str = ""
+    ) -> None:
+        self.sentinels = sentinels
+        self.master_name = master_name
         self._options = options | _FIXED_OPTIONS
         self._tls = tls
 
@@ -55,16 +66,23 @@ class Address:
     def parse(cls, url: str, field: str = "cache") -> Address:
         """Parse a URL, whose query may hold redis-py options such as ``ssl_ca_certs``. Raises InvalidRequest."""
         try:
-            options = parse_url(url)
-            tls = options.pop("connection_class", None) is redis.SSLConnection
-            address = cls(options, tls=tls)
-            address._blocking_connection(1.0)  # rejects unknown options
-        except (ValueError, TypeError, RedisError) as error:  # none of these messages contains a password
-            raise InvalidRequest(field, expected=URL_FORMS, got=url.partition("://")[0], hint=str(error)) from error
-        return address
+            parsed = parse_redis_url(url)
+            sentinels = tuple(cls(sentinel.options, tls=sentinel.tls) for sentinel in parsed.sentinels)
+            address = cls(
+                parsed.server.options, tls=parsed.server.tls, sentinels=sentinels, master_name=parsed.master_name
+            )
+            for server in (address, *sentinels):
+                server._blocking_connection(1.0)  # noqa: SLF001  # rejects unknown options
+        except UrlError as error:
+            hint = str(error)
+        except (ValueError, TypeError, AttributeError, LookupError, RedisError):  # these may quote a password
+            hint = OPTIONS_HINT
+        else:
+            return address
+        raise InvalidRequest(field, expected=URL_FORMS, got="<hidden URL>", hint=hint)
 
     def peer(self, host: str, port: int) -> Address:
-        """Return the address of another node of the same Cluster, with the same credentials and TLS options."""
+        """Return the address of another node of the same deployment, with the same credentials and TLS options."""
         options = {name: value for name, value in self._options.items() if name != "path"}
         return Address(options | {"host": host or self.host, "port": port}, tls=self._tls)
 
@@ -80,7 +98,9 @@ class Address:
 
     def __str__(self) -> str:
         """Format the address without the password."""
-        return str(self._options.get("path") or f"{self.host}:{self._options.get('port', 6379)}")
+        if self.sentinels:
+            return f"{','.join(map(str, self.sentinels))}/{self.master_name}"
+        return str(self._options.get("path") or authority(self.host, self._options.get("port", 6379)))
 
     def standalone_client(self, connect_timeout_s: float) -> Redis:
         """Return a client that connects lazily. The caller must bound each command with ``asyncio.timeout``.

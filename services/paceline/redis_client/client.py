@@ -1,8 +1,8 @@
-"""Adds a time budget and a circuit breaker per shard to redis-py's standalone and Cluster clients.
+"""Adds a time budget and failover to redis-py's standalone and Cluster clients.
 
-Every failure yields None within the budget. An unresponsive server costs one budget, after which its breaker is open
-and calls skip it. redis-py owns the slot map and executes small commands, following redirects. KV blocks go through
-``bulk`` to the node that it names. The slot map is refreshed in the background after a failure or a bulk redirect.
+Every failure yields None within the budget. An unresponsive server costs one budget, after which calls skip it.
+redis-py owns the slot map and executes small commands, following redirects. KV blocks go through ``bulk`` to the same
+node. All recovery happens in one background task, so no request waits for it and idle clients recover too.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from redis.asyncio import Redis, RedisCluster
 from redis.asyncio.cluster import ClusterNode
 from redis.exceptions import ResponseError, SlotNotCoveredError
 
-from paceline.redis_client.address import Address, as_os_error
+from paceline.redis_client.address import Address, ServerRejectedError, as_os_error, error_text
 from paceline.redis_client.bulk import Buffer, BulkConnection, BulkReply
 from paceline.redis_client.discovery import discover
-from paceline.runtime.breaker import Breaker, BreakerState
+from paceline.redis_client.locator import Location, PrimaryLocator
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import CacheTier
@@ -33,11 +33,12 @@ from paceline.types.workers import CacheTier
 BUDGET_S = 0.2
 DISCOVERY_TIMEOUT_S = 2.0
 MIN_NODE_TIMEOUT_S = 0.5  # after this long, or one budget if that is longer, a refresh tries the next node
-FIRST_PAUSE_S = 1.0
-MAX_PAUSE_S = 60.0
+CHECK_INTERVAL_S = 1.0  # has no backoff, which would add to the duration of every failover
+REFUSAL_SHOWN_S = 5.0  # how long an error reply stays in the status
 MAX_PIPELINES = 8  # concurrent pipelines, and hence redis-py connections, per shard
 BULK_THREADS = {"read": 4, "write": 2}  # separate pools, so that reads never wait for writes
-_TOPOLOGY_ERRORS = {"MOVED", "ASK", "CLUSTERDOWN"}
+_REDIRECTS = {"MOVED", "ASK"}
+_FAILOVER_ERRORS = {*_REDIRECTS, "CLUSTERDOWN", "READONLY", "MASTERDOWN", "LOADING"}
 
 Command = tuple[Any, ...]
 """A command name, a key that selects the shard, and further arguments."""
@@ -52,17 +53,18 @@ class ShardCounts:
     round_trips: int = 0
     failed: int = 0  # round trips that failed or timed out
     refused: int = 0  # commands that returned an error
-    skipped: int = 0  # round trips not attempted: no server known, or breaker open
+    skipped: int = 0  # round trips not attempted: no server is known, or it is down
 
 
 class Shard:
-    """One server's circuit breaker and bulk connections."""
+    """One server's health and bulk connections. A server that recovers gets a new Shard."""
 
-    def __init__(self, address: Address, budget_s: float, max_pause_s: float) -> None:
+    def __init__(self, address: Address) -> None:
         self.address = address
-        self.breaker = Breaker(probe_timeout_s=budget_s, first_pause_s=FIRST_PAUSE_S, max_pause_s=max_pause_s)
+        self.failure = ""  # why it is considered down; empty while it is up
         self.pipeline_slots = asyncio.Semaphore(MAX_PIPELINES)
         self.last_reply_at = -math.inf
+        self.closed = False
         self._idle: list[BulkConnection] = []  # at most one per thread
 
     def execute_bulk(self, command: Sequence[Buffer], deadline: float) -> list[BulkReply]:
@@ -74,7 +76,7 @@ class Shard:
         try:
             return self._execute_on(connection, command, deadline)
         except ConnectionError:  # closed while idle, as after a restart, so the others are stale too
-            self.close()
+            self._close_idle()
             return self._execute_on(self.address.connect_bulk(deadline), command, deadline)
 
     def _execute_on(self, connection: BulkConnection, command: Sequence[Buffer], deadline: float) -> list[BulkReply]:
@@ -85,42 +87,54 @@ class Shard:
             raise
         self.last_reply_at = time.monotonic()  # set here so that event loop lag does not look like a silent server
         self._idle.append(connection)
+        if self.closed:
+            self._close_idle()
         return [reply]
 
     def close(self) -> None:
+        self.closed = True
+        self._close_idle()
+
+    def _close_idle(self) -> None:
         with contextlib.suppress(IndexError):
             while True:
                 self._idle.pop().close()
 
 
 class RedisClient:
-    """A client for one server or a whole Cluster. It connects at ``start``, or in the background on first use.
+    """A client for one primary or a whole Cluster. It connects at ``start``, or in the background on first use.
 
     Args:
         url: see ``address.URL_FORMS``. For a Cluster it may name any node.
         budget_s: the time limit of one ``execute`` or ``execute_bulk`` call.
-        max_pause_s: the longest backoff from an unresponsive server.
+        max_pause_s: shortens the interval between attempts to reconnect.
         purpose: the prefix of log lines.
     """
 
     def __init__(
-        self, url: str, *, budget_s: float = BUDGET_S, max_pause_s: float = MAX_PAUSE_S, purpose: str = "cache"
+        self, url: str, *, budget_s: float = BUDGET_S, max_pause_s: float = CHECK_INTERVAL_S, purpose: str = "cache"
     ) -> None:
         self.counts = ShardCounts()
         self._budget_s = budget_s
-        self._max_pause_s = max_pause_s
+        self._node_timeout_s = max(budget_s, MIN_NODE_TIMEOUT_S)
+        self._check_interval_s = min(max_pause_s, CHECK_INTERVAL_S)
         self._purpose = purpose
         self._warn = RateLimitedLogger(log)
         self._redis: Redis | RedisCluster | None = None
         self._shards: dict[str, Shard] = {}  # by Cluster node name; a standalone server has the empty name
         self._threads = {name: ThreadPoolExecutor(count, f"redis {name}") for name, count in BULK_THREADS.items()}
         self._pipelines: set[asyncio.Task[list[Any]]] = set()  # in flight
-        self._discovery: asyncio.Task[None] | None = None
-        self._next_discovery_at = -math.inf
-        self._pause_s = FIRST_PAUSE_S
-        self._closed = False
+        self._watcher: asyncio.Task[None] | None = None
+        self._checked = asyncio.Event()  # the first attempt to connect has ended
+        self._closed = asyncio.Event()
         self._address: Address | None = None
-        self._error = "discovery in progress"
+        self._location: Location | None = None  # of the standalone primary in use
+        self._stale = False  # a reply has shown that the topology changed
+        self._error = "discovery in progress"  # why the last check failed
+        self._refusal = ""  # the last error reply
+        self._refused_at = -math.inf
+        self._outage_logged = False
+        self._rejection_logged = False
         try:
             self._address = Address.parse(url, purpose)
         except InvalidRequest as error:
@@ -129,9 +143,9 @@ class RedisClient:
 
     async def start(self) -> bool:
         """Discover the servers and log configuration problems. Return whether any is known."""
-        self._start_discovery()
-        if self._discovery is not None:
-            await asyncio.shield(self._discovery)
+        self._start_watcher()
+        if self._watcher is not None:
+            await self._checked.wait()
         return bool(self._shards)
 
     @property
@@ -139,10 +153,8 @@ class RedisClient:
         return isinstance(self._redis, RedisCluster)
 
     def state(self) -> CacheTier:
-        if not self._shards:
-            self._start_discovery()
-        silent = ", ".join(str(shard.address) for shard in self._shards.values() if not shard.breaker.closed)
-        return CacheTier("redis", str(self._address or ""), self._error or (silent and f"no response from {silent}"))
+        self._start_watcher()
+        return CacheTier("redis", self._place(), self._trouble())
 
     async def execute(self, commands: Sequence[Command]) -> list[Any]:
         """Return redis-py's reply to each small command, or None on failure. Each shard gets one pipeline."""
@@ -179,28 +191,29 @@ class RedisClient:
         return replies[0] if replies else None
 
     async def close(self) -> None:
-        """Wait for running commands and discovery, which have deadlines, and close the connections."""
-        self._closed = True
-        if pending := {*self._pipelines, *filter(None, [self._discovery])}:
+        """Wait for running commands and checks, which have deadlines, and close the connections."""
+        self._closed.set()
+        if pending := {*self._pipelines, *filter(None, [self._watcher])}:
             await asyncio.wait(pending)
         for threads in self._threads.values():
             await asyncio.to_thread(threads.shutdown)
-        await self._replace_client(None)
+        await self._replace_client(None, {})
 
     def _shard_for(self, key: bytes) -> Shard | None:
-        if self._closed or not isinstance(self._redis, RedisCluster):
+        if self._closed.is_set() or not isinstance(self._redis, RedisCluster):
             return self._shards.get("")
         try:
             node = self._redis.get_node_from_key(key)  # type: ignore[arg-type]  # it accepts bytes
         except SlotNotCoveredError:
+            self._stale = True
+            self._record_refusal("some of the Cluster's slots have no primary")
             return None
         return self._shard_of(node) if node else None
 
     def _shard_of(self, node: ClusterNode) -> Shard:
         if node.name not in self._shards:
             assert self._address is not None
-            address = self._address.peer(node.host, int(node.port))
-            self._shards[node.name] = Shard(address, self._budget_s, self._max_pause_s)
+            self._shards[node.name] = Shard(self._address.peer(node.host, int(node.port)))
         return self._shards[node.name]
 
     async def _send_pipeline(self, commands: Sequence[Command], shard: Shard, deadline: float) -> list[Any]:
@@ -225,9 +238,8 @@ class RedisClient:
     async def _round_trip(self, shard: Shard | None, send: Callable[[Shard, float], Awaitable[list[Any]]]) -> list[Any]:
         """Call ``send`` within the budget. Return its replies with None for each error, or no replies on failure."""
         started_at = time.monotonic()
-        if shard is None:
-            self._start_discovery()
-        if shard is None or self._closed or not shard.breaker.allows(self._purpose, started_at):
+        self._start_watcher()
+        if shard is None or shard.failure or self._closed.is_set():
             self.counts.skipped += 1
             return []
         self.counts.round_trips += 1
@@ -238,7 +250,6 @@ class RedisClient:
         except OSError as error:
             self._on_failure(shard, started_at, error)
             return []
-        shard.breaker.record_success()
         for index, reply in enumerate(replies):
             if isinstance(reply, ResponseError):
                 self._on_error_reply(shard, reply)
@@ -247,63 +258,145 @@ class RedisClient:
 
     def _on_failure(self, shard: Shard, started_at: float, error: OSError) -> None:
         self.counts.failed += 1
-        self._warn("%s: %s: %s", self._purpose, shard.address, str(error) or "timed out")
-        # If other calls got replies meanwhile, the server is only overloaded: leave the breaker closed.
-        if shard.last_reply_at < started_at and shard.breaker.state is not BreakerState.OPEN:
-            shard.breaker.trip(time.monotonic())
-        if self.is_cluster:
-            self._start_discovery(failed_node=str(shard.address))
+        if shard.closed or shard.failure:
+            return
+        reason = str(error) or "timed out"
+        if shard.last_reply_at < started_at:
+            shard.failure = reason
+            self._log_transition()
+        else:  # other calls got replies meanwhile, so the server may be only overloaded
+            self._warn("%s: %s: %s", self._purpose, shard.address, reason)
 
     def _on_error_reply(self, shard: Shard, error: ResponseError) -> None:
         self.counts.refused += 1
-        if error.status_code in _TOPOLOGY_ERRORS:
-            self._start_discovery()
-        else:
-            self._warn("%s: %s returned an error: %s", self._purpose, shard.address, error)
+        if shard.closed:
+            return
+        self._stale |= error.status_code in _FAILOVER_ERRORS
+        if error.status_code not in _REDIRECTS:
+            self._record_refusal(f"{shard.address} returned an error: {error_text(error)}")
+        elif not self.is_cluster:
+            self._record_refusal(f"{shard.address} is a Cluster node: allow this user CLUSTER SLOTS and COMMAND")
 
-    def _start_discovery(self, failed_node: str | None = None) -> None:
-        """Start discovery in the background, unless it is running or ran recently. ``failed_node`` is queried last."""
-        if self._address is not None and not self._closed and time.monotonic() >= self._next_discovery_at:
-            self._next_discovery_at = math.inf
-            self._discovery = asyncio.create_task(self._discover(self._address, failed_node), name="discover Redis")
+    def _record_refusal(self, reason: str) -> None:
+        self._refusal, self._refused_at = reason, time.monotonic()
+        self._log_transition()
 
-    async def _discover(self, address: Address, failed_node: str | None) -> None:
+    def _place(self) -> str:
+        return str(self._location.address if self._location else self._address or "")
+
+    def _trouble(self) -> str:
+        down = [
+            f"no response from {shard.address}: {shard.failure}" for shard in self._shards.values() if shard.failure
+        ]
+        refusal = self._refusal if time.monotonic() < self._refused_at + REFUSAL_SHOWN_S else ""
+        return "; ".join(down) or self._error or refusal
+
+    def _log_transition(self) -> None:
+        """Log the start and the end of an outage. The rate limit is for a server that keeps coming and going."""
+        trouble = self._trouble()
+        if trouble and not self._outage_logged:
+            self._warn("%s: %s: %s; continuing without Redis", self._purpose, self._place(), trouble)
+        elif self._outage_logged and not trouble:
+            self._warn("%s: %s: Redis is available again", self._purpose, self._place())
+            self._rejection_logged = False
+        self._outage_logged = bool(trouble)
+
+    def _start_watcher(self) -> None:
+        if self._watcher is None and self._address is not None and not self._closed.is_set():
+            self._watcher = asyncio.create_task(self._watch(self._address), name="watch Redis")
+            self._watcher.add_done_callback(lambda _: self._checked.set())
+
+    async def _watch(self, address: Address) -> None:
+        async with contextlib.aclosing(PrimaryLocator(address)) as locator:
+            while not self._closed.is_set():
+                next_check_at = time.monotonic() + self._check_interval_s
+                await self._check(locator)
+                self._log_transition()
+                self._checked.set()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(next_check_at - time.monotonic()):
+                        await self._closed.wait()
+
+    async def _check(self, locator: PrimaryLocator) -> None:
+        broken = self._stale or bool(self._error) or any(shard.failure for shard in self._shards.values())
+        self._stale = False
         try:
             with as_os_error():
-                async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
-                    if isinstance(self._redis, RedisCluster):
-                        await self._redis.nodes_manager.initialize(last_failed_node_name=failed_node)
-                    else:
-                        await self._connect(address)
+                if not isinstance(self._redis, RedisCluster):
+                    await self._follow_primary(locator, broken=broken)
+                elif broken:
+                    await self._refresh_cluster(self._redis)
         except OSError as error:
             self._error = str(error) or "timed out"
-            self._warn("%s: %s: %s; continuing without Redis", self._purpose, address, self._error)
-            self._pause_s = min(2 * self._pause_s, self._max_pause_s)
+            if isinstance(error, ServerRejectedError):  # unlike the outage that preceded it, this needs an operator
+                if self._outage_logged and not self._rejection_logged:
+                    log.warning("%s: %s: %s", self._purpose, self._place(), error)
+                self._rejection_logged = True
+                for shard in self._shards.values():
+                    shard.failure = shard.failure and self._error
         else:
             self._error = ""
-            self._pause_s = FIRST_PAUSE_S
-            if isinstance(self._redis, RedisCluster):  # primaries that remain keep their connections and breakers
-                primaries = {node.name: self._shard_of(node) for node in self._redis.get_primaries()}
-                for name in self._shards.keys() - primaries.keys():
-                    self._shards.pop(name).close()
-        self._next_discovery_at = time.monotonic() + self._pause_s
 
-    async def _connect(self, address: Address) -> None:
+    async def _follow_primary(self, locator: PrimaryLocator, *, broken: bool) -> None:
+        """Replace every connection if the primary failed or moved. New ones resolve its name again."""
+        if broken:
+            locator.next_sentinel()
+        previous = self._location
+        try:
+            location = await locator.locate()
+        except OSError as error:
+            if previous is None:
+                raise
+            self._warn("%s: %s; keeping the primary %s", self._purpose, error, previous.address)
+            location = previous
+        if previous is not None and not broken and not location.differs_from(previous):
+            self._location = previous if previous.ips else location
+            return
+        address = location.address
         server = await discover(address, DISCOVERY_TIMEOUT_S)
         for warning in () if self._redis else server.warnings:
             log.warning("%s: %s: %s", self._purpose, address, warning)
-        node_timeout_s = max(self._budget_s, MIN_NODE_TIMEOUT_S)
         if server.cluster_seed is not None:
-            await self._replace_client(await server.cluster_seed.cluster_client(node_timeout_s))
-        elif self._redis is None:
-            self._redis = address.standalone_client(node_timeout_s)
-            self._shards[""] = Shard(address, self._budget_s, self._max_pause_s)
+            async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
+                cluster = await server.cluster_seed.cluster_client(self._node_timeout_s)
+            await self._replace_client(cluster, {})
+            for node in cluster.get_primaries():
+                self._shard_of(node)
+            return
+        self._location, self._error = location, ""
+        if server.read_only:  # it still serves reads
+            self._stale = True
+            self._record_refusal(f"{address} is a read-only replica")
+        elif server.read_only is not None:
+            self._refusal = ""
+        await self._replace_client(address.standalone_client(self._node_timeout_s), {"": Shard(address)})
 
-    async def _replace_client(self, client: RedisCluster | None) -> None:
+    async def _refresh_cluster(self, cluster: RedisCluster) -> None:
+        """Reload the slot map, and probe the failed nodes that are still primaries."""
+        failed = next((name for name, shard in self._shards.items() if shard.failure), None)
+        async with asyncio.timeout(DISCOVERY_TIMEOUT_S + 2 * self._node_timeout_s):  # the seed may be silent
+            await cluster.nodes_manager.initialize(last_failed_node_name=failed)
+        primaries = {node.name: node for node in cluster.get_primaries()}
+        for name in self._shards.keys() - primaries.keys():
+            self._shards.pop(name).close()
+        await asyncio.gather(*(self._probe(node) for node in primaries.values() if self._shard_of(node).failure))
+
+    async def _probe(self, node: ClusterNode) -> None:
+        with contextlib.suppress(OSError), as_os_error():
+            async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
+                await node.disconnect_free_connections()
+                with contextlib.suppress(ResponseError):  # a refusal is a response too
+                    await node.execute_command("PING")
+            self._shards.pop(node.name).close()
+            self._shard_of(node)
+
+    async def _replace_client(self, client: Redis | RedisCluster | None, shards: dict[str, Shard]) -> None:
         previous = self._redis
-        self._redis = client
-        while self._shards:
-            self._shards.popitem()[1].close()
+        for shard in self._shards.values():
+            shard.close()
+        self._redis, self._shards = client, shards
         if previous is not None:
+            if self._pipelines:  # redis-py would reopen a connection that is closed under a command
+                await asyncio.wait(self._pipelines)
             with contextlib.suppress(OSError), as_os_error():  # closing a TLS connection can time out
                 await previous.aclose()

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -15,6 +15,7 @@ from redis.exceptions import ResponseError
 
 from paceline.redis_client.address import Address, ServerRejectedError, as_os_error
 from paceline.redis_client.local_server import MIN_VERSION
+from paceline.redis_client.locator import PrimaryLocator
 
 REPLICA_BUFFER_BYTES = 1 << 30
 SETTINGS = ("lazyfree-lazy-eviction", "client-output-buffer-limit", "cluster-require-full-coverage")
@@ -24,25 +25,48 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class ServerInfo:
-    cluster_seed: Address | None  # the server's TCP address if it belongs to a Cluster
+    address: Address  # with Sentinel, that of the primary
+    cluster_seed: Address | None  # a TCP address of the server's Cluster, if it belongs to one
     warnings: tuple[str, ...]
     evicts: bool  # whether any key may be evicted when the server is full
+    read_only: bool | None  # whether it is a replica that refuses writes; None if INFO is not permitted
 
 
 async def discover(address: Address, timeout_s: float) -> ServerInfo:
     """Inspect a server. Raises OSError if it does not respond in time, or ServerRejectedError if it is unusable."""
+    if address.sentinels:
+        async with aclosing(PrimaryLocator(address)) as locator:
+            address = (await locator.locate()).address
     settings: dict[Any, Any] = {}
     async with _temporary_client(address, timeout_s) as client:
         info = {name: str(value) for name, value in (await _read_info(client)).items()}
         check_version(info)
+        if info.get("redis_mode", info.get("server_mode")) == "sentinel":
+            raise ServerRejectedError(
+                "expected a data server, got a Sentinel: use redis+sentinel://HOST:PORT/MASTER_NAME"
+            )
         for name in SETTINGS:
             with suppress(ResponseError):  # many deployments forbid CONFIG
                 settings |= await client.config_get(name)
-    seed = None
-    if info.get("cluster_enabled") == "1":
-        seed = address if address.host else address.peer("localhost", int(info.get("tcp_port", 0)))
+        seed = await _cluster_seed(client, address, info)
     evicts = info.get("maxmemory") != "0" and info.get("maxmemory_policy", "").startswith("allkeys-")
-    return ServerInfo(seed, tuple(warnings(info, settings, private=address.private)), evicts)
+    read_only = info.get("slave_read_only") == "1" if info else None
+    return ServerInfo(address, seed, tuple(warnings(info, settings, private=address.private)), evicts, read_only)
+
+
+async def _cluster_seed(client: Redis, address: Address, info: Mapping[str, str]) -> Address | None:
+    if info.get("cluster_enabled") == "1":
+        return address if address.host else address.peer("localhost", int(info.get("tcp_port", 0)))
+    if info:
+        return None
+    try:  # without INFO, a Cluster is recognised by the command that its clients need anyway
+        slots = await client.execute_command("CLUSTER", "SLOTS")
+    except ResponseError:
+        return None
+    if not slots:
+        raise ConnectionError("the Cluster has no assigned slots")
+    host, port, *_ = slots[0][2]
+    return address if address.host else address.peer((host or b"localhost").decode(), port)
 
 
 @dataclass(frozen=True, slots=True)

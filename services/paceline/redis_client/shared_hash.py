@@ -8,7 +8,7 @@ from typing import Any
 
 from redis.exceptions import ResponseError
 
-from paceline.redis_client.address import Address, as_os_error
+from paceline.redis_client.address import Address, as_os_error, error_text
 from paceline.redis_client.discovery import discover, run_blocking
 
 TIMEOUT_S = 10.0
@@ -44,10 +44,10 @@ class RedisHash:
                 server = await discover(self._address, TIMEOUT_S)
                 self._durable = not server.evicts
                 seed = server.cluster_seed
-                client = await seed.cluster_client(TIMEOUT_S) if seed else self._address.standalone_client(TIMEOUT_S)
+                client = await seed.cluster_client(TIMEOUT_S) if seed else server.address.standalone_client(TIMEOUT_S)
                 try:
                     return await client.execute_command(command, self._name, *args)
                 except ResponseError as error:
-                    raise ConnectionError(f"{self._address} returned an error: {error}") from error
+                    raise ConnectionError(f"{self._address} returned an error: {error_text(error)}") from None
                 finally:
                     await client.aclose()

@@ -14,7 +14,7 @@ import hmac
 import json
 import logging
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -27,13 +27,15 @@ from paceline.runtime.ports import authority, is_everywhere
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Trust
 from paceline.runtime.worker import WorkerService
-from paceline.types.workers import Member, Side
+from paceline.types.workers import CacheTier, Member, Side
 
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 0.5
 TTL_S = 5.0
 BUDGET_S = 1.0
+
+OnState = Callable[[CacheTier], None]
 
 
 class HeartbeatRegistry:
@@ -51,6 +53,9 @@ class HeartbeatRegistry:
         key, body = self._key(member.address), json.dumps(fields | details).encode()
         entry = self._trust.signature(body) + b" " + body
         await self._client.execute([("PSETEX", key, round(1e3 * ttl_s), entry), ("SADD", self._set_key, key)])
+
+    def state(self) -> CacheTier:
+        return self._client.state()
 
     async def remove(self, address: str) -> None:
         await self._client.execute([("UNLINK", self._key(address))])
@@ -87,7 +92,7 @@ class HeartbeatRegistry:
 @asynccontextmanager
 async def open_registry(config: RedisRegistry, trust: Trust) -> AsyncIterator[HeartbeatRegistry]:
     """Open the registry. If Redis is unreachable, later calls retry the connection."""
-    client = RedisClient(config.redis, budget_s=BUDGET_S, max_pause_s=BUDGET_S, purpose="registry")
+    client = RedisClient(config.redis, budget_s=BUDGET_S, max_pause_s=INTERVAL_S, purpose="registry")
     try:
         await client.start()
         yield HeartbeatRegistry(client, config.name, trust)
@@ -95,12 +100,16 @@ async def open_registry(config: RedisRegistry, trust: Trust) -> AsyncIterator[He
         await client.close()
 
 
-async def members(config: RedisRegistry, trust: Trust) -> AsyncGenerator[frozenset[Member], None]:
-    """Yield the set of workers whenever it changes."""
+async def members(
+    config: RedisRegistry, trust: Trust, on_state: OnState | None = None
+) -> AsyncGenerator[frozenset[Member], None]:
+    """Yield the set of workers whenever it changes. ``on_state`` receives the state of Redis after every poll."""
     async with open_registry(config, trust) as registry:
         last = None
         while True:
             current = await registry.read()
+            if on_state is not None:
+                on_state(registry.state())
             if current is not None and current != last:
                 yield (last := current)
             await asyncio.sleep(INTERVAL_S)

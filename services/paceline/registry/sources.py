@@ -16,14 +16,16 @@ from paceline.runtime.trust import Trust
 from paceline.types.workers import Member, Side
 
 
-async def members(config: RouterConfig, trust: Trust) -> AsyncGenerator[frozenset[Member], None]:
+async def members(
+    config: RouterConfig, trust: Trust, on_redis_state: heartbeats.OnState | None = None
+) -> AsyncGenerator[frozenset[Member], None]:
     """Yield the static workers immediately, then their union with the registry's workers on every update."""
     pools = (Side.VERIFIER, config.verifiers), (Side.DRAFT, config.drafts)
     static = frozenset(Member(side, address) for side, addresses in pools for address in addresses)
     yield static
     registry = config.registry
     if registry.redis:
-        source = heartbeats.members(registry, trust)
+        source = heartbeats.members(registry, trust, on_redis_state)
     elif registry.selector:  # imported lazily in a thread, because the Kubernetes client takes a second to load
         slices = await asyncio.to_thread(importlib.import_module, "paceline.registry.endpoint_slices")
         source = slices.members(registry.selector)

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from paceline.redis_client.client import RedisClient
 from paceline.redis_client.keyspace import PLACEMENT_PREFIX, Keyspace
 from paceline.rounds.affinity import HASH_BLOCK_TOKENS, prefix_hashes
+from paceline.types.workers import CacheTier
 
 BUDGET_S = 0.05
 TTL_S = 3600.0
@@ -24,13 +25,16 @@ class AffinityIndex:
     """No method raises or takes longer than ``budget_s``."""
 
     def __init__(self, url: str, *, budget_s: float = BUDGET_S) -> None:
-        self._redis = RedisClient(url, budget_s=budget_s)
+        self._redis = RedisClient(url, budget_s=budget_s, purpose="affinity")
         self._store = Keyspace(self._redis, PLACEMENT_PREFIX, ttl_s=TTL_S)
         self._writes: set[asyncio.Task[bool]] = set()
 
     async def start(self) -> None:
         """Connect to Redis. A server that is down now is found later."""
         await self._redis.start()
+
+    def state(self) -> CacheTier:
+        return self._redis.state()
 
     async def lookup(self, tenant: str, prompt: Sequence[int]) -> dict[str, int]:
         """Return the probable number of cached prompt tokens by verifier address, in one round trip."""
