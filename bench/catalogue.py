@@ -58,6 +58,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "portable": Run("tests.acceptance.portable", "Portable kernel variants generate the same tokens"),
         "chaos": Run("tests.acceptance.chaos", "No response is lost while processes are killed"),
         "cache_faults": Run("tests.acceptance.cache_faults", "A failing Redis costs only time"),
+        "redis_failover": Run("tests.acceptance.redis_failover", "Writes resume within 5 s of a Redis failover"),
         "hostile": Run("tests.acceptance.hostile", "Malformed and abusive requests affect no other client"),
         "fleet": Run("tests.acceptance.fleet", "No token is lost while a mutual-TLS fleet changes"),
         "autoscale_fleet": Run("tests.acceptance.autoscale_fleet", "The autoscaler follows load on real processes"),

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from paceline.redis_client.client import RedisClient
+from paceline.redis_client.client import CHECK_INTERVAL_S, RedisClient
 from paceline.redis_client.local_server import LocalRedisServer, find_program
 from paceline.types.errors import Unavailable
 
@@ -32,9 +32,11 @@ async def redis_server(*options: str, max_bytes: int = MAX_BYTES) -> AsyncIterat
 
 
 @asynccontextmanager
-async def redis_client(url: str, *, budget_s: float = PATIENCE_S) -> AsyncIterator[RedisClient]:
+async def redis_client(
+    url: str, *, budget_s: float = PATIENCE_S, max_pause_s: float = CHECK_INTERVAL_S
+) -> AsyncIterator[RedisClient]:
     """A started client. The default budget is long enough for a slow machine."""
-    client = RedisClient(url, budget_s=budget_s)
+    client = RedisClient(url, budget_s=budget_s, max_pause_s=max_pause_s)
     try:
         await client.start()
         yield client

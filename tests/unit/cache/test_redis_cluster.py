@@ -5,38 +5,36 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import socket
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from contextlib import suppress
 
-import psutil
 import pytest
 from paceline.cache.blocks import seal, unseal
 from paceline.cache.redis_store import RedisStore
 from paceline.redis_client.keyspace import KEY_DIGEST_BYTES, RECORD_PREFIX, Keyspace
-from paceline.redis_client.local_server import LocalRedisServer
 from paceline.redis_client.shared_hash import RedisHash
 from paceline.registry.heartbeats import HeartbeatRegistry
 from paceline.runtime.trust import OPEN
 from paceline.types.workers import Member, Side
-from redis import Redis
-from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
+from redis.crc import key_slot
 
-from tests.redis_servers import redis_client, redis_server
+from tests.redis_deployments import CLUSTER_MASTERS as MASTERS
+from tests.redis_deployments import Fault, Node, cluster, free_endpoints, initial_master
+from tests.redis_servers import redis_client
 from tests.waiting import FOREVER_S, bounded, until
 
 pytestmark = pytest.mark.e2e
 
-MASTERS = 3
 KILLED = 2
 CLIENTS = 8
-NODE_TIMEOUT_MS = 1000
-BUS_PORT_OFFSET = 10_000  # the Cluster bus port is this much higher than the client port
+USER_WITHOUT_INFO = ("--user", "app", "on", ">data", "~*", "+@all", "-info")
 
 
 async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> None:
     keys = [random.Random(seed).randbytes(32) for seed in range(512)]
-    async with cluster() as (servers, ports), redis_client(f"redis://127.0.0.1:{ports[0]}") as client:
+    async with (
+        cluster(free_endpoints(2 * MASTERS), *USER_WITHOUT_INFO) as servers,
+        redis_client(f"redis://app:data@127.0.0.1:{servers[0].port}") as client,
+    ):
         store = RedisStore(client)
         assert len(client._shards) == MASTERS
         for key in keys[:50]:
@@ -65,7 +63,7 @@ async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> N
         try:
             await until(lambda: client.counts.round_trips > 1000, "load")
             assert not misses
-            await master.stop()
+            await master.fail(Fault.KILLED)
 
             async def all_back() -> bool:
                 return await store.match_prefix(keys[:50]) == 50
@@ -82,9 +80,9 @@ async def test_lookups_take_one_round_trip_per_shard_and_survive_failover() -> N
 async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> None:
     keys = [random.Random(seed).randbytes(32) for seed in range(64)]
     values = {key: (key,) for key in keys}
-    async with cluster() as (servers, ports):
-        url = f"redis://127.0.0.1:{ports[0]}"
-        table = RedisHash(servers[1].url, b"table")  # a Unix socket can be the seed too
+    async with cluster(free_endpoints(2 * MASTERS)) as servers:
+        url = f"redis://127.0.0.1:{servers[0].port}"
+        table = RedisHash(servers[1].server.url, b"table")  # a Unix socket can be the seed too
         table.put(b"field", b"value")
         assert table.entries() == {b"field": b"value"}
 
@@ -95,8 +93,8 @@ async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> N
 
             moved, migrating, *_ = (key for key in keys if initial_master(slot(key)) == 0)
             move_slot(servers, slot(moved), 0, 1)
-            send(servers[1], "CLUSTER", "SETSLOT", slot(migrating), "IMPORTING", send(servers[0], "CLUSTER MYID"))
-            send(servers[0], "CLUSTER", "SETSLOT", slot(migrating), "MIGRATING", send(servers[1], "CLUSTER MYID"))
+            servers[1].send("CLUSTER", "SETSLOT", slot(migrating), "IMPORTING", servers[0].send("CLUSTER MYID"))
+            servers[0].send("CLUSTER", "SETSLOT", slot(migrating), "MIGRATING", servers[1].send("CLUSTER MYID"))
             assert await Keyspace(client, RECORD_PREFIX).put(values)
             assert await Keyspace(client, RECORD_PREFIX).find(keys) == keys
             assert client.counts.failed == client.counts.refused == 0
@@ -107,8 +105,7 @@ async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> N
         keys = [key for key in keys if key not in {moved, migrating}]
         async with redis_client(url, budget_s=0.5) as client:
             keyspace = Keyspace(client, RECORD_PREFIX)
-            seed = psutil.Process(int(send(servers[0], "INFO").split("'process_id': ")[1].split(",")[0]))
-            seed.suspend()
+            await servers[0].fail(Fault.FROZEN)
             try:
                 assert await bounded(keyspace.find(keys)) == [
                     key if initial_master(slot(key)) else None for key in keys
@@ -118,8 +115,9 @@ async def test_small_commands_follow_redirects_and_survive_a_stalled_seed() -> N
                     return await keyspace.find(keys) == keys
 
                 await until(failed_over)
+                await until(lambda: not client.state().trouble)
             finally:
-                seed.resume()
+                await servers[0].revive()
 
 
 async def generate_load(store: RedisStore, keys: list[bytes], misses: list[int]) -> None:
@@ -139,65 +137,11 @@ def slot(key: bytes) -> int:
     return key_slot(RECORD_PREFIX + key[:KEY_DIGEST_BYTES])
 
 
-def initial_master(number: int) -> int:
-    """Return the index of the master that initially owns a slot."""
-    return number * MASTERS // REDIS_CLUSTER_HASH_SLOTS
+def replication_offset(node: Node) -> int:
+    return node.send("INFO")["master_repl_offset"]
 
 
-def send(server: LocalRedisServer, *words: object) -> str:
-    with closing(Redis.from_url(server.url, protocol=2, decode_responses=True)) as client:
-        return str(client.execute_command(*words))
-
-
-def replication_offset(server: LocalRedisServer) -> str:
-    """Return the server's replication offset."""
-    return send(server, "INFO", "replication").split("'master_repl_offset': ")[1].split(",")[0]
-
-
-def move_slot(servers: list[LocalRedisServer], number: int, source: int, target: int) -> None:
-    name = send(servers[target], "CLUSTER MYID")
+def move_slot(servers: list[Node], number: int, source: int, target: int) -> None:
+    name = servers[target].send("CLUSTER MYID")
     for server in (servers[target], servers[source]):
-        send(server, "CLUSTER", "SETSLOT", number, "NODE", name)
-
-
-@asynccontextmanager
-async def cluster() -> AsyncIterator[tuple[list[LocalRedisServer], list[int]]]:
-    """Yield the servers (the masters, then their replicas in the same order) and their ports."""
-    settings = {
-        "bind": "127.0.0.1", "cluster-enabled": "yes", "cluster-require-full-coverage": "no",
-        "cluster-node-timeout": str(NODE_TIMEOUT_MS), "repl-diskless-sync-delay": "0",
-    }  # fmt: skip
-    options = [part for name, value in settings.items() for part in (f"--{name}", value)]
-    async with AsyncExitStack() as stack:
-        ports = [free_port() for _ in range(2 * MASTERS)]
-        servers = [await stack.enter_async_context(redis_server(*options, "--port", str(port))) for port in ports]
-        for number, server in enumerate(servers[:MASTERS]):
-            slots = [item for item in range(REDIS_CLUSTER_HASH_SLOTS) if initial_master(item) == number]
-            send(server, "CLUSTER", "ADDSLOTS", *slots)
-            send(server, "CLUSTER", "SET-CONFIG-EPOCH", number + 1)
-        for port in ports[1:]:
-            send(servers[0], "CLUSTER", "MEET", "127.0.0.1", port)
-
-        def agreed() -> bool:
-            states = [send(server, "CLUSTER INFO") for server in servers]
-            return all("cluster_state': 'ok'" in item and "slots_ok': '16384'" in item for item in states)
-
-        await until(agreed, "a Cluster", lambda: send(servers[0], "CLUSTER INFO"))
-        for master, replica in zip(servers, servers[MASTERS:], strict=False):
-            send(replica, "CLUSTER", "REPLICATE", send(master, "CLUSTER MYID"))
-
-        def linked() -> bool:
-            return all("'master_link_status': 'up'" in send(item, "INFO", "replication") for item in servers[MASTERS:])
-
-        await until(linked, "replicas")
-        yield servers, ports
-
-
-def free_port() -> int:
-    """Return a free port whose bus port is free too."""
-    while True:
-        with socket.socket() as one, socket.socket() as other, suppress(OSError, OverflowError):
-            one.bind(("127.0.0.1", 0))
-            port = int(one.getsockname()[1])
-            other.bind(("127.0.0.1", port + BUS_PORT_OFFSET))
-            return port
+        server.send("CLUSTER", "SETSLOT", number, "NODE", name)

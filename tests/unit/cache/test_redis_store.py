@@ -250,7 +250,7 @@ async def test_close_waits_for_running_writes() -> None:
         assert not await store.put(KEYS[0], record(KEYS[0]), None)
 
 
-async def test_a_stalled_lookup_opens_the_breaker_and_its_late_reply_is_discarded() -> None:
+async def test_a_stalled_lookup_marks_the_server_down_and_its_late_reply_is_discarded() -> None:
     async with redis_server() as server, redis_client(server.url) as patient:
         await RedisIndex(patient).publish(LOCATIONS)
         process = psutil.Process(await pid(patient))
@@ -271,7 +271,7 @@ async def test_a_stalled_lookup_opens_the_breaker_and_its_late_reply_is_discarde
             await until(found)
 
 
-async def test_a_blocked_event_loop_does_not_open_the_breaker() -> None:
+async def test_a_blocked_event_loop_does_not_mark_the_server_down() -> None:
     async with redis_server() as server, redis_client(server.url, budget_s=BUDGET_S) as client:
         lookup = asyncio.create_task(RedisIndex(client).find(KEYS))
         while not client.counts.round_trips:  # noqa: ASYNC110

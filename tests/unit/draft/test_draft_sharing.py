@@ -21,9 +21,9 @@ ANN = ContinuationScope("ann", "of the target's tokenizer")
 
 
 @asynccontextmanager
-async def sharing(url: str) -> AsyncIterator[RedisHistory]:
+async def sharing(url: str, *, budget_s: float = PATIENCE_S) -> AsyncIterator[RedisHistory]:
     """Run one worker's side of the sharing."""
-    shared = RedisHistory(url, budget_s=PATIENCE_S, ttl_s=FOREVER_S)
+    shared = RedisHistory(url, budget_s=budget_s, ttl_s=FOREVER_S)
     working = asyncio.create_task(shared.run())
     try:
         yield shared
