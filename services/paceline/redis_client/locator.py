@@ -12,6 +12,7 @@ from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from paceline.redis_client.address import Address, as_os_error
 
@@ -57,7 +58,7 @@ class PrimaryLocator:
             try:
                 with as_os_error(credentials="sentinel_username and sentinel_password"):
                     async with asyncio.timeout(TIMEOUT_S):
-                        found = await client.sentinel_get_master_addr_by_name(self._address.master_name)
+                        found: Any = await client.sentinel_get_master_addr_by_name(self._address.master_name)
                     if found:
                         return self._address.peer(found[0].decode(), int(found[1]))
                 errors.append(f"{sentinel}: unknown master name")
