@@ -5,9 +5,10 @@ use real Redis servers for the registry, the prefix cache, affinity and continua
 flight. The primary then fails in several ways. In a Cluster, it is both the seed and the registry's shard, and the
 user may not run INFO. After each failover the router is killed and restarted, while the old primary is still faulty.
 
-Times are taken from the new primary's MONITOR: from the first write that it accepts, which a probe attempts every
-20 ms, to each user's first write. For the registry, that is the last of the three workers. Names are repointed in a
-private copy of /etc/hosts, which needs Linux and `unshare`. --quick restarts the router once per mode.
+A probe tries to write to the replica every 10 ms. Times run from its last refused attempt to each user's first write in
+the new primary's MONITOR, so they are upper bounds. For the registry, the slowest of the three workers counts. Names
+are repointed in a private copy of /etc/hosts, which needs Linux and `unshare`. --quick restarts the router once per
+mode.
 
 The bars:
 - all four users write to the new primary within 5 s;
@@ -27,6 +28,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from argparse import Namespace
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -65,6 +67,7 @@ GRPC_PORT = 9000
 HTTP_PORT = 8000
 NUM_CLIENTS = 4
 RESPONSES_PER_MODE = 100  # at least
+PROBE_INTERVAL_S = 0.01
 PROBE_KEY = "probe:{default}"  # in the registry's slot
 KEY_PREFIXES = {
     "registry": [f"paceline:{{default}}:{host}:" for host in WORKERS],
@@ -195,22 +198,23 @@ def new_prompts_client(sdk: AsyncClient) -> ProbeClient:
 
 async def seconds_until_writes(node: Node) -> dict[str, float]:
     """Wait until a node accepts writes. Return how much later each user wrote to it, or infinity."""
+    promoted_after = attempted_at = time.time()  # MONITOR reports wall-clock time
+    async with asyncio.timeout(DEADLINE_S):
+        while not node.accepts("SET", PROBE_KEY, 1):
+            promoted_after = attempted_at
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            attempted_at = time.time()
+    # Only now, because Sentinel disconnects all clients of the replica that it promotes.
     reader, writer = await asyncio.open_unix_connection(node.path, limit=1 << 26)
-    with closing(writer):
+    waiting = {prefix for prefixes in KEY_PREFIXES.values() for prefix in prefixes}
+    delays: dict[str, float] = {}
+    with closing(writer), suppress(TimeoutError):
         writer.write(b"MONITOR\r\n")
-        await reader.readline()
-        await wait_until(lambda: node.accepts("SET", PROBE_KEY, 1), "a promotion")
-        waiting = {prefix for prefixes in KEY_PREFIXES.values() for prefix in prefixes}
-        promoted_at, delays = None, {}
-        with suppress(TimeoutError):
-            async with asyncio.timeout(GIVE_UP_S):
-                while waiting:
-                    write = _WRITE.match((await reader.readuntil()).decode())
-                    if write and promoted_at is None and write[2].startswith(PROBE_KEY):
-                        promoted_at = float(write[1])
-                    elif write and promoted_at is not None:  # earlier writes were replicated from the old primary
-                        delays |= dict.fromkeys(filter(write[2].startswith, waiting), float(write[1]) - promoted_at)
-                        waiting -= delays.keys()
+        async with asyncio.timeout(GIVE_UP_S):
+            while waiting:
+                if write := _WRITE.match((await reader.readuntil()).decode()):
+                    delays |= dict.fromkeys(filter(write[2].startswith, waiting), float(write[1]) - promoted_after)
+                    waiting -= delays.keys()
     return {user: max(delays.get(key, math.inf) for key in prefixes) for user, prefixes in KEY_PREFIXES.items()}
 
 
@@ -221,7 +225,6 @@ async def fail_over(redis: Deployment, fault: Fault, outage_s: float) -> dict[st
     await redis.primary.fail(fault)
     if isinstance(redis, deployments.OneName) and fault in {Fault.KILLED, Fault.FROZEN}:
         await asyncio.sleep(outage_s)
-    await asyncio.sleep(0.1)  # the replica must not monitor the replicated probe
     delays, _ = await asyncio.gather(seconds_until_writes(redis.replica), redis.promote(fault))
     return delays
 
