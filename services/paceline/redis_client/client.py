@@ -35,6 +35,7 @@ DISCOVERY_TIMEOUT_S = 2.0
 MIN_NODE_TIMEOUT_S = 0.5  # after this long, or one budget if that is longer, a refresh tries the next node
 CHECK_INTERVAL_S = 1.0  # has no backoff, which would add to the duration of every failover
 REFUSAL_SHOWN_S = 5.0  # how long an error reply stays in the status
+OUTAGE_LOG_INTERVAL_S = 10.0  # bounds the log of a server that keeps coming and going
 MAX_PIPELINES = 8  # concurrent pipelines, and hence redis-py connections, per shard
 BULK_THREADS = {"read": 4, "write": 2}  # separate pools, so that reads never wait for writes
 _REDIRECTS = {"MOVED", "ASK"}
@@ -134,6 +135,7 @@ class RedisClient:
         self._refusal = ""  # the last error reply
         self._refused_at = -math.inf
         self._outage_logged = False
+        self._next_outage_log_at = -math.inf
         self._rejection_logged = False
         try:
             self._address = Address.parse(url, purpose)
@@ -292,14 +294,14 @@ class RedisClient:
         return "; ".join(down) or self._error or refusal
 
     def _log_transition(self) -> None:
-        """Log the start and the end of an outage. The rate limit is for a server that keeps coming and going."""
-        trouble = self._trouble()
-        if trouble and not self._outage_logged:
-            self._warn("%s: %s: %s; continuing without Redis", self._purpose, self._place(), trouble)
+        """Log the start and the end of an outage. One that closely follows another is logged later, if it lasts."""
+        trouble, now = self._trouble(), time.monotonic()
+        if trouble and not self._outage_logged and now >= self._next_outage_log_at:
+            log.warning("%s: %s: %s; continuing without Redis", self._purpose, self._place(), trouble)
+            self._outage_logged, self._next_outage_log_at = True, now + OUTAGE_LOG_INTERVAL_S
         elif self._outage_logged and not trouble:
-            self._warn("%s: %s: Redis is available again", self._purpose, self._place())
-            self._rejection_logged = False
-        self._outage_logged = bool(trouble)
+            log.warning("%s: %s: Redis is available again", self._purpose, self._place())
+            self._outage_logged = self._rejection_logged = False
 
     def _start_watcher(self) -> None:
         if self._watcher is None and self._address is not None and not self._closed.is_set():
