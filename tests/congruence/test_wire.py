@@ -146,7 +146,10 @@ def verdicts(draw: st.DrawFn) -> Verdict:
     )
 
 
-draft_tasks = st.builds(DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, st.lists(u64).map(tuple))
+proposer_limits = st.lists(st.tuples(st.text(), u32)).map(tuple)
+draft_tasks = st.builds(
+    DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, st.lists(u64).map(tuple), proposer_limits
+)
 draft_results = st.builds(DraftResult, fences, proposals() | resyncs, timings)
 # Confidences are not sent to the verifier. The router uses them to choose which drafts to send.
 sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=()))

@@ -39,7 +39,8 @@ class PendingTask:
         fence = self.task.fence
         task = self.task
         prices = Prices(task.token_us / US_PER_S, tuple(row_us / US_PER_S for row_us in task.rows_us or (task.row_us,)))
-        return DraftRequest(fence.session_id, fence.base_len, self.max_tokens, self.deadline_s - now, prices)
+        budget_s, limits = self.deadline_s - now, task.proposer_limits
+        return DraftRequest(fence.session_id, fence.base_len, self.max_tokens, budget_s, prices, proposer_limits=limits)
 
     def timing(self, started_s: float, ended_s: float, now: float) -> Timing:
         """Return the queue, compute and total times of a task whose result is sent at ``now``."""

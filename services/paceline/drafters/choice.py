@@ -4,7 +4,8 @@ Lookups cost almost nothing, so they run first. The model runs only if it is exp
 that guess as a hint: tokens on which both agree are more likely to be accepted, so it drafts further. The proposal with
 the higher expected gain is sent, under the name of the drafter that made it.
 
-In rejection mode the choice is made before the model draws anything.
+In rejection mode the choice is made before the model draws anything. A guardrail can cap or disable each of the
+drafters separately, and the others then compete without it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from paceline.drafters.interface import (
     LookupDrafter,
     PrefillingDrafter,
 )
-from paceline.types.messages import Proposal
+from paceline.types.messages import EMPTY_PROPOSAL, Proposal
 
 NAME = "auto"
 _MATCH_EDGES = (3, 4, 6, 9, 17)  # between buckets of a lookup's match length
@@ -103,10 +104,16 @@ class ChoiceDrafter:
         guesses = {request.session_id: self._best_guess(request, found) for request, *found in looked_up}
         if self._model is None:
             return [guess.proposal.prefix(guess.length) for guess in guesses.values()]
-        drafts = self._model.propose([_with_hint(request, guesses.get(request.session_id)) for request in requests])
+        allowed = [
+            _model_request(request, max_tokens, guesses.get(request.session_id))
+            for request in requests
+            if (max_tokens := _max_tokens(request, self.model_id))
+        ]
+        proposals = self._model.propose(allowed) if allowed else []
+        drafts = {request.session_id: draft for request, draft in zip(allowed, proposals, strict=True)}
         return [
-            _better(request, draft, guesses.get(request.session_id))
-            for request, draft in zip(requests, drafts, strict=True)
+            _better(request, drafts.get(request.session_id, EMPTY_PROPOSAL), guesses.get(request.session_id))
+            for request in requests
         ]
 
     def _best_guess(self, request: DraftRequest, found: Sequence[Lookup]) -> _Guess:
@@ -114,12 +121,13 @@ class ChoiceDrafter:
         guesses = []
         for lookup, acceptance in zip(found, state.acceptance, strict=True):
             acceptance.begin_round(state.session.tokens, request.base_len)
+            proposal = lookup.proposal
+            if request.proposer_limits:
+                proposal = proposal.prefix(_max_tokens(request, proposal.proposer_model_id))
             # Every accepted token makes the match one longer.
-            matches = enumerate(lookup.proposal.tokens, lookup.match_len)
+            matches = enumerate(proposal.tokens, lookup.match_len)
             confidence = tuple(acceptance.add(token, bisect_right(_MATCH_EDGES, length)) for length, token in matches)
-            guesses.append(
-                _Guess(replace(lookup.proposal, confidence=confidence), *request.prices.best_prefix(confidence))
-            )
+            guesses.append(_Guess(replace(proposal, confidence=confidence), *request.prices.best_prefix(confidence)))
         return max(guesses, key=lambda guess: guess.gain)
 
 
@@ -151,10 +159,16 @@ def create_auto_drafter(model: Drafter | None, *lookups: LookupDrafter) -> Choic
     return ChoiceDrafter(model, *lookups)
 
 
-def _with_hint(request: DraftRequest, guess: _Guess | None) -> DraftRequest:
+def _max_tokens(request: DraftRequest, model_id: str) -> int:
+    return min(request.max_tokens, dict(request.proposer_limits).get(model_id, request.max_tokens))
+
+
+def _model_request(request: DraftRequest, max_tokens: int, guess: _Guess | None) -> DraftRequest:
+    if max_tokens < request.max_tokens:
+        request = replace(request, max_tokens=max_tokens)
     if guess is None or not guess.proposal.tokens:
         return request
-    return replace(request, hint=guess.proposal.tokens, alternative_gain=guess.gain)
+    return replace(request, hint=guess.proposal.tokens[:max_tokens], alternative_gain=guess.gain)
 
 
 def _better(request: DraftRequest, draft: Proposal, guess: _Guess | None) -> Proposal:

@@ -64,6 +64,7 @@ class DraftRequest:
     prices: Prices = FREE
     hint: tuple[int, ...] = ()  # a lookup's guess at the same positions
     alternative_gain: float = 0.0  # expected net gain of that guess, in tokens; a model that cannot beat it is not run
+    proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
 
     def __post_init__(self) -> None:
         assert self.base_len > 0, self

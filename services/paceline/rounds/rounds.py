@@ -53,7 +53,7 @@ from paceline.rounds.pending_draft import PendingDraft
 from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.pricing import FREE
 from paceline.rounds.session import Lease, Phase, Session, SessionSpec
-from paceline.rounds.steering import Restriction, Scope, Steering
+from paceline.rounds.steering import DraftLimits, Scope, Steering
 from paceline.rounds.workers import KnownDraftWorker, KnownVerifier, Workers
 from paceline.types.errors import (
     DeadlineExceeded,
@@ -82,9 +82,9 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.params import MAX_DRAFT_TOKENS, SpeculationMode
+from paceline.types.params import SpeculationMode
 from paceline.types.requests import Committed, Completed, Started, Waits
-from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.types.workers import AUTO, DrafterInfo, DraftInfo, Side, VerifierInfo
 
 log = logging.getLogger(__name__)
 
@@ -419,8 +419,8 @@ class Rounds:
         if found is None:
             self._schedule_placement(session, Side.DRAFT, now + self.policy.retry_max_s)
             return
-        limit = self._restriction(session, found[1])
-        fallback = self._select_drafter(session, limit.fallback) if limit is not None and limit.fallback else None
+        instead = self._limits(session, found[0].address, found[1]).fallback
+        fallback = self._select_drafter(session, instead) if instead else None
         worker, drafter = fallback or found
         stats = self._drafter_stats.setdefault((session.model.model_id, drafter), DrafterStats())
         if session.controller is None or session.controller.stats is not stats:
@@ -429,8 +429,7 @@ class Rounds:
         session.draft = self._open(session, worker, drafter.name)
         session.draft.drafter = drafter
         session.draft.is_fallback = fallback is not None
-        if (limit := self._restriction(session, drafter)) is not None:
-            session.draft.max_k = limit.max_k
+        session.draft.limits = self._limits(session, worker.address, drafter)
         if drafter.needs_features:
             session.draft.feed = Feed(worker.address, worker.info.incarnation, session.epoch, drafter.projector)
 
@@ -438,9 +437,10 @@ class Rounds:
         deprioritised = self._steering.deprioritised(session.session_id)
         return self.workers.select_drafter(self._model_of(session), name, deprioritised)
 
-    def _restriction(self, session: Session, drafter: DrafterInfo) -> Restriction | None:
-        spec = session.spec
-        return self._steering.strictest(Scope(drafter.model_id, session.model.model_id, spec.tenant, spec.domain))
+    def _limits(self, session: Session, address: str, drafter: DrafterInfo) -> DraftLimits:
+        scope = Scope(drafter.model_id, session.model.model_id, session.spec.tenant, session.spec.domain)
+        lookups_only = self.workers.draft_workers[address].info.fallback_drafter
+        return self._steering.limits(scope, with_lookups=drafter.name in (AUTO, lookups_only))
 
     def steer(self, steering: Steering, now: float) -> None:
         """Apply new guardrail decisions from each session's next round on, switching drafters where necessary."""
@@ -450,10 +450,9 @@ class Rounds:
         for session in self.sessions.values():
             lease = session.draft
             if lease is not None and lease.drafter is not None:
-                limit = self._restriction(session, lease.drafter)
-                lease.max_k = MAX_DRAFT_TOKENS if limit is None else limit.max_k
+                lease.limits = self._limits(session, lease.worker, lease.drafter)
                 deprioritised = lease.drafter.model_id in steering.deprioritised(session.session_id)
-                if lease.is_fallback or deprioritised or (limit is not None and limit.fallback):
+                if lease.is_fallback or deprioritised or lease.limits.fallback:
                     self._switch_draft_worker(session, now, release=True)
         self._dispatch(now)
 
@@ -656,7 +655,7 @@ class Rounds:
             return False
         controller = session.controller
         assert controller is not None, "a draft lease always has a controller"
-        max_tokens = min(lease.max_k, self._max_draft_tokens(session, worker))
+        max_tokens = min(lease.limits.max_k, self._max_draft_tokens(session, worker))
         prices = FREE
         is_auto = session.spec.speculation.mode is SpeculationMode.AUTO
         if session.rounds_on_verifier == 0 and (is_auto or not session.model.capabilities.drafts_in_prefill):
@@ -682,6 +681,7 @@ class Rounds:
             token_us=int(prices.token_s * 1e6),
             row_us=sum(rows_us) // len(rows_us),
             rows_us=rows_us,
+            proposer_limits=lease.limits.by_proposer,
             trace=session.trace,
         )
         self._actions.drafts[lease.worker].append(task)
@@ -730,6 +730,9 @@ class Rounds:
             session.network_us += _network_us(elapsed_s, result.timing)
             fits = len(result.outcome.tokens) <= session.num_requested_tokens
             proposal = truncate_to_vocab(result.outcome, session.model.vocab_size) if fits else EMPTY_PROPOSAL
+            for model_id, max_k in lease.limits.by_proposer:  # an older worker ignores these limits
+                if model_id == proposal.proposer_model_id:
+                    proposal = proposal.prefix(max_k)
             self._finish_drafting(session, proposal, now)
         else:
             self._count_late_drafts(result.outcome)
@@ -763,7 +766,7 @@ class Rounds:
         session.sent_at = now
         session.verify_fence = session.fence(session.verifier)
         feed = session.draft.feed if session.draft is not None else None
-        disabled = session.draft is not None and not session.draft.max_k
+        disabled = session.draft is not None and session.draft.limits.model_disabled
         features_later = disabled or (session.controller is not None and not session.controller.speculates)
         if feed is not None and session.spec.speculation.mode is SpeculationMode.AUTO:
             features_later = features_later or cohorts.costs.compute_bound

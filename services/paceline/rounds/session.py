@@ -9,12 +9,13 @@ from enum import StrEnum
 from paceline.rounds.affinity import prefix_hashes
 from paceline.rounds.controller import SpeculationController
 from paceline.rounds.pending_draft import PendingDraft
+from paceline.rounds.steering import UNLIMITED, DraftLimits
 from paceline.types.capabilities import required_options
 from paceline.types.errors import PacelineError
 from paceline.types.facts import UNPAIRED, Pairing
 from paceline.types.features import Feed
 from paceline.types.messages import EMPTY_PROPOSAL, NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
-from paceline.types.params import MAX_DRAFT_TOKENS, SamplingParams, SpeculationParams
+from paceline.types.params import SamplingParams, SpeculationParams
 from paceline.types.requests import Waits
 from paceline.types.workers import DrafterInfo, Side, VerifierInfo
 
@@ -73,7 +74,7 @@ class Lease:
     expected_cached_tokens: int = 0  # verifiers only: the prefix cache hit predicted at placement
     drafter: DrafterInfo | None = None  # draft workers only
     is_fallback: bool = False  # the drafter replaces one that a guardrail disabled
-    max_k: int = MAX_DRAFT_TOKENS  # guardrail limit on draft tokens per round
+    limits: DraftLimits = UNLIMITED  # set by guardrails
 
 
 class Session:

@@ -1,14 +1,18 @@
 """Guardrail decisions as the rounds apply them: draft length limits, fallback drafters and canary splits.
 
-Drafters are identified by model id. The ``auto`` drafter has the id of the draft model that it wraps.
+Drafters are identified by model id. The ``auto`` drafter has the id of the draft model that it wraps, but that model
+and each of its lookups are restricted separately.
 """
 
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from paceline.types.params import MAX_DRAFT_TOKENS
 
 ANY = "*"
+LOOKUP_MODELS = ("ngram", "continuation")  # the model ids of the lookups within `auto`
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +43,19 @@ class Restriction:
 
 
 @dataclass(frozen=True, slots=True)
+class DraftLimits:
+    """The combined effect of all restrictions on one session's drafter."""
+
+    max_k: int = MAX_DRAFT_TOKENS
+    by_proposer: tuple[tuple[str, int], ...] = ()  # lower limits within `auto`, as (model id, draft tokens)
+    fallback: str = ""
+    model_disabled: bool = False  # the draft model is off, although the lookups of `auto` may not be
+
+
+UNLIMITED = DraftLimits()
+
+
+@dataclass(frozen=True, slots=True)
 class CanarySplit:
     """Assigns the fraction ``share`` of sessions to a candidate draft model, and the rest to the incumbent."""
 
@@ -62,6 +79,20 @@ class Steering:
     def strictest(self, session: Scope) -> Restriction | None:
         covering = (limit for limit in self.restrictions if limit.scope.covers(session))
         return min(covering, key=lambda limit: (limit.max_k, not limit.fallback), default=None)
+
+    def limits(self, session: Scope, *, with_lookups: bool) -> DraftLimits:
+        """Return the limits on the session's draft model and, for ``auto``, on its lookups."""
+        if not self.restrictions:
+            return UNLIMITED
+        proposers = dict.fromkeys((session.drafter, *(LOOKUP_MODELS if with_lookups else ())))
+        found = {model: limit for model in proposers if (limit := self.strictest(replace(session, drafter=model)))}
+        max_k = max(found[model].max_k if model in found else MAX_DRAFT_TOKENS for model in proposers)
+        return DraftLimits(
+            max_k,
+            tuple((model, limit.max_k) for model, limit in found.items() if limit.max_k < max_k),
+            next((limit.fallback for limit in found.values() if limit.fallback), ""),
+            session.drafter in found and not found[session.drafter].max_k,
+        )
 
     def deprioritised(self, session_id: str) -> set[str]:
         """Return the draft models that the session uses only if no other is available."""

@@ -164,6 +164,7 @@ class DraftTask:
     row_us: int = 0  # step time added by each verified token
     trace: Trace = NO_TRACE
     rows_us: tuple[int, ...] = ()  # row_us for each successive draft token; the last one repeats
+    proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
 
 
 @dataclass(frozen=True, slots=True)

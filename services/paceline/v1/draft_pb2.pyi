@@ -42,7 +42,7 @@ class DraftDescription(_message.Message):
     def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ...) -> None: ...
 
 class DraftTask(_message.Message):
-    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us")
+    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     APPENDED_FIELD_NUMBER: _ClassVar[int]
     APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
@@ -52,6 +52,7 @@ class DraftTask(_message.Message):
     TOKEN_US_FIELD_NUMBER: _ClassVar[int]
     ROW_US_FIELD_NUMBER: _ClassVar[int]
     ROWS_US_FIELD_NUMBER: _ClassVar[int]
+    PROPOSER_LIMITS_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     appended: _containers.RepeatedScalarFieldContainer[int]
     append_from: int
@@ -61,7 +62,16 @@ class DraftTask(_message.Message):
     token_us: int
     row_us: int
     rows_us: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ...) -> None: ...
+    proposer_limits: _containers.RepeatedCompositeFieldContainer[ProposerLimit]
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ...) -> None: ...
+
+class ProposerLimit(_message.Message):
+    __slots__ = ("model_id", "max_draft_tokens")
+    MODEL_ID_FIELD_NUMBER: _ClassVar[int]
+    MAX_DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    model_id: str
+    max_draft_tokens: int
+    def __init__(self, model_id: _Optional[str] = ..., max_draft_tokens: _Optional[int] = ...) -> None: ...
 
 class DraftBatch(_message.Message):
     __slots__ = ("router_id", "tasks")

@@ -6,6 +6,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 
+import pytest
 from paceline.drafters.choice import ChoiceDrafter, FeatureChoiceDrafter, create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import DraftRequest, DraftSession, FeatureDrafter, Features, SharedDrafter
@@ -290,3 +291,22 @@ def test_sessions_share_the_cost_of_a_model_pass() -> None:
         drafter.propose([DraftRequest(name, 100, 4, prices=Prices(TOKEN_S, (ROW_S,))) for name in names])
     assert asked_alone < 60
     assert len(model.asked) - before >= 16
+
+
+@pytest.mark.parametrize(
+    ("limits", "expected"),
+    [
+        ({"oracle-model": 0}, ("ngram", 6)),
+        ({"ngram": 0}, ("oracle-model", 6)),
+        ({"oracle-model": 0, "ngram": 2}, ("ngram", 2)),
+        ({"oracle-model": 3, "ngram": 0}, ("oracle-model", 3)),
+    ],
+)
+def test_a_guardrail_limits_each_drafter_separately(limits, expected):
+    text = [1, 2, 3, 4, 5, 6, 7, 8] * 8
+    model = Oracle(text, chance=1.0)
+    drafter = ChoiceDrafter(model, NgramDrafter())
+    drafter.open(DraftSession.opened(opening(tokens=text[:40]), "auto"))
+    (proposal,) = drafter.propose([DraftRequest("s", 40, 6, proposer_limits=tuple(limits.items()))])
+    assert (proposal.proposer_model_id, len(proposal.tokens)) == expected
+    assert bool(model.asked) == (expected[0] == "oracle-model")

@@ -44,12 +44,15 @@ def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> d
     message.token_us = task.token_us
     message.row_us = task.row_us
     message.rows_us.extend(task.rows_us)
+    for model_id, max_draft_tokens in task.proposer_limits:
+        message.proposer_limits.add(model_id=model_id, max_draft_tokens=max_draft_tokens)
     if trace := to_trace(task.trace):
         message.trace.CopyFrom(trace)
     return message
 
 
 def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
+    limits = message.proposer_limits
     return DraftTask(
         fence=from_fence(message.fence),
         appended=tuple(message.appended[:]),
@@ -59,6 +62,7 @@ def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
         token_us=message.token_us,
         row_us=message.row_us,
         rows_us=tuple(message.rows_us[:]),
+        proposer_limits=tuple((limit.model_id, limit.max_draft_tokens) for limit in limits) if limits else (),
         trace=from_trace(message.trace),
     )
 
