@@ -3,12 +3,18 @@
 drift   Under load, the draft worker is replaced by one with shuffled weights, and later by a healthy one. The rule must
         fire within 200 rounds. While the drafter is off, throughput must be at least 0.95 of plain decoding's (paired).
         Drafting must resume once the drafter is healthy.
-canary  A degraded canary must be rolled back, and a healthy one promoted over a degraded incumbent.
+canary  Three routers, each in its own processes, share only Redis. An n-gram canary against the shipped DSpark drafter
+        must be rolled back, and DSpark must be promoted over a draft model made of the target's first six layers. All
+        three must report each result within 5 s of the first, although one of them gets no traffic. A new router with
+        an invalid rules file must then start with the fleet's rules and result.
 loop    The retraining workflow must work end to end: the drafter degrades and is turned off, traffic is captured, the
         last healthy checkpoint is fine-tuned on it for a few steps, and the result is promoted as a canary. The
         checkpoint would beat the degraded drafter without training, so this does not measure a gain from training;
         `bench training` does.
 calm    At most one alarm in 100,000 rounds of mixed prompts, greedy and sampled. This takes about 15 minutes.
+rule    The drift rule of deploy/guardrails.yaml, on generated traffic (see drift_traffic) and without processes. It
+        must raise no alarm in 100,000 requests, and fire within 200 requests whenever acceptance is halved, on one
+        replica and on three. Its constants were tuned on seeds below 100.
 
 In the first three parts, a repeated prompt must always get the same tokens.
 """
@@ -19,7 +25,9 @@ import asyncio
 import itertools
 import json
 import logging
+import math
 import shutil
+import statistics
 import sys
 import tempfile
 import time
@@ -31,6 +39,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import httpx
 import torch
 from paceline.config.router import RouterConfig
 from paceline.datasets import TargetCache
@@ -45,12 +54,15 @@ from paceline.training import state as training_state
 from paceline.types.facts import RoundFact
 from paceline.types.params import SpeculationParams
 from paceline.types.requests import Request, SamplingRequest
+from paceline_client import AsyncClient, Speculation
 from safetensors.torch import load_file, save_file
 
 from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser, mixed
 from bench.lib.harness import OFF, complete, fixed
+from bench.lib.progress import progress
 from bench.lib.report import benchmark_run
+from tests.acceptance.drift_traffic import Fleet, shipped_drift_rule
 from tests.acceptance.status_lines import status_lines
 
 HEALTHY = SHIPPED["demo"]
@@ -61,6 +73,12 @@ MAX_TOKENS = 32
 PROMPTS = mixed(70)
 NUM_REPEATED_PROMPTS = 15
 MAX_ROUNDS_TO_FIRE = 200
+MAX_REQUESTS_TO_FIRE = 200
+HEALTHY_REQUESTS = 500  # before acceptance is halved
+FIRST_SEED = 1000
+NUM_ROUTERS = 3
+MAX_AGREEMENT_S = 5.0
+POLL_S = 0.1
 TIMEOUT_S = 300.0
 
 Bars = dict[str, bool]
@@ -129,6 +147,19 @@ class Testbed(logging.Handler):
         hidden = {"checkpoint": str(checkpoint), "target": "demo"}
         return await self._start("draft", engine=None, drafters=["dspark"], default_drafter="dspark", hidden=hidden)
 
+    async def start_router(self) -> Child:
+        """Start a router with a state folder of its own, as on another machine."""
+        state = f"{self.folder}/state-{next(self._counter)}"
+        return await self._start("router", **self._router_config(state), grpc_port=0, http_port=0)
+
+    async def start_plain_draft_worker(self, drafter: str, model: str = "") -> Child:
+        engine = {"model": model} if model else None
+        return await self._start("draft", engine=engine, drafters=[drafter], default_drafter=drafter)
+
+    def _router_config(self, state_folder: str) -> dict[str, Any]:
+        rules = f"{self.folder}/guardrails"
+        return {"guardrails_file": rules, "guardrails_state_folder": state_folder, "draft_deadline_ms": 1000}
+
     async def _start(self, service: str, **config: Any) -> Child:
         path = self.folder / f"{service}-{next(self._counter)}.yaml"
         path.write_text(json.dumps(config | {"registry": self._registry}))
@@ -139,7 +170,7 @@ class Testbed(logging.Handler):
         return child
 
     async def connect(self) -> None:
-        config = {"registry": self._registry, "guardrails_file": f"{self.folder}/guardrails", "draft_deadline_ms": 1000}
+        config = self._router_config(f"{self.folder}/state") | {"registry": self._registry}
         self.router = await Router.connect(RouterConfig.model_validate(config), on_round=self._count_round)
         self._stack.push_async_callback(self.router.close)
 
@@ -152,9 +183,12 @@ class Testbed(logging.Handler):
         sampling = SamplingRequest(temperature=0.0, max_tokens=MAX_TOKENS, ignore_eos=True)
         messages = (("user", PROMPTS[prompt_index]),)
         output = await complete(self.router, Request(messages=messages, sampling=sampling, speculation=speculation))
-        self.num_repeats += prompt_index in self.outputs
-        self.num_changed += self.outputs.setdefault(prompt_index, output.tokens) != output.tokens
+        self.compare(prompt_index, output.tokens)
         return MAX_TOKENS / output.seconds
+
+    def compare(self, prompt_index: int, tokens: list[int]) -> None:
+        self.num_repeats += prompt_index in self.outputs
+        self.num_changed += self.outputs.setdefault(prompt_index, tokens) != tokens
 
     async def serve(self, label: str, until: Callable[[], object], num_prompts: int = NUM_REPEATED_PROMPTS) -> None:
         """Send requests until the condition holds or ``TIMEOUT_S`` has passed, and print the throughput."""
@@ -242,17 +276,79 @@ async def check_drift(bed: Testbed) -> Bars:
     }
 
 
+async def read_guardrails(web: httpx.AsyncClient, router: Child) -> dict[str, Any]:
+    assert router.ready is not None
+    response = await web.get(f"http://{router.ready.http}/internal/status")
+    return dict(response.raise_for_status().json()["stats"]["guardrails"])
+
+
+async def run_fleet_canary(
+    bed: Testbed, web: httpx.AsyncClient, routers: list[Child], models: tuple[str, str], expected: str
+) -> Bars:
+    """Try the first model against the second, with traffic on all routers but the last, until all report a result."""
+    candidate, incumbent = models
+    canary = {"candidate": candidate, "incumbent": incumbent, "share": 0.5, "min_sessions": 10}
+    bed.write_guardrails(expected, canaries=[canary])
+    deadline = time.monotonic() + TIMEOUT_S
+    first_seen: dict[str, float] = {}  # by router
+    results: dict[str, str] = {}
+    prompts = itertools.cycle(range(NUM_REPEATED_PROMPTS))
+
+    async def watch(router: Child) -> None:
+        while time.monotonic() < deadline:
+            for status in (await read_guardrails(web, router))["canaries"]:
+                if status["candidate"] == candidate and status["state"] != "running":
+                    first_seen[router.address] = time.monotonic()
+                    results[router.address] = status["state"]
+                    bed.note(f"{router.address}: {candidate} {status['state']}: {status['message']}")
+                    return
+            await asyncio.sleep(POLL_S)
+
+    async def send(router: Child) -> None:
+        async with AsyncClient(router.address) as client:
+            while not results and time.monotonic() < deadline:
+                index = next(prompts)
+                response = await client.generate(
+                    messages=[{"role": "user", "content": PROMPTS[index]}],
+                    temperature=0.0,
+                    max_tokens=MAX_TOKENS,
+                    ignore_eos=True,
+                    speculation=Speculation("fixed", 2),  # each worker's default drafter
+                )
+                bed.compare(index, list(response.token_ids))
+
+    with status_lines(lambda: f"canary trial: {bed.num_repeats + len(bed.outputs)} responses so far"):
+        await asyncio.gather(*map(watch, routers), *map(send, routers[:-1]))
+    states = list(results.values())
+    spread_s = max(first_seen.values()) - min(first_seen.values()) if len(states) == len(routers) else math.inf
+    return {
+        f"{candidate} against {incumbent} is {expected} everywhere: {states}": states == [expected] * len(routers),
+        f"the routers agree within {MAX_AGREEMENT_S:g} s: {spread_s:.2f} s": spread_s <= MAX_AGREEMENT_S,
+    }
+
+
 async def check_canary(bed: Testbed) -> Bars:
     bed.write_guardrails("1")
-    degraded = write_degraded_drafter(bed.folder / "degraded")
-    await asyncio.gather(bed.start_verifier(), bed.start_draft_worker(HEALTHY), bed.start_draft_worker(degraded))
-    await bed.connect()
-    worse = await bed.run_canary("2", degraded.name, HEALTHY.name)
-    better = await bed.run_canary("3", HEALTHY.name, degraded.name)
-    return {
-        f"a degraded canary is rolled back: {worse}": worse == "rolled_back",
-        f"a healthy canary is promoted: {better}": better == "promoted",
-    }
+    _, _, ngram = await asyncio.gather(
+        bed.start_verifier(), bed.start_draft_worker(HEALTHY), bed.start_plain_draft_worker("ngram")
+    )
+    routers = [await bed.start_router() for _ in range(NUM_ROUTERS)]
+    async with httpx.AsyncClient(timeout=TIMEOUT_S, trust_env=False) as web:
+        rollback = await run_fleet_canary(bed, web, routers, ("ngram", HEALTHY.name), "rolled_back")
+        await ngram.stop(TIMEOUT_S)
+        truncated = await bed.start_plain_draft_worker("model", "demo@layers=6")
+        assert truncated.ready is not None
+        promotion = await run_fleet_canary(bed, web, routers, (HEALTHY.name, truncated.ready.model_id), "promoted")
+        before = await read_guardrails(web, routers[0])
+        await asyncio.gather(*(router.stop(TIMEOUT_S) for router in routers))
+        bed.write_guardrails("3", rules=[RULE | {"signal": "acceptanse"}])
+        after = await read_guardrails(web, await bed.start_router())
+    restored = after["refusal"] and (after["version"], after["canaries"]) == (before["version"], before["canaries"])
+    return (
+        {f"first trial: {bar}": met for bar, met in rollback.items()}
+        | {f"second trial: {bar}": met for bar, met in promotion.items()}
+        | {f"a new router refuses an invalid file and starts with {after['version']} and its result:": bool(restored)}
+    )
 
 
 async def check_loop(bed: Testbed) -> Bars:
@@ -327,8 +423,35 @@ async def check_calm(bed: Testbed, min_rounds: int) -> Bars:
     return {f"at most one alarm in {num_rounds} rounds of {next(seeds)} responses: {num_alarms}": met}
 
 
+def check_rule(num_requests: int, num_trials: int) -> Bars:
+    book = shipped_drift_rule()
+    seeds = itertools.count(FIRST_SEED)
+    bars = {}
+    for replicas in (1, NUM_ROUTERS):
+        steady = Fleet(book, next(seeds), replicas=replicas)
+        with progress("steady traffic", 100) as done:
+            for percent in range(1, 101):
+                steady.run(num_requests * percent // 100 - steady.num_requests)
+                done()
+        false_alarms, delays = steady.num_alarms, []
+        for seed in itertools.islice(seeds, num_trials):
+            fleet = Fleet(book, seed, replicas=replicas)
+            fleet.run(HEALTHY_REQUESTS)
+            false_alarms += fleet.num_alarms
+            delays.append(fleet.run(10 * MAX_REQUESTS_TO_FIRE, factor=0.5, until_alarm=True))
+        total = steady.num_requests + num_trials * HEALTHY_REQUESTS
+        summary = f"median {statistics.median(delays):g}, worst {max(delays)} in {num_trials} trials"
+        bars[f"replicas {replicas}: no false alarm in {total} requests: {false_alarms}"] = false_alarms == 0
+        bars[f"replicas {replicas}: halved acceptance is caught within {MAX_REQUESTS_TO_FIRE} requests: {summary}"] = (
+            max(delays) <= MAX_REQUESTS_TO_FIRE
+        )
+    return bars
+
+
 async def run_part(part: str, arguments: Namespace) -> bool:
     print(f"--- {part}")
+    if part == "rule":
+        return stats.bars(check_rule(arguments.requests, num_trials=5 if arguments.quick else 50))
     async with open_testbed(QUICK if arguments.quick else FULL) as bed:
         if part == "calm":
             bars = await check_calm(bed, arguments.rounds)
@@ -340,7 +463,7 @@ async def run_part(part: str, arguments: Namespace) -> bool:
 
 
 def main() -> int:
-    parts = ("drift", "canary", "loop", "calm")
+    parts = ("drift", "canary", "loop", "calm", "rule")
     options = base_parser(__doc__)
     options.add_argument("--only", choices=parts, action="append", help="run only this part; may be repeated")
     options.add_argument(
@@ -348,6 +471,12 @@ def main() -> int:
         type=int,
         default=SampleSize(100_000, quick=600),
         help="minimum number of rounds in calm (default: %(default)s)",
+    )
+    options.add_argument(
+        "--requests",
+        type=int,
+        default=SampleSize(100_000, quick=2000),
+        help="number of steady requests in rule (default: %(default)s)",
     )
     with benchmark_run(options) as arguments:
         met = [asyncio.run(run_part(part, arguments)) for part in arguments.only or parts]

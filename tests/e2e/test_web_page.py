@@ -6,6 +6,7 @@ import hashlib
 import shutil
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,8 +15,9 @@ from paceline.router.http.app import http_app
 from paceline.router.router import Router
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
+from paceline.types.params import SpeculationMode, SpeculationParams
 
-from tests.unit.router.router_kit import cluster
+from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import DraftScript, ScriptedDraft, ScriptedVerifier
 from tests.waiting import PATIENCE_S
 
@@ -76,6 +78,20 @@ async def test_a_chat_shows_the_provenance_of_its_tokens() -> None:
         await page.keyboard.press("Escape")
         assert float(await page.locator("#tau").text_content()) > 1
         assert await page.locator("#positions li").count() > 1
+
+
+async def test_fired_rules_canaries_and_a_refused_file_are_shown(tmp_path: Path) -> None:
+    (rules := tmp_path / "rules").write_text(
+        "{version: 1, rules: [{name: floor, signal: acceptance, limit: 0.1, window: 10}],"
+        " canaries: [{candidate: <b>new</b>, incumbent: guess}]}"
+    )
+    files = {"guardrails_file": str(rules), "guardrails_state_folder": str(tmp_path / "state")}
+    drafts = [ScriptedDraft(DraftScript(wrong_every=1))]
+    async with cluster([ScriptedVerifier()], drafts, **files) as router, open_page(router) as page:
+        await collect(router, ask(speculation=SpeculationParams(SpeculationMode.FIXED, 4)))
+        rules.write_text("rules: [")
+        for text in ("Rule floor fired for drafter guess", "Canary <b>new</b> running, 10%", "rules file is refused"):
+            await page.get_by_role("region", name="Guardrails").get_by_text(text).wait_for()
 
 
 async def test_tokens_can_be_navigated_by_keyboard() -> None:

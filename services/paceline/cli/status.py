@@ -28,6 +28,10 @@ METRICS_PATH = "/metrics"
 SAMPLE_INTERVAL_S = 1.0  # interval between the two metric samples that give the throughput
 WATCH_INTERVAL_S = 2.0
 _NO_PROXY = {f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")}  # bypass any configured proxy
+_STORE_FAILURES = {
+    "redis": "Redis is unavailable, so this router decides alone",
+    "folder": "the state folder cannot be written; see guardrails_state_folder",
+}
 _HTTP_ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
     (httpx.ConnectError, "could not connect"),
     (httpx.TimeoutException, "timed out"),
@@ -63,7 +67,7 @@ def command(
     details: bool,
     as_json: bool,
 ) -> None:
-    """Show a running cluster's models, workers, requests and draft acceptance.
+    """Show a running cluster's models, workers, requests, draft acceptance and guardrails.
 
     An unreachable endpoint is skipped with a warning.
     """
@@ -199,6 +203,28 @@ def unused_drafter_lines(counters: Any) -> list[str]:
     return []
 
 
+def guardrail_lines(counters: Any) -> Iterator[str]:
+    """Describe the rules in force, the rules that have fired and the canaries, from the router's counters."""
+    match counters:
+        case {"stats": {"guardrails": dict(guardrails)}}:
+            sharing = "shared through Redis" if guardrails["shared"] else "not shared with other routers"
+            yield f"guardrails: {guardrails['version'] or 'no rules'}; {len(guardrails['fired'])} fired; {sharing}"
+            if guardrails["refusal"]:
+                yield f"  the rules file is REFUSED: {guardrails['refusal']}"
+            for store in guardrails["unavailable"]:
+                yield f"  {_STORE_FAILURES.get(store, store)}"
+            for rule in guardrails["fired"]:
+                scope = ", ".join(f"{field} {value}" for field, value in rule["scope"].items() if value != "*")
+                yield f"  rule {rule['rule']} {_state(rule)} for {scope}: {rule['message']}"
+            for canary in guardrails["canaries"]:
+                split = f"{canary['share']:.0%} of sessions against {canary['incumbent']}"
+                yield f"  canary {canary['candidate']} {_state(canary)}, {split}: {canary['message']}"
+
+
+def _state(guardrail: Mapping[str, Any]) -> str:
+    return f"{guardrail['state'].replace('_', ' ')}{' (dry run)' * guardrail['dry_run']}"
+
+
 def format_cache_tiers(tiers: Sequence[Mapping[str, str]]) -> str:
     """Format the active cache tiers, and the reason why each other tier is unavailable."""
     used = [f"{tier['name']} {tier['place']}".strip() for tier in tiers if not tier["trouble"]]
@@ -222,6 +248,8 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
         click.echo(format_cache_tiers(tiers))
     if status["speculation"] is not None:
         click.echo("\n".join(_speculation_lines(status["speculation"])))
+    for line in guardrail_lines(status["router"]):
+        click.echo(line)
     for key in ("health", "router"):
         if details and status[key] is not None:
             console.print(_table(key, status[key]))

@@ -125,4 +125,8 @@ class RouterConfig(ServiceConfig):
     tenant_content: dict[str, ContentPolicy] = Field({})
     """Per-tenant overrides of `content`."""
     guardrails_file: str = ""
-    """YAML file with drafter guardrail rules and canaries, reloaded when it changes."""
+    """YAML file with drafter guardrail rules and canaries, reloaded when it changes. Routers share their state through
+    `registry.redis`, or else `affinity_redis`."""
+    guardrails_state_folder: str = ""
+    """Folder that keeps the last valid guardrail rules and their state over a restart. Defaults to one for each rules
+    file under `$PACELINE_HOME/guardrails`."""

@@ -10,44 +10,14 @@ spending       the tokens committed or wasted as drafts in the last hour are at 
 
 from __future__ import annotations
 
-import math
-from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
+from paceline.guardrails.drift import DriftDetector
+from paceline.guardrails.readings import Finding, Reading
 from paceline.guardrails.rules import Rule
+from paceline.guardrails.state import Evidence
 from paceline.rounds.calibration import ece
-from paceline.rounds.steering import Scope
-from paceline.types.static_frozen import static_frozen_dataclass
-
-ALARM_THRESHOLD = 36.0  # Threshold on the log likelihood ratio.
-MIN_ALARM_SESSIONS = 3  # Fewer sessions than this cannot raise an alarm.
-BASELINE_WINDOWS = 10  # Length of the baseline's memory.
-MAX_SESSIONS = 4096
-
-
-@static_frozen_dataclass(frozen=True, slots=True)
-class Reading:
-    """Measurements of one round or, if ``failed`` is not None, the end of a response."""
-
-    session: str
-    scope: Scope  # Its drafter is the draft model that the session is paired with.
-    drafter: str = ""  # The drafter that proposed this round's tokens.
-    proposer: str = ""  # That drafter's model id.
-    drafted: int = 0
-    verified: int = 0
-    accepted: int = 0
-    tokens: int = 0
-    confidence: float | None = None  # In the first draft token.
-    seconds: float = 0.0  # Since the previous round; 0 for the first round, which includes the prefill.
-    failed: bool | None = None
-
-
-class Finding(NamedTuple):
-    """Whether a signal violates its limit, with a description of its value."""
-
-    bad: bool
-    message: str
 
 
 class Detector(Protocol):
@@ -55,8 +25,16 @@ class Detector(Protocol):
         """Return a finding, or None until there is enough evidence."""
         ...
 
-    def reset(self) -> None:
-        """Discard evidence gathered under a restriction, which does not predict unrestricted behaviour."""
+    def reset(self, *, suspect: bool) -> None:
+        """Discard the evidence of an earlier phase. ``suspect`` means that the rule has fired and not recovered."""
+        ...
+
+    def export(self, now: float) -> Evidence:
+        """Return what this replica knows, including what it has merged."""
+        ...
+
+    def merge(self, evidence: Evidence, now: float) -> None:
+        """Take in what other replicas, or an earlier process, exported."""
         ...
 
 
@@ -82,76 +60,55 @@ class WindowDetector:
         bad = value < rule.limit if rule.signal == "acceptance" else value > rule.limit
         return Finding(bad, f"{rule.signal} is {value:.3g}, its limit {rule.limit:g}")
 
-    def reset(self) -> None:
+    def reset(self, *, suspect: bool) -> None:
         self._pairs = []
 
+    def export(self, now: float) -> Evidence:
+        return Evidence()
 
-class CusumDetector:
-    """Page's test (Biometrika 41, 1954) for a drop in a Bernoulli rate whose baseline is learnt in a first window.
-
-    A session's rounds are correlated: some text is unpredictable, and a caller may send it on purpose. Each session's
-    contribution is therefore capped. After ``reset`` this is Wald's sequential test, starting half-way to the alarm.
-    """
-
-    def __init__(self, rule: Rule) -> None:
-        self._rule = rule
-        self._rate = self._sum = 0.0
-        self._baseline_rounds = self._rounds = self._hits = 0  # Rounds and hits count from when the sum was last 0.
-        self._session_sums: dict[str, float] = {}
-
-    def add(self, reading: Reading, now: float) -> Finding | None:
-        if not reading.verified:
-            return None
-        hit = reading.accepted > 0
-        baseline = min(0.99, self._rate)
-        self._rounds += 1
-        self._hits += hit
-        if self._baseline_rounds >= self._rule.window:
-            step = math.log(self._rule.limit if hit else (1 - self._rule.limit * baseline) / (1 - baseline))
-            part = self._session_sums.pop(reading.session, 0.0)
-            self._session_sums[reading.session] = min(part + step, 1.01 * ALARM_THRESHOLD / MIN_ALARM_SESSIONS)
-            self._sum += self._session_sums[reading.session] - part
-            if len(self._session_sums) > MAX_SESSIONS:
-                del self._session_sums[next(iter(self._session_sums))]
-        if 0 < self._sum < ALARM_THRESHOLD:
-            return None
-        message = f"{self._hits} of {self._rounds} first draft tokens were accepted; the baseline is {baseline:.0%}"
-        if self._sum > 0:
-            return Finding(True, message)
-        # Update the baseline only with rounds that turned out not to be drift.
-        self._baseline_rounds = max(
-            self._rounds, min(self._baseline_rounds + self._rounds, BASELINE_WINDOWS * self._rule.window)
-        )
-        self._rate += (self._hits - self._rounds * self._rate) / self._baseline_rounds
-        self._restart(0.0)
-        return Finding(False, message)
-
-    def reset(self) -> None:
-        self._restart(ALARM_THRESHOLD / 2)
-
-    def _restart(self, initial_sum: float) -> None:
-        self._sum = initial_sum
-        self._rounds = self._hits = 0
-        self._session_sums = {}
+    def merge(self, evidence: Evidence, now: float) -> None:
+        """Each replica fills its own windows, which are samples of the same traffic."""
 
 
 class SpendingDetector:
-    """Counts the tokens of the last hour in one-minute buckets."""
+    """Counts all replicas' tokens of the last hour in one-minute buckets."""
 
-    def __init__(self, rule: Rule) -> None:
-        self._limit, self._total = rule.limit, 0
-        self._minutes: Counter[int] = Counter()
+    def __init__(self, rule: Rule, replica: str) -> None:
+        self._limit = rule.limit
+        self._replica = replica
+        self._minute = self._total = 0
+        self._tokens: dict[str, dict[int, int]] = {}  # By replica and minute.
 
     def add(self, reading: Reading, now: float) -> Finding | None:
-        minute, tokens = int(now // 60), reading.tokens + reading.drafted - reading.accepted
-        self._minutes[minute] += tokens
+        if int(now // 60) != self._minute:
+            self._expire(now)
+        tokens = reading.tokens + reading.drafted - reading.accepted
+        own = self._tokens.setdefault(self._replica, {})
+        own[self._minute] = own.get(self._minute, 0) + tokens
         self._total += tokens
-        while (oldest := next(iter(self._minutes))) <= minute - 60:
-            self._total -= self._minutes.pop(oldest)
         return Finding(self._total > self._limit, f"{self._total} tokens in the last hour, limit {self._limit:.0f}")
 
-    def reset(self) -> None:
+    def reset(self, *, suspect: bool) -> None:
         """Keep the counts: spent tokens count regardless of restrictions."""
+
+    def export(self, now: float) -> Evidence:
+        self._expire(now)
+        return Evidence(tokens_by_minute=self._tokens)
+
+    def merge(self, evidence: Evidence, now: float) -> None:
+        for replica, minutes in evidence.tokens_by_minute.items():
+            known = self._tokens.setdefault(replica, {})
+            known |= {minute: max(tokens, known.get(minute, 0)) for minute, tokens in minutes.items()}
+        self._expire(now)
+
+    def _expire(self, now: float) -> None:
+        self._minute = int(now // 60)
+        self._tokens = {
+            replica: recent
+            for replica, minutes in sorted(self._tokens.items())
+            if (recent := {minute: minutes[minute] for minute in sorted(minutes) if minute > self._minute - 60})
+        }
+        self._total = sum(sum(minutes.values()) for minutes in self._tokens.values())
 
 
 def _ratio(pairs: Sequence[tuple[float, float]]) -> float:
@@ -168,7 +125,7 @@ _PAIRS: dict[str, Callable[[Reading], Any]] = {  # Each returns a falsy value fo
 }
 
 
-def make_detector(rule: Rule) -> Detector:
+def make_detector(rule: Rule, replica: str) -> Detector:
     if rule.signal in _PAIRS:
         return WindowDetector(rule, _PAIRS[rule.signal], ece if rule.signal == "calibration" else _ratio)
-    return CusumDetector(rule) if rule.signal == "drift" else SpendingDetector(rule)
+    return DriftDetector(rule, replica) if rule.signal == "drift" else SpendingDetector(rule, replica)

@@ -2,34 +2,42 @@
 
 A rule has one monitor for each target and drafter that it covers:
 
-    state      condition                     next       event
-    WATCHING   the limit is violated         TRIPPED    fired: the action takes effect
-    TRIPPED    reprobe_s have passed         PROBING    probing: the action is lifted and the signal measured again
-    PROBING    the limit is violated again   TRIPPED    confirmed
-    PROBING    the signal is within it       WATCHING   recovered
+    phase      condition                     next       event
+    watching   the limit is violated         fired      fired: the action takes effect
+    fired      reprobe_s have passed         probing    probing: the action is lifted and the signal measured again
+    probing    the limit is violated again   fired      confirmed
+    probing    the signal is within it       watching   recovered
 
 Draft signals are attributed to the proposing model; the others aggregate all sessions in the rule's scope. A dry run
-reports decisions without applying them. Actions change only the speed of generation, never the tokens.
+reports decisions without applying them. Actions change only the speed of generation, never the tokens. Replicas act as
+one by merging what the others ``export`` (see ``state``).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 
-from paceline.guardrails.detectors import Detector, Reading, make_detector
+from paceline.guardrails.detectors import Detector, make_detector
+from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import Rule, RuleBook
+from paceline.guardrails.state import (
+    MonitorState,
+    Outcome,
+    Phase,
+    RuleState,
+    Transition,
+    TrialState,
+    canary_key,
+    rule_key,
+)
 from paceline.guardrails.trial import Trial
+from paceline.rounds.counters import CanaryStatus, FiredRule
 from paceline.rounds.steering import ANY, Restriction, Scope, Steering
 
 _DRAFT_SIGNALS = frozenset({"acceptance", "drift", "calibration"})
-
-
-class _State(Enum):
-    WATCHING = auto()
-    TRIPPED = auto()
-    PROBING = auto()
+_VERIFIER_SIGNALS = frozenset({"error_rate", "latency"})  # A verifier alone can violate these.
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +45,7 @@ class GuardrailDecision:
     """A state change of a rule or canary. Field names are keys of audit records and webhook alerts."""
 
     rule: str
-    event: str  # fired, probing, confirmed, recovered; promoted, rolled_back; loaded
+    event: str  # fired, probing, confirmed, recovered; promoted, rolled_back; loaded, refused
     scope: Scope
     words: str
     guardrails: str  # The rule book's label.
@@ -53,109 +61,189 @@ class _Monitor:
     rule: Rule
     scope: Scope
     detector: Detector
-    state: _State = _State.WATCHING
-    probe_at: float = 0.0
+    last: Transition
+
+    def enter(self, transition: Transition) -> None:
+        if transition.phase != self.last.phase:
+            self.detector.reset(suspect=transition.phase != "watching")
+        self.last = transition
 
 
 class Guardrails:
-    """One router's guardrails. ``steering`` may have changed whenever a method returns decisions."""
+    """One replica's guardrails. ``steering`` may have changed whenever a method returns decisions.
 
-    def __init__(self) -> None:
+    ``replica`` must differ between processes that share state, and times must come from a clock that they share.
+    """
+
+    def __init__(self, replica: str = "") -> None:
         self.book = RuleBook()
         self.label = self.book.label
+        self._replica = replica
+        self._rules: dict[str, Rule] = {}  # By state key.
+        self._trials: dict[str, Trial] = {}  # By state key.
         self._monitors: dict[tuple[str, str, str], _Monitor] = {}  # By rule, target and drafter.
-        self._trials: list[Trial] = []
 
     def load(self, book: RuleBook) -> list[GuardrailDecision]:
-        """Switch to another rule book. Unchanged rules and canaries keep their state."""
-        if book == self.book:
-            return []
-        trials = {trial.canary: trial for trial in self._trials if book.dry_run == self.book.dry_run}
+        """Switch to a rule book. Unchanged rules and canaries keep their state."""
         self.book = book
         self.label = book.label
+        self._rules = {rule_key(rule): rule for rule in book.rules}
         self._monitors = {key: monitor for key, monitor in self._monitors.items() if monitor.rule in book.rules}
-        self._trials = [trials[canary] if canary in trials else Trial(canary) for canary in book.canaries]
+        canaries = {canary_key(canary, book): canary for canary in book.canaries}
+        self._trials = {
+            key: self._trials.get(key) or Trial(canary, self._replica, dry_run=book.dry_run)
+            for key, canary in canaries.items()
+        }
         message = f"{self.label}: rules {len(book.rules)}, canaries {len(book.canaries)}"
         return [GuardrailDecision("guardrails", "loaded", Scope(), message, self.label, book.dry_run)]
 
     @property
     def steering(self) -> Steering:
-        tripped = [
-            monitor
-            for monitor in self._monitors.values()
-            if monitor.state is _State.TRIPPED and not self._dry(monitor.rule)
-        ]
-        limiting = (monitor for monitor in tripped if monitor.rule.action in {"cap_k", "other_drafter", "off"})
         restrictions = tuple(
-            Restriction(monitor.scope, monitor.rule.k or 0, monitor.rule.instead) for monitor in limiting
+            Restriction(monitor.scope, monitor.rule.k or 0, monitor.rule.instead)
+            for monitor in self._monitors.values()
+            if monitor.last.phase == "fired"
+            and monitor.rule.action in {"cap_k", "other_drafter", "off"}
+            and not self._dry(monitor.rule)
         )
-        return Steering(restrictions, tuple(trial.split for trial in self._trials))
+        return Steering(restrictions, tuple(trial.split for trial in self._trials.values()))
 
-    def drifted(self, session: Scope) -> bool:
-        """Return whether a draft-signal rule that covers this session has fired and not yet recovered."""
-        unhealthy = (monitor for monitor in self._monitors.values() if monitor.state is not _State.WATCHING)
-        return any(monitor.rule.signal in _DRAFT_SIGNALS and monitor.scope.covers(session) for monitor in unhealthy)
+    def drifted(self, session: Scope, proposer: str) -> bool:
+        """Return whether a draft-signal rule on this proposer covers the session, has fired and has not recovered."""
+        return any(
+            monitor.rule.signal in _DRAFT_SIGNALS and monitor.scope.covers(replace(session, drafter=proposer))
+            for monitor in self._monitors.values()
+            if monitor.last.phase != "watching"
+        )
+
+    def fired_rules(self) -> tuple[FiredRule, ...]:
+        return tuple(
+            FiredRule(monitor.rule.name, last.phase, monitor.scope, last.message, self._dry(monitor.rule))
+            for _, monitor in sorted(self._monitors.items())
+            if (last := monitor.last).phase != "watching"
+        )
+
+    def canaries(self) -> tuple[CanaryStatus, ...]:
+        return tuple(map(self._canary_status, self._trials.values()))
 
     def add(self, reading: Reading, now: float) -> list[GuardrailDecision]:
         """Process a finished round or response. Time advances only here, because probing needs traffic."""
         decisions = []
         for monitor in self._monitors.values():
-            if monitor.state is _State.TRIPPED and now >= monitor.probe_at:
-                monitor.state = _State.PROBING
-                monitor.detector.reset()
-                decisions.append(self._decision(monitor, "probing", f"{monitor.rule.reprobe_s:g} s have passed"))
-        for rule in self.book.rules:
-            if (found := self._monitor(rule, reading)) is not None:
-                decisions += self._evaluate(found, reading, now)
-        for trial in self._trials:
+            last, reprobe_s = monitor.last, monitor.rule.reprobe_s
+            if last.phase == "fired" and now >= last.time + reprobe_s:
+                # Dated when it was due, so that it never supersedes the result of another replica's earlier probe.
+                monitor.enter(Transition(time=last.time + reprobe_s, phase="probing", message=last.message))
+                decisions.append(self._decision(monitor, "probing", f"{reprobe_s:g} s have passed"))
+        for trial in self._trials.values():
             if (verdict := trial.add(reading)) is not None:
-                decisions.append(
-                    self._settle(trial, verdict.message, promoted=not verdict.bad, dry_run=self.book.dry_run)
-                )
+                outcome = Outcome(event="rolled_back" if verdict.bad else "promoted", message=verdict.message)
+                trial.settle(outcome)
+                decisions.append(self._canary_decision(trial, outcome, dry_run=self.book.dry_run))
+        for rule in self.book.rules:
+            for monitor in self._monitors_of(rule, reading):
+                decisions += self._evaluate(monitor, reading, now)
         return decisions
 
-    def _monitor(self, rule: Rule, reading: Reading) -> _Monitor | None:
-        """Return the rule's monitor for this reading, or None if it is outside the rule's scope."""
-        scope, is_draft_signal = reading.scope, rule.signal in _DRAFT_SIGNALS
-        if rule.tenant not in (ANY, scope.tenant) or rule.domain not in (ANY, scope.domain):
-            return None
-        drafter = reading.proposer if is_draft_signal else ANY if rule.drafter == ANY else scope.drafter
-        if not drafter or rule.drafter not in (ANY, drafter, reading.drafter):
-            return None
-        key = rule.name, scope.model, drafter
-        if key not in self._monitors:
-            self._monitors[key] = _Monitor(
-                rule, Scope(drafter, scope.model, rule.tenant, rule.domain), make_detector(rule)
+    def export(self, now: float) -> dict[str, bytes]:
+        """Return the entry of each rule and canary by key. Replicas that know the same return the same bytes."""
+        states: dict[str, RuleState | TrialState] = {key: trial.export() for key, trial in self._trials.items()}
+        for key, rule in self._rules.items():
+            monitors = tuple(
+                MonitorState(model=model, drafter=drafter, last=monitor.last, evidence=monitor.detector.export(now))
+                for (name, model, drafter), monitor in sorted(self._monitors.items())
+                if name == rule.name
             )
+            states[key] = RuleState(monitors=monitors)
+        return {key: state.model_dump_json().encode() for key, state in states.items()}
+
+    def merge(self, key: str, entry: bytes, now: float) -> list[GuardrailDecision]:
+        """Merge an exported entry, and return the decisions adopted from it. Raises ValueError if it is malformed."""
+        decisions = []
+        if (trial := self._trials.get(key)) is not None:
+            before = trial.outcome and trial.outcome.event
+            trial.merge(TrialState.model_validate_json(entry))
+            if trial.outcome is not None and trial.outcome.event != before:
+                decisions.append(self._canary_decision(trial, trial.outcome, dry_run=self.book.dry_run))
+        elif (rule := self._rules.get(key)) is not None:
+            for state in RuleState.model_validate_json(entry).monitors:
+                monitor, theirs = self._monitor(rule, state.model, state.drafter), state.last
+                monitor.detector.merge(state.evidence, now)
+                ours = monitor.last
+                if (theirs.time, theirs.phase, theirs.message) > (ours.time, ours.phase, ours.message):
+                    monitor.enter(theirs)
+                    if theirs.phase != ours.phase:
+                        event = "recovered" if theirs.phase == "watching" else theirs.phase
+                        decisions.append(self._decision(monitor, event, theirs.message))
+        return decisions
+
+    def _monitors_of(self, rule: Rule, reading: Reading) -> list[_Monitor]:
+        """Return the rule's monitors that the reading concerns."""
+        scope = reading.scope
+        if rule.tenant not in (ANY, scope.tenant) or rule.domain not in (ANY, scope.domain):
+            return []
+        if rule.signal in _DRAFT_SIGNALS:
+            if reading.failed is not None:  # Under `auto`, several models have drafted for the session that ended.
+                return [monitor for monitor in self._monitors.values() if monitor.rule.name == rule.name]
+            covered = rule.drafter in (ANY, reading.proposer, reading.drafter, reading.selected)
+            drafter = reading.proposer if covered else ""
+        elif rule.drafter == ANY:
+            drafter = ANY
+        elif rule.drafter in (scope.drafter, reading.selected):
+            drafter = scope.drafter
+        else:
+            drafter = (reading.proposer or scope.drafter) if rule.drafter in (reading.proposer, reading.drafter) else ""
+        return [self._monitor(rule, scope.model, drafter)] if drafter else []
+
+    def _monitor(self, rule: Rule, model: str, drafter: str) -> _Monitor:
+        key = rule.name, model, drafter
+        if key not in self._monitors:
+            scope = Scope(drafter, model, rule.tenant, rule.domain)
+            self._monitors[key] = _Monitor(rule, scope, make_detector(rule, self._replica), Transition())
         return self._monitors[key]
 
     def _evaluate(self, monitor: _Monitor, reading: Reading, now: float) -> Iterator[GuardrailDecision]:
-        rule = monitor.rule
-        before = monitor.state
+        rule, before = monitor.rule, monitor.last
         finding = monitor.detector.add(reading, now)
-        if finding is None or before is _State.TRIPPED:
+        if finding is None or before.phase == "fired" or (before.phase == "watching" and not finding.bad):
             return
-        monitor.state = _State.TRIPPED if finding.bad else _State.WATCHING
-        monitor.probe_at = now + rule.reprobe_s
-        if finding.bad:
-            yield self._decision(
-                monitor, "fired" if before is _State.WATCHING else "confirmed", f"{finding.message}; {rule.action}"
-            )
-            for trial in self._trials if rule.action == "roll_back" else ():
-                if trial.split.share and monitor.scope.drafter in (ANY, trial.canary.candidate):
-                    yield self._settle(trial, f"by the rule {rule.name}", promoted=False, dry_run=self._dry(rule))
-        elif before is _State.PROBING:
-            yield self._decision(monitor, "recovered", finding.message)
+        phase: Phase = "fired" if finding.bad else "watching"
+        message = f"{finding.message}; {rule.action}" if finding.bad else finding.message
+        time = max(now, math.nextafter(before.time, math.inf))  # Another replica's clock may be ahead.
+        monitor.enter(Transition(time=time, phase=phase, message=message))
+        event = "recovered" if not finding.bad else "fired" if before.phase == "watching" else "confirmed"
+        yield self._decision(monitor, event, message)
+        if finding.bad and rule.action == "roll_back":
+            yield from self._roll_back(monitor)
 
-    def _settle(self, trial: Trial, message: str, *, promoted: bool, dry_run: bool) -> GuardrailDecision:
-        if not dry_run:
-            trial.split = replace(trial.split, share=float(promoted))
-            trial.finished = True
-        event = "promoted" if promoted else "rolled_back"
-        return GuardrailDecision("canary", event, Scope(trial.canary.candidate), message, self.label, dry_run)
+    def _roll_back(self, monitor: _Monitor) -> Iterator[GuardrailDecision]:
+        rule = monitor.rule
+        for trial in self._trials.values():
+            covered = trial.split.share and monitor.scope.drafter in (ANY, trial.canary.candidate)
+            if covered and (rule.signal not in _VERIFIER_SIGNALS or trial.is_to_blame(rule)):
+                outcome = Outcome(event="rolled_back", message=f"by the rule {rule.name}")
+                if not self._dry(rule):
+                    trial.settle(outcome)
+                yield self._canary_decision(trial, outcome, dry_run=self._dry(rule))
 
     def _dry(self, rule: Rule) -> bool:
         return rule.dry_run or self.book.dry_run
 
     def _decision(self, monitor: _Monitor, event: str, message: str) -> GuardrailDecision:
         return GuardrailDecision(monitor.rule.name, event, monitor.scope, message, self.label, self._dry(monitor.rule))
+
+    def _canary_decision(self, trial: Trial, outcome: Outcome, *, dry_run: bool) -> GuardrailDecision:
+        scope = Scope(trial.canary.candidate)
+        return GuardrailDecision("canary", outcome.event, scope, outcome.message, self.label, dry_run)
+
+    def _canary_status(self, trial: Trial) -> CanaryStatus:
+        new, old = trial.totals()
+        if trial.outcome is not None:
+            state, message = str(trial.outcome.event), trial.outcome.message
+        elif trial.running:
+            state = "running"
+            message = f"τ {new.tau.mean:.3g} vs {old.tau.mean:.3g}; from {new.tau.count} and {old.tau.count} sessions"
+        else:
+            state, message = "fixed", "the share is set in the file"
+        split = trial.split
+        return CanaryStatus(split.candidate, split.incumbent, state, split.share, message, self.book.dry_run)

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import hashlib
+import re
+from pathlib import Path
 from typing import Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
 from paceline.config.base import StrictConfig
-from paceline.config.loading import load
+from paceline.config.loading import expand_env, load, parse
+from paceline.config.strict_yaml import YamlError, load_yaml
 from paceline.rounds.steering import ANY
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 FORMAT_VERSION = 1
 _NAME = r"^[\w.-]{1,64}$"
+_NO_VERSION = "none"
 
 
 class Rule(StrictConfig):
@@ -63,7 +67,7 @@ class RuleBook(StrictConfig):
 
     format_version: int = FORMAT_VERSION
     """Version of the file format. `version` is your own label for the rules."""
-    version: str = Field("none", pattern=_NAME)
+    version: str = Field(_NO_VERSION, pattern=_NAME)
     dry_run: bool = False
     webhook: str = Field("", pattern=r"^(https?://\S+)?$")
     rules: tuple[Rule, ...] = Field((), max_length=64)
@@ -79,7 +83,8 @@ class RuleBook(StrictConfig):
     @field_validator("version", mode="before")
     @classmethod
     def _text(cls, version: object) -> str:
-        return str(version)  # YAML may parse the label as a number or a date.
+        # YAML may parse the label as a number or a date, and parses an empty one as null.
+        return _NO_VERSION if version in (None, "") else str(version)
 
     @model_validator(mode="after")
     def _distinct(self) -> Self:
@@ -103,3 +108,21 @@ def read_rules(path: str) -> RuleBook:
     if not book.model_fields_set - {FORMAT_VERSION_KEY}:
         raise InvalidRequest("version", expected="one even if there are no rules", got=None, hint=f"in {path}")
     return book
+
+
+def read_webhook(path: str) -> str:
+    """Return the webhook of a file that is otherwise invalid, so that its refusal can be reported; else empty."""
+    try:
+        match load_yaml(Path(path).read_text(encoding="utf-8")):
+            case {"webhook": webhook}:
+                return parse(RuleBook, expand_env({"webhook": webhook})).webhook
+    except (OSError, UnicodeDecodeError, YamlError, InvalidRequest):
+        pass
+    return ""
+
+
+def describe_refusal(error: InvalidRequest) -> str:
+    """Describe an error of ``read_rules`` on one line, without the webhook's URL, which often contains a secret."""
+    if error.field == "webhook":
+        return f"webhook: expected {error.expected}"
+    return re.sub(r"\w+://[^\s'\"]+", "<URL>", " ".join(str(error).split()))

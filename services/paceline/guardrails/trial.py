@@ -5,81 +5,131 @@ per second. Testing after every session would invalidate ordinary confidence int
 confidence sequences (Waudby-Smith et al., arXiv 2103.06476, theorem 2.2), which hold at all times simultaneously.
 
 The candidate is promoted if it yields more tokens per round and is not shown to be slower. It is rolled back if it
-yields fewer, is slower, or is not better after ``max_sessions``.
+yields fewer, is slower, or is not better after ``max_sessions``. The sessions of all replicas count together.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections import deque
+from typing import NamedTuple
 
-from paceline.guardrails.detectors import Finding, Reading
-from paceline.guardrails.rules import Canary
+from paceline.guardrails.readings import Finding, Reading
+from paceline.guardrails.rules import Canary, Rule
+from paceline.guardrails.state import Arm, Outcome, Sample, TrialState
 from paceline.rounds.steering import CanarySplit
 
 MIN_SESSION_ROUNDS = 4  # Shorter sessions are ignored.
 RHO_SQUARED = 0.1  # ρ² of the theorem: intervals are tightest at about a hundred sessions
+RECENT_SESSIONS = 200  # Compared when a rule on errors or latency fires.
+BLAME_P_VALUE = 1e-4
+MAX_REPLICAS = 256  # Each restart adds one. Those with the fewest sessions are dropped.
 
 
-@dataclass(slots=True)
-class _Mean:
-    """Running mean and sum of squared deviations (Welford's algorithm)."""
-
-    count: int = 0
-    value: float = 0.0
-    squares: float = 0.0
-
-    def add(self, number: float) -> None:
-        self.count += 1
-        before, self.value = self.value, self.value + (number - self.value) / self.count
-        self.squares += (number - before) * (number - self.value)
+class _Ended(NamedTuple):
+    on_candidate: bool
+    failed: bool
+    ms_per_token: float
 
 
-def _difference(new: _Mean, old: _Mean, alpha: float) -> tuple[float, float]:
-    error = math.sqrt(sum(mean.squares / (mean.count - 1) / mean.count for mean in (new, old)))
+def _difference(new: Sample, old: Sample, alpha: float) -> tuple[float, float]:
+    error = math.sqrt(sum(sample.squares / (sample.count - 1) / sample.count for sample in (new, old)))
     time = RHO_SQUARED * min(new.count, old.count)
     radius = error * math.sqrt(2 * (time + 1) / time * math.log(math.sqrt(time + 1) / alpha))
-    return new.value - old.value - radius, new.value - old.value + radius
+    return new.mean - old.mean - radius, new.mean - old.mean + radius
+
+
+def _num_sessions(arms: tuple[Arm, Arm]) -> int:
+    return sum(arm.tau.count for arm in arms)
 
 
 class Trial:
     """``split`` is the traffic split in effect. At 0 or 1, only a new file or a roll_back rule changes it."""
 
-    def __init__(self, canary: Canary) -> None:
+    def __init__(self, canary: Canary, replica: str, *, dry_run: bool) -> None:
         self.canary = canary
         self.split = CanarySplit(canary.candidate, canary.incumbent, canary.share)
-        self.finished = canary.share in {0, 1}
-        self._means = {model: (_Mean(), _Mean()) for model in (canary.candidate, canary.incumbent)}
+        self.outcome: Outcome | None = None
+        self._replica = replica
+        self._dry_run = dry_run
+        self._arms: dict[str, tuple[Arm, Arm]] = {}  # By replica.
         self._sessions: dict[str, tuple[int, int, float]] = {}  # Running sessions: rounds, tokens, seconds.
+        self._recent: deque[_Ended] = deque(maxlen=RECENT_SESSIONS)
+
+    @property
+    def running(self) -> bool:
+        return self.outcome is None and 0 < self.canary.share < 1
+
+    def totals(self) -> tuple[Arm, Arm]:
+        """Return the candidate's and the incumbent's sessions on all replicas."""
+        arms = self._arms.values()
+        return sum((new for new, _ in arms), Arm()), sum((old for _, old in arms), Arm())
 
     def add(self, reading: Reading) -> Finding | None:
         """Return the trial's result once it is decided; ``bad`` means that the candidate lost."""
         rounds, tokens, seconds = self._sessions.pop(reading.session, (0, 0, 0.0))
-        model = reading.scope.drafter
-        if self.finished or model not in self._means or model == self.split.deprioritised(reading.session):
+        if not self.running or not reading.session:
             return None
         if reading.failed is None:
-            if reading.seconds:
+            if reading.seconds:  # The first round is not timed.
                 self._sessions[reading.session] = rounds + 1, tokens + reading.tokens, seconds + reading.seconds
             return None
-        if rounds < MIN_SESSION_ROUNDS:
+        on_candidate = self.split.deprioritised(reading.session) == self.canary.incumbent
+        self._recent.append(_Ended(on_candidate, reading.failed, 1e3 * seconds / max(1, tokens)))
+        assigned = self.canary.candidate if on_candidate else self.canary.incumbent
+        if reading.failed or rounds < MIN_SESSION_ROUNDS or reading.scope.drafter != assigned:
             return None
-        for mean, whole in zip(self._means[model], (rounds, seconds), strict=True):
-            mean.add(tokens / whole)
+        session = Arm(tau=Sample(count=1, mean=tokens / rounds), speed=Sample(count=1, mean=tokens / seconds))
+        new, old = self._arms.get(self._replica, (Arm(), Arm()))
+        self._arms[self._replica] = (new + session, old) if on_candidate else (new, old + session)
         return self._verdict()
+
+    def is_to_blame(self, rule: Rule) -> bool:
+        """Return whether the candidate's recent sessions break a rule on errors or latency more often than the others.
+
+        Sessions are assigned at random, so a failing or overloaded verifier affects both arms alike. This is Fisher's
+        exact test. Once the trial has ended there is nothing to compare with, and the candidate is not blamed.
+        """
+        recent = self._recent if self.running else ()
+        bad = [ended.failed if rule.signal == "error_rate" else ended.ms_per_token > rule.limit for ended in recent]
+        of_candidate = [is_bad for is_bad, ended in zip(bad, recent, strict=True) if ended.on_candidate]
+        size, num_bad = len(of_candidate), sum(bad)
+        as_extreme = sum(
+            math.comb(num_bad, count) * math.comb(len(bad) - num_bad, size - count)
+            for count in range(sum(of_candidate), size + 1)
+        )
+        return as_extreme / math.comb(len(bad), size) < BLAME_P_VALUE
+
+    def settle(self, outcome: Outcome) -> None:
+        self.outcome = outcome
+        if not self._dry_run:
+            self.split = CanarySplit(self.canary.candidate, self.canary.incumbent, float(outcome.event == "promoted"))
+
+    def export(self) -> TrialState:
+        return TrialState(outcome=self.outcome, arms=dict(sorted(self._arms.items())))
+
+    def merge(self, state: TrialState) -> None:
+        for replica, arms in state.arms.items():
+            self._arms[replica] = max(self._arms.get(replica, arms), arms, key=_num_sessions)
+        ranked = sorted(self._arms, key=lambda name: (name == self._replica, _num_sessions(self._arms[name]), name))
+        for replica in ranked[:-MAX_REPLICAS]:
+            del self._arms[replica]
+        if outcomes := [outcome for outcome in (self.outcome, state.outcome) if outcome is not None]:
+            self.settle(max(outcomes, key=lambda outcome: (outcome.event == "rolled_back", outcome.message)))
 
     def _verdict(self) -> Finding | None:
         canary = self.canary
-        new, old = self._means.values()
-        if min(new[0].count, old[0].count) < canary.min_sessions:
+        new, old = self.totals()
+        if min(new.tau.count, old.tau.count) < canary.min_sessions:
             return None
-        tau, speed = intervals = [_difference(*pair, canary.alpha) for pair in zip(new, old, strict=True)]
+        pairs = {"τ": (new.tau, old.tau), "tokens/s": (new.speed, old.speed)}
+        tau, speed = intervals = [_difference(*pair, canary.alpha) for pair in pairs.values()]
         worse = tau[1] < 0 or speed[1] < 0
-        self.finished = worse or tau[0] > 0 or new[0].count >= canary.max_sessions
-        if not self.finished:
+        if not (worse or tau[0] > 0 or new.tau.count >= canary.max_sessions):
             return None
         summaries = [
-            f"{name} {ours.value:.3g} vs {theirs.value:.3g}, difference [{low:+.3g}, {high:+.3g}]"
-            for name, ours, theirs, (low, high) in zip(("τ", "tokens/s"), new, old, intervals, strict=True)
+            f"{name} {ours.mean:.3g} vs {theirs.mean:.3g}, difference [{low:+.3g}, {high:+.3g}]"
+            for (name, (ours, theirs)), (low, high) in zip(pairs.items(), intervals, strict=True)
         ]
-        return Finding(worse or tau[0] <= 0, f"{'; '.join(summaries)}; from {new[0].count} and {old[0].count} sessions")
+        message = f"{'; '.join(summaries)}; from {new.tau.count} and {old.tau.count} sessions"
+        return Finding(worse or tau[0] <= 0, message)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from paceline.rounds.steering import Scope
 from paceline.types.workers import CacheTier, Side, UnusedDrafter
 
 
@@ -106,6 +107,35 @@ class OversightCounters:
 
 
 @dataclass(frozen=True, slots=True)
+class FiredRule:
+    rule: str
+    state: str  # fired, or probing while the action is lifted to measure again
+    scope: Scope
+    message: str
+    dry_run: bool
+
+
+@dataclass(frozen=True, slots=True)
+class CanaryStatus:
+    candidate: str
+    incumbent: str
+    state: str  # running, promoted, rolled_back, or fixed by a share of 0 or 1 in the file
+    share: float  # of sessions that the candidate receives now
+    message: str
+    dry_run: bool
+
+
+@dataclass(frozen=True, slots=True)
+class GuardrailStatus:
+    version: str  # label of the rules in force; empty if there are none
+    refusal: str  # why the rules file is refused; empty while it is valid
+    shared: bool  # whether the router has a Redis to share state through
+    unavailable: tuple[str, ...]  # state stores that are failing: folder, redis
+    fired: tuple[FiredRule, ...]
+    canaries: tuple[CanaryStatus, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class RouterStats:
     under_way: int  # running requests
     waiting: int
@@ -114,6 +144,7 @@ class RouterStats:
     workers: tuple[WorkerState, ...] = field(default=())
     leases: tuple[LeaseState, ...] = ()
     oversight: OversightCounters = OversightCounters()
+    guardrails: GuardrailStatus | None = None  # None without a rules file
 
     @property
     def messages(self) -> int:

@@ -1,29 +1,50 @@
-"""Runs the guardrails in a router: reloads their file, feeds them rounds and requests, and reports their decisions."""
+"""Runs the guardrails in a router: reloads their file, feeds them traffic, shares their state and reports decisions."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
+import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 
-from paceline.guardrails.detectors import Reading
+from paceline.config.router import RouterConfig
 from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
-from paceline.guardrails.rules import read_rules
+from paceline.guardrails.readings import Reading
+from paceline.guardrails.rules import RuleBook, describe_refusal, read_rules, read_webhook
+from paceline.guardrails.state import SavedRules, state_keys
+from paceline.rounds.counters import GuardrailStatus
 from paceline.rounds.steering import Scope, Steering
+from paceline.router.guardrail_stores import FolderStore, RedisStore, Store, redis_url, state_folder
 from paceline.router.webhook import post_alert, webhook_client
 from paceline.runtime.certificates import file_signature
+from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import RequestFact, RoundFact
 
 log = logging.getLogger(__name__)
 
-RELOAD_INTERVAL_S = 1.0
+INTERVAL_S = 0.5  # between checks of the file, and between exchanges with each store
+SYNC_TIMEOUT_S = 3.0  # for the exchanges at start-up and shutdown
 MAX_QUEUED_ALERTS = 64
 ALERT_DELAYS_S = (0.0, 0.5, 2.0, 8.0, 30.0)  # before each attempt
-_ALERT_EVENTS = frozenset({"fired", "recovered", "promoted", "rolled_back"})
+RULES_KEY = "rules"
+_ALERT_LEVELS = dict.fromkeys(("fired", "recovered", "promoted", "rolled_back"), logging.WARNING) | {
+    "refused": logging.ERROR
+}
+
+
+def check_guardrails(config: RouterConfig) -> None:
+    """Raise InvalidRequest if the file is invalid and no earlier version can be in the state folder or in Redis."""
+    if config.guardrails_file and not redis_url(config):
+        try:
+            read_rules(config.guardrails_file)
+        except InvalidRequest:
+            if _parse_saved(FolderStore(state_folder(config)).read_blocking([RULES_KEY])) is None:
+                raise
 
 
 @dataclass(slots=True)
@@ -35,35 +56,68 @@ class _Session:
 
 
 class GuardrailMonitor:
-    """Belongs to the event loop that creates it. Raises InvalidRequest if the file is invalid at start-up.
+    """Belongs to one event loop. It has no rules until ``start`` returns.
 
     Args:
         steer: applies a Steering. It runs as a separate callback, never within a round.
-        on_decision: receives each decision and the id of the session that triggered it.
+        on_decision: receives each decision of this replica and the id of the session that triggered it.
     """
 
     def __init__(
         self,
-        path: str,
+        config: RouterConfig,
         *,
         steer: Callable[[Steering], None],
         on_decision: Callable[[GuardrailDecision, str], None],
-        clock: Callable[[], float],
     ) -> None:
-        self.guardrails = Guardrails()
+        self._replica = uuid.uuid4().hex[:12]
+        self.guardrails = Guardrails(self._replica)
         self.counts = Counter[tuple[str, str]]()  # by rule and event
+        self._path = config.guardrails_file
         self._steer = steer
         self._on_decision = on_decision
-        self._clock = clock
+        self._loaded_at = 0.0  # when the rules in force were read from a file, by any replica; 0 if there are none
+        self._refusal = ""  # why the file is invalid
+        self._webhook = ""
+        self._redis = RedisStore(config) if redis_url(config) else None
+        self._stores: list[Store] = [FolderStore(state_folder(config)), *filter(None, [self._redis])]
+        self._stored_keys: dict[str, set[str]] = {}  # by store: the entries to delete once they leave the rules
+        self._available = dict.fromkeys((store.name for store in self._stores), False)
         self._sessions: dict[str, _Session] = {}
-        self._alerts: asyncio.Queue[dict[str, object]] = asyncio.Queue(MAX_QUEUED_ALERTS)
-        self._apply(self.guardrails.load(read_rules(path)))
-        self._tasks = [asyncio.create_task(self._watch_file(path)), asyncio.create_task(self._send_alerts())]
+        self._alerts: asyncio.Queue[tuple[GuardrailDecision, float]] = asyncio.Queue(MAX_QUEUED_ALERTS)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._warn = RateLimitedLogger(log)
+
+    async def start(self) -> None:
+        """Load the file, or else the last valid rules, and restore their state."""
+        signature = file_signature(self._path)
+        self._refusal = await self._load_file()
+        if self._redis is not None:
+            await self._redis.client.start()
+        await self._sync_all()
+        if self._refusal:
+            await self._refuse(self._refusal)
+        loops = (self._watch_file(signature), self._send_alerts(), *map(self._keep_in_sync, self._stores))
+        self._tasks = [asyncio.create_task(loop) for loop in loops]
 
     async def close(self) -> None:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._tasks:
+            self._tasks = []
+            await self._sync_all()
+        if self._redis is not None:
+            await self._redis.client.close()
+
+    def status(self) -> GuardrailStatus:
+        guardrails = self.guardrails
+        version = guardrails.label if self._loaded_at else ""
+        unavailable = tuple(name for name, available in self._available.items() if not available)
+        shared = self._redis is not None
+        return GuardrailStatus(
+            version, self._refusal, shared, unavailable, guardrails.fired_rules(), guardrails.canaries()
+        )
 
     def session_started(self, fact: RequestFact) -> None:
         self._sessions[fact.session_id] = _new_session(fact)
@@ -87,55 +141,162 @@ class GuardrailMonitor:
             len(verdict.tokens),
             committed.confidence[0] if committed.confidence else None,
             fact.since_s if session.num_rounds else 0.0,
+            selected=session.drafter,
         )
         session.num_rounds += 1
-        self._apply(self.guardrails.add(reading, self._clock()), fact.session_id)
+        self._apply(self.guardrails.add(reading, time.time()), fact.session_id)
         if verdict.verify_len and not session.fact.drifted:
-            session.fact.drifted = self.guardrails.drifted(session.scope)
+            session.fact.drifted = self.guardrails.drifted(session.scope, committed.proposer_model_id)
 
     def request_ended(self, fact: RequestFact) -> None:
         session = self._sessions.get(fact.session_id) or _new_session(fact)
         if session.fact is fact and fact.model:  # otherwise it was resumed on another stream, or named an unknown model
             self._sessions.pop(fact.session_id, None)
             reading = Reading(fact.session_id, session.scope, session.drafter, failed=fact.failed)
-            self._apply(self.guardrails.add(reading, self._clock()), fact.session_id)
+            self._apply(self.guardrails.add(reading, time.time()), fact.session_id)
 
     def _apply(self, decisions: Sequence[GuardrailDecision], session_id: str = "") -> None:
         for decision in decisions:
-            is_alert = decision.event in _ALERT_EVENTS
-            log.log(logging.WARNING if is_alert else logging.INFO, "%s", decision)
+            log.log(_ALERT_LEVELS.get(decision.event, logging.INFO), "%s", decision)
             self.counts[decision.rule, decision.event] += 1
             self._on_decision(decision, session_id)
-            if is_alert and self.guardrails.book.webhook and not decision.dry_run:
+            if decision.event in _ALERT_LEVELS and self._webhook and not decision.dry_run:
                 try:
-                    self._alerts.put_nowait({"text": str(decision), "time": time.time(), **asdict(decision)})
+                    self._alerts.put_nowait((decision, time.time()))
                 except asyncio.QueueFull:
                     self.counts["guardrails", "alert_lost"] += 1
         if decisions:
-            asyncio.get_running_loop().call_soon(self._steer, self.guardrails.steering)
+            self._schedule_steering()
 
-    async def _watch_file(self, path: str) -> None:
-        last_signature = None
+    def _schedule_steering(self) -> None:
+        asyncio.get_running_loop().call_soon(self._steer, self.guardrails.steering)
+
+    # The rules file ---------------------------------------------------------------------------------------------------
+
+    async def _watch_file(self, handled: tuple[int, ...]) -> None:
+        suspect = None  # an invalid file may be partly written, so it is refused only if it then stays unchanged
         while True:
-            await asyncio.sleep(RELOAD_INTERVAL_S)
-            if (signature := file_signature(path)) != last_signature:
-                last_signature = signature
-                try:
-                    self._apply(self.guardrails.load(await asyncio.to_thread(read_rules, path)))
-                except InvalidRequest as error:
-                    self.counts["guardrails", "refused"] += 1
-                    log.error("invalid guardrails file, keeping version %s: %s", self.guardrails.label, error)
+            await asyncio.sleep(INTERVAL_S)
+            if (signature := file_signature(self._path)) != handled:
+                refusal = await self._load_file()
+                if refusal and signature != suspect:
+                    suspect = signature
+                    continue
+                handled = signature
+                if refusal:
+                    await self._refuse(refusal)
+
+    async def _load_file(self) -> str:
+        """Switch to the file's rules, or return why it is invalid."""
+        try:
+            book = await asyncio.to_thread(read_rules, self._path)
+        except InvalidRequest as error:
+            return describe_refusal(error)
+        if book != self.guardrails.book or self._refusal or not self._loaded_at:
+            self._refusal, self._webhook = "", book.webhook
+            self._load(book, time.time())
+        return ""
+
+    def _load(self, book: RuleBook, loaded_at: float) -> None:
+        self._loaded_at = loaded_at
+        self._apply(self.guardrails.load(book))
+
+    async def _refuse(self, refusal: str) -> None:
+        self._refusal = refusal
+        if not self._webhook:  # rules restored from Redis have none
+            self._webhook = await asyncio.to_thread(read_webhook, self._path)
+        label = self.guardrails.label
+        message = f"{refusal}; {f'keeping {label}' if self._loaded_at else 'no rules are in force'}"
+        self._apply([GuardrailDecision("guardrails", "refused", Scope(), message, label)])
+
+    # Shared state -----------------------------------------------------------------------------------------------------
+
+    async def _keep_in_sync(self, store: Store) -> None:
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            await self._sync(store)
+
+    async def _sync_all(self) -> None:
+        for store in self._stores:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SYNC_TIMEOUT_S):
+                    await self._sync(store)
+
+    async def _sync(self, store: Store) -> None:
+        try:
+            self._available[store.name] = await self._exchange(store)
+        except Exception as error:  # noqa: BLE001  # if the loop ended, this replica would silently act alone
+            self._available[store.name] = False
+            self._warn("internal error while sharing guardrail state", cause=error)
+
+    async def _exchange(self, store: Store) -> bool:
+        """Merge the store's entries, and write back those that it lacks or has older versions of."""
+        book = self.guardrails.book
+        if (stored := await store.read([RULES_KEY, *state_keys(book)])) is None:
+            return False
+        saved = _parse_saved(stored)
+        stored.pop(RULES_KEY, None)
+        # The first exchange also finds the entries that were edited out of the file while no router was running.
+        known = self._stored_keys.setdefault(store.name, state_keys(saved.book) if saved else set())
+        if saved is not None and self._refusal:
+            self._webhook = self._webhook or saved.book.webhook
+            if saved.time > self._loaded_at and saved.book.label != self.guardrails.label:
+                self._load(saved.book, saved.time)
+        if self.guardrails.book is not book:  # the entries of the new rules must be read before they are written
+            return await self._exchange(store)
+        now = time.time()
+        for key, entry in stored.items():
+            self._merge(key, entry, now)
+        entries = self.guardrails.export(now)
+        known |= entries.keys()
+        removed = known - entries.keys()  # a replica that still has the older file writes them again
+        changed = {key: entry for key, entry in entries.items() if entry != stored.get(key)}
+        if self._loaded_at > (saved.time if saved else 0.0):
+            rules = SavedRules(time=self._loaded_at, book=book.model_copy(update={"webhook": self._webhook}))
+            changed[RULES_KEY] = rules.model_dump_json(
+                exclude=None if store.private else {"book": {"webhook"}}
+            ).encode()
+        if (changed or removed) and not await store.write(changed, removed):
+            return False
+        known -= removed
+        return True
+
+    def _merge(self, key: str, entry: bytes, now: float) -> None:
+        """Adopted decisions are only logged: the replica that made them has counted, audited and alerted them."""
+        try:
+            adopted = self.guardrails.merge(key, entry, now)
+        except ValueError:
+            self._warn("replacing the malformed guardrail state %s", key)
+            return
+        for decision in adopted:
+            log.log(_ALERT_LEVELS.get(decision.event, logging.INFO), "from shared state: %s", decision)
+        if adopted:
+            self._schedule_steering()
+
+    # Alerts -----------------------------------------------------------------------------------------------------------
 
     async def _send_alerts(self) -> None:
         async with await asyncio.to_thread(webhook_client) as client:
             while True:
-                alert = await self._alerts.get()
+                decision, decided_at = await self._alerts.get()
+                # Replicas that reach the same decision before hearing of each other's send one alert between them.
+                identity = repr(decision if decision.event == "refused" else replace(decision, words=""))
+                if self._redis is not None and not await self._redis.claim(identity, self._replica):
+                    continue
+                alert = {"text": str(decision), "time": decided_at, **asdict(decision)}
                 for delay_s in ALERT_DELAYS_S:
                     await asyncio.sleep(delay_s)
-                    if await post_alert(client, self.guardrails.book.webhook, alert):
+                    if await post_alert(client, self._webhook, alert):
                         break
                 else:
                     self.counts["guardrails", "alert_lost"] += 1
+
+
+def _parse_saved(entries: dict[str, bytes]) -> SavedRules | None:
+    try:
+        return SavedRules.model_validate_json(entries[RULES_KEY])
+    except (KeyError, ValueError, InvalidRequest):  # the last is raised for the format of a later release
+        return None
 
 
 def _new_session(fact: RequestFact) -> _Session:

@@ -164,6 +164,7 @@ class RouterMetrics:
         scalar(metrics.LOST_SPANS).advance_to(stats.oversight.spans_lost)
         for rule, event, count in stats.oversight.rulings:
             scalar(metrics.GUARDRAIL_DECISIONS, rule, event).advance_to(count)
+        scalar(metrics.GUARDRAIL_RULES_VALID).set(0 if stats.guardrails and stats.guardrails.refusal else 1)
         if departed := self._workers.keys() - {state.address for state in stats.workers}:
             self._workers = {address: series for address, series in self._workers.items() if address not in departed}
             self._registry.retire(lambda key: _worker_of(key) in departed)

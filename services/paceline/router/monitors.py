@@ -7,7 +7,7 @@ from collections.abc import Callable
 from paceline.audit.writer import AuditWriter
 from paceline.config.router import RouterConfig
 from paceline.guardrails.guardrails import GuardrailDecision
-from paceline.rounds.counters import OversightCounters
+from paceline.rounds.counters import GuardrailStatus, OversightCounters
 from paceline.rounds.steering import Steering
 from paceline.router.audit import Auditor, config_hash, file_header
 from paceline.router.guardrail_monitor import GuardrailMonitor
@@ -17,7 +17,7 @@ from paceline.types.facts import RequestFact
 
 
 class Monitors:
-    """Raises InvalidRequest for an unusable audit folder or guardrails file."""
+    """Raises InvalidRequest for an unusable audit folder."""
 
     def __init__(
         self,
@@ -26,7 +26,6 @@ class Monitors:
         spans: RouterSpans,
         *,
         steer: Callable[[Steering], None],
-        clock: Callable[[], float],
     ) -> None:
         self._spans = spans
         self._config_hash = config_hash(config)
@@ -34,10 +33,18 @@ class Monitors:
         if config.audit.folder:
             writer = AuditWriter(config.audit, file_header(config, router_id))
             self.auditor = Auditor(writer, self.versions, blocking=config.audit.on_write_error == "block")
-        path = config.guardrails_file
-        self._guard = GuardrailMonitor(path, steer=steer, on_decision=self._on_decision, clock=clock) if path else None
+        self._guard: GuardrailMonitor | None = None
+        if config.guardrails_file:
+            self._guard = GuardrailMonitor(config, steer=steer, on_decision=self._on_decision)
         self._enabled = [monitor for monitor in (self.auditor, self._guard) if monitor is not None]
         self.observers = [monitor.round_ended for monitor in self._enabled]
+
+    async def start(self) -> None:
+        if self._guard is not None:
+            await self._guard.start()
+
+    def guardrail_status(self) -> GuardrailStatus | None:
+        return None if self._guard is None else self._guard.status()
 
     def versions(self) -> dict[str, str]:
         return {"config": self._config_hash, "guardrails": "" if self._guard is None else self._guard.guardrails.label}

@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any
 
 from paceline.config.router import RouterConfig
-from paceline.guardrails.rules import read_rules
 from paceline.rounds.actions import RoundObserver
 from paceline.rounds.counters import RouterStats
 from paceline.rounds.policy import RoundPolicy
@@ -28,6 +27,7 @@ from paceline.router.admission import Admission, ConcurrencySlots, Ticket, Work,
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.backend import TokenReader
 from paceline.router.driver import Driver
+from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.monitors import Monitors
 from paceline.router.resolve import engine_options, resolve, texts_to_encode
 from paceline.router.spans import NoSpans, RouterSpans
@@ -133,8 +133,7 @@ class Router:
     ) -> None:
         # Check the files first: a half-constructed router cannot be closed, and would leak tasks on every retry.
         Trust.of(config)
-        if config.guardrails_file:
-            read_rules(config.guardrails_file)
+        check_guardrails(config)
         self.config = config
         self._clock = clock
         self._rng = rng or random.SystemRandom()
@@ -143,7 +142,7 @@ class Router:
         policy = _round_policy(config)
         self._workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=config.reconnect_max_s)
         self._on_request = on_request
-        self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer, clock=clock)
+        self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer)
         span_observers = tuple(self._spans.observers)
         self._rounds = Rounds(
             policy,
@@ -186,6 +185,7 @@ class Router:
         if not await self._driver.wait_until(lambda: workers.num_up(Side.VERIFIER) > 0, timeout_s):
             raise Unavailable(f"no verifier is reachable ({self._driver.connection_errors(Side.VERIFIER)})")
         await self._driver.wait_until(lambda: sum(map(workers.num_up, Side)) == self._driver.num_links, SETTLE_S)
+        await self._monitors.start()  # last, so that retries while no verifier is up do not repeat its alerts
 
     async def close(self, grace_s: float = 0.0) -> None:
         with suppress(TimeoutError):
@@ -302,6 +302,7 @@ class Router:
             workers=self._driver.workers(),
             leases=self._rounds.leases(),
             oversight=self._monitors.counters(),
+            guardrails=self._monitors.guardrail_status(),
         )
 
     def _precheck(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, RequestTexts]:

@@ -254,6 +254,12 @@ GUARDRAIL_DECISIONS = _counter(
     "sum by (rule, event) (paceline_guardrail_decisions_total)",
     ("rule", "event"),
 )
+GUARDRAIL_RULES_VALID = _gauge(
+    "paceline_guardrails_rules_valid",
+    "0 while the guardrails file is refused and the last valid rules stay in force, otherwise 1.",
+    "min(paceline_guardrails_rules_valid)",
+    merge_by_max=True,
+)
 
 # Workers --------------------------------------------------------------------------------------------------------------
 

@@ -14,8 +14,8 @@ import pytest
 import yaml
 from aiohttp import test_utils, web
 from paceline.audit.reading import read_responses
-from paceline.guardrails.detectors import Reading
 from paceline.guardrails.guardrails import Guardrails
+from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import RuleBook
 from paceline.rounds.steering import Restriction, Scope
 from paceline.router.metrics import RouterMetrics
@@ -23,6 +23,7 @@ from paceline.telemetry import names
 from paceline.telemetry.registry import MetricRegistry
 from paceline_client import Generation, Speculation
 
+from tests.acceptance.drift_traffic import Fleet, shipped_drift_rule
 from tests.deploy.helm import DEPLOY
 from tests.unit.provenance.kit import ObservedRouter, run, watched
 from tests.unit.router.router_workers import DraftScript, ScriptedDraft, plain
@@ -37,12 +38,18 @@ class Traffic:
     """Feeds the guardrails one session after another, with a round every 10 ms."""
 
     def __init__(self, rules: str, seed: int = 0) -> None:
-        self.guardrails, self.now = Guardrails(), 0.0
-        self._rng, self._names = random.Random(seed), map(str, itertools.count())
+        self.guardrails, self.now = Guardrails(f"replica-{seed}"), 0.0
+        self._rng, self._names = random.Random(seed), map(str, itertools.count(seed * 10**6))
         self.load(rules)
 
     def load(self, rules: str) -> None:
         self.guardrails.load(RuleBook.model_validate(yaml.safe_load(rules)))
+
+    def merge(self, other: Traffic) -> str:
+        """Merge another replica's state and return the events adopted from it."""
+        self.now = max(self.now, other.now)
+        entries = other.guardrails.export(other.now).items()
+        return " ".join(found.event for entry in entries for found in self.guardrails.merge(*entry, self.now))
 
     def run(
         self,
@@ -52,6 +59,7 @@ class Traffic:
         rounds: int = 40,
         new: float = 0,
         failed: bool = False,
+        canary_fails: bool = False,
         **overrides: Any,
     ) -> str:
         """Run sessions and return the guardrail events. ``acceptance`` is the incumbent's rate, and ``new`` the
@@ -68,18 +76,18 @@ class Traffic:
                 decisions += self.guardrails.add(
                     replace(reading, **overrides) if canary or not new else reading, self.now
                 )
-            decisions += self.guardrails.add(Reading(name, scope, failed=failed), self.now)
+            decisions += self.guardrails.add(Reading(name, scope, failed=failed or (canary and canary_fails)), self.now)
         return " ".join(decision.event for decision in decisions)
 
 
 def test_a_drifting_drafter_is_disabled_until_a_probe_succeeds() -> None:
     traffic = Traffic(DRIFT)
-    assert (traffic.run(20, 0.6), traffic.run(4, 0.01)) == ("", "fired")
+    assert (traffic.run(20, 0.6), traffic.run(6, 0.01)) == ("", "fired")
     assert traffic.guardrails.steering.restrictions == (Restriction(Scope("small", "big"), 0),)
     traffic.now += 60
     assert traffic.run(4, 0.01) == "probing confirmed"
     traffic.load(DRIFT.replace("1,", "2,", 1))
-    assert traffic.guardrails.drifted(SCOPE)
+    assert traffic.guardrails.drifted(SCOPE, "small")
     traffic.now += 60
     assert (traffic.run(2, 0.6), len(traffic.guardrails.steering.restrictions)) == ("probing recovered", 0)
 
@@ -87,6 +95,15 @@ def test_a_drifting_drafter_is_disabled_until_a_probe_succeeds() -> None:
 def test_harder_text_and_one_outlier_session_are_not_drift() -> None:
     traffic = Traffic(DRIFT)
     assert traffic.run(20, 0.6) + traffic.run(1, 0.0, rounds=2000) + traffic.run(200, 0.4) == ""
+
+
+@pytest.mark.parametrize("replicas", [1, 5])
+def test_the_shipped_rule_catches_halved_acceptance_in_mixed_traffic(replicas: int) -> None:
+    fleet = Fleet(shipped_drift_rule(), seed=0, replicas=replicas)
+    fleet.run(300)
+    assert fleet.num_alarms == 0
+    fleet.run(150, factor=0.5, until_alarm=True)
+    assert fleet.num_alarms > 0
 
 
 @pytest.mark.parametrize(
@@ -142,10 +159,85 @@ def test_a_rule_rolls_a_canary_back_before_its_trial_could() -> None:
     assert traffic.run(10, 0.5, new=0.001) == "fired rolled_back"
 
 
+ROLL_BACK_ON = {
+    "error_rate": CANARY[:-1]
+    + ", rules: [{name: it, signal: error_rate, limit: 0.05, window: 40, action: roll_back}]}",
+    "latency": CANARY[:-1] + ", rules: [{name: it, signal: latency, limit: 20, action: roll_back}]}",
+}
+
+
+@pytest.mark.parametrize(("signal", "trouble"), [("error_rate", {"failed": True}), ("latency", {"seconds": 0.1})])
+@pytest.mark.parametrize(("new", "sessions", "share"), [(0.5, 30, 0.5), (0.7, 80, 1.0)])
+def test_verifier_trouble_rolls_back_neither_a_running_nor_a_promoted_canary(
+    signal: str, trouble: dict[str, Any], new: float, sessions: int, share: float
+) -> None:
+    traffic = Traffic(ROLL_BACK_ON[signal])
+    traffic.run(sessions, 0.5, new=new)
+    assert traffic.run(40 if signal == "error_rate" else 13, 0.0, **trouble) == "fired"
+    assert traffic.guardrails.steering.splits[0].share == share
+
+
+def test_a_canary_whose_sessions_alone_fail_is_rolled_back() -> None:
+    assert Traffic(ROLL_BACK_ON["error_rate"]).run(40, 0.5, new=0.5, canary_fails=True) == "fired rolled_back"
+
+
+@pytest.mark.parametrize("signal", ["acceptance, limit: 0.3", "latency, limit: 1"])
+@pytest.mark.parametrize("drafter", ["ngram", "auto"])
+def test_a_rule_under_auto_restricts_the_drafter_that_it_names(signal: str, drafter: str) -> None:
+    traffic = Traffic(f"{{version: 1, rules: [{{name: it, signal: {signal}, drafter: {drafter}, action: off}}]}}")
+    assert traffic.run(20, 0.0, drafter="ngram", proposer="ngram", selected="auto") == "fired"
+    restricted = "small" if (drafter, signal[0]) == ("auto", "l") else "ngram"
+    assert traffic.guardrails.steering.limits(SCOPE, with_lookups=True).by_proposer == ((restricted, 0),)
+
+
+# Shared state ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_replica_without_traffic_adopts_a_rule_and_its_baseline() -> None:
+    first, second = Traffic(DRIFT), Traffic(DRIFT, seed=1)
+    first.run(20, 0.6)
+    first.run(6, 0.01)
+    assert (second.merge(first), second.merge(first)) == ("fired", "")
+    assert second.guardrails.steering == first.guardrails.steering
+    second.now += 60
+    assert second.run(4, 0.01) == "probing confirmed"  # without the baseline it would learn 1 % as normal
+    first.now = second.now + 1
+    assert first.run(1, 0.01, rounds=1) == "probing"  # it has not heard of the other's probe
+    assert (second.merge(first), first.merge(second)) == ("", "fired")
+    first.now += 60
+    assert (first.run(3, 0.6), second.merge(first)) == ("probing recovered", "recovered")
+    first.merge(second)
+    assert first.guardrails.export(first.now) == second.guardrails.export(first.now)
+
+
+def test_spending_counts_every_replica_once() -> None:
+    rules = "{version: 1, rules: [{name: it, signal: spending, limit: 1000}]}"
+    first, second = Traffic(rules), Traffic(rules, seed=1)
+    assert first.run(10, 0.5) + second.merge(first) + second.merge(first) + second.run(2, 0.5) == ""
+    assert second.run(1, 0.5) == "fired"
+
+
+def test_a_canary_is_decided_on_the_sessions_of_all_replicas() -> None:
+    first, second = Traffic(CANARY), Traffic(CANARY, seed=1)
+    assert first.run(35, 0.3, new=0.7) + second.run(35, 0.3, new=0.7) + first.merge(second) == ""
+    assert (first.run(1, 0.3, new=0.7), second.merge(first)) == ("promoted", "promoted")
+    assert second.guardrails.steering.splits[0].share == 1
+
+
+def test_a_rollback_wins_over_a_promotion_made_during_a_partition() -> None:
+    first, second = Traffic(CANARY), Traffic(CANARY, seed=1)
+    assert (first.run(80, 0.3, new=0.7), second.run(80, 0.7, new=0.3)) == ("promoted", "rolled_back")
+    assert (second.merge(first), first.merge(second)) == ("", "rolled_back")
+
+
+# The rules file -------------------------------------------------------------------------------------------------------
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [
         ("", "version: expected one"),
+        (DRIFT.replace("version: 1", "version: "), "none@"),
         ("rules: [", "guardrails: expected valid YAML"),
         (DRIFT.replace("version: 1, ", ""), "a `version`"),
         (DRIFT.replace("window", "windw"), "rules.0.windw: expected a known field (action, "),
@@ -162,6 +254,11 @@ async def test_the_check_command_validates_a_rules_file(tmp_path: Path, text: st
 
 
 # In a router ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture(autouse=True)
+def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
 
 
 async def generate(env: ObservedRouter, tokens: int = 60) -> Generation:
@@ -195,6 +292,41 @@ async def test_an_action_applies_mid_request_and_a_new_file_lifts_it(
         assert (await generate(env)).speculation.per_round_verified.count(4) > 20
 
 
+@pytest.mark.parametrize(
+    ("action", "last"),
+    [
+        ({"action": "off"}, ("", 0)),
+        ({"action": "cap_k", "k": 1}, ("auto", 1)),
+        ({"action": "other_drafter", "instead": "other"}, ("other", 4)),
+    ],
+)
+async def test_an_action_on_a_lookup_applies_under_auto_even_if_the_worker_ignores_it(
+    tmp_path: Path, action: dict[str, object], last: tuple[str, int]
+) -> None:
+    limits = set()
+
+    class LookupWins(ScriptedDraft):
+        def propose(self, task: Any) -> Any:
+            limits.update(task.proposer_limits)
+            result = super().propose(task)
+            return replace(result, outcome=replace(result.outcome, proposer_model_id="ngram"))
+
+    rule = {"name": "floor", "signal": "acceptance", "limit": 0.1, "window": 10, "reprobe_s": FOREVER_S} | action
+    (path := tmp_path / "rules").write_text(json.dumps({"version": "a", "rules": [rule | {"drafter": "ngram"}]}))
+    drafts = [
+        LookupWins(DraftScript(wrong_every=1, drafters=("auto",))),
+        ScriptedDraft(DraftScript(drafters=("other",))),
+    ]
+    async with (
+        watched(tmp_path, drafts, guardrails_file=str(path), default_drafter="auto") as env,
+        env.client.stream("abc", max_tokens=80, seed=1, speculation=Speculation("fixed", 4)) as stream,
+    ):
+        drafter, drafted = [(chunk.drafter, chunk.drafted) async for chunk in stream][-3]
+        assert (await stream.result()).token_ids == plain(b"abc", 80, 1)
+    assert (drafter if drafted else "", drafted) == last
+    assert limits == (set() if "instead" in action else {("ngram", last[1])})
+
+
 async def test_a_decision_reaches_webhook_metrics_traces_and_audit_log_and_is_reproducible(tmp_path: Path) -> None:
     alerts = []
 
@@ -212,11 +344,13 @@ async def test_a_decision_reaches_webhook_metrics_traces_and_audit_log_and_is_re
             await until(lambda: ("guardrails", "refused", 1) in env.router.snapshot().oversight.rulings)
             await generate(env)
             await generate(env)
-            await until(lambda: len(alerts) == 2)
+            await until(lambda: len(alerts) == 3)
+            assert [alert["event"] for alert in alerts] == ["refused", "refused", "fired"]  # the first attempt failed
             (metrics := RouterMetrics(MetricRegistry(), "none")).watch(env.router)
             assert 'decisions_total{event="fired",rule="floor"} 1' in metrics.pages()["/metrics"]()
-    message, label = "floor fired for guess: acceptance is 0, its limit 0.1; alert", alerts[1]["guardrails"]
-    assert alerts[1]["text"] == env.collector.named(names.GUARDRAIL)[-1].span.events[0].name == message
+            assert "\npaceline_guardrails_rules_valid 0" in metrics.pages()["/metrics"]()
+    message, label = "floor fired for guess: acceptance is 0, its limit 0.1; alert", alerts[2]["guardrails"]
+    assert alerts[2]["text"] == env.collector.named(names.GUARDRAIL)[-1].span.events[0].name == message
     traced = [span.attributes for span in env.collector.named(names.GENERATE)]
     assert [(span[names.DRIFT], span["paceline.version.guardrails"]) for span in traced] == [(True, label)] * 2
     first, _ = read_responses(tmp_path, lambda _: True)

@@ -13,8 +13,8 @@ from paceline.audit.records import Record
 from paceline.cli.errors import handle_cli_errors
 from paceline.cli.provenance import render
 from paceline.cli.terminal.table import table
-from paceline.guardrails.detectors import Reading
 from paceline.guardrails.guardrails import GuardrailDecision, Guardrails
+from paceline.guardrails.readings import Reading
 from paceline.guardrails.rules import RuleBook, read_rules
 from paceline.rounds.steering import Scope
 
@@ -58,7 +58,7 @@ def test_rules(*, file: str, against: Path, since: str | None) -> None:
 
 
 def replayed(book: RuleBook, folder: Path, since: float = 0.0) -> Iterator[tuple[float, list[GuardrailDecision]]]:
-    """Yield the time and decisions of each round and finished request. Each router has its own guardrail state."""
+    """Yield the time and decisions of each round and finished request. Each router's log is evaluated alone."""
     routers: dict[str, Guardrails] = defaultdict(Guardrails)
     for response, record in read_events(folder, lambda request: request["time"] >= since):
         guardrails = routers[response.router.get("router", "")]
@@ -87,4 +87,5 @@ def _reading(response: AuditedResponse, record: Record) -> Reading:
         len(record["sources"]),
         permille[0] / 1000 if permille else None,
         record["us"] / 1e6 if record["index"] > request["resumed_at"] else 0.0,
+        selected=response.pairing.get("drafter", ""),
     )

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from paceline.audit.writer import prepare
 from paceline.config.router import RouterConfig
-from paceline.guardrails.rules import read_rules
 from paceline.redis_client.address import Address
 from paceline.router.auth import load_keys
+from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.metrics import RouterMetrics
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
@@ -38,8 +38,7 @@ def check_config(config: RouterConfig) -> RouterConfig:
         Address.parse(registry.redis, "registry.redis")
     if config.audit.folder:
         prepare(config.audit)
-    if config.guardrails_file:
-        read_rules(config.guardrails_file)
+    check_guardrails(config)
     load_keys(config)
     metrics_token(config)
     Certificates.of(config.ingress_tls, "ingress_tls")

@@ -32,8 +32,13 @@ export const apiKey = {
  * }} Worker
  * @typedef {{verifier: string, draft: string, sessions: number}} Lease
  * @typedef {{
+ *   version: string, refusal: string, shared: boolean, unavailable: ("redis" | "folder")[],
+ *   fired: {rule: string, state: string, scope: Record<string, string>, message: string, dry_run: boolean}[],
+ *   canaries: {candidate: string, incumbent: string, state: string, share: number, message: string, dry_run: boolean}[],
+ * }} Guardrails
+ * @typedef {{
  *   under_way: number, waiting: number, workers: Worker[], leases: Lease[], rounds: {committed_tokens: number},
- *   uptime_s: number,
+ *   uptime_s: number, guardrails: Guardrails | null,
  * }} Stats
  * @typedef {{models: Model[], pid?: number, stats?: Partial<Stats>}} Status only admin keys get pid and stats
  *

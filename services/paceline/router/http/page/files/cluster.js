@@ -1,6 +1,7 @@
 // The cluster map: each worker's state, and which draft workers and verifiers share sessions.
 
 import { byId, el, pluralise, setText } from "./dom.js";
+import { showGuardrails } from "./guardrails.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 const ROW_HEIGHT = 100; // height of a worker's row in SVG units
@@ -38,6 +39,7 @@ export function showCluster({ models, pid = 0, stats }) {
     renderPool("Verifiers", verifiers, cluster.leases),
   );
   showWorkerErrors(cluster.workers.filter(({ up }) => !up));
+  showGuardrails(stats.guardrails ?? null);
 }
 
 /**
@@ -48,6 +50,7 @@ export function showClusterMessage(message) {
   setText(byId("cluster-line", HTMLElement), message);
   byId("map", HTMLElement).replaceChildren();
   showWorkerErrors([]);
+  showGuardrails(null);
 }
 
 /** @param {Worker[]} down */

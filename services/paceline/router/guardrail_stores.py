@@ -1,0 +1,142 @@
+"""Where guardrail state is kept: a local folder and, if the router has one, Redis. Failures are logged, not raised."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+import logging
+import os
+import tempfile
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Protocol
+
+from paceline.config.router import RouterConfig
+from paceline.engine.loader.resolver import cache_root
+from paceline.redis_client.client import Command, RedisClient
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.runtime.trust import Trust
+
+log = logging.getLogger(__name__)
+
+BUDGET_S = 0.5
+MAX_PAUSE_S = 1.0
+CLAIM_TTL_S = 10.0  # longer than replicas take to adopt each other's decisions
+
+
+class Store(Protocol):
+    name: str
+    private: bool  # whether it may hold the webhook's URL, which often contains a secret
+
+    async def read(self, keys: Sequence[str]) -> dict[str, bytes] | None:
+        """Return the entries that exist, or None if the store is unavailable."""
+        ...
+
+    async def write(self, entries: Mapping[str, bytes], removed: Collection[str]) -> bool:
+        """Set some entries and delete others. Return whether that succeeded."""
+        ...
+
+
+def redis_url(config: RouterConfig) -> str:
+    return config.registry.redis or config.affinity_redis
+
+
+def state_folder(config: RouterConfig) -> Path:
+    if config.guardrails_state_folder:
+        return Path(os.path.expanduser(config.guardrails_state_folder))
+    identity = os.fsencode(f"{config.registry.name} {os.path.abspath(config.guardrails_file)}")
+    return cache_root() / "guardrails" / hashlib.sha256(identity).hexdigest()[:16]
+
+
+class FolderStore:
+    """One file per entry, readable only by its owner. The replicas of a router share the folder."""
+
+    name = "folder"
+    private = True
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._warn = RateLimitedLogger(log)
+
+    async def read(self, keys: Sequence[str]) -> dict[str, bytes] | None:
+        return await asyncio.to_thread(self.read_blocking, keys)
+
+    def read_blocking(self, keys: Sequence[str]) -> dict[str, bytes]:
+        entries = {}
+        for key in keys:
+            with suppress(OSError):  # the entry is then written again, which reports a lasting fault
+                entries[key] = self._path(key).read_bytes()
+        return entries
+
+    async def write(self, entries: Mapping[str, bytes], removed: Collection[str]) -> bool:
+        try:
+            await asyncio.to_thread(self._write, entries, removed)
+        except OSError as error:
+            self._warn("cannot save guardrail state; set guardrails_state_folder to a writable folder: %s", error)
+            return False
+        return True
+
+    def _write(self, entries: Mapping[str, bytes], removed: Collection[str]) -> None:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        for key, entry in entries.items():
+            descriptor, staged = tempfile.mkstemp(dir=self._folder, suffix=".part")
+            try:
+                with os.fdopen(descriptor, "wb") as file:
+                    file.write(entry)
+                    file.flush()
+                    os.fsync(descriptor)
+                os.replace(staged, self._path(key))
+            finally:
+                Path(staged).unlink(missing_ok=True)
+        for key in removed:
+            self._path(key).unlink(missing_ok=True)
+
+    def _path(self, key: str) -> Path:
+        return self._folder / f"{key}.json"
+
+
+class RedisStore:
+    """One hash per cluster. Entries steer traffic, so they are signed with the cluster token, like the registry's."""
+
+    name = "redis"
+    private = False
+
+    def __init__(self, config: RouterConfig) -> None:
+        self.client = RedisClient(redis_url(config), budget_s=BUDGET_S, max_pause_s=MAX_PAUSE_S, purpose="guardrails")
+        self._trust = Trust.of(config)
+        # Clusters that have different tokens stay apart even if both have the default name.
+        self._hash = (
+            b"paceline-guardrails:" + self._trust.signature(b"guardrails " + config.registry.name.encode())[:16]
+        )
+        self._warn = RateLimitedLogger(log)
+
+    async def read(self, keys: Sequence[str]) -> dict[str, bytes] | None:
+        (values,) = await self.client.execute([("HMGET", self._hash, *keys)])
+        if not isinstance(values, list):
+            return None
+        entries = {}
+        for key, value in zip(keys, values, strict=False):
+            if isinstance(value, bytes):
+                entry = value.partition(b" ")[2]
+                if hmac.compare_digest(value, self._signed(key, entry)):
+                    entries[key] = entry
+                else:
+                    self._warn("guardrails: ignoring an entry in Redis that is not signed with this cluster's token")
+        return entries
+
+    async def write(self, entries: Mapping[str, bytes], removed: Collection[str]) -> bool:
+        commands: list[Command] = [("HSET", self._hash, key, self._signed(key, data)) for key, data in entries.items()]
+        commands += [("HDEL", self._hash, key) for key in removed]
+        return None not in await self.client.execute(commands)
+
+    async def claim(self, alert: str, replica: str) -> bool:
+        """Return False if another replica has just claimed the same alert. Without Redis, every replica sends it."""
+        key = self._hash + b":" + self._trust.signature(alert.encode())[:16]
+        claim = ("SET", key, replica, "NX", "PX", round(1e3 * CLAIM_TTL_S))
+        _, owner = await self.client.execute([claim, ("GET", key)])
+        return owner in (None, replica.encode())
+
+    def _signed(self, key: str, entry: bytes) -> bytes:
+        return self._trust.signature(b"%b %b" % (key.encode(), entry)) + b" " + entry
