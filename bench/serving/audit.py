@@ -1,13 +1,19 @@
 """Throughput and integrity of the audit log, and the overhead of auditing and tracing.
 
 log       64 sessions write a million tokens, and wait for each round's record as a client does.
-          Bars: 100,000 tokens/s in one process; verification names a flipped byte, a deleted record and a truncation.
-cost      Two clusters of the demo model take turns on 50 sampled requests. One has the audit log, metrics and router
-          traces at level `round`; the other has none of them. A second comparison, without a bar, traces all services
-          at the default level, `step`.
-          Bars: at most 1.03 times the CPU time per token; every request replays identically from the log.
+          Bars: at least twice the rate at which a router without a log commits tokens on one core, at the same number
+          of tokens per round; verification names a flipped byte, a deleted record and a truncation.
+lookup    Requests are looked up in one full compressed file, and in a log ten times as large.
+          Bar: at most twice the time.
+cost      Two clusters of the demo model take turns on 50 sampled requests. One has the audit log, metrics and traces;
+          the other has none of them.
+          Bars: at most 1.05 times the CPU time per token with all services at the default trace level, and 1.03 times
+          with only the router at level `round`; every request replays identically from the log.
+disk      A real disk fills up, the open file is deleted, or the folder becomes read-only, under 16 streams and in both
+          modes of `on_write_error`. Needs `unshare` and user namespaces.
+          Bars: every delivered token had its record or was marked; verification reports each loss and nothing else.
 kill      The router is killed three times under 16 streams.
-          Bars: every token that a client received has its record; the log verifies.
+          Bars: every token that a client received has its record; verification names each killed router's file.
 exporter  Routers export to a collector that is dead, is slow, refuses or returns garbage.
           Bars: at most 1.02 times the latency with a working collector; spans beyond the queue are counted as lost.
 """
@@ -17,6 +23,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import socket
+import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -25,12 +33,16 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import grpc
-from paceline.audit.chain import list_log_files, read_log_lines, verify
-from paceline.audit.reading import read_responses
+from paceline.audit.chain import list_log_files, read_log_lines
+from paceline.audit.reading import find_responses, read_responses
+from paceline.audit.records import SessionRecords
+from paceline.audit.retention import clean_up
+from paceline.audit.verification import verify
 from paceline.audit.writer import AuditWriter
 from paceline.cli.provenance.replay import replay
 from paceline.config.common import Telemetry
@@ -44,7 +56,7 @@ from paceline.telemetry.provider import BATCH_SPANS, QUEUE_SPANS, setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.types.facts import RequestFact, RoundFact
 from paceline.types.params import SamplingParams
-from paceline.types.requests import Request, SamplingRequest
+from paceline.types.requests import Committed, Request, SamplingRequest
 from paceline_client import AsyncClient, Client, Generation, Speculation
 
 from bench.lib import stats
@@ -56,10 +68,14 @@ from bench.lib.otlp_collector import ThreadedCollector
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 from bench.lib.resources import total_cpu_s
+from bench.serving import audit_faults, rounds
 from bench.serving.round_loop import RoundLoop
 
-MIN_LOG_TOKENS_PER_S = 100_000
+MIN_LOG_RATE_RATIO = 2
+MAX_LOOKUP_RATIO = 2
 MAX_CPU_RATIO = 1.03
+MAX_DEFAULT_CPU_RATIO = 1.05
+ROUNDS_PER_SESSION = 80  # of `log` and `lookup`
 MAX_LATENCY_RATIO = 1.02
 OUTPUT_TOKENS = 48  # per request of `cost`
 FAKE_MODEL = "fake:step_ms=20,eos=0"
@@ -70,24 +86,45 @@ COLLECTOR_FAULTS = ("is dead", "is slow", "refuses", "returns garbage")
 @dataclass(frozen=True, slots=True)
 class Sizes:
     log_tokens: int
+    router_rounds: int
+    file_bytes: int
     cost_requests: int
     kills: int
     exporter_batches: int
 
 
-FULL = Sizes(log_tokens=1_000_000, cost_requests=50, kills=3, exporter_batches=8)
-QUICK = Sizes(log_tokens=150_000, cost_requests=6, kills=1, exporter_batches=5)
+FULL = Sizes(
+    log_tokens=1_000_000,
+    router_rounds=10_000,
+    file_bytes=AuditConfig().file_bytes,
+    cost_requests=50,
+    kills=3,
+    exporter_batches=8,
+)
+QUICK = Sizes(log_tokens=150_000, router_rounds=2_000, file_bytes=4 << 20, cost_requests=6, kills=1, exporter_batches=5)
 
 
 def verification_findings(folder: Path) -> list[str]:
     return [finding for file in verify(folder, folder / "anchors") for finding in file.findings]
 
 
-async def measure_log(folder: Path, sizes: Sizes) -> bool:
+def sample_round() -> tuple[RoundFact, Committed]:
     facts: list[RoundFact] = []
     RoundLoop(64, observers=(facts.append,)).run(4)
     assert facts[-1].committed is not None
-    committed = replace(facts[-1].committed, confidence=(0.9, 0.8, 0.7, 0.6))
+    return facts[-1], replace(facts[-1].committed, confidence=(0.9, 0.8, 0.7, 0.6))
+
+
+async def router_rounds_per_s(num_rounds: int) -> float:
+    """Return the rounds per CPU second of a router that does not stream, which bounds the rate that it can reach."""
+    with paceline_up(ROOT, rounds.UP_OPTIONS) as cluster:
+        _warm_up, *round_s = [await rounds.router_cpu_s_per_round(cluster, 64, num_rounds) for _ in range(4)]
+    return 1 / statistics.median(round_s)
+
+
+async def measure_log(folder: Path, sizes: Sizes) -> bool:
+    fact, committed = sample_round()
+    router_tokens_per_s = await router_rounds_per_s(sizes.router_rounds) * len(committed.verdict.tokens)
     auditor = Auditor(AuditWriter(AuditConfig(folder=str(folder), on_write_error="block"), {}), dict, blocking=True)
     session_numbers = itertools.count()
     num_tokens = 0
@@ -97,9 +134,9 @@ async def measure_log(folder: Path, sizes: Sizes) -> bool:
         while num_tokens < sizes.log_tokens:
             session_id = f"s-{next(session_numbers):024}"
             request_fact = RequestFact(session_id=session_id, prompt=tuple(range(200)), sampling=SamplingParams())
-            round_fact = replace(facts[-1], session_id=session_id, committed=committed)
+            round_fact = replace(fact, session_id=session_id, committed=committed)
             auditor.session_started(request_fact, None)
-            for _ in range(80):
+            for _ in range(ROUNDS_PER_SESSION):
                 auditor.round_ended(round_fact)
                 await auditor.wait_recorded(session_id, committed, 60)
                 num_tokens += len(committed.verdict.tokens)
@@ -110,7 +147,8 @@ async def measure_log(folder: Path, sizes: Sizes) -> bool:
     await auditor.writer.close()
     tokens_per_s = num_tokens / (time.monotonic() - started)
     print(f"{num_tokens} tokens, {len(committed.verdict.tokens)} per round, in {auditor.writer.done} records")
-    met = stats.at_least("logged tokens/s", tokens_per_s, MIN_LOG_TOKENS_PER_S)
+    print(f"tokens/s: {tokens_per_s:.0f} logged, {router_tokens_per_s:.0f} committed by a router")
+    met = stats.at_least("tokens/s, logged / committed", tokens_per_s / router_tokens_per_s, MIN_LOG_RATE_RATIO)
     return check_tamper_detection(folder) and met
 
 
@@ -130,6 +168,53 @@ def check_tamper_detection(folder: Path) -> bool:
         findings = verification_findings(folder)
         met &= stats.bars({f"{damage} is detected ({'; '.join(findings)}):": findings == [expected]})
     return met
+
+
+async def write_log(folder: Path, file_bytes: int, num_files: int) -> list[str]:
+    """Write and compress full files of requests that run 64 at a time, and return the request ids."""
+    fact, committed = sample_round()
+    config = AuditConfig(folder=str(folder), file_bytes=file_bytes, on_write_error="block")
+    writer = AuditWriter(config, {"kind": "file", "router": "router"})
+    ids: list[str] = []
+
+    def is_full() -> bool:
+        paths = list(list_log_files(folder).values())
+        return len(paths) == num_files and paths[-1].stat().st_size >= file_bytes
+
+    while not is_full():
+        ids += (f"r-{len(ids):024}" for _ in range(64))
+        sessions = [
+            SessionRecords(RequestFact(request=Request(name), session_id=f"s{name}", prompt=tuple(range(200))))
+            for name in ids[-64:]
+        ]
+        records = [session.request(now := time.time(), {}) for session in sessions]
+        for _ in range(ROUNDS_PER_SESSION):
+            records += (record for session in sessions for record in session.round(committed, fact.pairing, 0.02, now))
+        writer.append([*records, *(session.end(now) for session in sessions)])
+        await writer.written(writer.appended, 60)
+    await writer.close(60)
+    clean_up(config, time.time())
+    return ids
+
+
+async def measure_lookup(folder: Path, sizes: Sizes) -> bool:
+    logs = {count: await write_log(folder / str(count), sizes.file_bytes, count) for count in (1, 10)}
+    seconds: dict[int, list[float]] = {count: [] for count in logs}
+    for step in track(range(13), "look-ups"):  # 13 is prime to 10, so the requests lie at the same file offsets.
+        for count, ids in logs.items():
+            look_up = partial(find_responses, folder / str(count), ids[len(ids) * (2 * step + 1) // 26])
+            seconds[count].append(stats.timed(look_up))
+    for count, ids in logs.items():
+        print(f"{count * sizes.file_bytes >> 20} MiB, {len(ids)} requests: {stats.millis(seconds[count])} ms")
+    ratio = statistics.mean(seconds[10]) / statistics.mean(seconds[1])
+    return stats.at_most("look-up time, tenfold log / log", ratio, MAX_LOOKUP_RATIO)
+
+
+async def measure_disk(folder: Path, sizes: Sizes) -> bool:
+    child = await asyncio.create_subprocess_exec(*audit_faults.COMMAND, folder, cwd=ROOT, stdout=subprocess.PIPE)
+    output, _ = await child.communicate()
+    print(output.decode(), end="")
+    return stats.bars({"all disk faults ran and passed:": child.returncode == 0})
 
 
 class CostMeter:
@@ -207,13 +292,12 @@ async def measure_cost(folder: Path, sizes: Sizes) -> bool:
         met &= check_replays(baseline, folder / "round", len(prompts))
     with paceline_up(ROOT, baseline_options) as baseline:  # The first one has the prompts in its prefix cache.
         overhead = await cpu_overhead(baseline, folder / "default", prompts, Telemetry().level, WORKERS)
-        print(f"CPU time per token at the default trace level, with / without: {overhead}", flush=True)
+        met &= stats.at_most("CPU time per token at the default level, with / without", overhead, MAX_DEFAULT_CPU_RATIO)
     return met
 
 
 def check_replays(cluster: RunningCluster, folder: Path, num_requests: int) -> bool:
     with Client(cluster.addresses["grpc"]) as client:
-        # A response without recorded tokens would replay as identical.
         num_identical = sum(
             len(response.tokens()) == OUTPUT_TOKENS and replay(client, response)[0]
             for response in track(read_responses(folder, lambda _: True), "replays")
@@ -247,11 +331,12 @@ async def measure_kill(folder: Path, sizes: Sizes) -> bool:
     ]
     num_resumes = sum(response.resumes for response in responses)
     print(f"{num_resumes} resumes, {sum(response.unaudited for response in responses)} marked as unaudited")
-    verifies = not verification_findings(folder) and num_resumes > 0
+    statuses = [file.status for file in verify(folder, folder / "anchors")]
+    verifies = statuses == ["lost"] * sizes.kills + ["intact"] and num_resumes > 0
     return stats.bars(
         {
             f"tokens with a record: {sum(is_recorded)} of {len(is_recorded)}": bool(is_recorded) and all(is_recorded),
-            f"streams resumed, and all {len(list_log_files(folder))} log files verify:": verifies,
+            f"streams resumed, and only the killed routers' files are reported ({', '.join(statuses)}):": verifies,
         }
     )
 
@@ -314,7 +399,14 @@ async def measure_exporter(folder: Path, sizes: Sizes) -> bool:
     return met
 
 
-PARTS = {"log": measure_log, "cost": measure_cost, "kill": measure_kill, "exporter": measure_exporter}
+PARTS = {
+    "log": measure_log,
+    "lookup": measure_lookup,
+    "cost": measure_cost,
+    "disk": measure_disk,
+    "kill": measure_kill,
+    "exporter": measure_exporter,
+}
 
 
 def main() -> int:

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from paceline.audit.chain import list_log_files, read_log_lines, verify
+from paceline.audit.chain import list_log_files, read_log_lines
 from paceline.audit.reading import find_responses
 from paceline.audit.records import hash_tokens
+from paceline.audit.verification import verify
 from paceline.cache.blocks import unseal
 from paceline.cache.segment_folder import SegmentFolder
 from paceline.datasets import TargetCache
@@ -235,7 +236,7 @@ def test_audit_files_carry_their_version_and_newer_ones_are_refused(pattern):
     folder = Path("new")
     asyncio.run(write())
     (path,) = folder.glob(pattern)
-    content, count = re.subn(rb'(format_version(?: |":))1', rb"\g<1>9", path.read_bytes())
+    content, count = re.subn(rb'(format_version(?: |":))2', rb"\g<1>9", path.read_bytes())
     assert count == 1
     path.write_bytes(content)
     (file,) = verify(folder, folder / "anchors")

@@ -52,7 +52,7 @@ class RequestState:
 
     @property
     def received(self) -> Partial:
-        return Partial(self.output.text, tuple(self.output.tokens), self.output.started)
+        return Partial(self.output.text, tuple(self.output.tokens), self.output.started, self.output.unaudited)
 
     def next_request(self) -> generation_pb2.GenerateRequest:
         request = generation_pb2.GenerateRequest()

@@ -200,6 +200,8 @@ class Partial:
     tokens: tuple[Token, ...] = ()
     started: Started | None = None
     """None if the response has not started."""
+    unaudited: bool = False
+    """Whether a router sent tokens before they were written to its audit log."""
 
     @property
     def token_ids(self) -> tuple[int, ...]:

@@ -1,45 +1,45 @@
-"""File layout of the audit log, and verification of its hash chain.
+"""File layout of the audit log, and its hash chain.
 
     FOLDER/NAME.log (NAME.log.zst once sealed)   one line per record: HASH NUMBER JSON
-    ANCHORS/NAME.anchor                          "format_version N", then one line per fsync: HASH NUMBER open|sealed
+    FOLDER/index/NAME.index                      see ``index``
+    ANCHORS/                                     see ``anchors``
 
 A log's first record holds its ``format_version``. Each hash is BLAKE2b-128 over the previous hash (initially the file's
-name) and the rest of the line, so a changed or missing record breaks the chain. Truncating, deleting or rewriting a
-whole file does not; the anchors detect that. An attacker who can rewrite both folders can forge a log, so keep the
-anchors on append-only storage.
+name) and the rest of the line, so a changed or missing record breaks the chain. Version 2 added the links between files
+and the record of expired files; the lines are laid out as in version 1.
 """
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import io
 import json
+import os
 import re
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import zstandard
 from pydantic_core import PydanticSerializationError, to_json
 
 from paceline.audit.records import Record
-from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 LOG = ".log"
 COMPRESSED = ".log.zst"
-ANCHOR = ".anchor"
-SEALED = b"sealed"
-FORMAT_VERSION = 1
-ANCHOR_HEADER = f"{FORMAT_VERSION_KEY} {FORMAT_VERSION}\n".encode()
+FORMAT_VERSION = 2
+NAME = re.compile(r"\d{8}T\d{12}-[0-9a-f]{8}")  # UTC time of creation, and a random part
 _VERSION = re.compile(rb'(?:^format_version |"format_version":)([1-9][0-9]{0,8})\b')
+_READ_BYTES = 1 << 18
 
 
-def _encode(record: Record) -> bytes:
+def encode(value: object) -> bytes:
     try:
-        return to_json(record)  # Several times faster than json.dumps.
+        return to_json(value)  # Several times faster than json.dumps.
     except PydanticSerializationError:  # A client may send an unpaired surrogate.
-        return json.dumps(record, separators=(",", ":")).encode()
+        return json.dumps(value, separators=(",", ":")).encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,21 +54,27 @@ class ChainHead:
         digest, number, lines = self.digest, self.number, list[bytes]()
         for record in records:
             number += 1
-            rest = b"%d %b\n" % (number, _encode(record))
-            digest = _chain_hash(digest, rest)
+            rest = b"%d %b\n" % (number, encode(record))
+            digest = chain_hash(digest, rest)
             lines += digest, b" ", rest
         return b"".join(lines), ChainHead(digest, number)
 
-    def anchor(self, *, sealed: bool) -> bytes:
-        return b"%b %d %b\n" % (self.digest, self.number, SEALED if sealed else b"open")
 
-
-def _chain_hash(previous: bytes, rest: bytes) -> bytes:
+def chain_hash(previous: bytes, rest: bytes) -> bytes:
     return hashlib.blake2b(previous + rest, digest_size=16).hexdigest().encode()
 
 
-def anchor_folder(folder: Path, configured: str | Path | None) -> Path:
-    return Path(configured) if configured else folder / "anchors"
+def parse_line(line: bytes) -> Record:
+    """Return the line's record, or an empty one if the line is malformed."""
+    try:
+        record = json.loads(line.split(b" ", 2)[-1])
+    except (ValueError, RecursionError):
+        return {}
+    return record if isinstance(record, dict) else {}
+
+
+def open_private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o640)
 
 
 def list_log_files(folder: Path) -> dict[str, Path]:
@@ -79,10 +85,24 @@ def list_log_files(folder: Path) -> dict[str, Path]:
     return dict(sorted(result.items()))
 
 
-def _check_version(name: str, first_line: bytes) -> None:
+def is_being_written(path: Path) -> bool:
+    """Return whether a router holds the file's lock, which the kernel releases if the router is killed."""
+    try:
+        with path.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def check_version(name: str, first_line: bytes) -> None:
     """Match the version as text, so that a newer format is recognised even if it lays out its lines differently."""
-    if match := _VERSION.search(first_line):
+    if (match := _VERSION.search(first_line)) and int(match[1]) > FORMAT_VERSION:
         check_format_version(name, {FORMAT_VERSION_KEY: int(match[1])}, FORMAT_VERSION)
+
+
+class CorruptFile(OSError):
+    """A compressed log file cannot be decompressed."""
 
 
 def read_log_lines(path: Path) -> Iterator[bytes]:
@@ -90,84 +110,17 @@ def read_log_lines(path: Path) -> Iterator[bytes]:
 
     Raises OSError if reading or decompression fails, and InvalidRequest for a newer format version.
     """
-    if not path.exists():  # It was compressed after it was listed.
+    if not path.exists() and path.suffix == LOG:  # It was compressed after it was listed.
         path = path.with_suffix(COMPRESSED)
-    with path.open("rb") as file:
+    with path.open("rb", _READ_BYTES) as file:
         try:
-            lines = io.BufferedReader(zstandard.open(file)) if path.name.endswith(COMPRESSED) else file
-            complete = (line for line in lines if line.endswith(b"\n"))
-            if header := next(complete, None):
-                _check_version(path.name, header)
+            lines = io.BufferedReader(zstandard.open(file), _READ_BYTES) if path.name.endswith(COMPRESSED) else file
+            if (header := lines.readline()).endswith(b"\n"):
+                check_version(path.name, header)
                 yield header
-                yield from complete
+                for line in lines:
+                    if not line.endswith(b"\n"):
+                        return
+                    yield line
         except zstandard.ZstdError as error:
-            raise OSError(f"{path.name} cannot be decompressed: {error}") from error
-
-
-@dataclass(slots=True)
-class FileVerification:
-    """The result of verifying one log file. Field names are keys of ``paceline audit --verify --json``."""
-
-    name: str
-    records: int = 0
-    unanchored: int = 0  # Records after the last anchor, whose loss could not be detected.
-    dropped: int = 0  # Records that the router reported as dropped.
-    findings: list[str] = field(default_factory=list)
-
-
-def verify(folder: Path, anchors: Path) -> Iterator[FileVerification]:
-    """Verify every log file that exists or has an anchor."""
-    anchored = {path.stem for path in anchors.glob(f"*{ANCHOR}")}
-    files = list_log_files(folder)
-    for name in sorted(anchored | files.keys()):
-        result = FileVerification(name)
-        try:
-            # Read the anchors before the log, because both may still be growing.
-            anchor_text = (anchors / f"{name}{ANCHOR}").read_bytes() if name in anchored else b""
-            _check_version(f"{name}{ANCHOR}", anchor_text.partition(b"\n")[0])
-            if name not in anchored:
-                result.findings.append(f"it has no anchor in {anchors}")
-            if name in files:
-                _verify_chain(result, read_log_lines(files[name]), [line.split() for line in anchor_text.splitlines()])
-            else:
-                result.findings.append("the file is missing")
-        except OSError as error:
-            result.findings.append(f"after record {result.records}: {error}")
-        except InvalidRequest as error:
-            result.findings.append(f"not verified: {error}")
-        yield result
-
-
-def _verify_chain(result: FileVerification, lines: Iterable[bytes], anchors: list[list[bytes]]) -> None:
-    heads = {int(parts[1]): parts[0] for parts in anchors if len(parts) == 3 and parts[1].isdigit()}
-    # After a changed line, either its stored hash or its recomputed hash may be the original, so both are candidates.
-    previous = {result.name.encode()}
-    number = 0
-    for line in lines:
-        digest, _, rest = line.partition(b" ")
-        number_text, _, body = rest.partition(b" ")
-        expected = {_chain_hash(candidate, rest) for candidate in previous}
-        number += 1
-        result.records += 1
-        if digest not in expected:
-            stored = int(number_text) if number_text.isdigit() and len(number_text) < 20 else number
-            renumbered = any(_chain_hash(candidate, b"%d %b" % (number, body)) == digest for candidate in previous)
-            missing = stored > number and not renumbered
-            problem = f"{_describe_range(number, stored - 1)} missing" if missing else f"record {number} was changed"
-            result.findings.append(problem)
-            number = stored if missing else number
-        elif heads.get(number, digest) != digest and not result.findings:
-            result.findings.append(f"record {number} does not match its anchor: the chain was rewritten")
-        elif body.startswith(b'{"kind":"gap"'):
-            result.dropped += json.loads(body)["records"]
-        previous = {digest} if digest in expected else {digest, min(expected)}
-    last = max(heads, default=0)
-    result.unanchored = max(0, number - last)
-    if number < last:
-        result.findings.append(f"its tail is cut off: {_describe_range(number + 1, last)} missing")
-    elif number > last and any(SEALED in parts for parts in anchors):
-        result.findings.append(f"{_describe_range(last + 1, number)} added after it was sealed")
-
-
-def _describe_range(first: int, last: int) -> str:
-    return f"record {first} is" if first == last else f"records {first} to {last} are"
+            raise CorruptFile(f"{path.name} cannot be decompressed: {error}") from error

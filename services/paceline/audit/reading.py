@@ -1,19 +1,47 @@
-"""Reconstruct responses from an audit log. There is no index, so every query scans all files."""
+"""Reconstruct responses from an audit log, and verify the records that they are made of."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from paceline.audit.chain import list_log_files, read_log_lines
+from paceline.audit.anchors import Anchors, anchor_folder, read_anchors
+from paceline.audit.chain import encode, is_being_written, list_log_files, parse_line, read_log_lines
+from paceline.audit.index import REQUEST, build_index, load_index
 from paceline.audit.records import SOURCE_LETTERS, Record
+from paceline.audit.verification import ChainCheck
 from paceline.types.errors import InvalidRequest, NotFound
 
+RESPONSE_ID_PREFIXES = ("chatcmpl-", "cmpl-", "resp_")  # The HTTP API puts one before the request id.
+MAX_FINDINGS = 8  # per response
 _SOURCES = {letter: source.name.lower() for source, letter in SOURCE_LETTERS.items()}
-_ROUND = b'{"kind":"round","session":"'
+_ROUND = b' {"kind":"round","session":"'
+# A record without these fields is damaged, and is left out.
+_REQUIRED = {
+    "file": {"router"},
+    "request": {"session", "time", "request_id", "tenant", "domain", "model", "choice", "prompt_version", "trace_id"}
+    | {"content", "prompt_hash", "resumed_at", "options"},
+    "pairing": {"session"},
+    "round": {"session", "time", "round", "index", "sources", "us"},
+    "end": {"session", "time"},
+    "decision": set(),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Search:
+    """How to read a log. The filters only save work; they may let other requests through."""
+
+    anchors: str | Path | None = None
+    on_unreadable: Callable[[Path, Exception], object] | None = None  # Called for a file that is then skipped.
+    since: float = 0.0
+    request_ids: tuple[str, ...] = ()  # The last is a suffix of the others.
+
+
+EVERYTHING = Search()
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +72,9 @@ class AuditedResponse:
     end: Record = field(default_factory=dict)  # Empty if it is still running or its router crashed.
     decisions: list[Record] = field(default_factory=list)  # Guardrail decisions made while it ran.
     resumes: list[Record] = field(default_factory=list)
+    # Complete only once the log has been read to the end:
+    findings: list[str] = field(default_factory=list)  # Why its records cannot be trusted.
+    warnings: list[str] = field(default_factory=list)  # Why they could not be fully verified.
 
     @property
     def outcome(self) -> str:
@@ -59,7 +90,7 @@ def _tokens(record: Record, pairing: Record) -> Iterator[AuditedToken]:
     for position, letter in enumerate(record["sources"]):
         accepted = letter == "A"
         verified = letter in "AC"
-        model = record["proposer"] if accepted else pairing.get("model", "")
+        model = record.get("proposer", "") if accepted else pairing.get("model", "")
         key = "fingerprint" if not accepted else "draft_fingerprint" if model == pairing.get("draft_model") else ""
         columns = (record.get(name, ())[position:] for name in ("ids", "texts", "permille"))
         token_id, text, permille = (column[0] if column else None for column in columns)
@@ -67,7 +98,7 @@ def _tokens(record: Record, pairing: Record) -> Iterator[AuditedToken]:
             index=record["index"] + position,
             id=token_id,
             text=text,
-            source=_SOURCES[letter],
+            source=_SOURCES.get(letter, "unknown"),
             model=model,
             fingerprint=pairing.get(key, ""),
             drafter=record.get("drafter", ""),
@@ -88,28 +119,121 @@ def require_files(folder: Path) -> dict[str, Path]:
 
 
 def read_events(
-    folder: Path, wanted: Callable[[Record], bool], *, rounds: bool = True
+    folder: Path, wanted: Callable[[Record], bool], *, rounds: bool = True, search: Search = EVERYTHING
 ) -> Iterator[tuple[AuditedResponse, Record]]:
     """Yield each record of the ``wanted`` requests with its response so far, whose ``rounds`` stay empty.
 
-    Unreadable lines are skipped; ``chain.verify`` reports them. Raises InvalidRequest and OSError.
+    Raises InvalidRequest if the folder has no log. Without ``on_unreadable``, also raises as ``read_log_lines`` does.
     """
-    by_router: dict[str, dict[str, AuditedResponse]] = {}  # By router, then session.
-    for path in require_files(folder).values():
-        header: Record = {}
-        sessions: dict[str, AuditedResponse] = {}
+    by_router: dict[str, dict[str, AuditedResponse]] = {}  # Running sessions by router, then session id.
+    for name, path in require_files(folder).items():
+        if _can_skip(path, search, by_router):
+            continue
+        reader = _FileReader(name, by_router, wanted, rounds=rounds)
+        try:
+            yield from reader.read(path, search)
+        except (OSError, InvalidRequest) as error:
+            if search.on_unreadable is None:
+                raise
+            reader.distrust(str(error))
+            search.on_unreadable(path, error)
+
+
+def _can_skip(path: Path, search: Search, by_router: dict[str, dict[str, AuditedResponse]]) -> bool:
+    if not (search.since or search.request_ids):
+        return False
+    index = load_index(path)
+    if index is None and not is_being_written(path):
+        with suppress(OSError, InvalidRequest):  # Reading the file reports these.
+            index = build_index(path)
+    if index is None or by_router.get(index.router):  # A session may continue in its router's next file.
+        return False
+    return index.latest < search.since or bool(
+        search.request_ids and not any(map(index.may_contain, search.request_ids))
+    )
+
+
+class _FileReader:
+    """Reads one file. The chain is checked from each wanted request until the first anchor after its end."""
+
+    def __init__(
+        self,
+        name: str,
+        by_router: dict[str, dict[str, AuditedResponse]],
+        wanted: Callable[[Record], bool],
+        *,
+        rounds: bool,
+    ) -> None:
+        self._name = name
+        self._by_router = by_router
+        self._wanted = wanted
+        self._rounds = rounds
+        self._header: Record = {}
+        self._header_findings: list[str] = []
+        self._running: dict[str, AuditedResponse] = {}
+        self._unconfirmed = [self._header_findings]  # The findings of whatever ended after the latest anchor.
+
+    def read(self, path: Path, search: Search) -> Iterator[tuple[AuditedResponse, Record]]:
+        folder = anchor_folder(path.parent, search.anchors)
+        try:
+            anchors = read_anchors(folder, self._name)
+        except OSError:
+            anchors = Anchors()
+        warning = "" if anchors.found else f"{self._name} has no readable anchor in {folder}, so it could be forged"
+        chain = ChainCheck(self._name, anchors)
+        marker = encode(search.request_ids[-1])[1:] if search.request_ids else REQUEST
+        num_skipped, skipped = 0, b""
         for line in read_log_lines(path):
-            with suppress(ValueError, LookupError, TypeError):
-                body = line.split(b" ", 2)[2]
-                if body.startswith(_ROUND) and not (rounds and body.split(b'"', 8)[7].decode() in sessions):
-                    continue  # Most lines are rounds of other sessions, so skip parsing them.
-                record = json.loads(body)
-                if record["kind"] == "file":
-                    header, sessions = record, by_router.setdefault(record["router"], {})
-                elif record["kind"] == "request" and wanted(record):
-                    sessions[record["session"]] = AuditedResponse(record, header)
-                if (response := _apply_record(sessions, record)) is not None:
-                    yield response, record
+            if not (self._running or self._unconfirmed or marker in line):
+                num_skipped, skipped = num_skipped + 1, line
+                continue
+            if num_skipped:
+                chain.skip(num_skipped, skipped)
+                num_skipped = 0
+            finding = chain.check(line)
+            record = self._parse(line)
+            response = self._apply(record)
+            if finding:
+                self.distrust(finding)
+            if chain.at_anchor:
+                self._unconfirmed.clear()
+            if response is not None:
+                if warning and warning not in response.warnings:
+                    response.warnings.append(warning)
+                yield response, record
+        if not num_skipped and (finding := chain.finish()):
+            self.distrust(finding)
+
+    def distrust(self, finding: str) -> None:
+        """A forger can move a break in the chain to any later record, so it taints everything not yet confirmed."""
+        for findings in (*self._unconfirmed, *(response.findings for response in self._running.values())):
+            if len(findings) < MAX_FINDINGS:
+                findings.append(f"{self._name}: {finding}")
+
+    def _parse(self, line: bytes) -> Record:
+        _, is_round, rest = line.partition(_ROUND)
+        if is_round and not (self._rounds and rest.partition(b'"')[0].decode(errors="replace") in self._running):
+            return {}  # Most lines are rounds of other sessions, so skip parsing them.
+        record = parse_line(line)
+        required = _REQUIRED.get(str(record.get("kind")))
+        return record if required is not None and required <= record.keys() else {}
+
+    def _apply(self, record: Record) -> AuditedResponse | None:
+        if not record:
+            return None
+        with suppress(TypeError):
+            if record["kind"] == "file":
+                self._header, self._running = record, self._by_router.setdefault(record["router"], {})
+            elif record["kind"] == "request" and self._wanted(record):
+                if (replaced := self._running.get(record["session"])) is not None:
+                    self._unconfirmed.append(replaced.findings)
+                findings = list(self._header_findings)
+                self._running[record["session"]] = AuditedResponse(record, self._header, findings=findings)
+            response = _apply_record(self._running, record)
+            if response is not None and record["kind"] == "end":
+                self._unconfirmed.append(response.findings)
+            return response
+        return None
 
 
 def _apply_record(sessions: dict[str, AuditedResponse], record: Record) -> AuditedResponse | None:
@@ -124,10 +248,12 @@ def _apply_record(sessions: dict[str, AuditedResponse], record: Record) -> Audit
     return response
 
 
-def read_responses(folder: Path, wanted: Callable[[Record], bool]) -> list[AuditedResponse]:
+def read_responses(
+    folder: Path, wanted: Callable[[Record], bool], search: Search = EVERYTHING
+) -> list[AuditedResponse]:
     """Load the ``wanted`` responses with their rounds into memory, ordered by request time."""
     parts = []
-    for response, record in read_events(folder, wanted):
+    for response, record in read_events(folder, wanted, search=search):
         if record["kind"] == "request":
             parts.append(response)
         elif record["kind"] == "round":
@@ -145,14 +271,37 @@ def _merge_resumed(parts: list[AuditedResponse]) -> list[AuditedResponse]:
             first.rounds += part.rounds
             first.decisions += part.decisions
             first.resumes.append(part.request)
+            first.findings += part.findings
+            first.warnings += part.warnings
             first.end = part.end
             first.pairing = part.pairing or first.pairing
     return list(merged.values())
 
 
-def find_responses(folder: Path, request_id: str, tenant: str | None = None) -> list[AuditedResponse]:
-    """Return one response per choice and per use of the request id. Raises NotFound if there is none."""
-    found = read_responses(folder, lambda req: req["request_id"] == request_id and tenant in {None, req["tenant"]})
-    if not found:
-        raise NotFound(f"request {request_id} is not in {folder}; `paceline audit --since 1h` lists the latest")
-    return found
+def find_responses(
+    folder: Path, request_id: str, tenant: str | None = None, search: Search = EVERYTHING
+) -> list[AuditedResponse]:
+    """Return one response per choice and per use of the id, which may be that of an HTTP response.
+
+    Raises NotFound if there is none, or InvalidRequest if it may be in a file of a newer format.
+    """
+    ids = (request_id, *(request_id.removeprefix(p) for p in RESPONSE_ID_PREFIXES if request_id.startswith(p)))
+    errors: list[Exception] = []
+
+    def on_unreadable(path: Path, error: Exception) -> None:
+        errors.append(error)
+        if search.on_unreadable is not None:
+            search.on_unreadable(path, error)
+
+    found = read_responses(
+        folder,
+        lambda request: request["request_id"] in ids and tenant in {None, request["tenant"]},
+        replace(search, request_ids=ids, on_unreadable=on_unreadable),
+    )
+    if found:
+        return [response for response in found if response.request["request_id"] == request_id] or found
+    for error in errors:
+        if isinstance(error, InvalidRequest):
+            raise error
+    where = f"the readable files of {folder}" if errors else folder
+    raise NotFound(f"request {request_id} is not in {where}; `paceline audit --since 1h` lists the latest")

@@ -1,6 +1,7 @@
 """Audit log records. Each is a JSON object with a ``kind``; times are Unix seconds.
 
-    file       header of a log file: format version, router id, Paceline version and configuration
+    file       header of a log file: format version, router id, Paceline version, configuration, previous file
+    files      names of log files that have appeared in the folder
     request    a session starts or resumes: everything that determines its output, and the versions in effect
     pairing    the workers of its following rounds: models, fingerprints, incarnations, numerics class
     round      committed tokens; one letter per token gives its source, and its offset is its draft position
@@ -26,7 +27,7 @@ from paceline.types.errors import PacelineError
 from paceline.types.facts import Pairing, RequestFact
 from paceline.types.messages import TokenSource
 from paceline.types.params import GrammarKind, SamplingParams
-from paceline.types.requests import PROMPT_VERSION, Committed, Completed, Request, SamplingRequest
+from paceline.types.requests import PROMPT_VERSION, REPLAY_OF, Committed, Completed, Request, SamplingRequest
 
 Record = dict[str, Any]
 
@@ -53,7 +54,7 @@ class SessionRecords:
     """Makes one session's records.
 
     Args:
-        spell: returns the text that a token adds; given only if the content policy keeps text.
+        detokenise: returns the text that a token adds; given only if the content policy keeps text.
     """
 
     def __init__(self, fact: RequestFact, detokenise: Callable[[int], str] | None = None) -> None:
@@ -67,7 +68,7 @@ class SessionRecords:
     def request(self, now: float, versions: dict[str, str]) -> Record:
         fact, request = self._fact, self._fact.request
         options = sampling_options(fact.sampling or request.sampling)
-        content = {"options": options, **self._input(request)}
+        content = {"options": options, "drafter": request.speculation.drafter, **self._input(request)}
         if not self._keeps_ids or (fact.sampling is None and not _fits_size_limit(content)):
             content = {"options": {name: value for name, value in options.items() if isinstance(value, int | float)}}
         return {
@@ -80,6 +81,8 @@ class SessionRecords:
             "model": fact.model or request.model[:256],
             "choice": request.choice,
             "speculation": request.speculation.mode.name.lower(),
+            "max_draft_tokens": request.speculation.max_draft_tokens,
+            "replay_of": request.baggage.get(REPLAY_OF, ""),
             "prompt_version": request.baggage.get(PROMPT_VERSION, ""),
             "trace_id": fact.trace.traceparent[3:35],
             "content": request.content,

@@ -7,6 +7,7 @@ import sys
 from typing import Any
 
 import click
+import grpc
 from paceline_client import Client, GenerateOptions
 from paceline_client import PacelineError as ClientError
 
@@ -19,6 +20,7 @@ from paceline.cli.streaming import (
     show,
     stdout_uses_color,
 )
+from paceline.cli.terminal.controls import escape_controls
 from paceline.cli.terminal.paint import legend
 
 MAX_MESSAGES = 200
@@ -29,7 +31,15 @@ _HELP = "/reset clears the history, /quit exits; Ctrl-C cancels a response, twic
 @generation_options
 @click.option("--system", help="System prompt.")
 @handle_cli_errors
-def command(*, address: str | None, api_key: str | None, no_color: bool, system: str | None, **options: Any) -> None:
+def command(
+    *,
+    address: str | None,
+    api_key: str | None,
+    credentials: grpc.ChannelCredentials | None,
+    no_color: bool,
+    system: str | None,
+    **options: Any,
+) -> None:
     """Chat with a model interactively. Each request includes the conversation history.
 
     /reset clears the history and /quit exits. Ctrl-C cancels a response; press it twice to exit.
@@ -41,7 +51,7 @@ def command(*, address: str | None, api_key: str | None, no_color: bool, system:
         click.echo(_HELP, err=True)
         if color:
             click.echo(legend(), err=True, color=True)
-    with Client(address, api_key=api_key, retry=INTERACTIVE_RETRY) as client:
+    with Client(address, api_key=api_key, credentials=credentials, retry=INTERACTIVE_RETRY) as client:
         Chat(client, build_request(**options), system, color=color).run()
 
 
@@ -86,7 +96,7 @@ class Chat:
         try:
             output = show(self._client.stream(**self._request), color=self._color)
         except ClientError as error:
-            click.echo(f"Error: {error}", err=True)
+            click.echo(escape_controls(f"Error: {error}"), err=True)
             return
         self._interrupts = 0
         if output.interrupted:

@@ -8,6 +8,7 @@ import sys
 from typing import Any, TextIO
 
 import click
+import grpc
 from paceline_client import Client, InvalidRequestError, Stream
 
 from paceline.cli.errors import INTERRUPTED, handle_cli_errors, reading
@@ -21,6 +22,7 @@ from paceline.cli.streaming import (
     show,
     stdout_uses_color,
 )
+from paceline.cli.terminal.controls import escape_json_controls
 
 MAX_PROMPT_CHARS = 4_000_000
 
@@ -47,6 +49,7 @@ def command(
     *,
     address: str | None,
     api_key: str | None,
+    credentials: grpc.ChannelCredentials | None,
     no_color: bool,
     chat: bool,
     as_json: bool,
@@ -56,7 +59,8 @@ def command(
     """Stream a completion for PROMPT, or for stdin if PROMPT is - or omitted.
 
     On a terminal, colours show each token's source (accepted, corrected, bonus or target only); colour boundaries
-    within a round may be estimated. A summary line goes to stderr. Ctrl-C stops and keeps the partial output.
+    within a round may be estimated. Control characters are escaped there, but not in a pipe. A summary line goes to
+    stderr. Ctrl-C stops and keeps the partial output.
     """
     text = _prompt(prompt)
     request = build_request(**options)
@@ -64,13 +68,14 @@ def command(
         with reading(f"--json-schema {json_schema.name}"):
             request["json_schema"] = json_schema.read(MAX_PROMPT_CHARS)
     color = stdout_uses_color(not no_color) and not as_json
-    with Client(address, api_key=api_key, retry=INTERACTIVE_RETRY) as client:
+    with Client(address, api_key=api_key, credentials=credentials, retry=INTERACTIVE_RETRY) as client:
         if chat:
             request["messages"] = [{"role": "user", "content": text}]
         stream = client.stream(None if chat else text, **request)
         output = show(stream, color=color, write=_discard if as_json else None)
     if as_json:
-        click.echo(json.dumps(_to_json(stream, output), ensure_ascii=False))
+        line = json.dumps(_to_json(stream, output), ensure_ascii=False)
+        click.echo(escape_json_controls(line) if sys.stdout.isatty() else line)
     else:
         print_summary(output, color=color)
     if output.interrupted:
@@ -113,4 +118,5 @@ def _to_json(stream: Stream, output: StreamedOutput) -> dict[str, Any]:
         "first_token_s": output.first_token_s,
         "tokens_per_second": output.tokens_per_second,
         "interrupted": output.interrupted,
+        "unaudited": output.unaudited,
     }

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 import click
 from paceline_client import (
@@ -21,12 +21,14 @@ from paceline_client import (
 )
 from paceline_client import PacelineError as ClientError
 
+from paceline.cli.ingress_tls import tls_options
 from paceline.cli.options import address_option, api_key_option, model_option
+from paceline.cli.terminal.controls import escape_controls
 from paceline.cli.terminal.paint import SourceColorizer, legend, use_color
 
 INTERACTIVE_RETRY = RetryPolicy(budget_s=5.0)
 """A short retry budget, because an interactive user is waiting and can rerun the command."""
-F = TypeVar("F", bound=Callable[..., Any])
+UNAUDITED = "unaudited: sent before the audit log recorded it"
 
 _OPTIONS = (
     address_option,
@@ -70,7 +72,8 @@ _OPTIONS = (
 )
 
 
-def generation_options(command: F) -> F:
+def generation_options(command: Callable[..., None]) -> Callable[..., None]:
+    command = tls_options(command)
     for option in reversed(_OPTIONS):
         command = option(command)
     return command
@@ -103,6 +106,8 @@ class StreamedOutput:
     first_token_s: float | None
     speculation: SpeculationMetrics | None  # None if it was interrupted
     interrupted: bool = False
+    request_id: str = ""
+    unaudited: bool = False
 
     @property
     def tokens_per_second(self) -> float:
@@ -117,24 +122,34 @@ def show(stream: Stream, *, color: bool, write: Callable[[str], None] | None = N
     """Stream a completion to ``write`` (stdout by default). Ctrl-C cancels it and returns the partial output."""
     colorizer = SourceColorizer(color=color)
     write = write or _write
+    terminal = sys.stdout.isatty()
     start_s = time.monotonic()
     ttft_s = None
     interrupted = False
     try:
         for chunk in stream:
             ttft_s = ttft_s or time.monotonic() - start_s
-            write(colorizer.paint(chunk))
+            write(colorizer.paint(dataclasses.replace(chunk, text=escape_controls(chunk.text)) if terminal else chunk))
     except KeyboardInterrupt:
         interrupted = True
     except ClientError:
         _end_line(stream, write)
+        if stream.received.unaudited:
+            click.echo(UNAUDITED, err=True)
         raise
     finally:
         stream.close()
     _end_line(stream, write)
     received = stream.received
     return StreamedOutput(
-        received.text, len(received.tokens), time.monotonic() - start_s, ttft_s, stream.speculation, interrupted
+        received.text,
+        len(received.tokens),
+        time.monotonic() - start_s,
+        ttft_s,
+        stream.speculation,
+        interrupted,
+        received.started.request_id if received.started else "",
+        received.unaudited,
     )
 
 
@@ -147,13 +162,17 @@ def _end_line(stream: Stream, write: Callable[[str], None]) -> None:
 
 def _write(text: str) -> None:
     if text:
-        click.echo(text, nl=False)
+        click.echo(text, nl=False, color=True)  # Otherwise click removes escape sequences from piped text.
 
 
 def format_summary(output: StreamedOutput) -> str:
     parts = [f"{output.tokens} tokens in {output.seconds:.2f} s", f"{output.tokens_per_second:.1f} tokens/s"]
     if output.first_token_s is not None:
         parts.append(f"TTFT {output.first_token_s:.2f} s")
+    if output.request_id:
+        parts.append(f"request {output.request_id}")
+    if output.unaudited:
+        parts.append(UNAUDITED)
     if output.interrupted:
         return " · ".join([*parts, "interrupted"])
     metrics = output.speculation

@@ -29,8 +29,8 @@ class AuditConfig(StrictConfig):
     """Folder for the heads of the hash chains. Keep it out of reach of anyone who can modify the log. Defaults to a
     subfolder of the log."""
     on_write_error: Literal["degrade", "block"] = "degrade"
-    """While the log cannot be written, requests continue and are marked unaudited (`degrade`), or wait until their
-    deadline (`block`)."""
+    """While the log cannot be written, requests continue and are marked unaudited (`degrade`). With `block`, running
+    requests wait until their deadline, new ones are refused and the router reports that it is not ready."""
     wait_ms: float = Field(1000.0, gt=0)
     """With `degrade`: maximum time a token waits for its record to be written."""
     fsync_s: float = Field(1.0, gt=0)

@@ -20,9 +20,10 @@ from paceline.guardrails.guardrails import GuardrailDecision
 from paceline.router.rate_limit import RateLimit
 from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
 from paceline.types.facts import RequestFact, RoundFact
-from paceline.types.requests import Event, Started
+from paceline.types.requests import REPLAY_CONTENT, ContentPolicy, Event, Request, Started
 
 MAX_REJECTIONS_PER_MINUTE = 600  # rejected requests cost the sender nothing, so only this many are recorded
+_UNWRITABLE = "the audit log cannot be written at the moment"
 
 
 def redacted_config(config: RouterConfig) -> dict[str, Any]:
@@ -37,6 +38,15 @@ def config_hash(config: RouterConfig) -> str:
     return hashlib.sha256(json.dumps(redacted_config(config), sort_keys=True).encode()).hexdigest()[:12]
 
 
+def content_policy(config: RouterConfig, request: Request) -> ContentPolicy:
+    """Return the tenant's policy, or ``ids`` for the replay of a request that was recorded without text.
+
+    Any client can claim that, but token ids hide nothing from the operator. No client can ask for ``hashes``.
+    """
+    policy = config.tenant_content.get(request.tenant, config.content)
+    return "ids" if policy == "text" and request.baggage.get(REPLAY_CONTENT) == "ids" else policy
+
+
 def file_header(config: RouterConfig, router_id: str) -> Record:
     version = metadata.version("paceline")
     return {"kind": "file", "router": router_id, "version": version, "config": redacted_config(config)}
@@ -46,6 +56,7 @@ def file_header(config: RouterConfig, router_id: str) -> Record:
 class _Session:
     fact: RequestFact
     records: SessionRecords
+    first_position: int = 0  # number of records in the log before this session's first
     log_position: int = 0  # number of records in the log, up to this session's latest
     unaudited: bool = False
     dropped: bool = False  # a record was dropped, which makes the later ones unreadable
@@ -62,11 +73,19 @@ class Auditor:
         self._sessions: dict[str, _Session] = {}
         self._rejections = RateLimit(MAX_REJECTIONS_PER_MINUTE)
 
+    @property
+    def refusal(self) -> str:
+        """Why new requests are refused; empty if they are not."""
+        return _UNWRITABLE if self._blocking and self.writer.failure else ""
+
     def session_started(self, fact: RequestFact, detokenize: Callable[[int], str] | None) -> None:
-        """Raises Unavailable in blocking mode if the writer's queue is full."""
-        if self._blocking and self.writer.full:
-            raise Unavailable("the audit log cannot be written at the moment")
-        session = self._sessions[fact.session_id] = _Session(fact, SessionRecords(fact, detokenize))
+        """Raises Unavailable in blocking mode while the log cannot be written."""
+        if refusal := self.refusal:
+            raise Unavailable(refusal)
+        session = _Session(fact, SessionRecords(fact, detokenize), self.writer.appended)
+        if (previous := self._sessions.get(fact.session_id)) is not None:  # its stream may still have rounds to send
+            session.unaudited = previous.unaudited or previous.dropped
+        self._sessions[fact.session_id] = session
         session.dropped = not self.writer.append([session.records.request(time.time(), self._versions())])
         session.log_position = self.writer.appended
 
@@ -87,7 +106,10 @@ class Auditor:
         if self._blocking and not written:
             raise DeadlineExceeded("the audit log was not written by the request's deadline")
         if session is not None:  # otherwise it was resumed on another stream and has ended there
-            session.unaudited |= session.dropped or not written
+            displaced = session.first_position < self.writer.lost_through
+            if displaced and self._blocking:
+                raise Unavailable("the audit log file with this request's earlier records has disappeared")
+            session.unaudited |= session.dropped or displaced or not written
             written = not session.unaudited
         return event if written else replace(event, unaudited=True)
 

@@ -48,6 +48,12 @@ class Backend(Protocol):
     def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
         """Add the tool calls of a request that has just completed to its trace and audit record."""
 
+    def record_rejection(self, request: Request, error: PacelineError) -> None:
+        """Add a request that a frontend rejected as invalid to the audit log."""
+
+    def refusal(self) -> str:
+        """Return why every new request is refused although a verifier may be up, or an empty string."""
+
     def stats(self) -> Mapping[str, Any]:
         """Return JSON-serialisable counters and gauges."""
 
@@ -94,7 +100,7 @@ class LazyBackend:
     def unready_reason(self) -> str:
         """Why no model is served; empty if one is."""
         if any(model.verifiers for model in self.models()):
-            return ""
+            return self.refusal()
         return self._connect_error if self._router is None else "no verifier is up"
 
     def generate(self, request: Request) -> AsyncGenerator[Event, None]:
@@ -114,6 +120,13 @@ class LazyBackend:
 
     def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
         self._connected().record_tool_calls(session_id, calls)
+
+    def record_rejection(self, request: Request, error: PacelineError) -> None:
+        if self._router is not None:
+            self._router.record_rejection(request, error)
+
+    def refusal(self) -> str:
+        return self._router.refusal() if self._router else ""
 
     def _connected(self) -> Backend:
         if self._router is None:

@@ -26,6 +26,7 @@ from paceline.rounds.steering import Steering
 from paceline.rounds.workers import Workers
 from paceline.router.admission import Admission, ConcurrencySlots, Ticket, Work, estimate_max_work
 from paceline.router.affinity_index import AffinityIndex
+from paceline.router.audit import content_policy
 from paceline.router.backend import TokenReader
 from paceline.router.driver import Driver
 from paceline.router.monitors import Monitors
@@ -186,6 +187,8 @@ class Router:
         if not await self._driver.wait_until(lambda: workers.num_up(Side.VERIFIER) > 0, timeout_s):
             raise Unavailable(f"no verifier is reachable ({self._driver.connection_errors(Side.VERIFIER)})")
         await self._driver.wait_until(lambda: sum(map(workers.num_up, Side)) == self._driver.num_links, SETTLE_S)
+        if self._monitors.auditor is not None:
+            await self._monitors.auditor.writer.open()
 
     async def close(self, grace_s: float = 0.0) -> None:
         with suppress(TimeoutError):
@@ -223,7 +226,7 @@ class Router:
         request = replace(
             request,
             request_id=request.request_id or f"r-{self._rng.getrandbits(96):024x}",
-            content=self.config.tenant_content.get(request.tenant, self.config.content),
+            content=content_policy(self.config, request),
         )
         span = self._spans.start_request(request, self._monitors.versions())
         fact = RequestFact(request=request, trace=span.trace())
@@ -288,10 +291,19 @@ class Router:
             self._facts[session_id].calls = tuple(calls)
         self._spans.record_tool_calls(session_id, calls)
 
+    def record_rejection(self, request: Request, error: PacelineError) -> None:
+        if self._monitors.auditor is not None:
+            request = replace(request, content=content_policy(self.config, request))
+            self._monitors.auditor.request_ended(RequestFact(request=request, outcome=error))
+
+    def refusal(self) -> str:
+        return "" if self._monitors.auditor is None else self._monitors.auditor.refusal
+
     def stats(self) -> Mapping[str, Any]:
         snapshot = self.snapshot()
         names = ("messages", "messages_per_token", "sessions_per_message", "router_share")
-        return asdict(snapshot) | {name: getattr(snapshot, name) for name in names}
+        audit = {} if self._monitors.auditor is None else {"audit_failure": self._monitors.auditor.writer.failure}
+        return asdict(snapshot) | {name: getattr(snapshot, name) for name in names} | audit
 
     def snapshot(self) -> RouterStats:
         return RouterStats(

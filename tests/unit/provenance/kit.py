@@ -39,7 +39,7 @@ async def watched(
     folder: Path, drafts: Sequence[ScriptedDraft] = (), telemetry: dict[str, Any] | None = None, **settings: Any
 ) -> AsyncIterator[ObservedRouter]:
     """Start a router that writes its audit log to ``folder`` and exports spans to a collector."""
-    audit = AuditConfig(folder=str(folder), on_write_error="block")
+    audit = AuditConfig(folder=str(folder), **settings.pop("audit", {"on_write_error": "block"}))
     async with collecting() as collector:
         telemetry_config = {"otlp_endpoint": collector.endpoint, "slow_s": FOREVER_S, **(telemetry or {})}
         tracing = setup(Telemetry.model_validate(telemetry_config), "router", "i")

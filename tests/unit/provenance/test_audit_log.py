@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.audit.chain import ChainHead, list_log_files, verify
-from paceline.audit.writer import DAY_S, MAX_PENDING, AuditWriter, clean_up
+from paceline.audit.chain import ChainHead, list_log_files
+from paceline.audit.retention import DAY_S, clean_up
+from paceline.audit.verification import verify
+from paceline.audit.writer import MAX_PENDING, AuditWriter
 from paceline.config.router import AuditConfig
 from paceline.router.audit import Auditor
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Unavailable
@@ -69,6 +71,9 @@ def test_every_flipped_byte_is_found_at_its_record(log: Path) -> None:
     for offset in range(len(original)):
         log.write_bytes(original[:offset] + bytes([original[offset] ^ 1]) + original[offset + 1 :])
         number, reported = 1 + original[:offset].count(b"\n"), findings(log.parent)
+        if original[:offset].endswith(b'"format_version":'):
+            assert "not verified" in reported[0]
+            continue
         assert f"record {number} " in reported[0]
         assert original[offset] in b" \n" or reported == [f"record {number} was changed"]
 
@@ -101,8 +106,8 @@ def test_a_missing_or_renamed_file_is_reported(log: Path) -> None:
     log.rename(log.with_stem("other"))
     assert [finding[:16] for finding in findings(log.parent)] == [
         "the file is miss",
-        "it has no anchor",
         "record 1 was cha",
+        "it has no anchor",
     ]
 
 
@@ -145,12 +150,12 @@ async def test_block_policy_holds_tokens_until_a_full_disk_has_space(tmp_path: P
     await until(lambda: disk.num_failed_writes > 1)
     with pytest.raises(DeadlineExceeded):
         await auditor.wait_recorded("s", completed(), 0.01)
-    auditor.writer.append([{}] * MAX_PENDING)
     with pytest.raises(Unavailable):
         auditor.session_started(RequestFact(session_id="next"), None)
     assert not waiting.done()
     disk.capacity = 1 << 40
     assert await bounded(waiting) == completed()
+    assert not auditor.refusal
     await auditor.writer.close()
     assert findings(tmp_path) == []
 
@@ -166,7 +171,7 @@ async def test_degrade_policy_marks_the_response_unaudited_and_counts_dropped_re
     await until(lambda: writer.done == writer.appended)
     assert await auditor.wait_recorded("s", completed(), FOREVER_S) == marked
     await writer.close()
-    assert [(file.findings, file.dropped) for file in verify(tmp_path, tmp_path / "anchors")] == [([], 1)]
+    assert [(file.status, file.dropped) for file in verify(tmp_path, tmp_path / "anchors")] == [("lost", 1)]
 
 
 async def test_an_unusable_folder_is_rejected_at_startup() -> None:

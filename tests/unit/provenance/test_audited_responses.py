@@ -121,7 +121,7 @@ def test_every_sampling_option_round_trips_through_its_record(kind: GrammarKind)
         ((4, -1.0),), 2, ((5, 6),), 0, 1, Grammar(kind, "{}"),
     )  # fmt: skip
     record = {"content": "ids", "prompt": [1], "options": sampling_options(sampling), "model": "m", "choice": 3}
-    arguments = _request_arguments(json.loads(json.dumps(record)))
+    arguments = _request_arguments(json.loads(json.dumps(record | {"request_id": "r"})), answered=True)
     assert wire.from_sampling(build_request(arguments.pop("prompt"), arguments).sampling) == sampling  # type: ignore[arg-type]
 
 
@@ -139,7 +139,8 @@ async def test_failed_requests_are_recorded_up_to_a_size_limit_and_can_be_replay
             await run(f"replay {name} --folder {tmp_path} --address {env.address}") for name in ("small", "huge")
         ]
     assert "ended as InvalidRequest, now completes" in small.stdout
-    assert "cannot replay" in huge.stderr
+    assert "cannot replay" in huge.stdout
+    assert (small.exit_code, huge.exit_code) == (1, 1)
 
 
 def test_the_recorded_configuration_contains_no_secret() -> None:

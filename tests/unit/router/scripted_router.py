@@ -122,6 +122,12 @@ class ScriptedRouter:
     def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
         self.noted.append((session_id, tuple(calls)))
 
+    def record_rejection(self, request: Request, error: Exception) -> None:
+        pass
+
+    def refusal(self) -> str:
+        return ""
+
     def stats(self) -> Mapping[str, Any]:
         return {"sessions": 0}
 

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import json
+import re
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
 import click
 
-from paceline.audit.chain import anchor_folder, list_log_files, verify
-from paceline.audit.reading import find_responses, require_files
+from paceline.audit.anchors import anchor_folder
+from paceline.audit.chain import list_log_files
+from paceline.audit.reading import AuditedResponse, require_files
+from paceline.audit.records import hash_tokens
+from paceline.audit.verification import STATUSES, verify
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.provenance import render
 from paceline.cli.terminal.progress import count_progress
+from paceline.cli.terminal.table import printable
 
 
 @click.command("audit")
@@ -24,9 +31,14 @@ from paceline.cli.terminal.progress import count_progress
     "--verify",
     "verify_log",
     is_flag=True,
-    help="Check the log for modified or missing records; exit 1 if there are any.",
+    help="Report each file as intact, expired, unverified, lost or tampered; exit 1 for any of the last three.",
 )
-@click.option("--anchors", metavar="FOLDER", help="Anchor folder, if the routers set audit.anchors.")
+@render.anchors_option
+@click.option(
+    "--token-ids",
+    metavar="ID,ID,...",
+    help="Check that these were the request's output tokens, which works even if the log keeps only hashes.",
+)
 @click.option(
     "--html", type=click.Path(path_type=Path), metavar="FILE", help="Write the request to FILE as an HTML page."
 )
@@ -40,39 +52,65 @@ def command(
     tenant: str | None,
     verify_log: bool,
     anchors: str | None,
+    token_ids: str | None,
     html: Path | None,
     as_json: bool,
 ) -> None:
     """Show which model and version produced each token of a request. Without REQUEST_ID, list requests."""
-    if html is not None and not request_id:
-        raise BadInput("--html requires a REQUEST_ID")
+    if not request_id and (html is not None or token_ids is not None):
+        raise BadInput("--html and --token-ids require a REQUEST_ID")
     if verify_log:
-        _verify(folder, anchor_folder(folder, anchors), as_json=as_json)
+        _verify(folder, anchor_folder(folder, anchors), render.parse_since(since), as_json=as_json)
     elif not request_id:
-        render.print_list(render.list_requests(folder, since, tenant), as_json=as_json)
-    found = find_responses(folder, request_id, tenant) if request_id else []
+        render.print_list(folder, anchors, since, tenant, as_json=as_json)
+    found = render.look_up(folder, anchors, request_id, tenant) if request_id else []
     if html is not None:
-        html.write_text(render.html_page(found), encoding="utf-8", errors="replace")
-        click.echo(f"written: {html}", err=True)
+        _write_page(found, html)
     for response in found:
         if as_json:
             click.echo(json.dumps(render.to_json(response)))
-        elif html is None:
+        elif html is None and token_ids is None:
             render.print_request(response)
+    render.require_verified(response.findings for response in found)
+    if token_ids is not None:
+        _compare_output(found, token_ids)
 
 
-def _verify(folder: Path, anchors: Path, *, as_json: bool) -> None:
-    files = []
+def _write_page(responses: Sequence[AuditedResponse], path: Path) -> None:
+    tenants = sorted({response.request["tenant"] for response in responses})
+    if len(tenants) > 1:  # A page is made to be passed on.
+        raise BadInput(printable(f"several tenants used this id ({', '.join(tenants)}); choose one with --tenant"))
+    path.write_text(render.html_page(responses), encoding="utf-8", errors="replace")
+    click.echo(f"written: {path}", err=True)
+
+
+def _compare_output(responses: Sequence[AuditedResponse], token_ids: str) -> None:
+    parts = re.split(r"[\s,]+", token_ids.strip().strip("[]").strip())
+    if not all(re.fullmatch(r"[0-9]{1,9}", part) for part in parts):
+        raise BadInput("--token-ids: expected token ids separated by commas, such as 504,1296,2")
+    recorded = {response.end.get("answer_hash") for response in responses} - {None}
+    if not recorded:
+        raise Failure("the log has no output hash for this request, because its end was not recorded")
+    if hash_tokens(map(int, parts)) not in recorded:
+        raise Failure(f"these {len(parts)} tokens do not match the recorded output hash")
+    click.echo(f"these {len(parts)} tokens match the recorded output hash", err=True)
+
+
+def _verify(folder: Path, anchors: Path, since: float, *, as_json: bool) -> None:
     with count_progress("files", len(list_log_files(folder))) as done:
-        for file in verify(folder, anchors):
-            files.append(file)
-            done()
+        files = verify(folder, anchors, since, done)
     if not files:
         require_files(folder)
     for file in files:
-        for line in [json.dumps(asdict(file))] if as_json else [f"{file.name}: {finding}" for finding in file.findings]:
-            click.echo(line)
-    totals = (f"{name} {sum(getattr(file, name) for file in files)}" for name in ("records", "unanchored", "dropped"))
+        if as_json:
+            click.echo(json.dumps(asdict(file)))
+        else:
+            for finding in file.findings:
+                click.echo(printable(f"{file.name}: {file.status}: {finding}"))
+    counts = Counter(file.status for file in files)
+    statuses = ", ".join(f"{counts[status]} {status}" for status in STATUSES if counts[status])
     if num_failed := sum(bool(file.findings) for file in files):
-        raise Failure(f"{num_failed} of {len(files)} files failed verification")
-    click.echo(f"log intact: files {len(files)}, {', '.join(totals)}", err=as_json)
+        raise Failure(f"{num_failed} of {len(files)} files failed verification: {statuses}")
+    totals = (f"{name} {sum(getattr(file, name) for file in files)}" for name in ("records", "unanchored", "dropped"))
+    expired = f", expired files {counts['expired']}" if counts["expired"] else ""
+    click.echo(f"log intact: files {counts['intact']}, {', '.join(totals)}{expired}", err=as_json)

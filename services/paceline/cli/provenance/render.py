@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import html
 import json
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
-from html import escape
 from pathlib import Path
 from typing import Any
 
 import click
 from paceline_client import TokenSource
 
-from paceline.audit.reading import AuditedResponse, AuditedToken, read_events
+from paceline.audit.reading import AuditedResponse, AuditedToken, Search, find_responses, read_events
+from paceline.cli.errors import Failure
+from paceline.cli.terminal.controls import escape_controls
 from paceline.cli.terminal.paint import COLORS, legend
 from paceline.cli.terminal.table import printable, table
 from paceline.types.errors import InvalidRequest
@@ -36,6 +38,12 @@ folder_option = click.option(
     envvar="PACELINE_AUDIT",
     metavar="FOLDER",
     help="Audit log folder (the routers' audit.folder). [default: $PACELINE_AUDIT]",
+)
+anchors_option = click.option(
+    "--anchors",
+    envvar="PACELINE_AUDIT_ANCHORS",
+    metavar="FOLDER",
+    help="Anchor folder, if the routers set audit.anchors. [default: $PACELINE_AUDIT_ANCHORS]",
 )
 since_option = click.option(
     "--since", metavar="TIME", help="Only include requests since this time: 30m, 2h, 7d or 2026-12-24T18:00 (UTC)."
@@ -61,36 +69,79 @@ def parse_since(since: str | None) -> float:
     return time_s.replace(tzinfo=time_s.tzinfo or UTC).timestamp()
 
 
-def list_requests(folder: Path, since: str | None, tenant: str | None) -> Iterator[AuditedResponse]:
-    """Yield requests, without their rounds, in order of completion, followed by those that never finished."""
+def _warn(message: str) -> None:
+    click.echo(printable(f"warning: {message}"), err=True)
+
+
+def _search(anchors: str | None, since: float = 0.0) -> Search:
+    return Search(anchors, lambda path, error: _warn(f"could not read all of {path.name}: {error}"), since)
+
+
+def look_up(folder: Path, anchors: str | None, request_id: str, tenant: str | None) -> list[AuditedResponse]:
+    """Find a request's responses, and warn about anything that casts doubt on them."""
+    found = find_responses(folder, request_id, tenant, _search(anchors))
+    for message in dict.fromkeys(text for response in found for text in (*response.findings, *response.warnings)):
+        _warn(message)
+    return found
+
+
+def require_verified(findings: Iterable[Sequence[str]]) -> None:
+    """Raise Failure if any response has findings."""
+    if any(findings):
+        raise Failure("these records failed verification and may be forged; run `paceline audit --verify`")
+
+
+def print_list(
+    folder: Path,
+    anchors: str | None,
+    since: str | None,
+    tenant: str | None,
+    *,
+    as_json: bool,
+    shown: Callable[[AuditedResponse], bool] = lambda _: True,
+) -> None:
+    """Print requests in order of arrival. Only their output lines are kept in memory, for sorting."""
     since_s = parse_since(since)
-    running = {}
-    found = read_events(
-        folder, lambda request: request["time"] >= since_s and tenant in {None, request["tenant"]}, rounds=False
-    )
-    for response, record in found:
+    rows: list[tuple[float, str, list[str]]] = []
+    running: dict[int, AuditedResponse] = {}
+    warnings: set[str] = set()
+
+    def add(response: AuditedResponse) -> None:
+        if shown(response):
+            rows.append((response.request["time"], _list_line(response, as_json=as_json), response.findings))
+            warnings.update(response.warnings)
+
+    for response, record in read_events(
+        folder,
+        lambda request: request["time"] >= since_s and tenant in {None, request["tenant"]},
+        rounds=False,
+        search=_search(anchors, since_s),
+    ):
         running[id(response)] = response
         if record["kind"] == "end":
-            yield running.pop(id(response))
-    yield from running.values()
+            add(running.pop(id(response)))
+    for response in running.values():
+        add(response)
+    for _, line, findings in sorted(rows):
+        click.echo(line if as_json or not findings else f"{line}  (failed verification)")
+    for message in sorted(warnings.union(*(findings for _, _, findings in rows))):
+        _warn(message)
+    click.echo(f"requests: {len(rows)}", err=True)
+    require_verified(findings for _, _, findings in rows)
 
 
-def print_list(responses: Iterable[AuditedResponse], *, as_json: bool) -> None:
-    count = 0
-    for response in responses:
-        count += 1
-        labels = (response.request[name] for name in ("request_id", "tenant", "model"))
-        line = "  ".join(
-            (format_time(response.request["time"]), *labels, response.outcome, response.end.get("message", ""))
-        )
-        click.echo(
-            json.dumps({"request": response.request, "end": response.end}) if as_json else printable(line.rstrip())
-        )
-    click.echo(f"requests: {count}", err=True)
+def _list_line(response: AuditedResponse, *, as_json: bool) -> str:
+    request = response.request
+    if as_json:
+        return json.dumps({"request": request, "end": response.end})
+    labels = (request[name] for name in ("request_id", "tenant", "model"))
+    cells = (format_time(request["time"]), *labels, response.outcome, response.end.get("message", ""))
+    return printable("  ".join(map(str, cells)).rstrip())
 
 
 def to_json(response: AuditedResponse) -> dict[str, Any]:
-    parts = {name: getattr(response, name) for name in ("request", "resumes", "end", "decisions", "router")}
+    names = ("request", "resumes", "end", "decisions", "router", "findings", "warnings")
+    parts = {name: getattr(response, name) for name in names}
     return parts | {"tokens": list(map(asdict, response.tokens()))}
 
 
@@ -100,7 +151,9 @@ def summary_rows(response: AuditedResponse) -> list[tuple[str, str]]:
     names = ("request_id", "tenant", "model", "choice", "domain", "prompt_version", "config", "guardrails", "trace_id")
     pairings = dict.fromkeys(" ".join(f"{k}={v[:40]}" for k, v in pair.items() if v) for _, pair in response.rounds)
     found = [
-        *((name.replace("_", " "), request[name]) for name in names),
+        *(("FAILED VERIFICATION", finding) for finding in response.findings),
+        *(("warning", warning) for warning in response.warnings),
+        *((name.replace("_", " "), request.get(name)) for name in (*names, "replay_of")),
         ("time", f"{format_time(request['time'])} UTC, paceline {response.router.get('version')}"),
         ("options", " ".join(f"{name}={value}" for name, value in request["options"].items())),
         ("prompt", request.get("text") or request.get("messages") or request["prompt_hash"]),
@@ -130,26 +183,32 @@ def _display_text(token: AuditedToken) -> str:
 def print_request(response: AuditedResponse) -> None:
     click.echo(table(summary_rows(response)))
     if tokens := response.tokens():
-        text = "".join(click.style(printable(_display_text(t), "\n\t"), COLORS[TokenSource(t.source)]) for t in tokens)
+        text = "".join(
+            click.style(printable(_display_text(t), "\n\t"), COLORS.get(TokenSource(t.source))) for t in tokens
+        )
         click.echo(f"\n{text}\n\n{legend()}\n\n{table([COLUMNS, *map(_cells, tokens)])}\n")
+
+
+def _escape(text: str) -> str:
+    return html.escape(escape_controls(text))
 
 
 def html_page(responses: Sequence[AuditedResponse]) -> str:
     """Render a self-contained HTML page without scripts."""
 
     def rows(cells: Iterable[Sequence[str]], tag: str = "td") -> str:
-        return "".join(f"<tr>{''.join(f'<{tag}>{escape(cell)}' for cell in row)}\n" for row in cells)
+        return "".join(f"<tr>{''.join(f'<{tag}>{_escape(cell)}' for cell in row)}\n" for row in cells)
 
     legend_html = " ".join(f'<span class="{source.value}">{source.value}</span>' for source in COLORS)
     parts = [_PAGE]
     for response in responses:
         tokens = response.tokens()
         text = (
-            f'<span class="{t.source}" title="{t.index}: {escape(t.model)}">{escape(_display_text(t))}</span>'
+            f'<span class="{t.source}" title="{t.index}: {_escape(t.model)}">{_escape(_display_text(t))}</span>'
             for t in tokens
         )
         parts += [
-            f"<h1>{escape(response.request['request_id'])}</h1><p>{legend_html}</p><pre>{''.join(text)}</pre>",
+            f"<h1>{_escape(response.request['request_id'])}</h1><p>{legend_html}</p><pre>{''.join(text)}</pre>",
             f"<table>{rows(summary_rows(response))}</table><h2>Tokens</h2>",
             f"<table>{rows([COLUMNS], 'th')}{rows(map(_cells, tokens))}</table>",
         ]

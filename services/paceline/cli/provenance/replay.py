@@ -7,68 +7,118 @@ from pathlib import Path
 from typing import Any
 
 import click
-from paceline_client import Client, Generation, InvalidRequestError, RetryPolicy
+import grpc
+from paceline_client import Client, Generation, InvalidRequestError, NotFoundError, RetryPolicy, Speculation
 
-from paceline.audit.reading import AuditedResponse, find_responses
-from paceline.cli.errors import FAILED, Failure, handle_cli_errors
+from paceline.audit.reading import AuditedResponse
+from paceline.audit.records import hash_tokens
+from paceline.cli.errors import FAILED, handle_cli_errors
+from paceline.cli.ingress_tls import tls_options
 from paceline.cli.options import address_option
 from paceline.cli.provenance import render
 from paceline.cli.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
+from paceline.types.requests import REPLAY_CONTENT, REPLAY_OF
 
 
 @click.command("replay")
 @click.argument("request_id")
 @render.folder_option
+@render.anchors_option
 @render.tenant_option
 @address_option
 @click.option("--api-key", help="API key; the request runs as this key's tenant. [default: $PACELINE_API_KEY]")
+@tls_options
 @handle_cli_errors
-def command(*, request_id: str, folder: Path, tenant: str | None, address: str | None, api_key: str | None) -> None:
-    """Rerun an audited request with its prompt, options and seed. Exits 1 if the tokens differ."""
-    with Client(address, api_key=api_key, retry=RetryPolicy(budget_s=5.0)) as client:
-        results = [replay(client, response) for response in find_responses(folder, request_id, tenant)]
-    for _, report in results:
-        click.echo(printable(report, "\n"))
-    sys.exit(0 if all(same for same, _ in results) else FAILED)
+def command(
+    *,
+    request_id: str,
+    folder: Path,
+    anchors: str | None,
+    tenant: str | None,
+    address: str | None,
+    api_key: str | None,
+    credentials: grpc.ChannelCredentials | None,
+) -> None:
+    """Rerun an audited request with its prompt, options and seed. Exits 0 only if it reproduces recorded tokens.
+
+    The rerun is logged as a replay, without text unless the original was logged with text.
+    """
+    responses = render.look_up(folder, anchors, request_id, tenant)
+    render.require_verified(response.findings for response in responses)
+    all_same = True
+    with Client(address, api_key=api_key, credentials=credentials, retry=RetryPolicy(budget_s=5.0)) as client:
+        for response in responses:
+            same, report = replay(client, response)
+            label = f"tenant {response.request['tenant']}, choice {response.request['choice']}: "
+            click.echo(printable(label + report if len(responses) > 1 else report, "\n"))
+            all_same &= same
+    sys.exit(0 if all_same else FAILED)
 
 
 def replay(client: Client, response: AuditedResponse) -> tuple[bool, str]:
-    """Return whether the recorded tokens are reproduced, and a report. Raises Failure if the log lacks the prompt."""
+    """Return whether recorded tokens are reproduced, and a report."""
     request = response.request
     recorded = response.tokens()
+    if request["content"] == "hashes":
+        hint = "`paceline audit --token-ids` checks an output against its hash"
+        return False, f"tenant {request['tenant']} keeps hashes only, so its requests cannot be replayed; {hint}"
+    if not any(map(request.get, ("prompt", "text", "messages"))):
+        return False, "cannot replay: it was rejected before tokenisation, and its text was too long or not logged"
     try:
-        rerun = client.generate(**_request_arguments(request))
-    except InvalidRequestError as error:
+        rerun = client.generate(**_request_arguments(request, answered=bool(recorded)))
+    except (InvalidRequestError, NotFoundError) as error:
         return False, f"refused: {error}\nrecorded: {response.outcome} {response.end.get('message', '')}"
-    rerun_ids = dict(enumerate(rerun.token_ids))
-    finished = response.outcome in {"stop", "length"}
+    now = f"originally ended as {response.outcome}, now completes with {len(rerun.tokens)} tokens"
+    if not recorded:
+        return False, f"nothing to compare: no token was recorded; {now}"
+    if difference := _first_difference(response, rerun):
+        where, pairing = difference
+        return False, "\n".join([where, *_version_diff(client, response, pairing, rerun)])
+    return True, f"identical: {len(recorded)} tokens{'' if _finished(response) else f'; {now}'}"
+
+
+def _finished(response: AuditedResponse) -> bool:
+    return response.outcome in {"stop", "length"}
+
+
+def _first_difference(response: AuditedResponse, rerun: Generation) -> tuple[str, dict[str, str]] | None:
+    """Describe where the outputs differ, and return the pairing that was in effect there."""
+    recorded, rerun_ids = response.tokens(), dict(enumerate(rerun.token_ids))
     for token in recorded:
         if rerun_ids.get(token.index) != token.id:
             current = rerun_ids.get(token.index, "end of output")
-            where = f"diverges at token {token.index}: recorded {token.id}, now {current}"
-            return False, "\n".join([where, *_version_diff(client, response, token.pairing, rerun)])
-    if finished and recorded and len(rerun_ids) > (length := recorded[-1].index + 1):
-        where = f"diverges at token {length}: recorded end of output"
-        return False, "\n".join([where, *_version_diff(client, response, response.pairing, rerun)])
-    rest = "" if finished else f"; originally ended as {response.outcome}, now completes with {len(rerun_ids)} tokens"
-    return True, f"identical: {len(recorded)} tokens{rest}"
+            return f"diverges at token {token.index}: recorded {token.id}, now {current}", token.pairing
+    if not _finished(response) or hash_tokens(rerun.token_ids) == response.end.get("answer_hash"):
+        return None
+    if len(rerun_ids) > len(recorded) == recorded[-1].index + 1:
+        return f"diverges at token {len(recorded)}: recorded end of output", response.pairing
+    return "diverges: the tokens in this log match, but the hash of the whole output does not", response.pairing
 
 
-def _request_arguments(request: dict[str, Any]) -> dict[str, Any]:
-    if request["content"] == "hashes":
-        raise Failure(f"tenant {request['tenant']} keeps hashes only, so its requests cannot be replayed")
-    prompt = request.get("prompt") or request.get("text")
-    if not (prompt or request.get("messages")):
-        raise Failure("cannot replay: it was rejected before tokenisation, and its text was too long or not logged")
+def _request_arguments(request: dict[str, Any], *, answered: bool) -> dict[str, Any]:
     options = request["options"] | {"logit_bias": dict(request["options"].get("logit_bias", ()))}
+    prompt = request.get("prompt") or request.get("text")
     given = {"prompt": prompt} if prompt else {"messages": request["messages"]}
-    return {**given, **options, "model": request["model"], "choice": request["choice"]}
+    # Without continuations, the output cannot become drafts for the tenant that replays it.
+    speculation = Speculation(continuations=False)
+    # Otherwise the drafter, which may have been retired since, cannot affect the result. Older logs do not name it.
+    if (not answered or _depends_on_drafts(options)) and "max_draft_tokens" in request:
+        speculation = Speculation(
+            request["speculation"], request["max_draft_tokens"], request.get("drafter", ""), continuations=False
+        )
+    baggage = {REPLAY_OF: request["request_id"], REPLAY_CONTENT: request["content"]}
+    routing = {"model": request["model"], "choice": request["choice"], "speculation": speculation, "baggage": baggage}
+    return {**given, **options, **routing}
+
+
+def _depends_on_drafts(options: dict[str, Any]) -> bool:
+    sampled = options.get("verification_mode") == "rejection" and options.get("temperature")
+    return bool(sampled) or "relaxed_acceptance" in options
 
 
 def _version_diff(client: Client, response: AuditedResponse, pairing: dict[str, str], rerun: Generation) -> list[str]:
     request = response.request
-    options = request["options"]
     lines = []
     for name in ("fingerprint", "numerics_class"):
         recorded = pairing.get(name)
@@ -81,7 +131,7 @@ def _version_diff(client: Client, response: AuditedResponse, pairing: dict[str, 
     lines.append(
         f"  recorded: paceline {response.router.get('version')}, config {request['config']} {request['guardrails']}"
     )
-    if "relaxed_acceptance" in options or (options.get("verification_mode") == "rejection" and options["temperature"]):
+    if _depends_on_drafts(request["options"]):
         lines.append("  with rejection or relaxed acceptance, the text depends on what was drafted")
     if any(model.id == rerun.started.model and not model.identical_text for model in client.models()):
         lines.append(f"  this engine is {UP_TO_ROUNDING}: another batch can decide a near-tie differently")

@@ -24,6 +24,7 @@ from paceline.v1 import generation_pb2_grpc as generation_grpc
 
 SERVICE_NAME = generation.DESCRIPTOR.services_by_name["GenerationService"].full_name
 MAX_ROUNDS_PER_MESSAGE = 64  # per message, which is about 1 MB with all log probabilities
+MAX_ID_CHARS = 128
 
 Write = Callable[[generation.GenerateResponse], Awaitable[None]]
 
@@ -73,7 +74,14 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
             raise DeadlineExceeded("the deadline passed before the request was read")
         max_tokens = longest_context(self._backend.models())
         trace = parse_trace_context(headers)
-        request = from_generate(message, caller=caller, timeout_s=timeout_s, trace=trace, max_input_tokens=max_tokens)
+        try:
+            request = from_generate(
+                message, caller=caller, timeout_s=timeout_s, trace=trace, max_input_tokens=max_tokens
+            )
+        except InvalidRequest as error:
+            request_id = "" if error.field == "request_id" else message.request_id[:MAX_ID_CHARS]
+            self._backend.record_rejection(Request(request_id=request_id, tenant=caller.tenant), error)
+            raise
         return replace(request, baggage=parse_baggage(headers))
 
 

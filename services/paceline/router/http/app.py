@@ -146,6 +146,9 @@ class _Api:
         except ClientDisconnect:
             raise
         except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
+            if isinstance(error, InvalidRequest | NotFound):
+                rejected = Request(request_id=request_id, tenant=caller.tenant, baggage=parse_baggage(headers))
+                self._backend.record_rejection(rejected, error)
             return error_response(error, {REQUEST_ID_HEADER: request_id, **caller.rate.headers()})
         base = Request(
             request_id=header_id or parsed.request_id or request_id,
@@ -250,7 +253,9 @@ class _Api:
         return Json({"status": "ok"})
 
     async def readyz(self, request: HttpRequest) -> ASGIApp:
-        """Readiness probe: succeeds while at least one verifier is up."""
+        """Readiness probe: succeeds while at least one verifier is up and requests are admitted."""
+        if refusal := self._backend.refusal():
+            return Json({"status": refusal}, status_code=503)
         if any(model.verifiers for model in self._backend.models()):
             return Json({"status": "ok"})
         return Json({"status": "waiting for a target"}, status_code=503)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from starlette.types import Receive, Scope, Send
@@ -16,7 +16,7 @@ from paceline.router.headers import REQUEST_ID_HEADER
 from paceline.router.http.choices import ChoiceEvent, generate_choices
 from paceline.router.rate_limit import RateLimit
 from paceline.runtime.http.errors import Json, dump, error_response
-from paceline.types.requests import Completed, Event, Request, ToolCall
+from paceline.types.requests import Completed, Event, Request, Started, ToolCall
 
 log = logging.getLogger(__name__)
 
@@ -65,6 +65,7 @@ class GenerationResponse:
     builder: OutputBuilder
     stream: bool
     rate_limit: RateLimit
+    _unaudited: bool = field(default=False, init=False)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         responding = asyncio.ensure_future(self._respond(scope, receive, send))
@@ -95,10 +96,12 @@ class GenerationResponse:
             if body is None:
                 await self._send_stream(first, events, send)
                 return
-        await Json(body, headers=self._headers())(scope, receive, send)
+        await Json(self._marked(body), headers=self._headers())(scope, receive, send)
 
     def _add_event(self, index: int, event: Event) -> None:
         self.builder.add_event(index, event)
+        if not isinstance(event, Started) and event.unaudited:
+            self._unaudited = True
         if isinstance(event, Completed):
             session_id, calls = self.builder.tool_calls(index)
             if calls:
@@ -136,7 +139,13 @@ class GenerationResponse:
 
     def _frame(self, chunk: Mapping[str, Any]) -> bytes:
         name = f"event: {chunk['type']}\n".encode() if self.builder.named_events else b""
-        return name + b"data: " + dump(chunk)
+        return name + b"data: " + dump(self._marked(chunk))
+
+    def _marked(self, content: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Mark every chunk from the first unaudited token on, because a client may stop reading at any of them."""
+        if not self._unaudited:
+            return content
+        return {**content, "paceline": {**content.get("paceline", {}), "unaudited": True}}
 
 
 async def _wait_for_disconnect(receive: Receive) -> None:
