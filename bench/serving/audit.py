@@ -1,8 +1,8 @@
 """Throughput and integrity of the audit log, and the overhead of auditing and tracing.
 
 log       64 sessions write a million tokens, and wait for each round's record as a client does.
-          Bars: at least twice the rate at which a router without a log commits tokens on one core, at the same number
-          of tokens per round; verification names a flipped byte, a deleted record and a truncation.
+          Bars: at least twice the rate at which a router without a log commits tokens, both per CPU second and at
+          equal tokens per round; verification names a flipped byte, a deleted record and a truncation.
 lookup    Requests are looked up in one full compressed file, and in a log ten times as large.
           Bar: at most twice the time.
 cost      Two clusters of the demo model take turns on 50 sampled requests. One has the audit log, metrics and traces;
@@ -142,13 +142,14 @@ async def measure_log(folder: Path, sizes: Sizes) -> bool:
                 num_tokens += len(committed.verdict.tokens)
             auditor.request_ended(request_fact)
 
-    started = time.monotonic()
+    started, started_cpu_s = time.monotonic(), time.process_time()
     await asyncio.gather(*(write_sessions() for _ in range(64)))
     await auditor.writer.close()
-    tokens_per_s = num_tokens / (time.monotonic() - started)
+    wall_s, tokens_per_s = time.monotonic() - started, num_tokens / (time.process_time() - started_cpu_s)
     print(f"{num_tokens} tokens, {len(committed.verdict.tokens)} per round, in {auditor.writer.done} records")
-    print(f"tokens/s: {tokens_per_s:.0f} logged, {router_tokens_per_s:.0f} committed by a router")
-    met = stats.at_least("tokens/s, logged / committed", tokens_per_s / router_tokens_per_s, MIN_LOG_RATE_RATIO)
+    print(f"{num_tokens / wall_s:.0f} tokens/s logged")
+    print(f"tokens per CPU second: {tokens_per_s:.0f} logged, {router_tokens_per_s:.0f} committed by a router")
+    met = stats.at_least("token rate, logged / committed", tokens_per_s / router_tokens_per_s, MIN_LOG_RATE_RATIO)
     return check_tamper_detection(folder) and met
 
 

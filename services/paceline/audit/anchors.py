@@ -23,8 +23,8 @@ from paceline.types.format_version import FORMAT_VERSION_KEY
 ANCHOR = ".anchor"
 EXPIRED = "expired"
 _HEADER = f"{FORMAT_VERSION_KEY} {FORMAT_VERSION}\n".encode()
-_ANCHOR_LINE = re.compile(rb"([0-9a-f]{32}) (\d{1,19}) (open|sealed)\r?$", re.MULTILINE)
-_EXPIRED_LINE = re.compile(rb"^([!-~]+) ([\d:T-]+Z) (retention_days|retention_bytes)\r?$", re.MULTILINE)
+_ANCHOR_LINE = re.compile(rb"([0-9a-f]{32}) (\d{1,19}) (open|sealed)\b")
+_EXPIRED_LINE = re.compile(rb"^([!-~]+) ([\d:T-]+Z) (retention_days|retention_bytes)\b", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)

@@ -175,11 +175,12 @@ class _FileReader:
 
     def read(self, path: Path, search: Search) -> Iterator[tuple[AuditedResponse, Record]]:
         folder = anchor_folder(path.parent, search.anchors)
+        is_open = is_being_written(path)  # Then its latest records are about to be anchored.
         try:
             anchors = read_anchors(folder, self._name)
         except OSError:
             anchors = Anchors()
-        warning = "" if anchors.found else f"{self._name} has no readable anchor in {folder}, so it could be forged"
+        warning = f"records of {self._name} have no readable anchor in {folder}, so they could be forged"
         chain = ChainCheck(self._name, anchors)
         marker = encode(search.request_ids[-1])[1:] if search.request_ids else REQUEST
         num_skipped, skipped = 0, b""
@@ -198,7 +199,8 @@ class _FileReader:
             if chain.at_anchor:
                 self._unconfirmed.clear()
             if response is not None:
-                if warning and warning not in response.warnings:
+                unanchored = chain.number > chain.last_anchored and not (is_open and anchors.found)
+                if unanchored and warning not in response.warnings:
                     response.warnings.append(warning)
                 yield response, record
         if not num_skipped and (finding := chain.finish()):

@@ -86,6 +86,8 @@ async def test_a_look_up_that_skips_earlier_records_still_reaches_an_anchor(tmp_
     found = [find_responses(tmp_path, name, search=Search(config.anchors))[0] for name in ("first", "second")]
     assert [(bool(response.findings), response.warnings) for response in found] == [(True, []), (False, [])]
     assert "no readable anchor" in (await run(f"audit second --folder {tmp_path}")).stderr
+    next(tmp_path.glob("apart/*")).write_bytes(b"")
+    assert find_responses(tmp_path, "second", search=Search(config.anchors))[0].warnings
 
 
 async def test_a_damaged_file_does_not_hide_the_others(tmp_path):
