@@ -16,9 +16,11 @@ class Telemetry(StrictConfig):
     """Tracing and metrics."""
 
     otlp_endpoint: str = Field("", pattern=r"^(https?://[^\s/]+(/\S*)?)?$")
-    """OTLP endpoint, such as http://127.0.0.1:4317 (https:// for TLS). Empty disables trace export."""
-    otlp_protocol: Literal["grpc", "http"] = "grpc"
-    """OTLP transport. `http` is HTTP/protobuf, usually on port 4318; /v1/traces is appended to the endpoint."""
+    """OTLP endpoint, such as http://127.0.0.1:4317 (https:// for TLS). If empty, the `OTEL_*` variables
+    apply, and without them nothing is exported."""
+    otlp_protocol: Literal["grpc", "http"] | None = None
+    """OTLP transport. `http` is HTTP/protobuf, usually on port 4318; /v1/traces is appended to the endpoint. By default
+    `grpc` for `otlp_endpoint`, and otherwise OTEL_EXPORTER_OTLP_PROTOCOL."""
     otlp_headers: dict[str, str] = Field({})
     """Headers sent with every export, such as {authorization: "Bearer ${TOKEN}"}."""
     otlp_ca_file: str = ""
@@ -28,8 +30,9 @@ class Telemetry(StrictConfig):
     workers' spans."""
     slow_s: float = Field(30.0, gt=0)
     """Requests slower than this are traced even if not sampled, as are failed, lossy, resumed and drifted ones."""
-    sample_ratio: float = Field(1.0, ge=0, le=1)
-    """Fraction of requests without a trace context that a router traces. Workers follow the router's decision."""
+    sample_ratio: float | None = Field(None, ge=0, le=1)
+    """Fraction of requests without a trace context that a router traces. Workers follow the router's decision. By
+    default OTEL_TRACES_SAMPLER applies, and without it every request is traced."""
     metrics: bool = True
     """Serve Prometheus metrics at GET /metrics, on a router's HTTP port and on a worker's admin port."""
 

@@ -1,4 +1,4 @@
-"""Export of OTLP metrics to the trace collector, once a minute and at shutdown.
+"""Export of OTLP metrics to the collector, by default once a minute, and at shutdown.
 
 Instruments are read at export time, so recording a value is a plain addition. As with spans, there is no global state
 and serving never waits for the collector.
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from opentelemetry.metrics import Meter, NoOpMeter
 
 from paceline.config.common import Telemetry
+from paceline.telemetry import environment
 from paceline.telemetry.provider import (
     EXPORT_DEADLINE_S,
     FLUSH_DEADLINE_S,
@@ -22,8 +23,6 @@ from paceline.telemetry.provider import (
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.metrics import MeterProvider
-
-INTERVAL_S = 60.0
 
 
 class Metering:
@@ -40,8 +39,9 @@ class Metering:
             provider.shutdown(timeout_millis=timeout_s * 1000)
 
 
-def setup(config: Telemetry, service: Service, incarnation: str, *, interval_s: float = INTERVAL_S) -> Metering:
-    if not config.otlp_endpoint:
+def setup(config: Telemetry, service: Service, incarnation: str, *, interval_s: float | None = None) -> Metering:
+    destination = environment.destination(config, "metrics")
+    if destination is None:
         return Metering(NoOpMeter("paceline"))
     # The SDK is slow to import, and a service without a collector does not need it.
     from opentelemetry.sdk.metrics import MeterProvider  # noqa: PLC0415
@@ -51,9 +51,9 @@ def setup(config: Telemetry, service: Service, incarnation: str, *, interval_s: 
 
     rate_limit_sdk_logs()
     reader = PeriodicExportingMetricReader(
-        create_exporter(config, "metric", EXPORT_DEADLINE_S),
-        export_interval_millis=interval_s * 1000,
-        export_timeout_millis=EXPORT_DEADLINE_S * 1000,
+        create_exporter(config, destination, EXPORT_DEADLINE_S),
+        export_interval_millis=interval_s and interval_s * 1000,
+        export_timeout_millis=destination.timeout_s(EXPORT_DEADLINE_S) * 1000,
     )
     provider = MeterProvider((reader,), create_resource(service, incarnation), shutdown_on_exit=False)
     return Metering(provider.get_meter("paceline", metadata.version("paceline")), provider)

@@ -2,7 +2,7 @@
 
 There is no global state, because a test process runs several services. Serving never waits for the collector: up to
 ``QUEUE_SPANS`` spans are queued, and further ones are dropped and counted. A background thread exports them, allowing
-``EXPORT_DEADLINE_S`` per batch.
+``EXPORT_DEADLINE_S`` per batch. The ``OTEL_*`` variables can change these defaults.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from opentelemetry.trace import NoOpTracer, Span, SpanKind, Tracer, get_current_
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from paceline.config.common import Telemetry
-from paceline.telemetry import names
+from paceline.telemetry import environment, names
 from paceline.types.messages import NO_TRACE, Trace
 
 if TYPE_CHECKING:
@@ -46,6 +46,7 @@ _SDK_LOGGERS = (
     "opentelemetry.exporter.otlp.proto.grpc.exporter",
     "opentelemetry.exporter.otlp.proto.http.trace_exporter",
     "opentelemetry.sdk._shared_internal",
+    "opentelemetry.sdk.resources",
     "opentelemetry.trace.propagation.tracecontext",
     "opentelemetry.trace.span",
 )
@@ -126,16 +127,21 @@ def combine_observers(first: Callable[[Fact], None], second: Callable[[Fact], No
 
 
 def setup(config: Telemetry, service: Service, incarnation: str) -> Tracing:
-    if not config.otlp_endpoint or config.level == "off":
+    destination = environment.destination(config, "traces")
+    # Unlike a ratio of 0, always_off also turns off tail sampling.
+    if destination is None or config.level == "off" or (config.sample_ratio is None and environment.samples_nothing()):
         return Tracing(config, NoOpTracer())
     from opentelemetry.sdk.trace import SpanLimits, TracerProvider  # noqa: PLC0415
 
     from paceline.telemetry import sdk  # noqa: PLC0415  # slow to import
 
     rate_limit_sdk_logs()
-    # Only the router samples. Workers follow the round's decision. Their only root spans are steps that contain a
-    # traced round, and dropping one of those would leave dangling links.
-    sampler = sdk.OverridableSampler(config.sample_ratio if service == "router" else 1.0)
+    if service in {"draft", "verifier"}:
+        # Workers follow the round's decision. Their only root spans are steps that contain a traced round, and dropping
+        # one of those would leave dangling links.
+        sampler = sdk.OverridableSampler(1.0)
+    else:
+        sampler = sdk.OverridableSampler(config.sample_ratio if service == "router" else None)
     provider = TracerProvider(
         id_generator=sampler,
         sampler=sampler,
@@ -143,9 +149,12 @@ def setup(config: Telemetry, service: Service, incarnation: str) -> Tracing:
         shutdown_on_exit=False,
         span_limits=SpanLimits(max_span_attributes=64, max_links=MAX_LINKS, max_events=16),
     )
-    exporter = sdk.create_exporter(config, "trace", EXPORT_DEADLINE_S)
+    max_queued = environment.batch_option("MAX_QUEUE_SIZE", QUEUE_SPANS)
     processor = sdk.CountingProcessor(
-        exporter, max_queued=QUEUE_SPANS, batch_size=BATCH_SPANS, delay_ms=SCHEDULE_DELAY_MS
+        sdk.create_exporter(config, destination, EXPORT_DEADLINE_S),
+        max_queued=max_queued,
+        batch_size=min(max_queued, environment.batch_option("MAX_EXPORT_BATCH_SIZE", BATCH_SPANS)),
+        delay_ms=environment.batch_option("SCHEDULE_DELAY", SCHEDULE_DELAY_MS),
     )
     provider.add_span_processor(processor)
     tracer = provider.get_tracer("paceline", metadata.version("paceline"), names.SCHEMA_URL)
@@ -183,13 +192,12 @@ def safe_text(value: str) -> str:
 
 
 def create_resource(service: Service, incarnation: str) -> Resource:
-    """Return the attributes that identify this process in its spans and metrics."""
-    from opentelemetry.sdk.resources import Resource  # noqa: PLC0415  # slow to import
+    """Return the attributes that identify this process in its spans and metrics. The environment's take precedence."""
+    from opentelemetry.sdk.resources import OTELResourceDetector, Resource  # noqa: PLC0415  # slow to import
 
-    return Resource.create(
-        {
-            names.SERVICE_NAME: f"paceline-{service}",
-            names.SERVICE_INSTANCE_ID: incarnation,
-            names.SERVICE_VERSION: metadata.version("paceline"),
-        }
-    )
+    defaults = {
+        names.SERVICE_NAME: f"paceline-{service}",
+        names.SERVICE_INSTANCE_ID: incarnation,
+        names.SERVICE_VERSION: metadata.version("paceline"),
+    }
+    return Resource.create(defaults).merge(OTELResourceDetector().detect())

@@ -6,31 +6,42 @@ import importlib
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import grpc
 import requests
-from opentelemetry.sdk.trace import ReadableSpan
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
-from opentelemetry.sdk.trace.sampling import ALWAYS_ON, ParentBased, SamplingResult, TraceIdRatioBased
+from opentelemetry.sdk.trace.sampling import ALWAYS_ON, ParentBased, Sampler, SamplingResult, TraceIdRatioBased
 
 from paceline.config.common import Telemetry
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.telemetry.environment import Destination
 from paceline.types.errors import InvalidRequest
 
 log = logging.getLogger(__name__)
 
+_GRPC_COMPRESSION = {"gzip": grpc.Compression.Gzip, "deflate": grpc.Compression.Deflate}
 
-class OverridableSampler(RandomIdGenerator, ParentBased):
+
+class OverridableSampler(RandomIdGenerator, Sampler):
     """Generates ids and makes head-sampling decisions, both at random unless ``forced_ids`` is set.
 
     A span that is created after the fact sets ``forced_ids``: other spans may already refer to its ids, and it must be
     kept. This is safe because one thread creates all spans of a service.
+
+    Args:
+        ratio: The fraction of root spans to sample. None leaves the choice of sampler to ``OTEL_TRACES_SAMPLER``.
     """
 
-    def __init__(self, ratio: float) -> None:
-        ParentBased.__init__(self, TraceIdRatioBased(ratio))
+    def __init__(self, ratio: float | None) -> None:
+        self._head = (
+            TracerProvider(resource=Resource.get_empty(), shutdown_on_exit=False).sampler
+            if ratio is None
+            else ParentBased(TraceIdRatioBased(ratio))
+        )
         self.forced_ids: tuple[int, int] | None = None  # trace id and span id; 0 means random
 
     def generate_trace_id(self) -> int:
@@ -40,8 +51,10 @@ class OverridableSampler(RandomIdGenerator, ParentBased):
         return (self.forced_ids and self.forced_ids[1]) or super().generate_span_id()
 
     def should_sample(self, *arguments: Any, **options: Any) -> SamplingResult:
-        decide = ALWAYS_ON.should_sample if self.forced_ids else super().should_sample
-        return decide(*arguments, **options)
+        return (ALWAYS_ON if self.forced_ids else self._head).should_sample(*arguments, **options)
+
+    def get_description(self) -> str:
+        return self._head.get_description()
 
 
 class CountingExporter(SpanExporter):
@@ -90,25 +103,46 @@ class CountingProcessor(BatchSpanProcessor):
             super().on_end(span)
 
 
-def create_exporter(config: Telemetry, signal: Literal["trace", "metric"], timeout_s: float) -> Any:
+def create_exporter(config: Telemetry, destination: Destination, default_timeout_s: float) -> Any:
     """Create an OTLP exporter. Raises InvalidRequest if ``otlp_ca_file`` cannot be read."""
+    ca_file = config.otlp_ca_file or destination.option("CERTIFICATE")
     try:
-        ca_pem = Path(config.otlp_ca_file).read_bytes() if config.otlp_ca_file else None
+        ca_pem = Path(ca_file).read_bytes() if ca_file else None
     except OSError as error:
-        raise InvalidRequest("telemetry.otlp_ca_file", expected="a PEM file", got=config.otlp_ca_file) from error
-    module = importlib.import_module(f"opentelemetry.exporter.otlp.proto.{config.otlp_protocol}.{signal}_exporter")
-    exporter_class = module.OTLPSpanExporter if signal == "trace" else module.OTLPMetricExporter
+        raise InvalidRequest("telemetry.otlp_ca_file", expected="a PEM file", got=ca_file) from error
+    package = f"opentelemetry.exporter.otlp.proto.{destination.protocol}"
+    if destination.signal == "traces":
+        exporter_class = importlib.import_module(f"{package}.trace_exporter").OTLPSpanExporter
+    else:
+        exporter_class = importlib.import_module(f"{package}.metric_exporter").OTLPMetricExporter
+    url = destination.url
     headers = {name.lower(): value for name, value in config.otlp_headers.items()}
-    options = {"timeout": timeout_s, "headers": headers or None}
-    if config.otlp_protocol == "grpc":
-        credentials = ca_pem and grpc.ssl_channel_credentials(ca_pem)
-        return exporter_class(config.otlp_endpoint, credentials=credentials, **options)
-    url = f"{config.otlp_endpoint.rstrip('/')}/v1/{signal}s"
+    options = {"timeout": destination.timeout_s(default_timeout_s), "headers": headers or None}
+    if destination.protocol == "grpc":
+        # Left to itself, this exporter rejects the compression `none`, lets INSECURE override the URL's scheme, and
+        # uses a client certificate only together with a CA file.
+        return exporter_class(
+            url,
+            insecure=url.lower().startswith("http:"),
+            credentials=grpc.ssl_channel_credentials(ca_pem, *_client_identity(destination)),
+            compression=_GRPC_COMPRESSION.get(
+                destination.option("COMPRESSION").lower(), grpc.Compression.NoCompression
+            ),
+            **options,
+        )
     if ca_pem is None:
         return exporter_class(url, **options)
     # The exporter is built on requests and takes no other client. In its default session, REQUESTS_CA_BUNDLE, which
-    # many images set, would override otlp_ca_file. Passing a session is the only public way to prevent that.
+    # many images set, would override the CA file. Passing a session is the only public way to prevent that.
     session = requests.Session()
     session.trust_env = False
     session.proxies = requests.utils.get_environ_proxies(url)
-    return exporter_class(url, certificate_file=config.otlp_ca_file, session=session, **options)
+    return exporter_class(url, certificate_file=ca_file, session=session, **options)
+
+
+def _client_identity(destination: Destination) -> list[bytes]:
+    """Read the key and certificate for mutual TLS, if both are set."""
+    paths = destination.option("CLIENT_KEY"), destination.option("CLIENT_CERTIFICATE")
+    if any(paths) and not all(paths):
+        log.warning("OTEL_EXPORTER_OTLP_CLIENT_KEY and _CLIENT_CERTIFICATE: expected both; neither is used")
+    return [Path(path).read_bytes() for path in paths] if all(paths) else []
