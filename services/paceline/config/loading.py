@@ -1,7 +1,8 @@
 """Loading and validation of configuration. Unknown keys and malformed values fail at start-up.
 
 A service takes ``--config FILE`` (YAML) and ``--set key=value`` overrides. In both, ``${NAME}`` expands to an
-environment variable, so neither has to contain a password.
+environment variable, so neither has to contain a password. A relative path to an input file is looked up in the
+working directory, then in the folder of the configuration file that names it.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from paceline.config.strict_yaml import YamlError, load_yaml
 from paceline.types.errors import InvalidRequest
 
 _MAX_DEPTH = 4  # of nested groups and lists
+_INPUT_KEYS = ("_file", "checkpoint")  # endings of the keys that name something to read
 
 ConfigT = TypeVar("ConfigT", bound=StrictConfig)
 
@@ -73,13 +75,34 @@ def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = (), *
 
     Raises InvalidRequest for an invalid field, or for an unreadable file, which it reports under the flag ``option``.
     """
-    values = _read_file(path, option) if path else {}
+    values = _locate_inputs(_read_file(path, option), Path(path).parent) if path else {}
+    keys = []
     for override in overrides:
         key, separator, text = override.partition("=")
         if not separator or not key:
             raise InvalidRequest("--set", expected="KEY=VALUE", got=override)
         set_nested(values, key.split("."), _parse_override(override, text))
-    return parse(kind, expand_env(values), source=path or "the command line")
+        keys.append(key)
+    try:
+        return parse(kind, expand_env(values), source=path or "the command line")
+    except InvalidRequest as error:
+        field = f"{error.field}."
+        if error.hint == f"in {path}" and any(field.startswith(f"{key}.") or key.startswith(field) for key in keys):
+            hint = "in the command line"
+            raise InvalidRequest(error.field, expected=error.expected, got=error.got, hint=hint) from error
+        raise
+
+
+def _locate_inputs(values: dict[str, Any], folder: Path, depth: int = 0) -> dict[str, Any]:
+    """Rewrite the relative paths of inputs that exist in ``folder`` but not in the working directory."""
+    located = dict(values)
+    for key, value in values.items():
+        if isinstance(value, dict) and depth < _MAX_DEPTH:
+            located[key] = _locate_inputs(value, folder, depth + 1)
+        elif isinstance(value, str) and value and str(key).endswith(_INPUT_KEYS):
+            beside = os.path.abspath(folder / value)
+            located[key] = beside if not os.path.exists(value) and os.path.exists(beside) else value
+    return located
 
 
 def expand_env(values: Mapping[str, Any], environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
@@ -126,6 +149,8 @@ def _parent_group(group: type[StrictConfig], location: Sequence[int | str]) -> t
 
 
 def _parse_override(override: str, text: str) -> object:
+    if re.fullmatch(r"\S+:", text):  # YAML would read `fake:` as a mapping
+        return text
     try:
         return load_yaml(text)
     except YamlError as error:

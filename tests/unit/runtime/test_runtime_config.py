@@ -133,3 +133,27 @@ def test_environment_variables_are_expanded(monkeypatch: pytest.MonkeyPatch) -> 
     assert load(RouterConfig, None, ["registry.redis=redis://:${WORD}@x"]).registry.redis == "redis://:a: ${b}@x"
     with pytest.raises(InvalidRequest, match=r"verifiers\.0: expected a variable that is set, got 'NOT_SET'"):
         load(RouterConfig, None, ['verifiers=["${NOT_SET}"]'])
+
+
+def test_a_relative_input_is_found_in_the_working_directory_or_else_beside_the_file(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "etc").mkdir()
+    for name in ("tls.crt", "etc/tls.crt", "etc/tls.key", "etc/token"):
+        (tmp_path / name).touch()
+    (tmp_path / "etc/c.yaml").write_text("tls: {cert_file: tls.crt, key_file: tls.key, ca_file: missing}")
+    config = load(VerifierConfig, "etc/c.yaml", ["cluster_token_file=token"])
+    tls = config.tls
+    assert (tls.cert_file, tls.key_file, tls.ca_file) == ("tls.crt", str(tmp_path / "etc/tls.key"), "missing")
+    assert config.cluster_token_file == "token"  # not from the file
+
+
+def test_an_override_may_end_in_a_colon() -> None:
+    assert load(VerifierConfig, None, ["engine.model=fake:"]).engine.model == "fake:"
+
+
+@pytest.mark.parametrize(("override", "from_file"), [("port=x", False), ("port=1", True)])
+def test_an_error_names_the_source_of_its_value(tmp_path, override, from_file) -> None:
+    (path := tmp_path / "c.yaml").write_text("port: 2\nmax_queue: 0")
+    with pytest.raises(InvalidRequest) as raised:
+        load(VerifierConfig, str(path), [override])
+    assert raised.value.hint == f"in {path if from_file else 'the command line'}"
