@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig, WorkerConfig
@@ -54,7 +54,8 @@ class DraftConfig(WorkerConfig):
     alias_scope = "draft"
 
     engine: EngineConfig | None = EngineConfig(model="demo@layers=6")
-    """The draft model of the `model` drafter. Null runs without one."""
+    """The draft model of the `model` drafter. Null runs without one, which is the default with
+    `hidden.checkpoint` unless another setting names `model`."""
     drafters: tuple[str, ...] | None = None
     """Drafters offered. By default `ngram`, `continuation`, `model` if there is an `engine`, the drafter in
     `hidden.checkpoint` if there is one, and `auto`, which chooses between lookups and a model in every round."""
@@ -75,6 +76,17 @@ class DraftConfig(WorkerConfig):
     """Longest suffix the ngram drafter matches."""
     continuation: ContinuationConfig = ContinuationConfig()
     """Settings of the `continuation` drafter."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _checkpoint_replaces_demo_model(cls, values: object) -> object:
+        """The default engine is the demo model, which is of no use to a worker that drafts for another target."""
+        if not isinstance(values, dict) or values.get("drafters") is not None:
+            return values
+        hidden = values.get("hidden")
+        checkpoint = hidden.get("checkpoint") if isinstance(hidden, dict) else getattr(hidden, "checkpoint", "")
+        wants_model = "model" in (values.get("default_drafter"), values.get("auto_model"))
+        return {"engine": None, **values} if checkpoint and not wants_model else values
 
     @property
     def host_cache_bytes(self) -> int:
