@@ -2,7 +2,8 @@
 
 The demo cluster sends one request's trace to Phoenix over OTLP. The token arrays are read back through Phoenix's API,
 and a screenshot of its trace page is saved for the docs. The same spans then go to Jaeger in Zipkin's format, because
-Jaeger 1.31 does not accept OTLP, and `paceline trace` reads them back. With only one request, --quick changes nothing.
+Jaeger 1.31 does not accept OTLP, and `paceline trace` reads them back: by trace ID through the v3 API, and by request
+ID through the older one. With only one request, --quick changes nothing.
 
 The bars: both backends return every token's position, id, model and source as they were streamed to the client.
 """
@@ -102,8 +103,8 @@ def provenance_from_phoenix(spans: list[Any]) -> Provenance:
     return sorted(token for arrays in rounds for token in zip(*arrays, strict=True))
 
 
-def provenance_from_jaeger() -> Provenance:
-    command = [sys.executable, "-m", "paceline.cli.main", "trace", REQUEST_ID, f"--jaeger={JAEGER_URL}"]
+def provenance_from_jaeger(lookup_id: str) -> Provenance:
+    command = [sys.executable, "-m", "paceline.cli.main", "trace", lookup_id, f"--jaeger={JAEGER_URL}"]
     print(subprocess.check_output(command, text=True))
     tokens = json.loads(subprocess.check_output([*command, "--json"]))["tokens"]
     return [(token["index"], token["id"], token["model"], token["source"]) for token in tokens]
@@ -126,11 +127,12 @@ def measure(stack: ExitStack) -> bool:
     spans = poll(f"{PHOENIX_URL}/v1/projects/default/spans", lambda data: len(data) > response.speculation.rounds)
     zipkin_spans = [to_zipkin(span) for span in spans]
     httpx.post(f"http://{ZIPKIN_ADDRESS}/api/v2/spans", json=zipkin_spans, trust_env=False).raise_for_status()
-    save_screenshot(spans[0]["context"]["trace_id"])
+    save_screenshot(trace_id := spans[0]["context"]["trace_id"])
+    from_jaeger = [provenance_from_jaeger(lookup_id) for lookup_id in (REQUEST_ID, trace_id)]
     return bool(streamed) and stats.bars(
         {
             "Phoenix returns every token as it was streamed:": provenance_from_phoenix(spans) == streamed,
-            "Jaeger returns every token as it was streamed:": provenance_from_jaeger() == streamed,
+            "Jaeger returns every token as it was streamed:": from_jaeger == [streamed, streamed],
         }
     )
 

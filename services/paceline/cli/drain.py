@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Iterable
 from typing import Any
 
 import click
@@ -12,6 +13,7 @@ from paceline_client._grpc_messages import describe_grpc_error
 
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.options import POSITIVE
+from paceline.cli.tls import tls_problem
 from paceline.config.common import ClusterTls
 from paceline.runtime.trust import NO_TLS, VARIABLE, Trust
 from paceline.types.errors import InvalidRequest
@@ -21,6 +23,7 @@ from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 
 _ADDRESS_HINT = "`paceline status` lists the workers' addresses"
+_TLS_HINT = "give --tls with the folder of the admin certificate"
 RPC_ERROR_HINTS = {
     grpc.StatusCode.DEADLINE_EXCEEDED: "the worker is still draining; run this command again to wait longer",
     grpc.StatusCode.UNAUTHENTICATED: "give --cluster-token-file; `paceline up` keeps it beside its logs, as `token`",
@@ -93,16 +96,26 @@ async def drain(address: str, trust: Trust, timeout_s: float) -> None:
                 wrong_service = code is grpc.StatusCode.UNAVAILABLE and side is Side.VERIFIER and remaining == "all"
                 if code is grpc.StatusCode.UNIMPLEMENTED or wrong_service:
                     continue
-                timeout_message = f"sessions left after {timeout_s:g} s: {remaining}"
-                message = (
-                    timeout_message
-                    if code is grpc.StatusCode.DEADLINE_EXCEEDED
-                    else describe_grpc_error(error.details() or "no response")
-                )
-                raise Failure(f"{address}: {message}; {RPC_ERROR_HINTS.get(code, 'see its log')}") from error
+                if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+                    message = f"sessions left after {timeout_s:g} s: {remaining}"
+                    raise Failure(f"{address}: {message}; {RPC_ERROR_HINTS[code]}") from error
+                raise await worker_failure(address, trust, stubs, error) from error
             else:
                 return
     raise BadInput(f"{address}: expected a verifier or a draft worker, got another server; {_ADDRESS_HINT}")
+
+
+async def worker_failure(address: str, trust: Trust, sides: Iterable[Side], error: grpc.aio.AioRpcError) -> Failure:
+    """Explain a failed call to a worker that was expected to have one of these roles."""
+    code = error.code()
+    message, hint = describe_grpc_error(error.details() or "no response"), RPC_ERROR_HINTS.get(code, "see its log")
+    if code is grpc.StatusCode.UNAVAILABLE:
+        context = trust.certificates.client() if trust.certificates else None
+        if problem := await asyncio.to_thread(tls_problem, address, context, [*map(trust.name_of, sides)]):
+            message, hint = problem, "check --tls and $PACELINE_TLS_DOMAIN" if context else _TLS_HINT
+    elif code is grpc.StatusCode.UNAUTHENTICATED and "certificate" in message:
+        hint = _TLS_HINT
+    return Failure(f"{address}: {message}; {hint}")
 
 
 def require_address(address: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import re
 import sys
 from collections.abc import Callable, Iterator
 from importlib.util import find_spec
@@ -14,6 +15,8 @@ import click
 from paceline_client import InvalidRequestError, UnavailableError
 from paceline_client import PacelineError as ClientError
 
+from paceline.cli.terminal.table import printable
+from paceline.cli.tls import tls_problem
 from paceline.local.child import StartFailed
 from paceline.types.errors import InvalidRequest, PacelineError
 
@@ -34,15 +37,23 @@ _ERRNO_HINTS = {
     errno.EROFS: _NOT_WRITABLE_HINT,
     errno.ENOTDIR: _NOT_WRITABLE_HINT,
 }
+_UNREACHABLE = re.compile(r"(\S+:\d+) is unreachable")  # as the SDK words it
 
 
-class Failure(click.ClickException):
+class _EscapedError(click.ClickException):
+    """Messages can quote a server or a model, so their control characters are escaped."""
+
+    def format_message(self) -> str:
+        return printable(click.unstyle(self.message), "\n\t")
+
+
+class Failure(_EscapedError):
     """An operation failed (exit code 1)."""
 
     exit_code = FAILED
 
 
-class BadInput(click.ClickException):
+class BadInput(_EscapedError):
     """The user's input is invalid (exit code 2)."""
 
     exit_code = BAD_INPUT
@@ -60,7 +71,8 @@ def handle_cli_errors(command: Callable[P, T]) -> Callable[P, T]:
         except StartFailed as error:
             raise (BadInput if error.returncode == BAD_INPUT else Failure)(str(error)) from error
         except UnavailableError as error:
-            raise Failure(f"{error}; check the address, or start a cluster with `paceline up`") from error
+            advice = f"{error}; check the address, or start a cluster with `paceline up`"
+            raise Failure(router_tls_problem(error) or advice) from error
         except (PacelineError, ClientError) as error:
             raise Failure(str(error)) from error
         except KeyboardInterrupt:
@@ -71,6 +83,14 @@ def handle_cli_errors(command: Callable[P, T]) -> Callable[P, T]:
             raise Failure(_format_os_error(error)) from error
 
     return run
+
+
+def router_tls_problem(error: ClientError) -> str:
+    """Explain an SDK error that is due to the router's ``ingress_tls``; otherwise return an empty string."""
+    found = _UNREACHABLE.search(str(error))
+    if found is None or not (problem := tls_problem(found[1])):
+        return ""
+    return f"{found[1]}: {problem}; this command does not support TLS, so use the SDK or the HTTP API"
 
 
 def _format_os_error(error: OSError) -> str:

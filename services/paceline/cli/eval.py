@@ -20,6 +20,7 @@ from paceline.cli.options import MAX_CONCURRENCY, address_option, api_key_option
 from paceline.cli.prompts import ConversationResult, PromptOptions, read_prompts, run_conversation
 from paceline.cli.streaming import parse_speculation
 from paceline.cli.terminal.progress import Step, count_progress
+from paceline.cli.terminal.table import printable
 from paceline.types.errors import InvalidRequest
 
 
@@ -107,7 +108,7 @@ def command(
         raise failed.exceptions[0] from None  # report the first failed request
     if not evaluation.complete:
         raise KeyboardInterrupt
-    click.echo(evaluation.text(markdown=markdown))
+    click.echo(printable(evaluation.text(markdown=markdown), "\n"))
     if json_file is not None:
         json_file.write_text(json.dumps(evaluation.record(), ensure_ascii=False, indent=1) + "\n", encoding="utf-8")
     if plots is not None:

@@ -14,6 +14,7 @@ except ModuleNotFoundError:
     raise SystemExit("Error: the CLI is not installed; in the Paceline checkout, run pip install '.[cli]'") from None
 
 from paceline.cli import aliases
+from paceline.cli.terminal.table import printable
 from paceline.runtime.arguments import print_deprecation_warnings
 
 COMMANDS = {
@@ -96,7 +97,8 @@ def main() -> None:
 
 
 def _report_internal_error(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-    click.echo(f"Error: internal error: {kind.__name__}: {error}; set PACELINE_TRACEBACK=1 for a traceback", err=True)
+    message = printable(str(error), "\n\t")
+    click.echo(f"Error: internal error: {kind.__name__}: {message}; set PACELINE_TRACEBACK=1 for a traceback", err=True)
 
 
 if __name__ == "__main__":

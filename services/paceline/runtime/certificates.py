@@ -60,6 +60,13 @@ class Certificates:
         loaded = self._current()
         return grpc.ssl_channel_credentials(loaded.authorities, loaded.key, loaded.chain)
 
+    def client(self) -> ssl.SSLContext:
+        """Return the credentials of ``channel`` for a plain TLS connection."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(self._files.ca_file)
+        context.load_cert_chain(self._files.cert_file, self._files.key_file, password=str)
+        return context
+
     def server(self) -> grpc.ServerCredentials:
         """Return self-renewing credentials for one gRPC server."""
         served = self._current()
@@ -117,7 +124,8 @@ class Certificates:
         try:
             return Path(path).read_bytes()
         except OSError as error:
-            raise InvalidRequest(f"{self._name}.{key}", expected="a readable PEM file", got=path) from error
+            hint = f"{os.path.abspath(path)}: {error.strerror}" if path else ""
+            raise InvalidRequest(f"{self._name}.{key}", expected="a readable PEM file", got=path, hint=hint) from error
 
 
 def file_signature(path: str) -> tuple[int, ...]:

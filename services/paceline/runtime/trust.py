@@ -86,6 +86,10 @@ class Trust:
             hint = f"{field}={host}; or set {VARIABLE}, configure tls, or pass --insecure to disable authentication"
             raise InvalidRequest(FIELD, expected=expected, got="", hint=hint)
 
+    def name_of(self, side: Side) -> str:
+        """Return the DNS name that a worker's certificate must have."""
+        return f"{side.value}.{self._domain}"
+
     @asynccontextmanager
     async def channel(self, address: str, side: Side = Side.VERIFIER) -> AsyncIterator[grpc.aio.Channel]:
         """Open an authenticated channel to a worker with the given role. Raises as ``require`` does."""
@@ -93,7 +97,7 @@ class Trust:
         if self.certificates is None:
             channel = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
         else:
-            options = [*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", f"{side.value}.{self._domain}")]
+            options = [*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", self.name_of(side))]
             channel = grpc.aio.secure_channel(address, await asyncio.to_thread(self.certificates.channel), options)
         async with channel:
             yield (
@@ -181,7 +185,8 @@ class _RoleInterceptor(grpc.aio.ServerInterceptor):
         async def guarded(requests: object, context: Context) -> Any:
             peer_names = context.auth_context().get("x509_subject_alternative_name", ())
             if not any(name.encode() in peer_names for name in names):
-                await abort(context, Unauthenticated(f"{method}: expected a certificate of {' or '.join(names)}"))
+                roles = " or ".join(names)
+                await abort(context, Unauthenticated(f"{method}: expected a certificate of {roles} (mutual TLS)"))
             return await getattr(handler, kind)(requests, context)
 
         return cast(Handler, handler._replace(**{kind: guarded}))

@@ -25,41 +25,14 @@ from paceline.types.params import SamplingParams
 from paceline.types.requests import Resume
 from paceline_client import Generation, Speculation
 
-from bench.lib.otlp_collector import ReceivedSpan
 from tests.pki import Authority
+from tests.unit.provenance.fake_jaeger import VERSIONS, fake_jaeger
 from tests.unit.provenance.kit import run, watched
 from tests.unit.router.router_workers import ScriptedDraft
 from tests.unit.telemetry.telemetry_collector import Collector, collecting
 from tests.unit.telemetry.telemetry_kit import CALLER, REQUEST, completed, fact
 from tests.unit.telemetry.test_telemetry_provider import serve
 from tests.waiting import FOREVER_S, PATIENCE_S
-
-
-def fake_jaeger(spans: list[ReceivedSpan]) -> test_utils.RawTestServer:
-    """Return a fake of Jaeger's query API. ``make traces`` tests the command against a real Jaeger."""
-    traces = defaultdict(list)
-    for received in reversed(spans):
-        tags = [
-            {"key": k, "value": json.dumps(v) if isinstance(v, list) else v} for k, v in received.attributes.items()
-        ]
-        parent = [{"refType": "CHILD_OF", "spanID": received.span.parent_span_id.hex()}]
-        span = {
-            "spanID": received.span.span_id.hex(),
-            "operationName": received.name,
-            "references": parent,
-            "tags": tags,
-        }
-        traces[received.span.trace_id.hex()].append(span)
-
-    async def handle(request: web.BaseRequest) -> web.Response:
-        wanted = json.loads(request.query.get("tags", "{}")).items()
-        ids = {received.span.trace_id.hex() for received in spans if wanted and wanted <= received.attributes.items()}
-        data = [
-            {"traceID": trace_id, "spans": traces[trace_id]} for trace_id in ids | ({request.url.name} & traces.keys())
-        ]
-        return web.json_response({"data": data or None}, status=200 if data or wanted else 404)
-
-    return test_utils.RawTestServer(handle)
 
 
 def provenance(response: Generation) -> list[tuple[int, str, str]]:
@@ -88,13 +61,39 @@ async def test_traces_of_200_requests_have_every_token_though_a_draft_worker_die
     }
     assert by_request == {response.started.request_id: provenance(response) for response in responses}
     request_id = responses[101].started.request_id
-    async with fake_jaeger(env.collector.spans) as jaeger:
-        for wanted in (request_id, find_responses(tmp_path, request_id)[0].request["trace_id"]):
-            output = json.loads((await run(f"trace {wanted} --jaeger {jaeger.make_url('')} --json")).stdout)
-            assert [(t["id"], t["model"], t["source"]) for t in output["tokens"]] == provenance(responses[101])
-        assert "scripted×" in (await run(f"trace {request_id} --jaeger {jaeger.make_url('')}")).stdout
-        assert "not sampled" in (await run(f"trace other --jaeger {jaeger.make_url('')}")).stderr
+    trace_id = find_responses(tmp_path, request_id)[0].request["trace_id"]
+    for version in VERSIONS:
+        async with fake_jaeger(env.collector.spans, version) as jaeger:
+            trace = f"trace --jaeger {jaeger.make_url('')}"
+            for wanted in (request_id, trace_id):
+                output = json.loads((await run(f"{trace} {wanted} --json")).stdout)
+                assert [(t["id"], t["model"], t["source"]) for t in output["tokens"]] == provenance(responses[101])
+                assert output["trace_id"] == trace_id
+            assert "scripted×" in (await run(f"{trace} {request_id}")).stdout
+            assert "not sampled" in (await run(f"{trace} other")).stderr
+            assert "another --service" in (await run(f"{trace} {request_id} --service other")).stderr
     assert "expected Jaeger's query API" in (await run("trace other --jaeger http://127.0.0.1:1")).stderr
+
+
+async def test_trace_escapes_control_characters_and_finds_a_renamed_service(monkeypatch) -> None:
+    monkeypatch.setenv("OTEL_SERVICE_NAME", "gateway")
+    collector, _ = await trace_request()
+    attributes = collector.one(names.GENERATE).attributes
+    attributes |= {names.REQUEST_ID: "r", "output": "\x1b]0;title\x07\x9b2J\r"}
+    async with fake_jaeger(collector.spans, "v3 only") as jaeger:
+        for option in ("", "--json"):
+            output = (await run(f"trace r --service gateway --jaeger {jaeger.make_url('')} {option}")).stdout
+            assert "0;title" in output
+            assert output.replace("\n", "").isprintable()
+
+
+@pytest.mark.parametrize("body", ["<html>", "[]", "null", '{"result": 1, "data": [1]}'])
+async def test_trace_reports_a_server_that_is_not_jaeger(body) -> None:
+    async def handle(request):
+        return web.Response(text=body)
+
+    async with test_utils.RawTestServer(handle) as server:
+        assert "expected Jaeger's query API" in (await run(f"trace r --jaeger {server.make_url('')}")).stderr
 
 
 async def trace_request(anomaly: str = "", rounds: int = 2, **settings: Any) -> tuple[Collector, bool]:

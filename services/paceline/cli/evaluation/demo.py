@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
-from paceline_client import AsyncClient
+from paceline_client import AsyncClient, Chunk
 from rich import box
 from rich.console import Console
 from rich.table import Table
@@ -13,6 +14,7 @@ from rich.text import Text
 from paceline.cli.errors import Failure
 from paceline.cli.streaming import INTERACTIVE_RETRY
 from paceline.cli.terminal.paint import SourceColorizer, legend
+from paceline.cli.terminal.table import printable
 from paceline.cli.welcome import DecodeTiming, timed_completion
 from paceline.types.capabilities import UP_TO_ROUNDING
 
@@ -43,8 +45,7 @@ async def compare(address: str, prompts: Sequence[str], *, color: bool) -> None:
             expected, actual = ([token.id for chunk in side for token in chunk.tokens] for side in (left, right))
             if not expected or not actual:
                 raise Failure("demo: the model generated no tokens; see the logs")
-            painted = "".join(map(SourceColorizer(color=color).paint, right))
-            console.print(_table("".join(chunk.text for chunk in left), painted))
+            console.print(_table(_paint(left, color=False), _paint(right, color=color)))
             same = actual == expected
             if identical_text and not same:
                 raise Failure("demo: the outputs with and without speculation differ")
@@ -63,12 +64,18 @@ def summary(plain: DecodeTiming, drafted: DecodeTiming, claim: str) -> str:
     if not plain.rate or not drafted.rate:
         return f"too short to time, {claim}"
     rates = f"decode {plain.rate:.1f} → {drafted.rate:.1f} tokens/s, {drafted.rate / plain.rate:.2f}× plain"
-    drafters = ", ".join(sorted(drafted.drafters))
+    drafters = printable(", ".join(sorted(drafted.drafters)))
     return f"{rates}, {claim}, {f'drafts from {drafters}' if drafters else 'no drafts accepted'}"
 
 
 def _claim(identical_text: bool, same: bool) -> str:
     return "identical text" if identical_text else f"{'same' if same else 'different'} text ({UP_TO_ROUNDING})"
+
+
+def _paint(chunks: Sequence[Chunk], *, color: bool) -> str:
+    """Escape the model's control characters first, so that the only sequences left are the colours."""
+    colorizer = SourceColorizer(color=color)
+    return "".join(colorizer.paint(replace(chunk, text=printable(chunk.text, "\n\t"))) for chunk in chunks)
 
 
 def _table(plain: str, drafted: str) -> Table:

@@ -1,21 +1,19 @@
-"""``paceline trace``. Uses the Jaeger UI's internal API, because ``/api/v3`` cannot search by tag."""
+"""``paceline trace``."""
 
 from __future__ import annotations
 
 import json
-import re
-import time
+from collections.abc import Sequence
 from typing import Any
 
 import click
-import httpx
 
 from paceline.cli.errors import Failure, handle_cli_errors
 from paceline.cli.provenance import render
+from paceline.cli.provenance.jaeger import MALFORMED, Span, find_spans
 from paceline.cli.terminal.table import table
 from paceline.telemetry import names
 
-TIMEOUT_S = 30.0
 COLUMNS = ("index", "id", "model", "source", "verifier", "drafter", "round")
 _ARRAYS = (
     names.COMMITTED_POSITIONS,
@@ -32,19 +30,26 @@ _ARRAYS = (
 @click.option(
     "--since", default="7d", show_default=True, metavar="TIME", help="How far back to search for the request."
 )
+@click.option(
+    "--service",
+    default="paceline-router",
+    show_default=True,
+    metavar="NAME",
+    help="Service to search for the request: the routers' OTEL_SERVICE_NAME, if they have one.",
+)
 @render.json_option
 @handle_cli_errors
-def command(*, lookup_id: str, jaeger: str, since: str, as_json: bool) -> None:
+def command(*, lookup_id: str, jaeger: str, since: str, service: str, as_json: bool) -> None:
     """Show which model produced each token of a request, from its Jaeger trace."""
+    spans = find_spans(jaeger, lookup_id, service, render.parse_since(since))
     try:
-        with httpx.Client(base_url=jaeger, timeout=TIMEOUT_S) as client:
-            traces = _traces(client, lookup_id, render.parse_since(since))
-            found = [span for trace in traces for span in _requests(trace)]
-    except (httpx.HTTPError, httpx.InvalidURL, ValueError, LookupError, TypeError) as error:
-        raise Failure(f"--jaeger: expected Jaeger's query API at {jaeger}, got {error!r}") from error
+        found = _requests(spans)
+    except MALFORMED as error:
+        raise Failure(f"{lookup_id}: its spans in Jaeger have incomplete token attributes ({error!r})") from error
     found = [span for span in found if lookup_id in {span["trace_id"], span["tags"].get(names.REQUEST_ID)}]
     if not found:
-        raise Failure(f"{lookup_id} is not in Jaeger: not sampled, or too old; `paceline audit` has every request")
+        causes = "not sampled, too old, or under another --service"
+        raise Failure(f"{lookup_id} is not in Jaeger: {causes}; `paceline audit` has every request")
     for span in found:
         tags = [("trace", span["trace_id"]), *sorted(span["tags"].items())]
         tokens = span["tokens"]
@@ -54,25 +59,16 @@ def command(*, lookup_id: str, jaeger: str, since: str, as_json: bool) -> None:
             click.echo(f"{missing} of its tokens are not in this span's rounds; `paceline audit` has all", err=True)
 
 
-def _traces(client: httpx.Client, lookup_id: str, since: float) -> list[Any]:
-    """Look up by trace ID, then by request ID, because a request ID can look like a trace ID."""
-    if re.fullmatch("[0-9a-f]{32}", lookup_id) and (response := client.get(f"/api/traces/{lookup_id}")).is_success:
-        return list(response.json()["data"])
-    query = {"service": "paceline-router", "tags": json.dumps({names.REQUEST_ID: lookup_id}), "limit": "128"}
-    query |= {"start": str(int(1e6 * since)), "end": str(int(1e6 * (time.time() + 3600)))}
-    return list(client.get("/api/traces", params=query).raise_for_status().json()["data"] or ())
-
-
-def _requests(trace: Any) -> list[dict[str, Any]]:
-    """Extract a trace's generate spans with their tokens. There is one span per choice and per resume."""
-    spans = [(span, {tag["key"]: tag["value"] for tag in span["tags"]}) for span in trace["spans"]]
+def _requests(spans: Sequence[Span]) -> list[dict[str, Any]]:
+    """Extract the generate spans with their tokens. There is one span per choice and per resume."""
     found: dict[str, dict[str, Any]] = {
-        span["spanID"]: {"trace_id": trace["traceID"].zfill(32), "tags": tags, "tokens": []}
-        for span, tags in spans
-        if span["operationName"] == names.GENERATE
+        span.span_id: {"trace_id": span.trace_id, "tags": span.tags, "tokens": []}
+        for span in spans
+        if span.name == names.GENERATE
     }
-    for span, tags in spans:
-        if names.COMMITTED_SOURCES in tags and (request := found.get(span["references"][0]["spanID"])):
+    for span in spans:
+        tags = span.tags
+        if names.COMMITTED_SOURCES in tags and (request := found.get(span.parent_id)):
             arrays = [json.loads(value) if isinstance(value, str) else value for value in map(tags.get, _ARRAYS)]
             for index in range(len(arrays[0] or ())):
                 row = [array[index] if array else None for array in arrays]

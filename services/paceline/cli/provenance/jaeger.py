@@ -1,0 +1,112 @@
+"""Fetches spans from Jaeger, through its v3 API or else the older API of its UI.
+
+Both are needed: older versions cannot search by attribute in v3, and versions after 2.20 have no other search.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+import httpx
+
+from paceline.cli.errors import Failure
+from paceline.cli.tls import url_tls_problem
+from paceline.telemetry import names
+
+TIMEOUT_S = 30.0
+MAX_TRACES = 128
+CLOCK_SKEW_S = 3600
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError)  # raised by JSON of an unexpected shape
+_TRACE_ID = re.compile("[0-9a-f]{32}")
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    trace_id: str
+    span_id: str
+    parent_id: str
+    name: str
+    tags: dict[str, Any]
+
+
+def find_spans(url: str, lookup_id: str, service: str, since: float) -> list[Span]:
+    """Return the spans of the trace with this ID, or else of the traces with this request ID. Raises Failure."""
+    problems = []
+    for api, find in (("/api/v3/traces", _find_v3), ("/api/traces", _find_legacy)):
+        try:
+            with httpx.Client(base_url=url, timeout=TIMEOUT_S) as client:
+                return find(client, lookup_id, service, since)
+        except httpx.HTTPStatusError as error:
+            problems.append(f"HTTP status {error.response.status_code} from {api} ({error.response.text[:200]!r})")
+        except (httpx.HTTPError, httpx.InvalidURL) as error:
+            if problem := url_tls_problem(url):
+                raise Failure(f"{url}: {problem}") from error
+            problems.append(repr(error))
+            break
+        except MALFORMED:
+            problems.append(f"an unexpected response from {api}")
+    raise Failure(f"--jaeger: expected Jaeger's query API at {url}, got {' and '.join(problems)}")
+
+
+def _find_v3(client: httpx.Client, lookup_id: str, service: str, since: float) -> list[Span]:
+    if _TRACE_ID.fullmatch(lookup_id) and (response := client.get(f"/api/v3/traces/{lookup_id}")).is_success:
+        return list(_v3_spans(response.json()))
+    query = {
+        "query.serviceName": service,
+        "query.attributes": json.dumps({names.REQUEST_ID: lookup_id}),
+        "query.startTimeMin": datetime.fromtimestamp(since, UTC).isoformat(),
+        "query.startTimeMax": datetime.fromtimestamp(time.time() + CLOCK_SKEW_S, UTC).isoformat(),
+        "query.searchDepth": str(MAX_TRACES),
+    }
+    response = client.get("/api/v3/traces", params=query)
+    if response.status_code == httpx.codes.NOT_FOUND and "no traces found" in response.text.lower():
+        return []
+    spans = list(_v3_spans(response.raise_for_status().json()))
+    matching = {span.trace_id for span in spans if span.tags.get(names.REQUEST_ID) == lookup_id}
+    if any(span.trace_id not in matching for span in spans):
+        raise ValueError("this version ignores query.attributes")
+    return spans
+
+
+def _v3_spans(body: Any) -> Iterator[Span]:
+    """Read OTLP JSON. Early versions of the API have base64 IDs and another name for scopeSpans."""
+    for resource in body["result"].get("resourceSpans", ()):
+        for scope in resource.get("scopeSpans") or resource.get("instrumentationLibrarySpans", ()):
+            for span in scope.get("spans", ()):
+                trace_id, span_id, parent_id = (
+                    base64.b64decode(text).hex() if text.endswith("=") else text
+                    for text in (span["traceId"], span["spanId"], span.get("parentSpanId", ""))
+                )
+                tags = {item["key"]: _v3_value(item.get("value", {})) for item in span.get("attributes", ())}
+                yield Span(trace_id, span_id, parent_id, span.get("name", ""), tags)
+
+
+def _v3_value(value: Any) -> Any:
+    if "arrayValue" in value:
+        return [_v3_value(item) for item in value["arrayValue"].get("values", ())]
+    return int(value["intValue"]) if "intValue" in value else next(iter(value.values()), None)
+
+
+def _find_legacy(client: httpx.Client, lookup_id: str, service: str, since: float) -> list[Span]:
+    if not (_TRACE_ID.fullmatch(lookup_id) and (response := client.get(f"/api/traces/{lookup_id}")).is_success):
+        query = {"service": service, "tags": json.dumps({names.REQUEST_ID: lookup_id}), "limit": str(MAX_TRACES)}
+        query |= {"start": str(int(1e6 * since)), "end": str(int(1e6 * (time.time() + CLOCK_SKEW_S)))}
+        response = client.get("/api/traces", params=query).raise_for_status()
+    return [
+        Span(
+            trace["traceID"].zfill(32),
+            span["spanID"],
+            span["references"][0]["spanID"] if span.get("references") else "",
+            span["operationName"],
+            {tag["key"]: tag["value"] for tag in span["tags"]},
+        )
+        for trace in response.json()["data"] or ()
+        for span in trace["spans"]
+    ]

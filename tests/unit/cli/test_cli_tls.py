@@ -1,0 +1,107 @@
+"""A command that cannot connect because of TLS says so, and says why."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+from aiohttp import test_utils, web
+from click.testing import CliRunner
+from paceline.cli.main import paceline
+from paceline.cli.tls import tls_problem
+from paceline.config.common import ClusterTls
+from paceline.runtime.certificates import Certificates
+from paceline.runtime.server import WorkerServer
+from paceline.runtime.trust import VARIABLE, Trust
+from paceline.types.workers import Side
+from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
+
+from tests.pki import Authority
+
+CA = Authority()
+
+
+@asynccontextmanager
+async def verifier(files):
+    trust = Trust(tls=files or ClusterTls())
+    server = WorkerServer(
+        "127.0.0.1",
+        0,
+        services=("paceline.v1.VerifierService",),
+        add=partial(add_VerifierServiceServicer_to_server, VerifierServiceServicer()),
+        interceptors=trust.gate(Side.VERIFIER),
+        certificates=trust.certificates,
+    )
+    try:
+        yield f"127.0.0.1:{await server.start()}"
+    finally:
+        await server.stop(0)
+
+
+async def error_of(line):
+    runner = CliRunner(env={VARIABLE: None, "PACELINE_TLS": None})
+    result = await asyncio.to_thread(runner.invoke, paceline, line, catch_exceptions=False)
+    assert result.exit_code == 1
+    return result.stderr
+
+
+@pytest.mark.parametrize("command", ["drain"])
+@pytest.mark.parametrize(
+    ("served", "client", "words"),
+    [
+        ("verifier", None, "requires TLS with a client certificate, but the connection was plaintext; give --tls"),
+        (None, "admin", "it does not use TLS"),
+        ("verifier", "stranger", "TLS certificate is signed by an unknown CA"),
+        ("verifier", "unsigned", "requires a TLS client certificate"),
+        ("verifier", "router", "(mutual TLS); give --tls with the folder of the admin certificate"),
+        ("router", "admin", "TLS certificate is not for verifier.paceline.internal"),
+        ("expired", "admin", "TLS certificate is invalid (certificate has expired)"),
+    ],
+)
+async def test_commands_that_call_a_worker(tmp_path, command, served, client, words):
+    files = {role: CA.role(tmp_path, role) for role in ("verifier", "router", "admin")}
+    files["expired"] = CA.issue(tmp_path / "expired", "verifier.paceline.internal", days=-1)
+    Authority().issue(tmp_path / "stranger", "admin.paceline.internal")
+    Authority().issue(tmp_path / "unsigned", "admin.paceline.internal", trusted=CA.pem)
+    async with verifier(files.get(served)) as address:
+        assert words in await error_of(f"{command} {address} {f'--tls {tmp_path / client}' if client else ''}")
+
+
+async def test_a_missing_client_certificate(tmp_path):
+    files = CA.issue(tmp_path, "127.0.0.1")
+    async with verifier(files) as address:
+        anonymous = ssl.create_default_context(cafile=files.ca_file)
+        assert "requires a TLS client certificate" in await asyncio.to_thread(tls_problem, address, anonymous)
+        assert not await asyncio.to_thread(tls_problem, address, Certificates(files, "tls").client())
+
+
+@pytest.mark.parametrize("command", ["generate hello"])
+async def test_commands_that_call_a_router(tmp_path, command):
+    async with verifier(CA.issue(tmp_path, "127.0.0.1")) as address:
+        error = await error_of(f"{command} --address {address}")
+    assert "the connection was plaintext; this command does not support TLS" in error
+    assert ":8000" not in error
+
+
+@pytest.mark.parametrize(
+    ("secure", "scheme", "words"),
+    [(True, "http", "requires TLS with a client"), (True, "https", "unknown CA"), (False, "https", "does not use TLS")],
+)
+async def test_commands_that_call_a_url(tmp_path, secure, scheme, words):
+    async def handle(request):
+        return web.Response()
+
+    server = test_utils.RawTestServer(handle)
+    await server.start_server(ssl=Certificates(CA.issue(tmp_path, "127.0.0.1"), "tls").https() if secure else None)
+    error = await error_of(f"trace r --jaeger {scheme}://127.0.0.1:{server.port}")
+    await server.close()
+    assert words in error
+
+
+async def test_other_failures_do_not_blame_tls():
+    async with verifier(None) as address:
+        assert not await asyncio.to_thread(tls_problem, address)
+    assert "TLS" not in await error_of(f"drain {address}")
