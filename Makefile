@@ -15,6 +15,7 @@ PARALLEL ?= -n 3 --dist loadgroup
 # Programs that tests of deploy/ use, from conda-forge; copies on the PATH also work.
 TOOLS_helm := kubernetes-helm=4.2
 TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
+TOOLS_buildx := docker-buildx=0.34
 TOOLS_jaeger := jaeger-all-in-one=1.31
 PROTOS := $(wildcard proto/paceline/v1/*.proto)
 # Descriptor images of the releases, made by `buf build --exclude-source-info -o`. 6cae906's worker protocol was
@@ -96,7 +97,7 @@ e2e: install ## Run the tests that start real processes
 	@command -v micromamba > /dev/null && micromamba create -q -y -p $(CURDIR)/$@ -c conda-forge $(TOOLS_$*) \
 	  || { rm -rf $@; echo "Could not install $(TOOLS_$*) with micromamba; tests that need it will be skipped"; }
 
-tools: .tools/helm .tools/fleet ## Install Helm, a Kubernetes control plane and docker-compose into .tools (needs micromamba)
+tools: .tools/helm .tools/fleet .tools/buildx ## Install Helm, a Kubernetes control plane, Compose and Buildx into .tools (needs micromamba)
 
 fleet: install tools ## Test the chart's schemas (CRDS=FOLDER adds custom ones), Compose, three Ray nodes and a changing fleet
 	$(BIN)/paceline models fetch demo
@@ -105,6 +106,7 @@ fleet: install tools ## Test the chart's schemas (CRDS=FOLDER adds custom ones),
 
 kubernetes: install tools ## Test helm install and upgrade on a real control plane, in a separate network namespace
 	unshare --map-root-user --net sh -c 'ip link set lo up && ip address add 10.88.0.1/24 dev lo \
+	  && for n in $$(seq 1 20); do ip address add 2001:db8::$$n dev lo nodad || break; done \
 	  && $(BIN)/python -m pytest --fleet tests/deploy/test_kubernetes.py'
 
 images: install ## Lint the Dockerfile (needs npx), measure the images' packages and write their SBOMs to dist/

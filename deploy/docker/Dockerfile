@@ -1,4 +1,4 @@
-# One stage for each service; docker-bake.hcl builds them all, for both architectures, with their SBOMs.
+# One stage for each service; docker-bake.hcl builds them all, by default for both architectures, with their SBOMs.
 #   docker build --file deploy/docker/Dockerfile --target draft --build-arg DEVICE=cuda .
 FROM python:3.11.13-slim-bookworm AS python
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1 PIP_DISABLE_PIP_VERSION_CHECK=1

@@ -1,7 +1,14 @@
 # Run from the repository root:
 #   REPOSITORY=registry.example.com/paceline docker buildx bake --file deploy/docker/docker-bake.hcl --push
+# Only the CPU images, for one architecture:
+#   PLATFORMS=linux/amd64 docker buildx bake --file deploy/docker/docker-bake.hcl --push cpu
 variable "REPOSITORY" { default = "localhost/paceline" }
 variable "TAG" { default = "0.2.0" }
+variable "PLATFORMS" { default = "linux/amd64,linux/arm64" }
+
+group "cpu" {
+  targets = ["router-cpu", "verifier-cpu", "draft-cpu"]
+}
 
 target "default" {
   name = "${image.service}-${image.variant}"
@@ -19,6 +26,6 @@ target "default" {
   target     = image.stage
   args       = { DEVICE = image.variant == "cpu" ? "cpu" : "cuda" }
   tags       = ["${REPOSITORY}/${image.service}:${TAG}${image.variant == "cpu" ? "" : "-${image.variant}"}"]
-  platforms  = ["linux/amd64", "linux/arm64"]
+  platforms  = split(",", PLATFORMS)
   attest     = ["type=sbom", "type=provenance"]
 }

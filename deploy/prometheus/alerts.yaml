@@ -1,9 +1,22 @@
 # Prometheus alerting rules. Severity `page` means that clients are affected; `ticket` means degraded operation.
+# Fleets that share a Prometheus need different `namespace` labels. The Helm chart restricts its copy to one release.
 groups:
   - name: paceline
     rules:
+      # The other pages need a live router's series. The first clause finds one fleet's outage beside healthy fleets.
+      - alert: PacelineNoRouter
+        expr: |
+          (
+            count by (namespace) (last_over_time(paceline_build_info[1h]))
+              unless count by (namespace) (paceline_build_info{service="router"})
+          ) or on () count(absent(paceline_build_info{service="router"}))
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: No router responds, so no request can be served.
+          action: Check the routers, and then the verifiers, because a new router listens only once it has one. If they are serving, check Prometheus's targets.
       - alert: PacelineNoVerifier
-        expr: (sum(paceline_links{side="verifier", state="up"}) or 0 * sum(paceline_requests_running)) == 0
+        expr: (sum by (namespace) (paceline_links{side="verifier", state="up"}) or 0 * sum by (namespace) (paceline_requests_running)) == 0
         for: 30s
         labels: {severity: page}
         annotations:
@@ -11,22 +24,22 @@ groups:
           action: Check the verifiers' logs, and run `paceline status` to see whether the router can reach them.
       - alert: PacelineRequestsFail
         expr: |
-          sum(rate(paceline_requests_total{outcome=~"internal|unavailable|deadline_exceeded"}[5m]))
-            / sum(rate(paceline_requests_total[5m])) > 0.05
+          sum by (namespace) (rate(paceline_requests_total{outcome=~"internal|unavailable|deadline_exceeded"}[5m]))
+            / sum by (namespace) (rate(paceline_requests_total[5m])) > 0.05
         for: 5m
         labels: {severity: page}
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests fail."
           action: The outcome `internal` is a bug; see the router's log. For other outcomes, check the workers.
       - alert: PacelineRequestsRefused
-        expr: sum(rate(paceline_requests_total{outcome="resource_exhausted"}[5m])) > 0
+        expr: sum by (namespace) (rate(paceline_requests_total{outcome="resource_exhausted"}[5m])) > 0
         for: 10m
         labels: {severity: page}
         annotations:
           summary: Requests have been rejected for ten minutes, at {{ $value | humanize }} per second.
           action: Add verifiers, or raise engine.kv_tokens and router.max_sessions. Also check the tenants' quotas.
       - alert: PacelineSlowFirstToken
-        expr: histogram_quantile(0.95, sum by (le) (rate(paceline_time_to_first_token_seconds_bucket[5m]))) > 10
+        expr: histogram_quantile(0.95, sum by (namespace, le) (rate(paceline_time_to_first_token_seconds_bucket[5m]))) > 10
         for: 10m
         labels: {severity: page}
         annotations:
@@ -46,7 +59,7 @@ groups:
           summary: Engine steps are failing on {{ $labels.instance }}, and the affected sessions are reopened.
           action: Check its log. The process exits after three consecutive failures.
       - alert: PacelineKvFull
-        expr: sum by (instance) (rate(paceline_recomputed_tokens_total[5m])) > 0.1 * sum by (instance) (rate(paceline_step_rows_total[5m]))
+        expr: sum by (namespace, instance) (rate(paceline_recomputed_tokens_total[5m])) > 0.1 * sum by (namespace, instance) (rate(paceline_step_rows_total[5m]))
         for: 10m
         labels: {severity: ticket}
         annotations:
@@ -61,8 +74,8 @@ groups:
           action: Check its log, and compare paceline_draft_run_seconds with router.draft_deadline_ms.
       - alert: PacelineDraftsLate
         expr: |
-          sum(rate(paceline_missed_drafts_total[10m]))
-            / (sum(rate(paceline_missed_drafts_total[10m])) + sum(rate(paceline_verify_rounds_total[10m]))) > 0.2
+          sum by (namespace) (rate(paceline_missed_drafts_total[10m]))
+            / (sum by (namespace) (rate(paceline_missed_drafts_total[10m])) + sum by (namespace) (rate(paceline_verify_rounds_total[10m]))) > 0.2
         for: 10m
         labels: {severity: ticket}
         annotations:
@@ -70,15 +83,15 @@ groups:
           action: Add draft workers, or choose a faster drafter.
       - alert: PacelineDraftsRejected
         expr: |
-          sum by (drafter) (rate(paceline_draft_tokens_total{fate="accepted"}[30m]))
-            / sum by (drafter) (rate(paceline_draft_tokens_total{fate=~"accepted|rejected"}[30m])) < 0.2
+          sum by (namespace, drafter) (rate(paceline_draft_tokens_total{fate="accepted"}[30m]))
+            / sum by (namespace, drafter) (rate(paceline_draft_tokens_total{fate=~"accepted|rejected"}[30m])) < 0.2
         for: 30m
         labels: {severity: ticket}
         annotations:
           summary: The target accepts {{ $value | humanizePercentage }} of what drafter {{ $labels.drafter }} proposes.
           action: Train a drafter on this traffic (`paceline train`), or choose another drafter.
       - alert: PacelineUnaudited
-        expr: sum(increase(paceline_unaudited_answers_total[5m])) > 0
+        expr: sum by (namespace) (increase(paceline_unaudited_answers_total[5m])) > 0
         labels: {severity: ticket}
         annotations:
           summary: Responses are being sent before their audit records are written.

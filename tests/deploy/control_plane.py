@@ -1,13 +1,12 @@
 """Kubernetes without containers: the real etcd, API server and controllers, and a kubelet that starts processes.
 
-The API server rejects loopback endpoints, so this needs addresses in NETWORK. ``make kubernetes`` provides them in a
-separate network namespace.
+The API server rejects loopback endpoints, so this needs addresses in IPV4 or IPV6. ``make kubernetes`` provides them
+in a separate network namespace.
 """
 
 from __future__ import annotations
 
 import itertools
-import socket
 import ssl
 import threading
 import time
@@ -20,6 +19,7 @@ from typing import Any
 
 import httpx
 import pytest
+from paceline.runtime.ports import authority, shared_socket
 
 from tests.deploy.helm import Object, containers, tool
 from tests.deploy.pods import Pod
@@ -27,8 +27,9 @@ from tests.kube_api import kubeconfig
 from tests.pki import Authority
 from tests.waiting import PATIENCE_S, until_blocking
 
-NETWORK = "10.88.0"
-SERVER = f"https://{NETWORK}.1:6443"
+IPV4, IPV6 = "10.88.0.", "2001:db8::"  # address prefixes; the control plane is host 1
+SERVICE_RANGES = {IPV4: "10.89.0.0/24", IPV6: "fd89::/112"}
+MISSING_DIGEST = "sha256:" + 64 * "0"  # of an image that cannot be pulled
 NAMESPACE_PATH = "/api/v1/namespaces/llm"
 POLL_S = 0.3
 
@@ -36,8 +37,8 @@ POLL_S = 0.3
 class Kubelet:
     """Runs every pod of the namespace, with its probes, preStop hook, grace period and ServiceAccount."""
 
-    def __init__(self, api: httpx.Client, folder: Path) -> None:
-        self.api, self.folder = api, folder
+    def __init__(self, api: httpx.Client, folder: Path, network: str) -> None:
+        self.api, self.folder, self._network = api, folder, network
         self.history: list[str] = []  # events such as "verifier starts" and "verifier ends"
         self.hosts: dict[str, str] = {}  # each Service resolves to its most recently ready pod
         self._desired: dict[str, Object] = {}  # pods that aren't being deleted, by uid
@@ -67,14 +68,20 @@ class Kubelet:
     def _run_pod(self, resource: Object) -> None:
         metadata, spec = resource["metadata"], resource["spec"]
         name, component = metadata["name"], metadata["labels"]["app.kubernetes.io/component"]
-        pod = Pod(self.folder / name, f"{NETWORK}.{next(self._host_numbers)}", self.hosts)
+        pod = Pod(self.folder / name, f"{self._network}{next(self._host_numbers)}", self.hosts)
         self.call("POST", f"pods/{name}/binding", {"metadata": {"name": name}, "target": {"name": "node"}})
         token = self.call("POST", f"serviceaccounts/{spec['serviceAccountName']}/token", {"spec": {}})["status"][
             "token"
         ]
-        account = kubeconfig(pod.folder / "kubeconfig", SERVER, token, "llm", f"{self.folder}/ca.crt")
+        account = kubeconfig(
+            pod.folder / "kubeconfig", str(self.api.base_url).rstrip("/"), token, "llm", f"{self.folder}/ca.crt"
+        )
         try:
+            self._set_status(name, pod, "Pending", ready=False)
             for container in containers(spec):
+                if container["image"].endswith(MISSING_DIGEST):
+                    self.history.append(f"{component} cannot be pulled")
+                    break
                 if main := container in spec["containers"]:
                     self.history.append(f"{component} starts")
                 process = pod.run(spec, container, self._find, KUBECONFIG=account)
@@ -86,7 +93,7 @@ class Kubelet:
             while metadata["uid"] in self._desired:
                 time.sleep(POLL_S)
             hook = spec["containers"][0].get("lifecycle", {}).get("preStop")
-            if not self.stopping.wait(hook["sleep"]["seconds"] if hook else 0):
+            if not self.stopping.wait(hook["sleep"]["seconds"] if hook and pod.process else 0):
                 pod.stop(spec["terminationGracePeriodSeconds"])
                 self.history.append(f"{component} ends")
                 self.api.delete(f"{NAMESPACE_PATH}/pods/{name}", params={"gracePeriodSeconds": 0})
@@ -113,18 +120,20 @@ class Kubelet:
 
 
 @contextmanager
-def control_plane(folder: Path) -> Iterator[Kubelet]:
+def control_plane(folder: Path, network: str = IPV4) -> Iterator[Kubelet]:
     """Start a control plane whose namespace ``llm`` enforces the restricted Pod Security Standard.
 
     Within the block, ``$KUBECONFIG`` has the admin's credentials.
     """
+    host = f"{network}1"
+    server, etcd = f"https://{authority(host, 6443)}", f"http://{authority(host, 2379)}"
     try:
-        socket.create_server((f"{NETWORK}.1", 0)).close()
+        shared_socket(host, 0).close()
     except OSError:
-        pytest.skip(f"needs the addresses {NETWORK}.0/24; `make kubernetes` has them")
-    tls = Authority().issue(folder, f"{NETWORK}.1")
+        pytest.skip(f"needs the addresses from {host}; `make kubernetes` has them")
+    tls = Authority().issue(folder, host)
     (folder / "tokens").write_text("admin,admin,1,system:masters\n")
-    admin = kubeconfig(folder / "kubeconfig", SERVER, "admin", "llm", tls.ca_file)
+    admin = kubeconfig(folder / "kubeconfig", server, "admin", "llm", tls.ca_file)
     with ExitStack() as stack:
 
         def start(name: str, options: str) -> None:
@@ -138,16 +147,17 @@ def control_plane(folder: Path) -> Iterator[Kubelet]:
                 return api.get("/readyz").is_success
             return False
 
-        start("etcd", "")
+        peers = f"http://{authority(host, 2380)}"
+        start("etcd", f"--listen-client-urls={etcd} --advertise-client-urls={etcd} --listen-peer-urls={peers}")
         start(
             "kube-apiserver",
-            f"--etcd-servers=http://127.0.0.1:2379 --bind-address={NETWORK}.1 --advertise-address={NETWORK}.1 "
+            f"--etcd-servers={etcd} --bind-address={host} --advertise-address={host} "
             "--tls-cert-file=tls.crt --tls-private-key-file=tls.key --token-auth-file=tokens --authorization-mode=RBAC "
             "--service-account-key-file=tls.crt --service-account-signing-key-file=tls.key "
-            "--service-account-issuer=https://kubernetes --service-cluster-ip-range=10.89.0.0/24",
+            f"--service-account-issuer=https://kubernetes --service-cluster-ip-range={SERVICE_RANGES[network]}",
         )
         ssl_context, headers = ssl.create_default_context(cafile=tls.ca_file), {"authorization": "Bearer admin"}
-        api = httpx.Client(base_url=SERVER, verify=ssl_context, headers=headers, timeout=PATIENCE_S, trust_env=False)
+        api = httpx.Client(base_url=server, verify=ssl_context, headers=headers, timeout=PATIENCE_S, trust_env=False)
         stack.enter_context(api)
         until_blocking(ready, "the API server")
         controllers = "deployment,replicaset,endpointslice,garbagecollector,disruption"
@@ -159,7 +169,7 @@ def control_plane(folder: Path) -> Iterator[Kubelet]:
         api.post("/api/v1/namespaces", json={"metadata": {"name": "llm", "labels": restricted}}).raise_for_status()
         api.post("/api/v1/nodes", json={"metadata": {"name": "node"}}).raise_for_status()
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", admin)
-        kubelet = Kubelet(api, folder)
+        kubelet = Kubelet(api, folder, network)
         running = stack.enter_context(ThreadPoolExecutor(1)).submit(kubelet.run)
         stack.callback(running.result)
         stack.callback(kubelet.stopping.set)

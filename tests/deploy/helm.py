@@ -44,8 +44,8 @@ def run(program: str, *arguments: object, stdin: str = "") -> str:
     return result.stdout
 
 
-def manifest(values: Object) -> str:
-    return run("helm", "template", "it", CHART, "--namespace=llm", "--values", "-", stdin=json.dumps(values))
+def manifest(values: Object, chart: Path = CHART) -> str:
+    return run("helm", "template", "it", chart, "--namespace=llm", "--values", "-", stdin=json.dumps(values))
 
 
 def rendered(values: Object) -> list[Object]:

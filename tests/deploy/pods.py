@@ -1,6 +1,6 @@
 """Containers without Docker: each is a process with its own command line, environment, files and address.
 
-Mount paths, service names and 0.0.0.0 are rewritten to stand in for the image and the network.
+Mount paths, service names and wildcard addresses are rewritten to stand in for the image and the network.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import grpc
 import httpx
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paceline.local.spec import SHIPPED
+from paceline.runtime.ports import authority, bracketed
 
 from tests import redis_servers
 from tests.deploy.helm import Object
@@ -37,7 +38,11 @@ class Pod:
         self.folder, self.address = folder, address
         self.process: subprocess.Popen[bytes] | None = None
         self._hosts = hosts
-        self._rewrites = {"0.0.0.0": address, "/opt/paceline/drafters": str(SHIPPED["demo"].parent)}
+        self._rewrites = {
+            "0.0.0.0": "127.0.0.1" if ":" in address else address,  # an IPv6-only pod has no other IPv4 address
+            "'::'": f"'{address}'",
+            "/opt/paceline/drafters": str(SHIPPED["demo"].parent),
+        }
 
     def start(self, command: list[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
         name, *arguments = map(self._rewrite, command)
@@ -72,6 +77,8 @@ class Pod:
                     value = _secret_files(find("Secret", secret["name"]))[secret["key"]]
                 case {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}:
                     value = self.address
+                case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
+                    value = self.folder.name
                 case {"valueFrom": {"resourceFieldRef": {"resource": "requests.cpu"}}}:
                     value = container["resources"]["requests"]["cpu"]
                 case _:
@@ -84,11 +91,13 @@ class Pod:
         if http_get := probe.get("httpGet"):
             with suppress(httpx.TransportError):
                 return httpx.get(
-                    f"http://{self.address}:{http_get['port']}{http_get['path']}", trust_env=False
+                    f"http://{authority(self.address, http_get['port'])}{http_get['path']}", trust_env=False
                 ).is_success
             return False
         grpc_probe = probe["grpc"]
-        with grpc.insecure_channel(f"{self.address}:{grpc_probe['port']}", [("grpc.enable_http_proxy", 0)]) as channel:
+        with grpc.insecure_channel(
+            authority(self.address, grpc_probe["port"]), [("grpc.enable_http_proxy", 0)]
+        ) as channel:
             try:
                 request = health_pb2.HealthCheckRequest(service=grpc_probe.get("service", ""))
                 response = health_pb2_grpc.HealthStub(channel).Check(request, timeout=probe["timeoutSeconds"])
@@ -129,7 +138,7 @@ class Pod:
 
     def _rewrite(self, text: str) -> str:
         text = re.sub("|".join(map(re.escape, self._rewrites)), lambda match: self._rewrites[match[0]], text)
-        return re.sub(r"[\w-]+(?=:\d)", lambda name: self._hosts.get(name[0], name[0]), text)
+        return re.sub(r"[\w-]+(?=:\d)", lambda name: bracketed(self._hosts.get(name[0], name[0])), text)
 
 
 def _secret_files(secret: Object) -> dict[str, str]:

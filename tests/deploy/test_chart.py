@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import textwrap
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -21,12 +23,15 @@ from paceline.config.draft import DraftConfig
 from paceline.config.loading import expand_env, parse
 from paceline.config.router import RouterConfig
 from paceline.drafters.selection import default_drafter, drafter_names
+from paceline.guardrails.rules import RuleBook, read_rules
 from paceline.registry import rollout
 from paceline.runtime.command import service_command
 from paceline.telemetry.metrics import METRICS
+from paceline.types.errors import InvalidRequest
 
 from tests.deploy import helm
 from tests.deploy.helm import CHART, Object, ToolError, containers, named, objects_of, pod_specs, rendered, values_of
+from tests.promtool import run_promtool
 from tests.unit.documentation.test_documentation import assert_command_parses
 from tools.docs import chart
 from tools.docs.config_reference import SERVICES
@@ -149,12 +154,109 @@ def test_every_referenced_metric_is_exported_by_its_component() -> None:
         ("router", {"mode": "rayservice", "scaling": {"owner": "hpa"}}, "expected no other owner"),
         ("drafts.main.scaling.owner", "autoscaler", "to own a pool of verifiers"),
         ("image.tag", "latest", "image/tag"),
+        ("image.tag", 1.5, "image/tag"),
+        ("router.auditAnchorsClaim", "anchors", "router.auditClaim: expected a claim"),
+        (
+            "router",
+            {"auditClaim": "log", "auditAccessMode": "ReadWriteOncePod", "scaling": {"replicas": 2}},
+            "for more than one router",
+        ),
         ("registry", "redis", "redis.mode: expected trial or external"),
     ],
 )
 def test_invalid_values_are_rejected(path: str, value: object, message: str) -> None:
     with pytest.raises(ToolError, match=message):
         rendered(with_value({}, path, value))
+
+
+def test_a_copy_of_the_chart_renders(tmp_path: Path) -> None:
+    copy = shutil.copytree(CHART, tmp_path / "chart", symlinks=True)  # as `cp -r` does
+    assert helm.manifest(ALL_ON, copy) == helm.manifest(ALL_ON)
+
+
+@pytest.mark.parametrize("tag", [20261225, 0])
+def test_a_numeric_tag_keeps_its_digits(tag: int) -> None:
+    from_flag = helm.run("helm", "template", CHART, f"--set=image.tag={tag}")
+    for text in (from_flag, helm.manifest({"image": {"tag": tag}})):
+        assert set(re.findall(r"image: \S+:(\S+)", text)) == {str(tag)}
+
+
+def with_rules(*rules: str) -> str:
+    return f"{{version: v, rules: [{', '.join(f'{{name: r, {fields}}}' for fields in rules)}]}}"
+
+
+@pytest.mark.parametrize(
+    ("text", "valid"),
+    [
+        pytest.param((helm.DEPLOY / "guardrails.yaml").read_text(), True, id="the example"),
+        ("{version: 20261225}", True),
+        (with_rules("signal: latency, limit: 5, action: other_drafter, instead: ngram, k: null"), True),
+        (with_rules("signal: latency, limit: 5, action: cap_k"), False),
+        (with_rules("signal: latency, limit: 5, k: 2"), False),
+        (with_rules("signal: latency, limit: 5, action: other_drafter"), False),
+        (with_rules("signal: latency, limit: 5, action: off, instead: ngram"), False),
+        (with_rules("signal: latency, limit: 5, action: on"), False),
+        (with_rules("signal: acceptance, limit: 1"), False),
+        (with_rules("signal: latency, limit: 5", "signal: drift, limit: 0.1"), False),
+        ("{rules: [{name: r, signal: latency, limit: 5}]}", False),
+        ("{version: v, canaries: [{candidate: a, incumbent: b}]}", True),
+        ("{version: v, canaries: [{candidate: a, incumbent: a}]}", False),
+        ("{version: v, format_version: 2}", False),
+        ("{format_version: 1}", False),
+    ],
+)
+def test_helm_accepts_the_same_rules_as_the_router(text: str, valid: bool, tmp_path: Path) -> None:
+    def render() -> str:
+        values = "router:\n  guardrails:\n" + textwrap.indent(text, "    ")
+        return helm.run("helm", "template", CHART, "--show-only=templates/router.yaml", "--values=-", stdin=values)
+
+    def read(text: str) -> RuleBook:
+        (tmp_path / "rules.yaml").write_text(text)
+        return read_rules(str(tmp_path / "rules.yaml"))
+
+    if valid:
+        (config_map,) = named(list(filter(None, yaml.safe_load_all(render()))), "ConfigMap").values()
+        assert read(config_map["data"]["guardrails.yaml"]) == read(text)
+    else:
+        with pytest.raises(InvalidRequest):
+            read(text)
+        with pytest.raises(ToolError, match=r"router.guardrails"):
+            render()
+
+
+def test_anchors_have_their_own_volume_and_a_single_pod_claim_gets_no_surge() -> None:
+    router = {"auditClaim": "log", "auditAnchorsClaim": "heads", "auditAccessMode": "ReadWriteOncePod"}
+    objects = rendered({"router": router})
+    deployment = named(objects, "Deployment")["router"]["spec"]
+    pod = deployment["template"]["spec"]
+    claims = {
+        v["name"]: v["persistentVolumeClaim"]["claimName"] for v in pod["volumes"] if "persistentVolumeClaim" in v
+    }
+    mounted = {mount["mountPath"]: claims.get(mount["name"]) for mount in pod["containers"][0]["volumeMounts"]}
+    audit = yaml.safe_load(named(objects, "ConfigMap")["router"]["data"]["config.yaml"])["audit"]
+    assert [mounted[str(Path(audit[key]).parent)] for key in ("folder", "anchors")] == ["log", "heads"]
+    assert deployment["strategy"]["rollingUpdate"] == {"maxSurge": 0, "maxUnavailable": 1}
+
+
+@pytest.mark.parametrize("redis_address", ["", "redis:6379"])
+def test_the_ray_head_is_either_recoverable_or_protected(redis_address: str) -> None:
+    objects = rendered({"router": {"mode": "rayservice", "drainSeconds": 100, "ray": {"redisAddress": redis_address}}})
+    cluster = named(objects, "RayService")["router"]["spec"]["rayClusterConfig"]
+    head = cluster["headGroupSpec"]["template"]["metadata"]["labels"]
+    budgets = [obj["spec"] for obj in named(objects, "PodDisruptionBudget").values()]
+    protected = any(budget["selector"]["matchLabels"] == head and budget["minAvailable"] == 1 for budget in budgets)
+    assert ("gcsFaultToleranceOptions" in cluster, protected) == (bool(redis_address), not redis_address)
+    pod = cluster["workerGroupSpecs"][0]["template"]["spec"]
+    environment = {variable["name"]: variable.get("value") for variable in pod["containers"][0]["env"]}
+    assert 100 < int(environment["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"]) < pod["terminationGracePeriodSeconds"]
+
+
+def test_the_alerts_of_a_release_ignore_other_releases(tmp_path: Path) -> None:
+    objects = objects_of("keda")
+    for kind in ("ServiceMonitor", "PodMonitor"):
+        assert named(objects, kind)["it-paceline"]["spec"]["podTargetLabels"] == ["app.kubernetes.io/instance"]
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(named(objects, "PrometheusRule")["it-paceline"]["spec"]))
+    run_promtool("test", "rules", shutil.copy(Path(__file__).with_name("release_alerts_fire.yaml"), str(tmp_path)))
 
 
 def test_network_policies_and_roles_grant_least_privilege() -> None:
@@ -239,11 +341,18 @@ ALL_ON: Object = {
 PREREQUISITES = {"redis.urlSecret": ("redis", {"mode": "external", "urlSecret": "url"})} | {
     f"router.scaling.{name}": ("router.scaling", {"owner": "hpa"}) for name in ("min", "max", "sessions")
 }
+PREREQUISITES |= {
+    "router.auditAnchorsClaim": ("router.auditClaim", "log"),
+    "router.auditAccessMode": ("router.auditClaim", "log"),
+    "router.ray.redisAddress": ("router.mode", "rayservice"),
+    "router.ray.protectHead": ("router.mode", "rayservice"),
+    "router.ray.redisSecret": ("router", {"mode": "rayservice", "ray": {"redisAddress": "redis:6379"}}),
+}
 ALTERNATIVES: Object = {
     "digest": "sha256:" + 64 * "0", "pullPolicy": "Never", "owner": "hpa", "kind": "eagle3", "registry": "redis",
     "serviceType": "NodePort", "router.mode": "rayservice", "mode": "none", "config": {"max_sessions": 1},
     "autoscaler.config": {"model": "other"}, "verifiers": {"other": {}}, "drafts": {"other": {}},
-    "guardrails": {"version": "1"},
+    "guardrails": {"version": "1"}, "auditAccessMode": "ReadWriteOnce",
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import tomllib
+from pathlib import Path
 
 import pytest
 from paceline.vllm_adapter.release import SUPPORTED_RELEASE
@@ -59,3 +61,20 @@ def test_torch_compiles_no_kernels_in_images_without_a_compiler(stage: str, monk
 @pytest.mark.parametrize("stage", ["verifier", "draft"])
 def test_workers_find_the_driver_where_gke_mounts_it(stage: str) -> None:
     assert "/usr/local/nvidia/lib64" in environment_of(stage)["LD_LIBRARY_PATH"].split(":")
+
+
+@pytest.mark.fleet
+def test_the_guides_command_builds_only_the_cpu_images_for_one_architecture(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guide = (ROOT / "docs/guides/kubernetes.md").read_text()
+    ((platforms, arguments),) = re.findall(r"(?m)^PLATFORMS=(\S+) docker buildx (.*)", guide)
+    monkeypatch.chdir(ROOT)
+    environment = {"PLATFORMS": platforms, "DOCKER_CONFIG": tmp_path, "DOCKER_HOST": f"unix://{tmp_path}/no-engine"}
+    for name, value in (environment | {"REPOSITORY": "r", "TAG": "t"}).items():
+        monkeypatch.setenv(name, str(value))
+    targets = json.loads(helm.run("docker-buildx", *shlex.split(arguments), "--print"))["target"].values()
+    assert all((target["platforms"], target["args"]) == ([platforms], {"DEVICE": "cpu"}) for target in targets)
+    specs = pod_specs(helm.rendered(helm.values_of("cpu-demo") | {"image": {"repository": "r", "tag": "t"}}))
+    images = {container["image"] for spec in specs for container in containers(spec)}
+    assert {tag for target in targets for tag in target["tags"]} == {name for name in images if name.startswith("r/")}

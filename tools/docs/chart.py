@@ -15,7 +15,7 @@ from paceline.config.base import StrictConfig
 from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
-from paceline.guardrails.rules import RuleBook
+from paceline.guardrails.rules import FORMAT_VERSION, RuleBook
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from pydantic import ConfigDict, Field
 from pydantic.alias_generators import to_camel
@@ -39,8 +39,9 @@ def resources(cpu: str, memory: str) -> Any:
 class Image(Group):
     repository: str = "localhost/paceline"
     """Registry path of the images; /router, /verifier and /draft are appended."""
-    tag: Pinned = ""
-    """Defaults to the chart's appVersion. Pools that run vLLM append -vllm, and others with a `device` -cuda."""
+    tag: Pinned | Annotated[int, Field(ge=0, lt=2**53)] = ""
+    """Defaults to the chart's appVersion. Pools that run vLLM append -vllm, and others with a `device` -cuda. In a
+    values file, quote a tag such as 1.0 or 007, which YAML would read as 1 or 7."""
     pull_policy: Literal["IfNotPresent", "Always", "Never"] = "IfNotPresent"
     """Image pull policy of all pods."""
     pull_secrets: tuple[str, ...] = ()
@@ -137,13 +138,25 @@ class DraftPool(Pool):
     config: DraftConfig = DraftConfig()
 
 
+class Ray(Group):
+    redis_address: str = ""
+    """HOST:PORT of a Redis for Ray's GCS fault tolerance, with which routers survive the loss of the head. It must be a
+    single shard that evicts no keys."""
+    redis_secret: str = ""
+    """Secret with that Redis's password under the key `password`."""
+    protect_head: bool = True
+    """Without `redisAddress`, refuse to evict the head. This blocks a drain of its node."""
+
+
 class Router(Pods):
     mode: Literal["deployment", "rayservice"] = "deployment"
-    """`rayservice` needs KubeRay; Serve then scales between scaling.min and scaling.max."""
+    """`rayservice` needs KubeRay 1.6 or newer; Serve then scales between scaling.min and scaling.max."""
+    ray: Ray = Ray()
+    """For `rayservice`."""
     resources: Native = resources("1", "2Gi")
     """Container resources."""
     wait_for_workers_seconds: int = Field(900, ge=0)
-    """Maximum time a new router waits for worker rollouts, so that old routers outlive old workers."""
+    """Maximum time an upgraded router waits for the verifiers' rollout, so that old routers outlive old verifiers."""
     service_type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "ClusterIP"
     """Type of the router's Service."""
     tls_secret: str = ""
@@ -152,8 +165,14 @@ class Router(Pods):
     """Name in that certificate that Prometheus and `helm test` verify. Defaults to the Service's name."""
     audit_claim: str = ""
     """Existing PersistentVolumeClaim for the audit log (ReadWriteMany for several nodes). Empty disables the log."""
+    audit_anchors_claim: str = ""
+    """Existing PersistentVolumeClaim for the log's anchors. By default they share the log's claim, so anyone who can
+    write to it can forge both."""
+    audit_access_mode: Literal["", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"] = ""
+    """Access mode of those claims, looked up by default. `ReadWriteOnce` keeps all routers on one node, and
+    `ReadWriteOncePod` stops the only router before it starts the next."""
     guardrails: RuleBook = RuleBook()
-    """See docs/guides/guardrails.md. Changes apply without a restart. Quote `off` and the version."""
+    """The contents of a rules file; see docs/guides/guardrails.md. Changes apply without a restart."""
     config: RouterConfig = RouterConfig()
     """Any router setting of docs/configuration.md. Overrides what the chart sets."""
 
@@ -307,6 +326,7 @@ def schema() -> str:
             field.pop("title", None)
     for service in (VerifierConfig, DraftConfig, RouterConfig, AutoscalerConfig):
         _allow_deprecated_keys(root["$defs"], service)
+    _match_guardrails_loader(root["$defs"])
     return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **root}, indent=1) + "\n"
 
 
@@ -319,6 +339,14 @@ def _allow_deprecated_keys(definitions: dict[str, Any], service: type[StrictConf
             properties = definitions[properties[group]["$ref"].rpartition("/")[2]]["properties"]
         deprecation = {"deprecated": True, "description": f"Deprecated name of `{new_key}`."}
         properties[old.rpartition(".")[2]] = properties[new_key] | deprecation
+
+
+def _match_guardrails_loader(definitions: dict[str, Any]) -> None:
+    """Add what the rules' field validators do, which their schema does not show."""
+    action, book = definitions["Rule"]["properties"]["action"], definitions["RuleBook"]["properties"]
+    action.update(type=["string", "boolean"], enum=[*action["enum"], False])  # YAML reads a bare `off` as false
+    book["version"]["type"] = ["string", "number"]
+    book["format_version"].update(minimum=1, maximum=FORMAT_VERSION)
 
 
 def readme() -> str:

@@ -3,7 +3,8 @@
 image:
   # Registry path of the images; /router, /verifier and /draft are appended.
   repository: "localhost/paceline"
-  # Defaults to the chart's appVersion. Pools that run vLLM append -vllm, and others with a `device` -cuda.
+  # Defaults to the chart's appVersion. Pools that run vLLM append -vllm, and others with a `device` -cuda. In a values
+  # file, quote a tag such as 1.0 or 007, which YAML would read as 1 or 7.
   tag: ""
   # Image pull policy of all pods.
   pullPolicy: "IfNotPresent"
@@ -128,11 +129,20 @@ router:
   volumes: []
   # Extra volume mounts.
   volumeMounts: []
-  # `rayservice` needs KubeRay; Serve then scales between scaling.min and scaling.max.
+  # `rayservice` needs KubeRay 1.6 or newer; Serve then scales between scaling.min and scaling.max.
   mode: "deployment"
+  # For `rayservice`.
+  ray:
+    # HOST:PORT of a Redis for Ray's GCS fault tolerance, with which routers survive the loss of the head. It must be a
+    # single shard that evicts no keys.
+    redisAddress: ""
+    # Secret with that Redis's password under the key `password`.
+    redisSecret: ""
+    # Without `redisAddress`, refuse to evict the head. This blocks a drain of its node.
+    protectHead: true
   # Container resources.
   resources: {"requests": {"cpu": "1", "memory": "2Gi"}, "limits": {"memory": "2Gi"}}
-  # Maximum time a new router waits for worker rollouts, so that old routers outlive old workers.
+  # Maximum time an upgraded router waits for the verifiers' rollout, so that old routers outlive old verifiers.
   waitForWorkersSeconds: 900
   # Type of the router's Service.
   serviceType: "ClusterIP"
@@ -142,7 +152,13 @@ router:
   tlsServerName: ""
   # Existing PersistentVolumeClaim for the audit log (ReadWriteMany for several nodes). Empty disables the log.
   auditClaim: ""
-  # See docs/guides/guardrails.md. Changes apply without a restart. Quote `off` and the version.
+  # Existing PersistentVolumeClaim for the log's anchors. By default they share the log's claim, so anyone who can write
+  # to it can forge both.
+  auditAnchorsClaim: ""
+  # Access mode of those claims, looked up by default. `ReadWriteOnce` keeps all routers on one node, and
+  # `ReadWriteOncePod` stops the only router before it starts the next.
+  auditAccessMode: ""
+  # The contents of a rules file; see docs/guides/guardrails.md. Changes apply without a restart.
   guardrails: {}
   # Any router setting of docs/configuration.md. Overrides what the chart sets.
   config: {}

@@ -95,8 +95,13 @@ def shared_socket(host: str, port: int) -> socket.socket:
 
 def _bind(host: str, port: int, *options: int) -> socket.socket:
     family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    both_families = family == socket.AF_INET6 and is_everywhere(host)  # as in gRPC, "::" includes IPv4
+    if both_families and not socket.has_dualstack_ipv6():  # as on a node booted with ipv6.disable=1
+        return _bind("0.0.0.0", port, *options)  # noqa: S104  # the caller asked for every interface
     bound = socket.socket(family, kind, protocol)
     try:
+        if both_families:
+            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         for option in options:
             bound.setsockopt(socket.SOL_SOCKET, option, 1)
         bound.bind(address)

@@ -130,3 +130,29 @@ async def test_a_stuck_rollout_does_not_block_the_router(watcher: Watcher, capsy
     watcher.api.put("deployments", deployment(2, 3, 1))
     await rollout.wait("a=b", 0.05)
     assert "not complete after 0.05 s; continuing" in capsys.readouterr().err
+
+
+def routers(**pods: Object) -> Object:
+    endpoints = [{"targetRef": {"name": name}, "conditions": conditions} for name, conditions in pods.items()]
+    return {"metadata": {"name": "v"}, "endpoints": endpoints or None}  # replaces the fixture's: selectors are ignored
+
+
+@pytest.mark.parametrize(
+    "needed",
+    [routers(), routers(old_aaaaa=TERMINATING, new_bbbbb=LOADING), routers(old_aaaaa=READY, new_ccccc=READY)],
+    ids=["no router", "the only router is evicted", "its revision already serves"],
+)
+async def test_a_router_waits_only_while_it_is_not_needed(watcher: Watcher, needed: Object) -> None:
+    watcher.api.put("deployments", deployment(2, 3, 1))
+    watcher.api.put("endpointslices", routers(old_aaaaa=READY, new_bbbbb=LOADING))
+    waiting = asyncio.create_task(rollout.wait("a=b", FOREVER_S, "c=d", "new_bbbbb"))
+    await until(lambda: waiting.done() or watcher.api.requests.count("list deployments") > 1)
+    assert not waiting.done()
+    watcher.api.put("endpointslices", needed)
+    await bounded(waiting)
+
+
+def test_a_rollout_past_its_deadline_is_not_awaited() -> None:
+    stuck = deployment(2, 3, 1)
+    stuck["status"]["conditions"] = [{"type": "Progressing", "reason": "ProgressDeadlineExceeded"}]
+    assert not rollout.rolling(stuck)

@@ -39,3 +39,38 @@ tests:
             exp_annotations:
               summary: The target accepts 10% of what drafter ngram proposes.
               action: Train a drafter on this traffic (`paceline train`), or choose another drafter.
+  - name: no router has ever responded
+    interval: 1m
+    input_series:
+      - {series: 'up{job="paceline-router"}', values: "0x10"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: PacelineNoRouter
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations: &no_router
+              summary: No router responds, so no request can be served.
+              action: Check the routers, and then the verifiers, because a new router listens only once it has one. If they are serving, check Prometheus's targets.
+  - name: production loses one router, then its verifier, then the other router, while staging is healthy
+    interval: 1m
+    input_series:
+      - {series: 'paceline_build_info{namespace="production", service="router", instance="a"}', values: "1x2 stale"}
+      - {series: 'paceline_build_info{namespace="production", service="router", instance="b"}', values: "1x10 stale"}
+      - {series: 'paceline_build_info{namespace="production", service="draft"}', values: "1x99"}
+      - {series: 'paceline_links{namespace="production", side="verifier", state="up"}', values: "1x5 0x4 stale"}
+      - {series: 'paceline_build_info{namespace="staging", service="router"}', values: "1x99"}
+      - {series: 'paceline_links{namespace="staging", side="verifier", state="up"}', values: "1x99"}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: PacelineNoRouter}
+      - eval_time: 8m
+        alertname: PacelineNoVerifier
+        exp_alerts:
+          - exp_labels: {severity: page, namespace: production}
+            exp_annotations:
+              summary: No verifier is up, so no request can be served.
+              action: Check the verifiers' logs, and run `paceline status` to see whether the router can reach them.
+      - eval_time: 12m
+        alertname: PacelineNoRouter
+        exp_alerts: &production_is_down
+          - {exp_labels: {severity: page, namespace: production}, exp_annotations: *no_router}
+      - {eval_time: 90m, alertname: PacelineNoRouter, exp_alerts: *production_is_down}

@@ -18,7 +18,7 @@ from tests.promtool import run_promtool
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DASHBOARD, ALERTS = DEPLOY / "grafana" / "paceline.json", DEPLOY / "prometheus" / "alerts.yaml"
 HISTOGRAM_SUFFIXES = {"_bucket": {"le"}, "_sum": set[str](), "_count": set[str]()}
-SCRAPED = {"job", "instance"}  # labels that Prometheus adds
+SCRAPED = {"job", "instance", "namespace"}  # labels that Prometheus adds
 
 _QUOTED = re.compile(r'"[^"]*"')
 _NAME = re.compile(r"\b(?:paceline|vllm)\w+(?:\{([^}]*)\})?")

@@ -48,8 +48,9 @@ Most of these templates take a *unit*, a dict that describes a group of identica
 {{ toJson $units }}
 {{- end }}
 
-{{- define "paceline.workers" -}}
-app.kubernetes.io/part-of=paceline,app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component in (verifier,draft)
+{{/* A label selector in text form. Takes a list of the chart's context and comma-separated components. */}}
+{{- define "paceline.components" -}}
+app.kubernetes.io/part-of=paceline,app.kubernetes.io/instance={{ (first .).Release.Name }},app.kubernetes.io/component in ({{ last . }})
 {{- end }}
 
 {{/* Omits app.kubernetes.io/name, which KubeRay overrides. Without a component, selects the whole release. */}}
@@ -118,7 +119,9 @@ securityContext:
 {{- define "paceline.container" -}}
 {{- $image := .root.Values.image -}}
 {{- $variant := empty .vllm | ternary (empty .values.device | ternary "" "-cuda") "-vllm" -}}
-{{- $tag := printf "%s%s" ($image.tag | default .root.Chart.AppVersion) $variant -}}
+{{- /* A number from a values file is a float, which would print with an exponent. */ -}}
+{{- $tag := typeOf $image.tag | regexMatch "int|float|Number" | ternary (int64 $image.tag | toString) $image.tag -}}
+{{- $tag = printf "%s%s" ($tag | default .root.Chart.AppVersion) $variant -}}
 {{- $digest := empty .pool | ternary .root.Values.router.digest .values.digest -}}
 image: {{ $image.repository }}/{{ empty .pool | ternary "router" .component }}:{{ $tag }}{{ with $digest }}@{{ . }}{{ end }}
 {{ include "paceline.confined" . }}
@@ -235,14 +238,41 @@ telemetry:
 {{- end }}
 {{- end }}
 
+{{/*
+The `replicas` of a unit's Deployment, or nothing if the manifest should omit the field.
+
+An autoscaled Deployment omits it where possible, so that a rollback does not restore an old count. But removing it from
+a manifest resets the count to 1, so the live count is repeated until removal is safe. With server-side apply, that is
+once another manager owns the field. With client-side apply, it never is.
+*/}}
+{{- define "paceline.replicas" -}}
+{{- if eq .values.scaling.owner "fixed" -}}
+{{ int .values.scaling.replicas }}
+{{- else -}}
+{{- with lookup "apps/v1" "Deployment" .root.Release.Namespace .name -}}
+{{- $omit := hasKey (.metadata.annotations | default dict) "paceline/replicas-omitted" -}}
+{{- range .metadata.managedFields -}}
+{{- if and (eq .manager "helm") (eq .operation "Apply") (not (hasKey (dig "f:spec" dict .fieldsV1) "f:replicas")) -}}
+{{- $omit = true -}}
+{{- end -}}
+{{- end -}}
+{{- if not $omit }}{{ .spec.replicas }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
 {{/* A Deployment up to the pod spec, for a unit with a `config`. */}}
 {{- define "paceline.deployment" -}}
+{{- $replicas := include "paceline.replicas" . -}}
 apiVersion: apps/v1
 kind: Deployment
 {{ include "paceline.metadata" . }}
+  {{- if not $replicas }}
+  annotations: {paceline/replicas-omitted: "true"}
+  {{- end }}
 spec:
-  {{- if eq .values.scaling.owner "fixed" }}
-  replicas: {{ .values.scaling.replicas }}
+  {{- with $replicas }}
+  replicas: {{ . }}
   {{- end }}
   strategy: {{ eq .values.strategy.type "Recreate" | ternary (pick .values.strategy "type") .values.strategy | toJson }}
   progressDeadlineSeconds: {{ add .values.startupSeconds (.values.waitForWorkersSeconds | default 0) 600 }}

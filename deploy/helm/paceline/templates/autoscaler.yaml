@@ -90,11 +90,10 @@ data:
   config.yaml: | {{- nindent 4 $config }}
 ---
 apiVersion: v1
-kind: Service  # lets the autoscaler discover every router
+kind: Service  # resolves to the ready routers only: the autoscaler assumes that a silent router is as busy as the rest
 {{ include "paceline.metadata" (dict "root" $ "name" (printf "%s-routers" (include "paceline.name" $)) "component" "autoscaler") }}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true
   selector: {{- include "paceline.selector" (dict "root" $ "component" "router") | nindent 4 }}
 ---
 {{ include "paceline.account" (set . "rules" (include "paceline.autoscaler.rules" . | fromYamlArray)) }}

@@ -1,19 +1,19 @@
 {{- define "paceline.router.config" -}}
 {{ include "paceline.config" . }}
-http_host: 0.0.0.0  # `kubectl port-forward` connects through loopback
+http_host: "::"  # IPv4 and IPv6, including loopback, through which `kubectl port-forward` connects
 http_port: 8000
-grpc_host: 0.0.0.0
+grpc_host: "::"
 grpc_port: 9000
 api_keys_file: /etc/paceline/secrets/api-keys.yaml
 start_timeout_s: 86400  # stay unready until a verifier is up, since restarting would not help
 {{- if eq .root.Values.registry "kubernetes" }}
-registry: {selector: {{ include "paceline.workers" .root | quote }}}
+registry: {selector: {{ include "paceline.components" (list .root "verifier,draft") | quote }}}
 {{- end }}
 {{- if ne .root.Values.redis.mode "none" }}
 affinity_redis: ${REDIS_URL}
 {{- end }}
 {{- if .values.auditClaim }}
-audit: {folder: /audit/log, anchors: /audit/anchors}
+audit: {folder: /audit/log, anchors: {{ empty .values.auditAnchorsClaim | ternary "/audit/anchors" "/anchors/heads" }}}
 {{- end }}
 {{- if .values.guardrails }}
 guardrails_file: /etc/paceline/config/guardrails.yaml
@@ -27,13 +27,16 @@ ingress_tls: {cert_file: /etc/paceline/ingress/tls.crt, key_file: /etc/paceline/
 {{- define "paceline.router.pod" -}}
 {{- $grace := include "paceline.grace" . -}}
 {{- range include "paceline.pools" .root | fromJsonArray }}{{ $grace = max $grace (include "paceline.grace" .) }}{{ end -}}
-{{ include "paceline.pod" . }}
+{{ include "paceline.pod" (dict "root" .root "component" .component "values" (include "paceline.audit.colocated" . | fromJson)) }}
 serviceAccountName: {{ .name }}
 terminationGracePeriodSeconds: {{ $grace }}  # never less than a worker's
 volumes:
   - {name: shm, emptyDir: {medium: Memory, sizeLimit: 256Mi}}
   {{- with .values.auditClaim }}
   - {name: audit, persistentVolumeClaim: {claimName: {{ . }}}}
+  {{- end }}
+  {{- with .values.auditAnchorsClaim }}
+  - {name: anchors, persistentVolumeClaim: {claimName: {{ . }}}}
   {{- end }}
   {{- with .values.tlsSecret }}
   - {name: ingress, secret: {secretName: {{ . }}, defaultMode: 288}}
@@ -42,7 +45,12 @@ volumes:
 {{- with .values.waitForWorkersSeconds }}
 initContainers:
   - name: wait-for-workers
-    command: [python, -m, paceline.registry.rollout, --selector, {{ include "paceline.workers" $.root | quote }}, --timeout, {{ quote . }}]
+    command: [python, -m, paceline.registry.rollout, --timeout, {{ int . | quote }}, --pod, $(POD_NAME),
+      --selector, {{ include "paceline.components" (list $.root "verifier") | quote }},
+      --routers, {{ include "paceline.components" (list $.root "router") | quote }}]
+    env:
+      - name: POD_NAME
+        valueFrom: {fieldRef: {fieldPath: metadata.name}}
     resources: {{ toJson $.values.resources }}
     {{- include "paceline.container" $ | nindent 4 }}
 {{- end }}
@@ -54,11 +62,19 @@ containers:
       - {name: http, containerPort: 8000}
       - {name: grpc, containerPort: 9000}
       - {name: health, containerPort: 9002}
-    env: {{- include "paceline.env" . | nindent 6 }}
+    env:
+      {{- if eq .values.mode "rayservice" }}
+      # Otherwise Ray kills the node 30 s after SIGTERM, even if its router is still draining.
+      - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: {{ add .values.drainSeconds 10 | quote }}}
+      {{- end }}
+      {{- include "paceline.env" . | nindent 6 }}
     volumeMounts:
       - {name: shm, mountPath: /dev/shm}
       {{- if .values.auditClaim }}
       - {name: audit, mountPath: /audit}
+      {{- end }}
+      {{- if .values.auditAnchorsClaim }}
+      - {name: anchors, mountPath: /anchors}
       {{- end }}
       {{- if .values.tlsSecret }}
       - {name: ingress, mountPath: /etc/paceline/ingress, readOnly: true}
@@ -67,7 +83,7 @@ containers:
 {{- end }}
 
 {{- define "paceline.router.rules" -}}
-{{- if eq .Values.registry "kubernetes" }}
+{{- if or (eq .Values.registry "kubernetes") .Values.router.waitForWorkersSeconds }}
 - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
 {{- end }}
 {{- if .Values.router.waitForWorkersSeconds }}
@@ -75,8 +91,14 @@ containers:
 {{- end }}
 {{- end }}
 
-{{- with dict "root" $ "name" (printf "%s-router" (include "paceline.name" $)) "component" "router" "values" .Values.router }}
+{{- with dict "root" $ "name" (printf "%s-router" (include "paceline.name" $)) "component" "router" "values" (deepCopy .Values.router) }}
+{{- include "paceline.guardrails.check" .values.guardrails }}
 {{- $_ := set . "metric" "paceline_requests_running" }}
+{{- $_ = set . "accessMode" (include "paceline.audit.accessMode" .) }}
+{{- if eq .accessMode "ReadWriteOncePod" }}
+{{- /* A surge pod could not mount the claim until the old pod, which waits for it, is gone. */}}
+{{- $_ = set .values "strategy" (dict "type" "RollingUpdate" "rollingUpdate" (dict "maxSurge" 0 "maxUnavailable" 1)) }}
+{{- end }}
 {{- $_ = set . "rules" (include "paceline.router.rules" $ | fromYamlArray) }}
 {{- $_ = set . "config" (mergeOverwrite (include "paceline.router.config" . | fromYaml) .values.config) }}
 {{- if eq .values.mode "deployment" }}
@@ -110,6 +132,14 @@ spec:
   rayClusterConfig:
     rayVersion: 2.60.0
     authOptions: {mode: token}
+    {{- with .values.ray.redisAddress }}
+    gcsFaultToleranceOptions:
+      redisAddress: {{ quote . }}
+      {{- with $.Values.router.ray.redisSecret }}
+      redisPassword:
+        valueFrom: {secretKeyRef: {name: {{ quote . }}, key: password}}
+      {{- end }}
+    {{- end }}
     enableInTreeAutoscaling: true
     autoscalerOptions: {{- include "paceline.confined" . | nindent 6 }}
     headGroupSpec:
@@ -142,6 +172,18 @@ spec:
             {{- include "paceline.router.pod" . | nindent 12 }}
                 {{- /* KubeRay sets the liveness probe, because a Ray node without a replica is still healthy. */}}
                 {{- include "paceline.readiness" . | nindent 16 }}
+{{- if and .values.ray.protectHead (not .values.ray.redisAddress) }}
+{{- $head := dict "root" $ "name" (printf "%s-ray-head" (include "paceline.name" $)) "component" "ray-head" }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget  # without GCS fault tolerance, a new head terminates every router
+{{ include "paceline.metadata" $head }}
+spec:
+  minAvailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {{- include "paceline.selector" $head | nindent 6 }}
+{{- end }}
 {{- end }}
 ---
 apiVersion: v1
