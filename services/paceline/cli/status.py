@@ -225,11 +225,11 @@ def _state(guardrail: Mapping[str, Any]) -> str:
     return f"{guardrail['state'].replace('_', ' ')}{' (dry run)' * guardrail['dry_run']}"
 
 
-def format_cache_tiers(tiers: Sequence[Mapping[str, str]]) -> str:
+def format_cache_tiers(tiers: Sequence[Mapping[str, str]], label: str = "cache") -> str:
     """Format the active cache tiers, and the reason why each other tier is unavailable."""
     used = [f"{tier['name']} {tier['place']}".strip() for tier in tiers if not tier["trouble"]]
     unused = [f"{tier['name']} {tier['place']} unavailable: {tier['trouble']}" for tier in tiers if tier["trouble"]]
-    return f"cache: {'; '.join([', '.join(used) or 'none', *unused])}"
+    return f"{label}: {'; '.join([', '.join(used) or 'none', *unused])}"
 
 
 def _print(status: Mapping[str, Any], *, details: bool) -> None:
@@ -246,6 +246,9 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
     tiers = parse_cache_tiers(status["router"])
     if tiers is not None:
         click.echo(format_cache_tiers(tiers))
+    match status["router"]:
+        case {"stats": {"redis": [_, *_] as users}}:
+            click.echo(format_cache_tiers(users, "redis"))
     if status["speculation"] is not None:
         click.echo("\n".join(_speculation_lines(status["speculation"])))
     for line in guardrail_lines(status["router"]):

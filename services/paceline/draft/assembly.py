@@ -24,6 +24,7 @@ from paceline.text import codec as text
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
+from paceline.types.workers import CacheTier
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
@@ -36,6 +37,7 @@ class OfferedDrafter:
     model: common.ModelDescription
     kv_tokens: int = 0
     background_task: Runner | None = None  # a task that the drafter needs on the event loop
+    redis_state: Callable[[], CacheTier] | None = None
 
     @property
     def has_engine(self) -> bool:
@@ -88,6 +90,10 @@ def describe(config: DraftConfig, offered: list[OfferedDrafter], incarnation: st
 
 def background_tasks_of(offered: list[OfferedDrafter]) -> list[Runner]:
     return [entry.background_task for entry in offered if entry.background_task is not None]
+
+
+def redis_state_of(offered: list[OfferedDrafter]) -> Callable[[], CacheTier] | None:
+    return next((entry.redis_state for entry in offered if entry.redis_state is not None), None)
 
 
 def _describe_drafter(name: str, offered: OfferedDrafter) -> pb.DrafterDescription:
@@ -147,7 +153,8 @@ def _build_continuation(config: DraftConfig, progress: Progress) -> OfferedDraft
         )
     )
     progress(f"drafter continuation: history of {settings.tokens} tokens per tenant, up to {settings.tenants} tenants")
-    return OfferedDrafter(drafter, common.ModelDescription(model_id=drafter.model_id), background_task=remote)
+    model = common.ModelDescription(model_id=drafter.model_id)
+    return OfferedDrafter(drafter, model, background_task=remote, redis_state=remote.state if remote else None)
 
 
 def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:

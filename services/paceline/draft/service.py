@@ -25,11 +25,14 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.facts import DraftPart, DraftRun
 from paceline.types.messages import DraftResult
 from paceline.types.wire import from_chunk, to_want
+from paceline.types.workers import CacheTier
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 from paceline.v1.draft_pb2_grpc import DraftServiceServicer, add_DraftServiceServicer_to_server
 
 log = logging.getLogger(__name__)
+
+REDIS_REPORT_INTERVAL_S = 0.5
 
 
 class DraftStream(RouterStream):
@@ -44,6 +47,21 @@ class DraftStream(RouterStream):
 class DraftStreams(Streams):
     def __init__(self) -> None:
         super().__init__(DraftStream, pb.DraftBatchResult(leaving=True))
+        self._redis_report: pb.DraftBatchResult | None = None
+
+    def add(self) -> RouterStream:
+        stream = super().add()
+        if self._redis_report is not None:
+            stream.send(self._redis_report)
+        return stream
+
+    def report_redis(self, state: CacheTier) -> None:
+        """Send the state of Redis to all current and future streams, if it has changed."""
+        report = pb.DraftBatchResult(redis=pb.RedisState(place=state.place, trouble=state.trouble))
+        if report != self._redis_report:
+            self._redis_report = report
+            for stream in self._open:
+                stream.send(report)
 
     def deliver(self, routed: Iterable[RoutedResult]) -> None:
         """Send one message per router. Results for disconnected routers are dropped."""
@@ -54,6 +72,20 @@ class DraftStreams(Streams):
             stream = self.latest(router_id)
             if stream is not None:
                 stream.send(pb.DraftBatchResult(results=[wire.to_draft_result(result) for result in results]))
+
+
+class RedisReporter:
+    def __init__(self, streams: DraftStreams, state: Callable[[], CacheTier]) -> None:
+        self._streams = streams
+        self._state = state
+
+    async def run(self) -> None:
+        while True:
+            self._streams.report_redis(self._state())
+            await asyncio.sleep(REDIS_REPORT_INTERVAL_S)
+
+    def close(self) -> None:
+        pass
 
 
 class FeatureStream:
@@ -253,6 +285,7 @@ class DraftService(WorkerService, DraftServiceServicer):
         description: the response to Describe.
         threads: by name, for drafters bound to the thread that created them. The others get new threads.
         background_tasks: run on the event loop on behalf of drafters.
+        redis_state: reported to routers, if completions are shared through Redis.
         observe: called after every run that had draft requests.
         clock: monotonic seconds.
     """
@@ -264,6 +297,7 @@ class DraftService(WorkerService, DraftServiceServicer):
         *,
         threads: Mapping[str, ComputeThread] | None = None,
         background_tasks: Sequence[Runner] = (),
+        redis_state: Callable[[], CacheTier] | None = None,
         observe: Callable[[DraftRun], None] | None = None,
         clock: Callable[[], float] = time.monotonic,
         run_limit_s: float = RUN_LIMIT_S,
@@ -271,6 +305,8 @@ class DraftService(WorkerService, DraftServiceServicer):
         streams = DraftStreams()
         self._features = FeatureStreams(worker.intake)
         threads = threads or {}
+        if redis_state is not None:
+            background_tasks = [*background_tasks, RedisReporter(streams, redis_state)]
 
         def deliver(results: Iterable[RoutedResult]) -> None:
             streams.deliver(results)

@@ -6,7 +6,7 @@ import uuid
 from functools import partial
 
 from paceline.config.draft import DraftConfig
-from paceline.draft.assembly import assemble, background_tasks_of, describe
+from paceline.draft.assembly import assemble, background_tasks_of, describe, redis_state_of
 from paceline.draft.metrics import DraftMetrics
 from paceline.draft.service import SERVICE_NAME, DraftService, add_to
 from paceline.draft.worker import DraftWorker
@@ -48,6 +48,7 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         describe(config, offered, incarnation),
         threads={entry.drafter.name: thread for entry in offered if entry.has_engine},
         background_tasks=background_tasks_of(offered),
+        redis_state=redis_state_of(offered),
         observe=spans if metrics is None else combine_observers(spans, metrics.run_ended),
     )
     trust = load_worker_trust(config)

@@ -375,7 +375,8 @@ def _outdated(worker: str, description: Any, old_service: str, service: str) -> 
 class DraftAdapter:
     side = Side.DRAFT
 
-    def __init__(self, on_drafts: OnDrafts) -> None:
+    def __init__(self, on_drafts: OnDrafts, on_redis: Callable[[str, CacheTier], None] | None = None) -> None:
+        self._on_redis = on_redis
         self._on_drafts = on_drafts
         self._warn = RateLimitedLogger(log)
 
@@ -395,6 +396,9 @@ class DraftAdapter:
         return wire.to_draft_batch(router_id, tasks)
 
     def receive(self, address: str, message: Any, start: float) -> int:
+        if self._on_redis is not None and message.HasField("redis"):
+            self._on_redis(address, CacheTier("continuations", message.redis.place, message.redis.trouble))
+            return 0
         results = from_draft_results(message, self._warn)
         self._on_drafts(address, results, start)
         return len(results)

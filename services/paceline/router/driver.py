@@ -8,6 +8,7 @@ import random
 import time
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -55,10 +56,12 @@ class Driver:
         self._timer: tuple[float, asyncio.TimerHandle] | None = None
         self._changed = asyncio.Event()  # a worker connected or disconnected
         self._caches: dict[str, tuple[CacheTier, ...]] = {}  # the latest report of each verifier
+        self._continuations: dict[str, CacheTier] = {}  # the latest report of each draft worker
+        self._registry_state: CacheTier | None = None
         verifiers = VerifierAdapter(self._on_verdicts, self._on_heartbeat, self._caches.__setitem__, self.codecs)
         self._adapters: dict[Side, WorkerAdapter[Any]] = {
             Side.VERIFIER: verifiers,
-            Side.DRAFT: DraftAdapter(self._on_drafts),
+            Side.DRAFT: DraftAdapter(self._on_drafts, self._continuations.__setitem__),
         }
         self._config = config
         self._trust = Trust.of(config)
@@ -81,7 +84,7 @@ class Driver:
     async def _watch_registry(self) -> None:
         while True:
             try:
-                async with aclosing(members(self._config, self._trust)) as updates:
+                async with aclosing(members(self._config, self._trust, self._on_registry_state)) as updates:
                     async for listed in updates:
                         self._apply_membership(self._membership.update(listed))
             except Exception:  # if this loop ended, a rollout would leave the router with no workers
@@ -90,12 +93,22 @@ class Driver:
             else:
                 return
 
+    def _on_registry_state(self, state: CacheTier) -> None:
+        self._registry_state = replace(state, name="registry")
+
+    def redis_states(self) -> list[CacheTier]:
+        """Return the distinct states of Redis for the registry and for the connected draft workers."""
+        known = self._rounds.workers.by_side(Side.DRAFT)
+        drafts = [state for address, state in self._continuations.items() if address in known and known[address].up]
+        return list(dict.fromkeys(filter(None, [self._registry_state, *drafts])))
+
     def _apply_membership(self, change: MembershipChange) -> None:
         for side, address in change.forget:
             link = self._links.pop((side, address))
             link.cancel()
             self._spawn(link.close())
             self._caches.pop(address, None)
+            self._continuations.pop(address, None)
             self._rounds.forget(side, address)
         for side, address in change.connect:
             self._num_links_created += 1

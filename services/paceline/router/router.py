@@ -303,7 +303,9 @@ class Router:
         snapshot = self.snapshot()
         names = ("messages", "messages_per_token", "sessions_per_message", "router_share")
         audit = {} if self._monitors.auditor is None else {"audit_failure": self._monitors.auditor.writer.failure}
-        return asdict(snapshot) | {name: getattr(snapshot, name) for name in names} | audit
+        affinity = [replace(self._affinity.state(), name="affinity")] if self._affinity else []
+        redis = [asdict(state) for state in (*self._driver.redis_states(), *affinity)]
+        return asdict(snapshot) | {name: getattr(snapshot, name) for name in names} | {"redis": redis} | audit
 
     def snapshot(self) -> RouterStats:
         return RouterStats(

@@ -108,12 +108,22 @@ class DraftResult(_message.Message):
     def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ...) -> None: ...
 
 class DraftBatchResult(_message.Message):
-    __slots__ = ("results", "leaving")
+    __slots__ = ("results", "leaving", "redis")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
+    REDIS_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[DraftResult]
     leaving: bool
-    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ...) -> None: ...
+    redis: RedisState
+    def __init__(self, results: _Optional[_Iterable[_Union[DraftResult, _Mapping]]] = ..., leaving: _Optional[bool] = ..., redis: _Optional[_Union[RedisState, _Mapping]] = ...) -> None: ...
+
+class RedisState(_message.Message):
+    __slots__ = ("place", "trouble")
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    TROUBLE_FIELD_NUMBER: _ClassVar[int]
+    place: str
+    trouble: str
+    def __init__(self, place: _Optional[str] = ..., trouble: _Optional[str] = ...) -> None: ...
 
 class FeatureChunk(_message.Message):
     __slots__ = ("session_id", "lease_epoch", "position", "count", "dtype", "data", "incarnation", "projector")
