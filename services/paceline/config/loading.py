@@ -20,10 +20,12 @@ from pydantic_core import ErrorDetails
 from paceline.config.aliases import rename_keys
 from paceline.config.base import StrictConfig
 from paceline.config.strict_yaml import YamlError, load_yaml
-from paceline.types.errors import InvalidRequest
+from paceline.types.errors import InvalidRequest, quoted
 
 _MAX_DEPTH = 4  # of nested groups and lists
 _INPUT_KEYS = ("_file", "checkpoint")  # endings of the keys that name something to read
+_CREDENTIALS = re.compile(r"://|:.*@|password=", re.DOTALL)
+_HIDDEN = "<hidden, as it may contain a password>"
 
 ConfigT = TypeVar("ConfigT", bound=StrictConfig)
 
@@ -37,11 +39,20 @@ def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "conf
         field = ".".join(str(part) for part in first["loc"]) or source
         hint = f"in {source}"
         if first["type"] == "extra_forbidden":
+            if "@" in field or "://" in field:  # a comma in a YAML flow mapping turns the rest of a URL into a key
+                field = _HIDDEN
             names = ", ".join(sorted(_parent_group(kind, first["loc"]).model_fields))
-            raise InvalidRequest(field, expected=f"a known field ({names})", got=field, hint=hint) from error
+            raise InvalidRequest(field, expected=f"a known field ({names})", got=field, hint=hint) from None
         if first["type"] == "missing":
-            raise InvalidRequest(field, expected="a value", got=None, hint=hint) from error
-        raise InvalidRequest(field, expected=_expected(first), got=first["input"], hint=hint) from error
+            raise InvalidRequest(field, expected="a value", got=None, hint=hint) from None
+        raise InvalidRequest(
+            field, expected=_expected(first), got=_without_credentials(first["input"]), hint=hint
+        ) from None
+
+
+def _without_credentials(value: object) -> object:
+    """Return a value that an error may quote. A URL given in the wrong place must not reveal its password."""
+    return _HIDDEN if _CREDENTIALS.search(quoted(value)) else value
 
 
 _TYPE_NAMES = {
@@ -79,8 +90,8 @@ def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = (), *
     keys = []
     for override in overrides:
         key, separator, text = override.partition("=")
-        if not separator or not key:
-            raise InvalidRequest("--set", expected="KEY=VALUE", got=override)
+        if not separator or not key or "://" in key:
+            raise InvalidRequest("--set", expected="KEY=VALUE", got=_without_credentials(override))
         set_nested(values, key.split("."), _parse_override(override, text))
         keys.append(key)
     try:
@@ -178,6 +189,6 @@ def set_nested(values: dict[str, Any], keys: list[str], value: object) -> None:
     for key in keys[:-1]:
         inner = values.setdefault(key, {})
         if not isinstance(inner, dict):
-            raise InvalidRequest("--set", expected=f"{key} to be a group of fields", got=inner)
+            raise InvalidRequest("--set", expected=f"{key} to be a group of fields", got=_without_credentials(inner))
         values = inner
     values[keys[-1]] = value

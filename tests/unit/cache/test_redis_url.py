@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 from paceline.cache.redis_store import RedisStore
 from paceline.config.base import StrictConfig
-from paceline.config.loading import parse, set_nested
+from paceline.config.loading import load, parse, set_nested
 from paceline.config.router import RouterConfig
 from paceline.redis_client.address import Address
 from paceline.redis_client.url import parse_redis_url
@@ -100,6 +100,25 @@ def test_the_audit_log_stores_no_password_of_any_redis_setting() -> None:
         for keys in settings:
             set_nested(values, keys, url.replace("\udc80", ""))
         assert_hidden(json.dumps(redacted_config(parse(RouterConfig, values))), url)
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ["{}"],
+        ["registry={}"],
+        ["registry.redis:{}"],
+        ["affinity_redis=[{}]"],
+        ["affinity_redis={}", "affinity_redis.x=1"],
+    ],
+)
+def test_a_url_in_the_wrong_place_is_not_quoted(overrides: list[str]) -> None:
+    for password in passwords(20):
+        for form in FORMS:
+            url = form.format(quote(password, safe="", errors="ignore"))
+            with pytest.raises(InvalidRequest) as raised:
+                load(RouterConfig, None, [override.format(url) for override in overrides])
+            assert_hidden("".join(traceback.format_exception(raised.value, limit=0)), url)
 
 
 @pytest.mark.e2e
