@@ -96,3 +96,10 @@ groups:
         annotations:
           summary: Responses are being sent before their audit records are written.
           action: The audit log's disk is full or slow. Check the router's log.
+      - alert: PacelineGuardrailsRefused
+        expr: paceline_guardrails_rules_valid == 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: The guardrails file is refused on {{ $labels.instance }}, so the last valid rules stay in force.
+          action: Run `paceline status` for the error, correct the file, and confirm with `paceline guardrails check`.

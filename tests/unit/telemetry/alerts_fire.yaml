@@ -74,3 +74,17 @@ tests:
         exp_alerts: &production_is_down
           - {exp_labels: {severity: page, namespace: production}, exp_annotations: *no_router}
       - {eval_time: 90m, alertname: PacelineNoRouter, exp_alerts: *production_is_down}
+  - name: a guardrails file is refused and then corrected
+    interval: 1m
+    input_series:
+      - {series: 'paceline_guardrails_rules_valid{instance="a"}', values: "1x2 0x4 1x4"}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: PacelineGuardrailsRefused}
+      - eval_time: 5m
+        alertname: PacelineGuardrailsRefused
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a}
+            exp_annotations:
+              summary: The guardrails file is refused on a, so the last valid rules stay in force.
+              action: Run `paceline status` for the error, correct the file, and confirm with `paceline guardrails check`.
+      - {eval_time: 10m, alertname: PacelineGuardrailsRefused}

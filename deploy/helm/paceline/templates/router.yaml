@@ -17,6 +17,7 @@ audit: {folder: /audit/log, anchors: {{ empty .values.auditAnchorsClaim | ternar
 {{- end }}
 {{- if .values.guardrails }}
 guardrails_file: /etc/paceline/config/guardrails.yaml
+guardrails_state_folder: /tmp/guardrails  # outlives a container restart; a new pod reads the state from Redis
 {{- end }}
 {{- if .values.tlsSecret }}
 ingress_tls: {cert_file: /etc/paceline/ingress/tls.crt, key_file: /etc/paceline/ingress/tls.key}
