@@ -12,6 +12,19 @@ _TEMPLATES: tuple[tuple[str, str], ...] = (
         "{address} speaks HTTP, not gRPC; use the gRPC port (9000 by default)",
     ),
     (rf"failed to connect.*{_ADDRESS}.*refused", "connection refused by {address}"),
+    (rf"failed to connect.*{_ADDRESS}.*WRONG_VERSION_NUMBER", "{address} is unreachable: it does not use TLS"),
+    (
+        rf"failed to connect.*{_ADDRESS}.*CERTIFICATE_VERIFY_FAILED",
+        "{address} is unreachable: its TLS certificate has expired or is signed by an unknown CA",
+    ),
+    (
+        rf"failed to connect.*{_ADDRESS}.*(?:Hostname Verification|not in peer certificate)",
+        "{address} is unreachable: its TLS certificate is for another name or role",
+    ),
+    (
+        rf"failed to connect.*{_ADDRESS}.*Socket closed",
+        "{address} is unreachable: it closed the connection, as a TLS port does to plaintext or a rejected certificate",
+    ),
     (rf"failed to connect.*{_ADDRESS}", "{address} is unreachable"),
     (r"failed to connect", "the address is unreachable"),
     (r"(?:errors resolving|(?:DNS|name) resolution failed for) (?P<address>\S+?):? ", "{address}: host not found"),

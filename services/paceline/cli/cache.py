@@ -20,7 +20,7 @@ from paceline.cache import maintenance
 from paceline.cache.plan import INDEX_SOURCE, RECOVERY_SOURCE, CachePlan
 from paceline.cache.segment_file import Frame
 from paceline.cache.store import RecordLocation
-from paceline.cli.drain import RPC_ERROR_HINTS, load_trust, require_address, tls_option, token_option
+from paceline.cli.drain import load_trust, require_address, tls_option, token_option, worker_failure
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
 from paceline.cli.prompts import PromptOptions, read_prompts, run_conversation
@@ -40,6 +40,7 @@ from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import usage
 from paceline.runtime.trust import Trust
 from paceline.types.errors import InvalidRequest, PacelineError
+from paceline.types.workers import Side
 from paceline.v1 import verifier_pb2 as pb
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
 
@@ -170,9 +171,7 @@ async def _describe_cache(address: str, trust: Trust) -> pb.CacheDescription:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 raise BadInput(f"{address}: expected a verifier, got another server") from error
-            raise Failure(
-                f"{address}: {error.details()}; {RPC_ERROR_HINTS.get(error.code(), 'see its log')}"
-            ) from error
+            raise await worker_failure(address, trust, [Side.VERIFIER], error) from error
     return found
 
 

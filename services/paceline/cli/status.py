@@ -16,9 +16,10 @@ from paceline_client import PacelineError as ClientError
 from rich.console import Console
 from rich.table import Table
 
-from paceline.cli.errors import Failure, handle_cli_errors
+from paceline.cli.errors import Failure, handle_cli_errors, router_tls_problem
 from paceline.cli.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
 from paceline.cli.speculation_stats import SpeculationStats
+from paceline.cli.tls import url_tls_problem
 from paceline.types.capabilities import UP_TO_ROUNDING
 
 TIMEOUT_S = 5.0
@@ -129,7 +130,9 @@ def gather(
             if http is None and (port := client.http_port(timeout=timeout_s)):
                 status["http"] = f"http://{_host_of(address)}:{port}"
         except ClientError as error:
-            problems.append(f"gRPC: {error}")
+            problems.append(f"gRPC: {router_tls_problem(error) or error}")
+            if http is None and (address or os.environ.get("PACELINE_ADDRESS")):
+                return status | {"http": None}  # the default port may belong to another cluster
     for key, path in (("health", "/healthz"), ("router", STATUS_PATH)):
         try:
             status[key] = get_json(status["http"], path, api_key, timeout_s)
@@ -182,6 +185,8 @@ def read(http: str, path: str, api_key: str | None, timeout_s: float = TIMEOUT_S
         message = next(
             (message for kind, message in _HTTP_ERROR_MESSAGES if isinstance(error, kind)), "the connection was lost"
         )
+        if not isinstance(error, httpx.TimeoutException):
+            message = url_tls_problem(http) or message
         raise Failure(f"{http}{path}: {message}") from error
 
 

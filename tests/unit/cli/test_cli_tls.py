@@ -48,7 +48,7 @@ async def error_of(line):
     return result.stderr
 
 
-@pytest.mark.parametrize("command", ["drain"])
+@pytest.mark.parametrize("command", ["drain", "cache stats --verifier"])
 @pytest.mark.parametrize(
     ("served", "client", "words"),
     [
@@ -78,7 +78,7 @@ async def test_a_missing_client_certificate(tmp_path):
         assert not await asyncio.to_thread(tls_problem, address, Certificates(files, "tls").client())
 
 
-@pytest.mark.parametrize("command", ["generate hello"])
+@pytest.mark.parametrize("command", ["generate hello", "status"])
 async def test_commands_that_call_a_router(tmp_path, command):
     async with verifier(CA.issue(tmp_path, "127.0.0.1")) as address:
         error = await error_of(f"{command} --address {address}")
