@@ -208,6 +208,15 @@ def unused_drafter_lines(counters: Any) -> list[str]:
     return []
 
 
+def audit_lines(counters: Any) -> list[str]:
+    match counters:
+        case {"stats": {"audit_failure": failure, "oversight": counts}}:
+            state = f"CANNOT BE WRITTEN: {failure}" if failure else "ok"
+            losses = f"{counts['records_dropped']} records dropped, {counts['unaudited_answers']} responses unaudited"
+            return [f"audit log: {state}; {losses}"]
+    return []
+
+
 def guardrail_lines(counters: Any) -> Iterator[str]:
     """Describe the rules in force, the rules that have fired and the canaries, from the router's counters."""
     match counters:
@@ -256,7 +265,7 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
             click.echo(format_cache_tiers(users, "redis"))
     if status["speculation"] is not None:
         click.echo("\n".join(_speculation_lines(status["speculation"])))
-    for line in guardrail_lines(status["router"]):
+    for line in (*audit_lines(status["router"]), *guardrail_lines(status["router"])):
         click.echo(line)
     for key in ("health", "router"):
         if details and status[key] is not None:

@@ -45,6 +45,7 @@ class DriftDetector:
         self._peers: dict[str, Total] = {}
         self._own = self._others = _NO_SESSIONS  # The baseline is learnt from the sessions of all replicas.
         self._peer_baselines: dict[str, Baseline] = {}
+        self._pending: Baseline = _NO_SESSIONS
         self._fit()
         self.reset(suspect=False)
 
@@ -83,7 +84,7 @@ class DriftDetector:
         # The rest count from when the sum was last reset.
         self._rounds = self._hits = 0
         self._contributions: dict[str, float] = {}
-        self._pending: Baseline = _NO_SESSIONS
+        self._pending = _NO_SESSIONS
 
     def export(self, now: float) -> Evidence:
         totals = self._peers | {self._replica: Total(time=self._updated_at, value=self._total)}

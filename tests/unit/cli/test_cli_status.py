@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from dataclasses import asdict
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,8 @@ import pytest
 from click.testing import CliRunner, Result
 from paceline.cache.segment_folder import SegmentFolder
 from paceline.cli.main import paceline
-from paceline.cli.status import STATUS_PATH
+from paceline.cli.status import STATUS_PATH, audit_lines
+from paceline.rounds.counters import OversightCounters
 from paceline.telemetry import metrics
 
 from tests.unit.cli.cli_scripted import Scripted
@@ -197,3 +199,10 @@ def test_no_cluster_is_a_failure_that_says_what_to_do() -> None:
     assert result.exit_code == 1
     assert "Error: cluster unreachable: " in result.stderr
     assert result.stderr.endswith("start a cluster with `paceline up`\n")
+
+
+def test_an_unwritable_audit_log_is_reported_with_its_losses() -> None:
+    counts = asdict(OversightCounters(records_dropped=3, unaudited_answers=2))
+    [line] = audit_lines({"stats": {"audit_failure": "No space left on device", "oversight": counts}})
+    assert line == "audit log: CANNOT BE WRITTEN: No space left on device; 3 records dropped, 2 responses unaudited"
+    assert not audit_lines({"stats": {"oversight": counts}})

@@ -82,7 +82,7 @@ async def test_a_missing_client_certificate(tmp_path):
 async def test_commands_that_call_a_router(tmp_path, command):
     async with verifier(CA.issue(tmp_path, "127.0.0.1")) as address:
         error = await error_of(f"{command} --address {address}")
-    assert "the connection was plaintext; this command does not support TLS" in error
+    assert "the connection was plaintext; only generate, chat and replay support TLS" in error
     assert ":8000" not in error
 
 

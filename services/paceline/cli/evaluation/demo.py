@@ -13,6 +13,7 @@ from rich.text import Text
 
 from paceline.cli.errors import Failure
 from paceline.cli.streaming import INTERACTIVE_RETRY
+from paceline.cli.terminal.controls import escape_controls
 from paceline.cli.terminal.paint import SourceColorizer, legend
 from paceline.cli.terminal.table import printable
 from paceline.cli.welcome import DecodeTiming, timed_completion
@@ -75,7 +76,7 @@ def _claim(identical_text: bool, same: bool) -> str:
 def _paint(chunks: Sequence[Chunk], *, color: bool) -> str:
     """Escape the model's control characters first, so that the only sequences left are the colours."""
     colorizer = SourceColorizer(color=color)
-    return "".join(colorizer.paint(replace(chunk, text=printable(chunk.text, "\n\t"))) for chunk in chunks)
+    return "".join(colorizer.paint(replace(chunk, text=escape_controls(chunk.text))) for chunk in chunks)
 
 
 def _table(plain: str, drafted: str) -> Table:
