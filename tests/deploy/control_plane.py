@@ -96,7 +96,9 @@ class Kubelet:
             if not self.stopping.wait(hook["sleep"]["seconds"] if hook and pod.process else 0):
                 pod.stop(spec["terminationGracePeriodSeconds"])
                 self.history.append(f"{component} ends")
-                self.api.delete(f"{NAMESPACE_PATH}/pods/{name}", params={"gracePeriodSeconds": 0})
+                # By uid, because `helm test` creates a new pod of the same name.
+                options = {"gracePeriodSeconds": 0, "preconditions": {"uid": metadata["uid"]}}
+                self.api.request("DELETE", f"{NAMESPACE_PATH}/pods/{name}", json=options)
         finally:
             pod.stop(0)
 
