@@ -183,7 +183,9 @@ def test_options_match_the_parameters_of_their_commands() -> None:
         command = pending.pop()
         assert command is not None
         assert command.callback is not None
-        inspect.signature(command.callback).bind(
-            **{str(param.name): 0 for param in command.params if param.expose_value}
-        )
+        names = {str(param.name) for param in command.params if param.expose_value}
+        signature = inspect.signature(command.callback)
+        if "credentials" in signature.parameters:  # tls_options turns four options into this argument
+            names ^= {"tls", "ca_file", "cert_file", "key_file", "credentials"}
+        signature.bind(**dict.fromkeys(names, 0))
         pending += command.commands.values() if isinstance(command, click.Group) else ()

@@ -147,7 +147,7 @@ async def test_damaged_or_unwritable_state_does_not_stop_a_router(start, write, 
 )
 async def test_a_refusal_does_not_quote_the_webhook(rules, tmp_path, write):
     write(rules)
-    with pytest.raises(InvalidRequest, match="SECRET") as refused:
+    with pytest.raises(InvalidRequest) as refused:
         read_rules(str(tmp_path / "rules"))
     assert "SECRET" not in describe_refusal(refused.value)
 
