@@ -109,9 +109,13 @@ def test_every_promise_names_its_code_tests_and_command() -> None:
 def benchmark_figures() -> list[tuple[str, Path]]:
     """Return every figure of the benchmarks page, with the report for its row and processor."""
     results = []
-    for _, _, *figures, report in (row for row in rows((DOCS / "benchmarks.md").read_text()) if len(row) > 3):
-        for figure, processor in zip(figures, PROCESSORS[-len(figures) :], strict=True):
-            results.append((figure, ROOT / "bench" / "results" / f"{report.strip('`')}-{processor}.txt"))
+    for section in (DOCS / "benchmarks.md").read_text().split("\n## "):
+        columns = [
+            name for name, label in zip(PROCESSORS, ("Zen 4", "Zen 3"), strict=True) if f"| {label} |" in section
+        ]
+        for _, _, *figures, report in (row for row in rows(section) if len(row) > 3):
+            for figure, processor in zip(figures, columns[-len(figures) :], strict=True):
+                results.append((figure, ROOT / "bench" / "results" / f"{report.strip('`')}-{processor}.txt"))
     return results
 
 
