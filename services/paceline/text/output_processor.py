@@ -179,6 +179,11 @@ class StopMatcher:
         self.stopped_by: str | None = None
 
     @property
+    def is_empty(self) -> bool:
+        """Whether there are no stop strings."""
+        return not self._stops
+
+    @property
     def held(self) -> str:
         return self._held
 
@@ -249,6 +254,14 @@ class OutputProcessor:
     @property
     def remaining(self) -> int:
         return 0 if self.finish else self._max_tokens - self.committed
+
+    def extend(self, tokens: Sequence[int]) -> tuple[str, int]:
+        """Push tokens until the output ends. Return their text and how many were committed."""
+        if len(tokens) < self.remaining and self._matcher.is_empty and self._stop_tokens.isdisjoint(tokens):
+            self.committed += len(tokens)  # the usual round, in which nothing can end the output
+            return "".join(map(self._detokenizer.feed, tokens)), len(tokens)
+        texts = [self.push(token) for token in tokens if self.finish is None]
+        return "".join(texts), len(texts)
 
     def push(self, token: int) -> str:
         """Commit a token and return the text that became final. Sets ``finish`` if the output ends here."""

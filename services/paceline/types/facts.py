@@ -117,5 +117,5 @@ class StepRun:
     model_id: str
     start_ns: int  # Unix time
     end_ns: int
-    parts: tuple[StepPart, ...]
+    parts: tuple[StepPart, ...]  # of the rounds that have a trace context
     error: str = ""  # why the step failed, if it did

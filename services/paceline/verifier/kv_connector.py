@@ -70,6 +70,10 @@ class KvConnectorBase(ABC):
             self._sessions.end_kv_load(session_id)
 
     @abstractmethod
+    async def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
+        """Write all sessions' blocks to the stores, so that verifiers taking them over need not recompute them."""
+
+    @abstractmethod
     async def _load_prefix(self, opening: SessionOpen) -> None:
         """Call ``_load_missing`` for the session's blocks."""
 

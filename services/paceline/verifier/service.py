@@ -31,11 +31,12 @@ from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierS
 from paceline.verifier.delegating.executor import DelegatingExecutor
 from paceline.verifier.delegating.kv_connector import DelegatingKvConnector
 from paceline.verifier.delegating.verifier import DelegatingVerifier
+from paceline.verifier.executor import Executor
 from paceline.verifier.grammars import AsyncGrammarCompiler, Compiler
 from paceline.verifier.native.executor import NativeExecutor
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import wants_prompt_logprobs
-from paceline.verifier.step_loop import STEP_TIMEOUT_S, Executor, StepLoop
+from paceline.verifier.step_loop import STEP_TIMEOUT_S, StepLoop
 from paceline.verifier.verifier import Verifier
 
 log = logging.getLogger(__name__)

@@ -126,7 +126,7 @@ class PendingRound:
     """A round that was submitted and has no result yet."""
 
     task: VerifyTask
-    drafts: tuple[Draft, ...]
+    drafts: tuple[int, ...]
     arrived_s: float
     from_grammar: bool = False  # the drafts are tokens forced by the grammar, not the proposal's
     started_s: float | None = None  # start of its first step
@@ -197,7 +197,7 @@ class VerifierSession:
     def num_uncomputed_tokens(self) -> int:
         return len(self.ledger.tokens) - self.num_computed_tokens
 
-    def usable_drafts(self, proposal: Proposal, *, max_drafts: int, vocab_size: int) -> tuple[Draft, ...]:
+    def usable_drafts(self, proposal: Proposal, *, max_drafts: int, vocab_size: int) -> tuple[int, ...]:
         """Cut a proposal to what could be committed: within the output limit, the vocabulary and the grammar.
 
         In rejection mode, whether a draft is verified must not depend on its value. An impossible token is therefore
@@ -209,18 +209,22 @@ class VerifierSession:
         if not self.ledger.opening.sampling.rejects:
             drafts = proposal.tokens[:num_known]
             num_allowed = num_known if self.logits_processor is None else self.logits_processor.num_valid_tokens(drafts)
-            return tuple(Draft(token) for token in drafts[:num_allowed])
-        pairs = zip(proposal.tokens, proposal.distributions, strict=bool(proposal.distributions))
-        return tuple(Draft(token, q) for token, q in pairs)[: min(num_known + 1, max_drafts)]
+            return drafts[:num_allowed]
+        return proposal.tokens[: min(num_known + 1, max_drafts, len(proposal.distributions))]
 
-    def grammar_drafts(self, *, max_drafts: int) -> tuple[Draft, ...]:
+    def grammar_drafts(self, *, max_drafts: int) -> tuple[int, ...]:
         """Return the tokens that the grammar forces next, as drafts for a round that has none."""
         if self.logits_processor is None:
             return ()
-        tokens = self.logits_processor.forced(())[: max(0, min(max_drafts, self.output.remaining - 1))]
+        return tuple(self.logits_processor.forced(())[: max(0, min(max_drafts, self.output.remaining - 1))])
+
+    def drafts_to_judge(self, pending: PendingRound) -> tuple[Draft, ...]:
+        """Return a round's drafts, in rejection mode each with the distribution that it was sampled from."""
         if not self.ledger.opening.sampling.rejects:
-            return tuple(Draft(token) for token in tokens)
-        return tuple(Draft(token, SparseDistribution((token,), (1.0,))) for token in tokens)
+            return tuple(map(Draft, pending.drafts))
+        if pending.from_grammar:
+            return tuple(Draft(token, SparseDistribution((token,), (1.0,))) for token in pending.drafts)
+        return tuple(map(Draft, pending.drafts, pending.task.proposal.distributions))
 
     def advance_prefill(self, num_tokens: int, result: SliceResult) -> None:
         """Record a prefill chunk that was not the last, or raise its error."""
@@ -235,25 +239,20 @@ class VerifierSession:
 
         Raises the slice's error if that leaves nothing to commit.
         """
-        agreement = agree([draft.token for draft in pending.drafts[:num_drafts]], result.samples)
+        agreement = agree(pending.drafts[:num_drafts], result.samples)
         candidates = agreement.tokens[:-1] if agreement.tokens[-1] == NO_TOKEN else agreement.tokens
         if not candidates:
             if result.error is not None:
                 raise result.error
             return Resync(ResyncReason.DEAD_END, len(self.ledger.tokens))
-        texts = []
-        for token in candidates:
-            texts.append(self.output.push(token))
-            if self.output.finish is not None:
-                break
-        num_committed = len(texts)
+        text, num_committed = self.output.extend(candidates)
         prompt_len = self.ledger.opening.prompt_len
         verdict = Verdict(
             tokens=agreement.tokens[:num_committed],
             sources=agreement.sources[:num_committed],
             verify_len=num_drafts,
             accepted=agreement.accepted,
-            text="".join(texts),
+            text=text,
             finish=self.output.finish,
             verifier_model_id=model_id,
             logprobs=result.scores.samples[:num_committed],
@@ -309,7 +308,7 @@ def wants_prompt_logprobs(opening: SessionOpen) -> bool:
 
 
 def to_us(seconds: float) -> int:
-    return max(0, round(seconds * 1e6))
+    return round(seconds * 1e6) if seconds > 0 else 0
 
 
 @dataclass(frozen=True, slots=True)

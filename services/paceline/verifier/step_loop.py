@@ -9,13 +9,13 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
 from paceline.engine.round_engine import EngineFailed
 from paceline.runtime.compute import ComputeThread
-from paceline.runtime.worker import Runner
 from paceline.types.facts import StepRun
-from paceline.types.messages import SessionOpen, StepReport, VerifyResult
+from paceline.types.messages import StepReport, VerifyResult
+from paceline.verifier.executor import Executor
 from paceline.verifier.sessions import PREEMPT_IDLE_S
 from paceline.verifier.verifier import RoundOutput, Verifier
 
@@ -23,31 +23,6 @@ log = logging.getLogger(__name__)
 
 MAX_CONSECUTIVE_FAILURES = 3  # failed engine steps; errors of single sessions do not count
 STEP_TIMEOUT_S = 120.0
-
-PlanT_contra = TypeVar("PlanT_contra", contravariant=True)
-OutcomeT = TypeVar("OutcomeT")
-
-
-class Executor(Protocol[PlanT_contra, OutcomeT]):
-    """The I/O between a verifier and its engine: steps, context features and cache tiers. Used on the event loop."""
-
-    @property
-    def runners(self) -> Sequence[Runner]:
-        """Its background tasks."""
-
-    def on_open(self, opening: SessionOpen) -> None: ...
-
-    def wake(self) -> None:
-        """Called after rounds were submitted."""
-
-    def prepare(self, plan: PlanT_contra) -> Callable[[], OutcomeT]:
-        """Return the function that runs a step in the engine's thread."""
-
-    def complete(self, plan: PlanT_contra, outcome: OutcomeT, now: float) -> tuple[list[RoundOutput], float]:
-        """Commit a step. Return its outputs and its duration in seconds."""
-
-    async def flush(self) -> None:
-        """Write the sessions' KV blocks to the cache tiers, in bounded time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +149,7 @@ class StepLoop:
                 model_id=self._verifier.info.model_id,
                 start_ns=step.start_ns,
                 end_ns=time.time_ns(),
-                parts=tuple(output.part for output in outputs),
+                parts=tuple(output.part for output in outputs if output.is_traced),
                 error=error,
             )
         )

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
 
 from paceline.engine.interface import EngineInfo, SliceResult
 from paceline.runtime.failure_isolation import panics_as_errors
@@ -47,18 +47,37 @@ PlanT = TypeVar("PlanT")
 ResultT = TypeVar("ResultT")
 
 
-class RoundOutput(NamedTuple):
-    router_id: str
-    result: VerifyResult | None  # None if the prefill continues or the session is gone
-    part: StepPart
+class RoundOutput:
+    """What a step did for one round. ``result`` is None if the prefill continues or the session is gone."""
 
+    __slots__ = ("_num_rows", "_pending", "_session", "result")
 
-def round_output(
-    session: VerifierSession, pending: PendingRound, num_rows: int, outcome: Verdict | Resync | None, now: float
-) -> RoundOutput:
-    result = VerifyResult(pending.fence, outcome, pending.timing(now)) if outcome else None
-    part = session.trace_part(pending, num_rows, outcome if isinstance(outcome, Verdict) else None)
-    return RoundOutput(session.router_id, result, part)
+    def __init__(
+        self,
+        session: VerifierSession,
+        pending: PendingRound,
+        num_rows: int,
+        outcome: Verdict | Resync | None,
+        now: float,
+    ) -> None:
+        self.result = None if outcome is None else VerifyResult(pending.task.fence, outcome, pending.timing(now))
+        self._session = session
+        self._pending = pending
+        self._num_rows = num_rows
+
+    @property
+    def router_id(self) -> str:
+        return self._session.router_id
+
+    @property
+    def is_traced(self) -> bool:
+        return bool(self._pending.task.trace.traceparent)
+
+    @property
+    def part(self) -> StepPart:
+        """Built on demand, because most rounds are not traced."""
+        verdict = self.result.outcome if self.result and isinstance(self.result.outcome, Verdict) else None
+        return self._session.trace_part(self._pending, self._num_rows, verdict)
 
 
 class Verifier(ABC, Generic[PlanT, ResultT]):

@@ -97,6 +97,15 @@ def test_resumed_output_matches_uninterrupted_output(tokens: list[int], cut: int
     assert (resumed.finish, resumed.committed) == (whole.finish, whole.committed)
 
 
+@given(st.lists(st.lists(st.integers(0, EOS), min_size=1, max_size=4), max_size=5), st.sampled_from([(), ("bcd",)]))
+def test_a_round_of_tokens_gives_the_same_output_as_single_tokens(rounds, stop) -> None:
+    by_round, by_token = (start(stop=stop, max_tokens=7, ignore_eos=False) for _ in range(2))
+    for tokens in rounds:
+        texts = [by_token.push(token) for token in tokens if by_token.finish is None]
+        assert by_round.extend(tokens) == ("".join(texts), len(texts))
+        assert (by_round.finish, by_round.committed) == (by_token.finish, by_token.committed)
+
+
 def test_resume_replays_only_the_last_tokens() -> None:
     fed: list[int] = []
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import grpc
@@ -15,6 +16,7 @@ from paceline.runtime.worker import DRAIN_SESSION_TTL_S
 from paceline.types import wire
 from paceline.types.facts import StepRun
 from paceline.types.messages import (
+    NO_TRACE,
     Resync,
     ResyncReason,
     StepReport,
@@ -53,6 +55,17 @@ async def test_sixteen_sessions_in_one_message_share_a_step_and_a_response() -> 
     assert (span.step, span.model_id, span.error, len(span.parts)) == (step, "scripted", "", 16)
     assert span.start_ns <= span.end_ns
     assert span.parts[3].tokens == plain(sources[3])[0][:3]
+
+
+async def test_a_step_describes_only_its_traced_rounds() -> None:
+    steps: list[StepRun] = []
+    traced, untraced = opening("traced"), opening("untraced")
+    async with served(observe=steps.append) as target:
+        await target.open(traced, untraced)
+        stream = target.rounds()
+        await stream.write(batch(task(traced), replace(task(untraced), trace=NO_TRACE)))
+        await read(stream)
+    assert [(step.step.sessions, [part.session_id for part in step.parts]) for step in steps] == [(2, ["traced"])]
 
 
 async def test_an_output_is_decoded_round_by_round() -> None:

@@ -121,7 +121,6 @@ class DelegatingKvConnector(KvConnectorBase):
                 self._queue_save(chain, None)
 
     async def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
-        """Write all sessions' blocks to the stores, so that verifiers taking them over need not recompute them."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for chain in [chain for chain in self._chains.values() if chain.num_blocks]:

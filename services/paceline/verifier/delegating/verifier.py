@@ -15,7 +15,7 @@ from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
 from paceline.verifier.delegating.features import FeatureCache, SessionFeatures
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.sessions import PREEMPT_IDLE_S, PendingRound, VerifierLimits, VerifierSession, to_us
-from paceline.verifier.verifier import RoundOutput, Verifier, round_output
+from paceline.verifier.verifier import RoundOutput, Verifier
 
 RETRY_STALLED_S = PREEMPT_IDLE_S / 2  # shorter than the step loop's sleep, so that each of its retries plans a step
 
@@ -85,9 +85,8 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             request_id = self._request_ids.get(session)
             if request_id is None:
                 request_id = self._request_ids[session] = next(self._next_request_id)
-            drafts = [draft.token for draft in pending.drafts]
             ledger = session.ledger
-            rounds.append(Round(request_id, ledger.opening, ledger.tokens, drafts, session.logits_processor))
+            rounds.append(Round(request_id, ledger.opening, ledger.tokens, pending.drafts, session.logits_processor))
         self._num_steps += 1
         self._plan = RoundBatch(self._num_steps, rounds, self._closed)
         self._closed = []
@@ -111,7 +110,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
                         outcome = self._advance(session, pending, item)
                 except Exception as error:  # noqa: BLE001  # any error fails only this session
                     outcome = self._fail_session(session, error)
-            outputs.append(round_output(session, pending, item.num_rows, outcome, now))
+            outputs.append(RoundOutput(session, pending, item.num_rows, outcome, now))
         return outputs
 
     def fail(self, plan: RoundBatch, now: float) -> list[RoundOutput]:
@@ -121,7 +120,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             if self._is_open(session):
                 self._drop([session], failed=True)
                 outcome = Resync(ResyncReason.UNKNOWN_SESSION)
-            outputs.append(round_output(session, pending, 0, outcome, now))
+            outputs.append(RoundOutput(session, pending, 0, outcome, now))
         return outputs
 
     def report(self, plan: RoundBatch, duration_s: float) -> StepReport:
@@ -178,7 +177,7 @@ class DelegatingVerifier(Verifier[RoundBatch, BatchResult]):
             return None
         del self._pending[session]
         # The samples after a rejected draft are never read.
-        samples = (*item.tokens, *(NO_TOKEN,) * (item.num_drafts + 1 - len(item.tokens)))
+        samples = tuple(item.tokens) + (NO_TOKEN,) * (item.num_drafts + 1 - len(item.tokens))
         outcome = self._commit(session, pending, item.num_drafts, SliceResult(samples, item.scores))
         if session.output.finish is not None:
             self._close_request(session)

@@ -12,9 +12,7 @@ from paceline.engine import isolation
 from paceline.engine.interface import Engine, FeatureRows, StepPlan, StepResult
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.trust import Connect
-from paceline.runtime.worker import Runner
-from paceline.types.messages import SessionOpen
-from paceline.verifier.feature_sender import FeatureSender
+from paceline.verifier.executor import Executor
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.kv_connector import KvConnector
 from paceline.verifier.native.verifier import NativeVerifier
@@ -30,8 +28,10 @@ class StepOutcome(NamedTuple):
     features: Sequence[tuple[FeatureRange, bytes]] = ()
 
 
-class NativeExecutor:
-    """Implements ``step_loop.Executor``. ``wake`` is called when a session's prefix has been loaded."""
+class NativeExecutor(Executor[StepPlan, StepOutcome]):
+    """``wake`` is called when a session's prefix has been loaded."""
+
+    _kv_connector: KvConnector | None
 
     def __init__(
         self,
@@ -43,22 +43,11 @@ class NativeExecutor:
         tiers: TieredCache | None,
         wake: Callable[[], None],
     ) -> None:
+        kv_connector = None if tiers is None else KvConnector(verifier, engine.blocks, thread, tiers, wake=wake)
+        super().__init__(verifier.feeds, kv_connector, connect)
         self._verifier = verifier
         self._engine = engine
         self._thread = thread
-        self._feature_sender = FeatureSender(verifier.feeds, self._backfill, connect=connect)
-        self._kv_connector = None if tiers is None else KvConnector(verifier, engine.blocks, thread, tiers, wake=wake)
-
-    @property
-    def runners(self) -> Sequence[Runner]:
-        return [self._feature_sender] if self._kv_connector is None else [self._feature_sender, self._kv_connector]
-
-    def on_open(self, opening: SessionOpen) -> None:
-        if self._kv_connector is not None:
-            self._kv_connector.start_load(opening)
-
-    def wake(self) -> None:
-        self._feature_sender.wake()
 
     def prepare(self, plan: StepPlan) -> Callable[[], StepOutcome]:
         ranges = self._verifier.feeds.step_ranges(plan)
@@ -72,10 +61,6 @@ class NativeExecutor:
             self._verifier.feeds.send_step_features(feature_range, data)
         self.wake()
         return outputs, outcome.result.duration_s
-
-    async def flush(self) -> None:
-        if self._kv_connector is not None:
-            await self._kv_connector.flush()
 
     def _locate(self, span: FeatureRange) -> FeatureRows:
         """Submit the read to the engine's thread without yielding, before any pages can change."""

@@ -105,7 +105,6 @@ class KvConnector(KvConnectorBase):
             log.exception("step %d: failed to save KV blocks", plan.step_id)
 
     async def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
-        """Write all sessions' blocks to the stores, so that verifiers taking them over need not recompute them."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for tenant, tokens in self._verifier.tenants_and_tokens() if self._tiers.tiers else ():

@@ -17,7 +17,7 @@ from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
 from paceline.verifier.native.admission import KvAdmission, KvAllocator
 from paceline.verifier.native.schedule import FairQueue, PrefillPacer, TokenAllocation, schedule_step
 from paceline.verifier.sessions import PendingRound, VerifierLimits, VerifierSession, to_us
-from paceline.verifier.verifier import RoundOutput, Verifier, round_output
+from paceline.verifier.verifier import RoundOutput, Verifier
 
 
 class _BatchEntry(NamedTuple):
@@ -26,7 +26,7 @@ class _BatchEntry(NamedTuple):
     allocation: TokenAllocation
 
     def output(self, outcome: Verdict | Resync | None, now: float) -> RoundOutput:
-        return round_output(self.session, self.round, self.allocation.total_tokens, outcome, now)
+        return RoundOutput(self.session, self.round, self.allocation.total_tokens, outcome, now)
 
 
 class NativeVerifier(Verifier[StepPlan, StepResult]):
@@ -233,7 +233,7 @@ def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_si
     drafts = session.round.drafts[: allocation.num_scheduled_drafts]
     engine_judges_drafts = opening.sampling.rejects or opening.sampling.relaxed_acceptance is not None
     # An out-of-vocabulary draft is never accepted, so any token can stand in for it.
-    draft_ids = tuple(draft.token if draft.token < vocab_size else 0 for draft in drafts)
+    draft_ids = tuple(token if token < vocab_size else 0 for token in drafts)
     return Slice(
         session_id=session.session_id,
         start=start,
@@ -248,7 +248,7 @@ def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_si
         logprobs=opening.sampling.logprobs,
         scored=_prompt_logprob_targets(session, allocation.num_scheduled_tokens),
         prompt_logprobs=opening.sampling.prompt_logprobs or 0,
-        drafts=drafts if engine_judges_drafts else (),
+        drafts=session.drafts_to_judge(session.round)[: len(drafts)] if engine_judges_drafts else (),
     )
 
 

@@ -1,0 +1,56 @@
+"""The I/O between a verifier and its engine: steps, context features and cache tiers."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+
+from paceline.runtime.trust import Connect
+from paceline.runtime.worker import Runner
+from paceline.types.messages import SessionOpen
+from paceline.verifier.feature_sender import FeatureSender
+from paceline.verifier.feeds import FeatureFeeds, FeatureRange
+from paceline.verifier.kv_connector import KvConnectorBase
+from paceline.verifier.verifier import RoundOutput
+
+PlanT = TypeVar("PlanT")
+OutcomeT = TypeVar("OutcomeT")
+
+
+class Executor(ABC, Generic[PlanT, OutcomeT]):
+    """Used on the event loop. Each kind of engine has a subclass."""
+
+    def __init__(self, feeds: FeatureFeeds, kv_connector: KvConnectorBase | None, connect: Connect) -> None:
+        self._feature_sender = FeatureSender(feeds, self._backfill, connect=connect)
+        self._kv_connector = kv_connector
+
+    @property
+    def runners(self) -> Sequence[Runner]:
+        """Its background tasks."""
+        return [self._feature_sender] if self._kv_connector is None else [self._feature_sender, self._kv_connector]
+
+    def on_open(self, opening: SessionOpen) -> None:
+        if self._kv_connector is not None:
+            self._kv_connector.start_load(opening)
+
+    def wake(self) -> None:
+        """Send any context features that have become due."""
+        self._feature_sender.wake()
+
+    async def flush(self) -> None:
+        """Write the sessions' KV blocks to the cache tiers, in bounded time."""
+        if self._kv_connector is not None:
+            await self._kv_connector.flush()
+
+    @abstractmethod
+    def prepare(self, plan: PlanT) -> Callable[[], OutcomeT]:
+        """Return the function that runs a step in the engine's thread."""
+
+    @abstractmethod
+    def complete(self, plan: PlanT, outcome: OutcomeT, now: float) -> tuple[list[RoundOutput], float]:
+        """Commit a step. Return its outputs and its duration in seconds."""
+
+    @abstractmethod
+    async def _backfill(self, span: FeatureRange) -> bytes | None:
+        """Return the context features of earlier positions, or None if they are missing."""
