@@ -45,7 +45,10 @@ def replaces_serving_routers(pod: str, slices: Iterable[Object]) -> bool:
 
 
 async def rolled_out(kube: Kube, selector: str, routers: str, pod: str) -> None:
-    """Wait until no Deployment that matches the selector is rolling out, or this pod is needed. Raises KubeError."""
+    """Wait until no Deployment that matches the selector is rolling out. Raises KubeError.
+
+    With ``routers``, wait only while ready routers of an older revision are serving in this pod's place.
+    """
     reported: list[str] = []
     while True:
         deployments = await kube.call("GET", "deployments", labelSelector=selector)

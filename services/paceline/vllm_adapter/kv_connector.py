@@ -126,7 +126,7 @@ class PacelineConnector(KVConnectorBase_V1, SupportsHMA):
         return self._layout
 
     def build_connector_worker_meta(self) -> TransferResult | None:
-        """Run the step's transfer. This is the one hook that can return its bytes and its failure."""
+        """Copy the step's pages here, because no other hook can return data or an error to the scheduler."""
         transfer = self._get_connector_metadata()
         if not transfer.page_ids:
             return None

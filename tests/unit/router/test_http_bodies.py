@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
+import weakref
 from typing import Any
 
 import httpx
@@ -12,11 +14,11 @@ from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
 from paceline.router.http.body import MAX_BODY_BYTES, SMALL_BODY_BYTES, BodyReader
 from paceline.text.pool import TextPool
-from paceline.types.errors import Overloaded
+from paceline.types.errors import InvalidRequest, Overloaded
 from starlette.requests import Request
 
 from tests.unit.router.scripted_router import ScriptedRouter
-from tests.waiting import PATIENCE_S, bounded
+from tests.waiting import PATIENCE_S, bounded, until
 
 COMPLETION = {"prompt": "x"}
 PATHS = ["/v1/completions", "/v1/chat/completions"]
@@ -157,3 +159,17 @@ async def test_non_streaming_response_size_is_checked_up_front(asked: dict[str, 
         response = await client.post("/v1/chat/completions", json=body)
     assert response.status_code == status
     assert status == 200 or response.json()["error"]["param"] == "logprobs"
+
+
+@pytest.mark.parametrize("content", [b"not gzip", b"\x1f\x8b\x08"])
+async def test_a_rejected_gzip_body_is_not_kept_in_memory(content: bytes) -> None:
+    async def receive():
+        return {"type": "http.request", "body": content}
+
+    headers = [(b"content-type", b"application/json"), (b"content-encoding", b"gzip")]
+    request = Request({"type": "http", "headers": headers}, receive)
+    with pytest.raises(InvalidRequest, match="gzip"):
+        await BodyReader(None).read_json(request, 0)
+    reference = weakref.ref(request)
+    del request
+    await until(lambda: gc.collect() >= 0 and reference() is None, "the request to be freed")  # its stream closes later

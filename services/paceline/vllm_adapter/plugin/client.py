@@ -31,7 +31,7 @@ ReadTokens = Callable[[Mapping[str, int]], Mapping[str, NewTokens]]
 
 
 class DraftClient:
-    """Used from one thread. Only ``propose`` waits for workers, and nothing that a worker does makes a method raise.
+    """A client of the draft pool, for one thread. Only ``propose`` blocks, and worker failures raise no error.
 
     Args:
         target: the model that the drafts are for.

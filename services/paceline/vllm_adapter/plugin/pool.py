@@ -46,7 +46,7 @@ class Pool:
 
     @property
     def can_draft(self) -> bool:
-        """Whether a round is worth starting. Any thread may read this, hence the copy."""
+        """Whether any worker can draft now. The dictionary is copied because other threads read this."""
         return any(worker.can_draft for worker in self._workers.copy().values())
 
     async def run(self, addresses: AsyncIterator[Collection[str]]) -> None:

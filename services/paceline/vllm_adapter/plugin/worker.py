@@ -95,7 +95,7 @@ class Worker:
 
     @property
     def can_draft(self) -> bool:
-        """Whether a round is worth starting. Any thread may read this."""
+        """Whether the worker has open sessions and is not paused. Any thread may read this."""
         return bool(self._opened) and not self.paused
 
     @property
