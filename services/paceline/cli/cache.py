@@ -22,16 +22,11 @@ from paceline.cache.segment_file import Frame
 from paceline.cache.store import RecordLocation
 from paceline.cli.drain import load_trust, require_address, tls_option, token_option, worker_failure
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
+from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
 from paceline.cli.prompts import PromptOptions, read_prompts, run_conversation
-from paceline.cli.status import (
-    DEFAULT_HTTP_URL,
-    STATUS_PATH,
-    TIMEOUT_S,
-    format_cache_tiers,
-    get_json,
-    parse_cache_tiers,
-)
+from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
+from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
 from paceline.cli.terminal.progress import Step, count_progress, percent_progress
 from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.datasets.layout import MANIFEST_FILE
@@ -94,7 +89,7 @@ def stats(
         held = _folder_usage(folder)
         click.echo(json.dumps(dataclasses.asdict(held)) if as_json else "\n".join(_folder_lines(held)))
         return
-    tiers = parse_cache_tiers(get_json(http, STATUS_PATH, api_key))
+    tiers = parse_cache_tiers(RouterHttp(http, api_key).get_json(STATUS_PATH))
     if tiers is None:
         raise Failure(f"{http}: cache statistics require an admin key; see --api-key")
     found = [(tier, *_tier_usage(tier)) for tier in tiers if tier["place"]]
@@ -330,10 +325,18 @@ def plan(
     default=4,
     help="Number of concurrent requests. [default: 4]",
 )
+@tls_options
 @json_option
 @handle_cli_errors
 def warm(
-    prompts: Path, *, address: str | None, api_key: str | None, model: str, concurrency: int, as_json: bool
+    prompts: Path,
+    *,
+    address: str | None,
+    api_key: str | None,
+    tls: IngressTls,
+    model: str,
+    concurrency: int,
+    as_json: bool,
 ) -> None:
     """Warm a running cluster's prefix cache with PROMPTS, a folder of .jsonl files with {"turns": ["…"]} lines.
 
@@ -342,7 +345,9 @@ def warm(
     found = [turns for domain in read_prompts(prompts).values() for turns in domain]
     start_s = time.perf_counter()
     try:
-        asyncio.run(_warm(found, address, api_key, PromptOptions(max_tokens=1, model=model), concurrency))
+        asyncio.run(
+            _warm(found, address, api_key, tls, PromptOptions(max_tokens=1, model=model), concurrency=concurrency)
+        )
     except ExceptionGroup as failed:
         raise failed.exceptions[0] from None  # report the first failed request
     seconds = time.perf_counter() - start_s
@@ -353,9 +358,15 @@ def warm(
 
 
 async def _warm(
-    prompts: Sequence[Sequence[str]], address: str | None, api_key: str | None, options: PromptOptions, concurrency: int
+    prompts: Sequence[Sequence[str]],
+    address: str | None,
+    api_key: str | None,
+    tls: IngressTls,
+    options: PromptOptions,
+    *,
+    concurrency: int,
 ) -> None:
-    async with AsyncClient(address, api_key=api_key) as client:
+    async with AsyncClient(address, api_key=api_key, credentials=tls.credentials) as client:
         with count_progress("prompts", 2 * len(prompts)) as step:
             for _ in range(2):
                 waiting = iter(prompts)

@@ -7,11 +7,11 @@ import sys
 from typing import Any
 
 import click
-import grpc
 from paceline_client import Client, GenerateOptions
 from paceline_client import PacelineError as ClientError
 
 from paceline.cli.errors import INTERRUPTED, handle_cli_errors, reading
+from paceline.cli.ingress_tls import IngressTls
 from paceline.cli.streaming import (
     INTERACTIVE_RETRY,
     build_request,
@@ -35,7 +35,7 @@ def command(
     *,
     address: str | None,
     api_key: str | None,
-    credentials: grpc.ChannelCredentials | None,
+    tls: IngressTls,
     no_color: bool,
     system: str | None,
     **options: Any,
@@ -51,7 +51,7 @@ def command(
         click.echo(_HELP, err=True)
         if color:
             click.echo(legend(), err=True, color=True)
-    with Client(address, api_key=api_key, credentials=credentials, retry=INTERACTIVE_RETRY) as client:
+    with Client(address, api_key=api_key, credentials=tls.credentials, retry=INTERACTIVE_RETRY) as client:
         Chat(client, build_request(**options), system, color=color).run()
 
 

@@ -90,7 +90,7 @@ def router_tls_problem(error: ClientError) -> str:
     found = _UNREACHABLE.search(str(error))
     if found is None or not (problem := tls_problem(found[1])):
         return ""
-    return f"{found[1]}: {problem}; only generate, chat and replay support TLS, with --ca-file"
+    return f"{found[1]}: {problem}; check --ca-file, --cert-file and --key-file"
 
 
 def _format_os_error(error: OSError) -> str:

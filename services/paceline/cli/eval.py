@@ -16,6 +16,7 @@ from paceline_client import AsyncClient, Model, Speculation
 
 from paceline.cli.errors import INTERRUPTED, BadInput, handle_cli_errors
 from paceline.cli.evaluation.report import PLAIN, Evaluation, Prompt
+from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
 from paceline.cli.prompts import ConversationResult, PromptOptions, read_prompts, run_conversation
 from paceline.cli.streaming import parse_speculation
@@ -28,6 +29,7 @@ from paceline.types.errors import InvalidRequest
 @click.argument("prompts", type=click.Path(path_type=Path))
 @address_option
 @api_key_option
+@tls_options
 @model_option
 @click.option(
     "--drafter",
@@ -70,6 +72,7 @@ def command(
     *,
     address: str | None,
     api_key: str | None,
+    tls: IngressTls,
     model: str,
     drafters: tuple[str, ...],
     limit: int,
@@ -101,7 +104,7 @@ def command(
     ]
     interrupted = False
     try:
-        asyncio.run(_run(evaluation, address, api_key, drafters))
+        asyncio.run(_run(evaluation, address, api_key, tls, drafters))
     except KeyboardInterrupt:
         interrupted = True
     except ExceptionGroup as failed:
@@ -125,8 +128,10 @@ def _require_plotting() -> None:
         raise BadInput("--plots requires matplotlib; in the Paceline checkout, run pip install '.[eval]'")
 
 
-async def _run(evaluation: Evaluation, address: str | None, api_key: str | None, drafters: Sequence[str]) -> None:
-    async with AsyncClient(address, api_key=api_key) as client:
+async def _run(
+    evaluation: Evaluation, address: str | None, api_key: str | None, tls: IngressTls, drafters: Sequence[str]
+) -> None:
+    async with AsyncClient(address, api_key=api_key, credentials=tls.credentials) as client:
         model = _model(await client.models(), evaluation.options.model)
         unknown = [name for name in drafters if name not in model.drafters]
         if unknown or not model.drafters:

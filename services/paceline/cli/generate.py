@@ -8,10 +8,10 @@ import sys
 from typing import Any, TextIO
 
 import click
-import grpc
 from paceline_client import Client, InvalidRequestError, Stream
 
 from paceline.cli.errors import INTERRUPTED, handle_cli_errors, reading
+from paceline.cli.ingress_tls import IngressTls
 from paceline.cli.streaming import (
     INTERACTIVE_RETRY,
     StreamedOutput,
@@ -49,7 +49,7 @@ def command(
     *,
     address: str | None,
     api_key: str | None,
-    credentials: grpc.ChannelCredentials | None,
+    tls: IngressTls,
     no_color: bool,
     chat: bool,
     as_json: bool,
@@ -68,7 +68,7 @@ def command(
         with reading(f"--json-schema {json_schema.name}"):
             request["json_schema"] = json_schema.read(MAX_PROMPT_CHARS)
     color = stdout_uses_color(not no_color) and not as_json
-    with Client(address, api_key=api_key, credentials=credentials, retry=INTERACTIVE_RETRY) as client:
+    with Client(address, api_key=api_key, credentials=tls.credentials, retry=INTERACTIVE_RETRY) as client:
         if chat:
             request["messages"] = [{"role": "user", "content": text}]
         stream = client.stream(None if chat else text, **request)

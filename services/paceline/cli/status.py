@@ -10,36 +10,26 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import click
-import httpx
 from paceline_client import Client, RetryPolicy
 from paceline_client import PacelineError as ClientError
 from rich.console import Console
 from rich.table import Table
 
 from paceline.cli.errors import Failure, handle_cli_errors, router_tls_problem
+from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
+from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.speculation_stats import SpeculationStats
-from paceline.cli.tls import url_tls_problem
 from paceline.types.capabilities import UP_TO_ROUNDING
 
-TIMEOUT_S = 5.0
-DEFAULT_HTTP_URL = "http://127.0.0.1:8000"
 STATUS_PATH = "/internal/status"
 METRICS_PATH = "/metrics"
 SAMPLE_INTERVAL_S = 1.0  # interval between the two metric samples that give the throughput
 WATCH_INTERVAL_S = 2.0
-_NO_PROXY = {f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")}  # bypass any configured proxy
 _STORE_FAILURES = {
     "redis": "Redis is unavailable, so this router decides alone",
     "folder": "the state folder cannot be written; see guardrails_state_folder",
 }
-_HTTP_ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
-    (httpx.ConnectError, "could not connect"),
-    (httpx.TimeoutException, "timed out"),
-    (httpx.RemoteProtocolError, "the server does not speak HTTP/1; is this the gRPC port?"),
-    (httpx.UnsupportedProtocol, f"expected a URL such as {DEFAULT_HTTP_URL}"),
-    (httpx.InvalidURL, f"expected a URL such as {DEFAULT_HTTP_URL}"),
-)
 
 
 @click.command("status")
@@ -57,11 +47,13 @@ _HTTP_ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
 @click.option("--watch", is_flag=True, help=f"Refresh every {WATCH_INTERVAL_S:g} s until Ctrl-C.")
 @click.option("--details", is_flag=True, help="Print all router counters.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object (one per line with --watch).")
+@tls_options
 @handle_cli_errors
 def command(
     *,
     address: str | None,
     api_key: str | None,
+    tls: IngressTls,
     http: str | None,
     timeout_s: float,
     watch: bool,
@@ -74,7 +66,7 @@ def command(
     """
     token_rate = TokenRate()
     while True:
-        status = gather(address, api_key, http, timeout_s, token_rate)
+        status = gather(address, api_key, tls, http, timeout_s=timeout_s, token_rate=token_rate)
         if as_json:
             click.echo(json.dumps(status, ensure_ascii=False))
         if status["models"] is None and status["health"] is None:
@@ -110,9 +102,11 @@ class TokenRate:
 def gather(
     address: str | None,
     api_key: str | None,
+    tls: IngressTls,
     http: str | None,
-    timeout_s: float = TIMEOUT_S,
-    token_rate: TokenRate | None = None,
+    *,
+    timeout_s: float,
+    token_rate: TokenRate,
 ) -> dict[str, Any]:
     """Query the gRPC and HTTP frontends. Sections that could not be fetched are None."""
     problems: list[str] = []
@@ -124,25 +118,26 @@ def gather(
         "problems": problems,
         "http": http or DEFAULT_HTTP_URL,
     }
-    with Client(address, api_key=api_key, retry=RetryPolicy(budget_s=1.0)) as client:
+    with Client(address, api_key=api_key, credentials=tls.credentials, retry=RetryPolicy(budget_s=1.0)) as client:
         try:
             status["models"] = [dataclasses.asdict(model) for model in client.models(timeout=timeout_s)]
             if http is None and (port := client.http_port(timeout=timeout_s)):
-                status["http"] = f"http://{_host_of(address)}:{port}"
+                status["http"] = f"{'https' if tls.context else 'http'}://{_host_of(address)}:{port}"
         except ClientError as error:
             problems.append(f"gRPC: {router_tls_problem(error) or error}")
             if http is None and (address or os.environ.get("PACELINE_ADDRESS")):
                 return status | {"http": None}  # the default port may belong to another cluster
+    web = RouterHttp(status["http"], api_key, timeout_s, tls.context)
     for key, path in (("health", "/healthz"), ("router", STATUS_PATH)):
         try:
-            status[key] = get_json(status["http"], path, api_key, timeout_s)
+            status[key] = web.get_json(path)
         except Failure as error:
             problems.append(str(error))
     if status["router"] and status["router"].keys() == {"models"}:
         problems.append("the router's counters require an admin key; see --api-key")
     elif status["router"]:
         try:
-            status["speculation"] = _speculation(status["http"], api_key, timeout_s, token_rate or TokenRate())
+            status["speculation"] = _speculation(web, token_rate)
         except Failure as error:
             problems.append(str(error))
     return status
@@ -154,40 +149,14 @@ def _host_of(address: str | None) -> str:
     return first.rpartition(":")[0].rpartition("/")[2]
 
 
-def _speculation(http: str, api_key: str | None, timeout_s: float, token_rate: TokenRate) -> dict[str, Any]:
+def _speculation(web: RouterHttp, token_rate: TokenRate) -> dict[str, Any]:
     """Summarise the router's metrics. Samples twice while requests are running, to measure throughput."""
-    stats = SpeculationStats.read(read(http, METRICS_PATH, api_key, timeout_s))
+    stats = SpeculationStats.read(web.get_text(METRICS_PATH))
     if stats.running and not token_rate.has_sample:
         token_rate.sample(stats.committed)
         time.sleep(SAMPLE_INTERVAL_S)
-        stats = SpeculationStats.read(read(http, METRICS_PATH, api_key, timeout_s))
+        stats = SpeculationStats.read(web.get_text(METRICS_PATH))
     return stats.as_json(token_rate.sample(stats.committed))
-
-
-def get_json(http: str, path: str, api_key: str | None, timeout_s: float = TIMEOUT_S) -> Any:
-    """GET a JSON document from the router. Raises Failure with the cause."""
-    try:
-        return json.loads(read(http, path, api_key, timeout_s))
-    except ValueError as error:
-        raise Failure(f"{http}{path}: the server is not a Paceline router") from error
-
-
-def read(http: str, path: str, api_key: str | None, timeout_s: float = TIMEOUT_S) -> str:
-    """GET a text document from the router. Raises Failure with the cause."""
-    api_key = api_key or os.environ.get("PACELINE_API_KEY")  # as the client does
-    headers = {"authorization": f"Bearer {api_key}"} if api_key else {}
-    try:
-        with httpx.Client(base_url=http, timeout=timeout_s, headers=headers, mounts=_NO_PROXY) as web:
-            return web.get(path).raise_for_status().text
-    except httpx.HTTPStatusError as error:
-        raise Failure(f"{http}{path}: HTTP status {error.response.status_code}") from error
-    except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
-        message = next(
-            (message for kind, message in _HTTP_ERROR_MESSAGES if isinstance(error, kind)), "the connection was lost"
-        )
-        if not isinstance(error, httpx.TimeoutException):
-            message = url_tls_problem(http) or message
-        raise Failure(f"{http}{path}: {message}") from error
 
 
 def parse_cache_tiers(counters: Any) -> list[dict[str, str]] | None:

@@ -42,7 +42,7 @@ def tls_problem(address: str, context: ssl.SSLContext | None = None, names: Sequ
     return f"its TLS certificate is not for {' or '.join(names)}"
 
 
-def url_tls_problem(url: str) -> str:
+def url_tls_problem(url: str, context: ssl.SSLContext | None = None) -> str:
     """Apply ``tls_problem`` to the URL of a failed httpx request."""
     import httpx  # noqa: PLC0415  # slow to import, and every command loads this module
 
@@ -53,7 +53,7 @@ def url_tls_problem(url: str) -> str:
     if not parts.host or parts.scheme not in {"http", "https"}:
         return ""
     if parts.scheme == "https":
-        return tls_problem(f"{parts.host}:{parts.port or 443}", httpx.create_ssl_context())
+        return tls_problem(f"{parts.host}:{parts.port or 443}", context or httpx.create_ssl_context())
     return tls_problem(f"{parts.host}:{parts.port or 80}")
 
 

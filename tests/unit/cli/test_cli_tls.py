@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import ssl
 from contextlib import asynccontextmanager
 from functools import partial
@@ -13,13 +14,19 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.cli.tls import tls_problem
 from paceline.config.common import ClusterTls
+from paceline.router.auth import OPEN
+from paceline.router.grpc.service import grpc_ingress
+from paceline.router.http.app import http_app
 from paceline.runtime.certificates import Certificates
+from paceline.runtime.http.server import HttpServer
+from paceline.runtime.ports import shared_socket
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.trust import VARIABLE, Trust
 from paceline.types.workers import Side
 from paceline.v1.verifier_pb2_grpc import VerifierServiceServicer, add_VerifierServiceServicer_to_server
 
 from tests.pki import Authority
+from tests.unit.router.scripted_router import ScriptedRouter
 
 CA = Authority()
 
@@ -82,8 +89,24 @@ async def test_a_missing_client_certificate(tmp_path):
 async def test_commands_that_call_a_router(tmp_path, command):
     async with verifier(CA.issue(tmp_path, "127.0.0.1")) as address:
         error = await error_of(f"{command} --address {address}")
-    assert "the connection was plaintext; only generate, chat and replay support TLS" in error
+    assert "the connection was plaintext; check --ca-file" in error
     assert ":8000" not in error
+
+
+async def test_status_reads_both_frontends_over_mutual_tls(tmp_path):
+    files = CA.issue(tmp_path, "127.0.0.1")
+    certificates, router = Certificates(files, "tls"), ScriptedRouter()
+    bound = shared_socket("127.0.0.1", 0)
+    http = HttpServer(http_app(router, OPEN), bound, grace_s=0, tls=certificates.https())
+    server = grpc_ingress(router, OPEN, "127.0.0.1", 0, max_calls=8, shared=False, certificates=certificates)
+    await http.start()
+    line = f"status --json --address 127.0.0.1:{await server.start()} --http https://127.0.0.1:{bound.getsockname()[1]}"
+    line += f" --ca-file {files.ca_file} --cert-file {files.cert_file} --key-file {files.key_file}"
+    result = await asyncio.to_thread(CliRunner().invoke, paceline, line)
+    await asyncio.gather(http.stop(), server.stop(0))
+    status = json.loads(result.stdout)
+    assert status["models"][0]["id"] == router.models()[0].model_id
+    assert status["health"]["status"] == "ok"
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import yaml
 from paceline_client import AsyncClient
 
 from paceline.cli.errors import Failure, handle_cli_errors, require
+from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.prompts import read_prompts
 from paceline.cli.terminal.progress import percent_progress
 from paceline.cli.terminal.table import table
@@ -67,6 +68,7 @@ _PATH = click.Path(path_type=Path)
 @click.option(
     "--address", help="gRPC address of the cluster to profile. [default: $PACELINE_ADDRESS or 127.0.0.1:9000]"
 )
+@tls_options
 @handle_cli_errors
 def command(
     *,
@@ -78,6 +80,7 @@ def command(
     as_json: bool,
     prompts: Path | None,
     address: str | None,
+    tls: IngressTls,
 ) -> None:
     """Estimate latency and cost by replaying requests on a simulated cluster.
 
@@ -88,7 +91,7 @@ def command(
     if prompts is not None:
         texts = [turns[0] for domain in read_prompts(prompts).values() for turns in domain]
         click.echo("measuring: 30 completions, sequential and concurrent", err=True)
-        profile = asyncio.run(_measure_profile(address, texts, max(2, sweep.profile.k)))
+        profile = asyncio.run(_measure_profile(address, tls, texts, max(2, sweep.profile.k)))
         click.echo(
             yaml.safe_dump({"profile": profile.model_dump(mode="json", exclude_unset=True)}, default_flow_style=None),
             nl=False,
@@ -112,8 +115,8 @@ def command(
         values.write_text(yaml.safe_dump(helm_values(results[chosen].scenario), default_flow_style=None))
 
 
-async def _measure_profile(address: str | None, prompts: list[str], k: int) -> Profile:
-    async with AsyncClient(address) as client:
+async def _measure_profile(address: str | None, tls: IngressTls, prompts: list[str], k: int) -> Profile:
+    async with AsyncClient(address, credentials=tls.credentials) as client:
         return await measure(client, prompts, k=k)
 
 

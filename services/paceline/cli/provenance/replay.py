@@ -7,13 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import click
-import grpc
 from paceline_client import Client, Generation, InvalidRequestError, NotFoundError, RetryPolicy, Speculation
 
 from paceline.audit.reading import AuditedResponse
 from paceline.audit.records import hash_tokens
 from paceline.cli.errors import FAILED, handle_cli_errors
-from paceline.cli.ingress_tls import tls_options
+from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import address_option
 from paceline.cli.provenance import render
 from paceline.cli.terminal.table import printable
@@ -38,7 +37,7 @@ def command(
     tenant: str | None,
     address: str | None,
     api_key: str | None,
-    credentials: grpc.ChannelCredentials | None,
+    tls: IngressTls,
 ) -> None:
     """Rerun an audited request with its prompt, options and seed. Exits 0 only if it reproduces recorded tokens.
 
@@ -47,7 +46,7 @@ def command(
     responses = render.look_up(folder, anchors, request_id, tenant)
     render.require_verified(response.findings for response in responses)
     all_same = True
-    with Client(address, api_key=api_key, credentials=credentials, retry=RetryPolicy(budget_s=5.0)) as client:
+    with Client(address, api_key=api_key, credentials=tls.credentials, retry=RetryPolicy(budget_s=5.0)) as client:
         for response in responses:
             same, report = replay(client, response)
             label = f"tenant {response.request['tenant']}, choice {response.request['choice']}: "

@@ -1,0 +1,59 @@
+"""Reads a router's HTTP endpoints, with errors that name the cause."""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+from dataclasses import dataclass
+from typing import Any
+
+import httpx
+
+from paceline.cli.errors import Failure
+from paceline.cli.tls import url_tls_problem
+
+TIMEOUT_S = 5.0
+DEFAULT_HTTP_URL = "http://127.0.0.1:8000"
+_NO_PROXY = {f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")}  # bypass any configured proxy
+_ERROR_MESSAGES: tuple[tuple[type[Exception], str], ...] = (
+    (httpx.ConnectError, "could not connect"),
+    (httpx.TimeoutException, "timed out"),
+    (httpx.RemoteProtocolError, "the server does not speak HTTP/1; is this the gRPC port?"),
+    (httpx.UnsupportedProtocol, f"expected a URL such as {DEFAULT_HTTP_URL}"),
+    (httpx.InvalidURL, f"expected a URL such as {DEFAULT_HTTP_URL}"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RouterHttp:
+    """Its methods raise Failure."""
+
+    url: str
+    api_key: str | None
+    timeout_s: float = TIMEOUT_S
+    tls: ssl.SSLContext | None = None
+
+    def get_json(self, path: str) -> Any:
+        try:
+            return json.loads(self.get_text(path))
+        except ValueError as error:
+            raise Failure(f"{self.url}{path}: the server is not a Paceline router") from error
+
+    def get_text(self, path: str) -> str:
+        api_key = self.api_key or os.environ.get("PACELINE_API_KEY")  # as the SDK does
+        headers = {"authorization": f"Bearer {api_key}"} if api_key else {}
+        try:
+            with httpx.Client(
+                base_url=self.url, timeout=self.timeout_s, headers=headers, mounts=_NO_PROXY, verify=self.tls or True
+            ) as web:
+                return web.get(path).raise_for_status().text
+        except httpx.HTTPStatusError as error:
+            raise Failure(f"{self.url}{path}: HTTP status {error.response.status_code}") from error
+        except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
+            message = next(
+                (text for kind, text in _ERROR_MESSAGES if isinstance(error, kind)), "the connection was lost"
+            )
+            if not isinstance(error, httpx.TimeoutException):
+                message = url_tls_problem(self.url, self.tls) or message
+            raise Failure(f"{self.url}{path}: {message}") from error
