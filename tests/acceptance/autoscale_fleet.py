@@ -76,6 +76,7 @@ CONFIG = AutoscalerConfig.model_validate(
             "interval_s": 3,
             "cooldown_s": 6,
             "scale_down_window_s": 15,
+            "burst_window_s": 45,
             "probe_s": 30,
             "verifiers": {"max": 6, "start_s": 20},
             "drafts": {"min": 0, "max": 2, "gpus": 0.25, "start_s": 20},

@@ -272,6 +272,19 @@ def test_network_policies_and_roles_grant_least_privilege() -> None:
     assert named(objects, "ServiceAccount")["it-paceline"]["automountServiceAccountToken"] is False
 
 
+@pytest.mark.parametrize(
+    ("drafts", "expected"),
+    [
+        ({}, {"metrics": "http://it-paceline-draft-main:9001/metrics"}),
+        ({"other": {}}, None),  # it is unknown which pool serves these verifiers
+    ],
+)
+def test_the_autoscaler_reads_a_draft_pool_that_it_does_not_own(drafts: Object, expected: Object | None) -> None:
+    values = {"verifiers": {"main": {"scaling": {"owner": "autoscaler"}}}, "drafts": drafts}
+    config = yaml.safe_load(named(rendered(values), "ConfigMap")["autoscaler"]["data"]["config.yaml"])
+    assert config.get("drafts") == expected
+
+
 def test_the_autoscaler_role_covers_scaling_leases_and_events() -> None:
     rules = named(objects_of("autoscaler"), "Role")["autoscaler"]["rules"]
     assert {resource for rule in rules for resource in rule["resources"]} == {"deployments/scale", "leases", "events"}

@@ -20,7 +20,7 @@ from paceline.runtime.http.application import Metrics
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
 from paceline.scaling.autoscaler import scraping
-from paceline.scaling.autoscaler.leader import LEASE_DURATION_S, LeaderElector
+from paceline.scaling.autoscaler.leader import LEASE_DURATION_S, STATE_ANNOTATION, LeaderElector
 from paceline.scaling.autoscaler.scraping import ActivityTracker, Scraper, Scrapes
 from paceline.scaling.autoscaler.service import OTHER_OWNER_HOLD_S, Autoscaler
 from paceline.scaling.autoscaler.settings import AutoscalerConfig, ScaledPool
@@ -55,15 +55,28 @@ class FakeCluster:
         self.restart_autoscaler()
 
     def restart_autoscaler(
-        self, mode: str = "scale", is_leader: Callable[[], bool] = lambda: True, **goals: Any
+        self,
+        mode: str = "scale",
+        is_leader: Callable[[], bool] = lambda: True,
+        drafts_pool: str = "draft",
+        **goals: Any,
     ) -> Autoscaler:
-        pools = {f"{name}s": {"deployment": name} for name in self.capacity}
-        goals = {"headroom": 1.4, "scale_down_window_s": 120, "drafts": {"min": 0, "max": 1, "gpus": 0.25}} | goals
+        pools = {"verifiers": {"deployment": "verifier"}, "drafts": {"deployment": drafts_pool}}
+        goals = {"headroom": 1.7, "burst_quantile": 0, "drafts": {"min": 0, "max": 1, "gpus": 0.25}} | goals
         config = AutoscalerConfig.model_validate({"mode": mode, "goals": goals, **pools})
         self.scaler = Autoscaler(
-            config, self.kube, self.scrape, is_leader=is_leader, clock=lambda: self.now, tracer=NoOpTracer()
+            config,
+            self.kube,
+            self.scrape,
+            is_leader=is_leader,
+            clock=lambda: self.now,
+            tracer=NoOpTracer(),
+            unix_time=lambda: self.now,
         )
         return self.scaler
+
+    async def save_state(self) -> None:
+        await LeaderElector(self.kube, "paceline-autoscaler", "a", lambda: self.now).campaign(self.scaler.saved_state())
 
     def scale(self, name: str, size: int) -> None:
         self.api.put("deployments", {"metadata": {"name": name}, "spec": {"replicas": size}})
@@ -110,15 +123,17 @@ async def cluster(tmp_path: Path) -> AsyncIterator[FakeCluster]:
 
 async def test_pools_grow_at_once_and_shrink_when_load_has_settled(cluster: FakeCluster) -> None:
     cluster.rate = 20
-    assert await cluster.run(30) == ["load", "steady"]
+    assert await cluster.run(40) == ["load", "steady"]  # the rate is averaged over three intervals
     assert cluster.size() >= 9
-    _, _, event, _ = cluster.api.objects["events"].values()
+    _, _, event, *_ = cluster.api.objects["events"].values()
     assert (event["reason"], event["message"]) == ("Load", str(cluster.decisions[0][1]))
+    await cluster.run(100)
     cluster.rate = 5
-    assert await cluster.run(150) == ["settling", "load", "steady"]
+    assert (await cluster.run(130))[:2] == ["settling", "load"]
     (since, held), changed = cluster.decisions[0], next(at for at, entry in cluster.decisions if entry.change)
-    assert (cluster.size(), changed) == (3, since + held.hold_s)
-    assert 'decisions_total{reason="load"} 2' in cluster.scaler.render_metrics()
+    assert changed == since + held.hold_s
+    assert ((await cluster.run(70))[-1], cluster.size()) == ("steady", 3)
+    assert 'decisions_total{reason="load"} 5' in cluster.scaler.render_metrics()
 
 
 async def test_unprofitable_draft_workers_scale_to_zero_and_back(cluster: FakeCluster) -> None:
@@ -140,12 +155,12 @@ async def test_verifiers_compensate_for_unschedulable_draft_workers(cluster: Fak
 
 async def test_unschedulable_pods_limit_growth_and_are_cancelled_when_load_falls(cluster: FakeCluster) -> None:
     cluster.capacity["verifier"], cluster.rate = 3, 10
-    assert await cluster.run(200) == ["load", "steady"]
+    assert (await cluster.run(200))[-2:] == ["load", "steady"]
     asked, cluster.rate = cluster.size(), 20
     assert await cluster.run(200) == ["unschedulable", "load", "unschedulable"]
     assert cluster.size() == asked + 1
     cluster.rate = 5
-    await cluster.run(40)
+    await cluster.run(100)
     assert cluster.size() == 3
 
 
@@ -205,9 +220,71 @@ async def test_the_budget_is_kept(cluster: FakeCluster) -> None:
     cluster.restart_autoscaler(gpu_hours_per_day=24 * 5.25)
     cluster.rate = 20
     assert ((await cluster.run(100))[-1], cluster.size()) == ("budget", 5)
+    await cluster.save_state()
     cluster.restart_autoscaler(gpu_hours_per_day=24 * 2.25)
     await cluster.run(100)
     assert cluster.size() == 2
+
+
+async def test_a_new_autoscaler_gives_a_busy_pool_above_the_budget_an_hour(cluster: FakeCluster) -> None:
+    cluster.restart_autoscaler(gpu_hours_per_day=24 * 2.25)
+    await cluster.run(3500)
+    assert cluster.size() == 3
+    await cluster.run(200)
+    assert cluster.size() == 2
+
+
+async def test_budget_savings_survive_a_restart(cluster: FakeCluster) -> None:
+    cluster.restart_autoscaler(gpu_hours_per_day=24 * 9.25)
+    await cluster.run(600)  # saves one GPU-hour
+    await cluster.save_state()
+    cluster.restart_autoscaler(gpu_hours_per_day=24 * 9.25)
+    cluster.rate = 50
+    await cluster.run(60)
+    assert cluster.size() == 10
+
+
+@pytest.mark.parametrize(("downtime_s", "is_kept"), [(60, True), (4000, False)])
+async def test_the_reserve_for_bursts_survives_a_restart(
+    cluster: FakeCluster, downtime_s: float, is_kept: bool
+) -> None:
+    cluster.restart_autoscaler(burst_quantile=0.85)
+    for cluster.rate, seconds in ((1, 100), (30, 40), (1, 200)):
+        await cluster.run(seconds)
+    reserve = cluster.size()
+    assert reserve > 9
+    assert "provisioning for recent bursts" in cluster.decisions[-1][1].message
+    await cluster.save_state()
+    cluster.now += downtime_s
+    assert cluster.restart_autoscaler(burst_quantile=0.85).saved_state() is None, "it would overwrite the stored state"
+    await cluster.run(200)
+    assert cluster.size() == (reserve if is_kept else 1)
+
+
+@pytest.mark.parametrize("state", ["{", '{"format_version": 2}'])
+async def test_an_unusable_saved_state_is_reported_and_ignored(cluster: FakeCluster, caplog, state: str) -> None:
+    metadata = {"name": "paceline-autoscaler", "annotations": {STATE_ANNOTATION: state}}
+    cluster.api.put("leases", {"metadata": metadata})
+    cluster.restart_autoscaler()
+    assert await cluster.run(30) == ["no_metrics", "steady"]
+    assert "damaged or from a newer release" in caplog.text
+
+
+async def test_a_restart_keeps_pods_that_are_not_ready_for_the_whole_window(cluster: FakeCluster) -> None:
+    cluster.capacity["verifier"], cluster.rate = 1, 0
+    cluster.restart_autoscaler()
+    await cluster.run(120)
+    assert cluster.size() == 3
+    await cluster.run(30)
+    assert cluster.size() == 1
+
+
+async def test_verifiers_are_sized_for_a_draft_pool_that_the_autoscaler_does_not_own(cluster: FakeCluster) -> None:
+    cluster.restart_autoscaler(drafts_pool="")
+    assert await cluster.run(200) == ["no_metrics", "steady"]
+    cluster.scale("draft", 0)
+    await cluster.run(200)
+    assert (cluster.size() > 3, cluster.size("draft")) == (True, 0)
 
 
 async def test_a_change_between_reading_and_writing_is_not_overwritten_nor_fought_over(cluster: FakeCluster) -> None:
@@ -235,10 +312,15 @@ async def test_a_dry_run_exports_sizes_for_keda_and_hpa(cluster: FakeCluster) ->
     series = 'paceline_autoscaler_desired_replicas{deployment="verifier"}'
     assert f"{series} 6" in cluster.scaler.render_metrics()
     keda, hpa = (
-        yaml.safe_load(CliRunner().invoke(paceline, ["autoscale", "--set=verifiers.deployment=verifier", how]).output)
+        yaml.safe_load(
+            CliRunner()
+            .invoke(paceline, ["autoscale", "--set=verifiers.deployment=verifier", "--namespace=prod", how])
+            .output
+        )
         for how in ("--print-keda=http://prometheus", "--print-hpa")
     )
-    assert keda["spec"]["triggers"][0]["metadata"]["query"] == f"max({series})"
+    assert keda["spec"]["triggers"][0]["metadata"]["query"] == f'max({series[:-1]},namespace="prod"}})'
+    assert keda["metadata"] == hpa["metadata"] == {"name": "verifier", "namespace": "prod"}
     assert series.startswith(hpa["spec"]["metrics"][0]["external"]["metric"]["name"])
 
 

@@ -13,7 +13,8 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.scaling.simulator.scenario import Scenario
 from paceline.scaling.simulator.simulation import SimulationResult, simulate
-from paceline.scaling.simulator.workload import Arrivals, read_trace
+from paceline.scaling.simulator.traces import read_trace
+from paceline.scaling.simulator.workload import Arrivals
 from paceline.types.errors import InvalidRequest
 from paceline.types.workers import Side
 
@@ -73,7 +74,7 @@ def test_timed_out_requests_miss_the_targets(fluid: bool) -> None:
 @both_modes
 def test_the_autoscaler_follows_the_load_and_no_session_is_lost_to_it(fluid: bool) -> None:
     workload = {"duration_s": 400, "shape": [(40, 0.5), (50, 2), (150, 2), (160, 0.5)]}
-    goals = {"scale_down_window_s": 60, "verifiers": {"start_s": 20}}
+    goals = {"scale_down_window_s": 60, "burst_quantile": 0, "verifiers": {"start_s": 20}}
     result = run(workload=workload, goals=goals, autoscale=True, verifiers=2, fluid=fluid)
     sizes = [observation.pools[Side.VERIFIER].ready for observation in result.observations]
     assert max(sizes) >= 2 * sizes[-1]
@@ -86,9 +87,13 @@ def test_the_autoscaler_follows_the_load_and_no_session_is_lost_to_it(fluid: boo
         "TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16 18:15:46.2500000,7,8\n2023-11-16 18:15:47.7500000,9,0\n",
         "\ufefftime;in;out\r\n11,5;9;1\r\n10;7;8\r\n;;\r\n",
         '0, 7, 8, more\n\n"1.5","9","1"',
+        (
+            '{"timestamp": 2000, "input_length": 9, "output_length": 0}\r\n\r\n'
+            '{"timestamp": 500, "input_length": 7, "output_length": 8, "hash_ids": [1]}'
+        ),
     ],
 )
-def test_common_csv_dialects_are_read(tmp_path: Path, text: str) -> None:
+def test_common_formats_are_read(tmp_path: Path, text: str) -> None:
     (tmp_path / "t.csv").write_text(text)
     assert [column.tolist() for column in read_trace(tmp_path / "t.csv")] == [[0, 1.5], [7, 9], [8, 1]]
 
@@ -98,6 +103,22 @@ def test_a_wrong_line_is_named(tmp_path: Path, line: str) -> None:
     (tmp_path / "t.csv").write_text(f"0,1,1\n{line}")
     with pytest.raises(InvalidRequest, match=r"t\.csv, line 2: expected a time"):
         read_trace(tmp_path / "t.csv")
+
+
+@pytest.mark.parametrize(
+    "line", ["[]", "{", '{"timestamp": 0}', '{"timestamp": NaN, "input_length": 1, "output_length": 1}']
+)
+def test_a_wrong_json_line_is_named(tmp_path: Path, line: str) -> None:
+    (tmp_path / "t.jsonl").write_text(f'{{"timestamp": 0, "input_length": 1, "output_length": 1}}\n{line}')
+    with pytest.raises(InvalidRequest, match=r"t\.jsonl, line 2: expected a JSON object"):
+        read_trace(tmp_path / "t.jsonl")
+
+
+def test_helm_values_can_size_pools_of_other_names(tmp_path: Path) -> None:
+    options = ["--set=workload.duration_s=10", f"--values={tmp_path}/v", "--verifier-pool=support", "--draft-pool=qwen"]
+    assert CliRunner().invoke(paceline, ["simulate", *options]).exit_code == 0
+    values = yaml.safe_load((tmp_path / "v").read_text())
+    assert ([*values["verifiers"]], [*values["drafts"]]) == (["support"], ["qwen"])
 
 
 @pytest.mark.parametrize("autoscale", [False, True])

@@ -11,6 +11,9 @@ router_name: {{ include "paceline.serverName" .root }}
 {{- range .pools }}
 {{ .component }}s: {deployment: {{ .name }}, metrics: "http://{{ .name }}:9001/metrics"}
 {{- end }}
+{{- if eq (len .otherDrafts) 1 }}
+drafts: {metrics: "http://{{ first .otherDrafts }}:9001/metrics"}
+{{- end }}
 goals:
   {{- range .pools }}
   {{- $gpus := empty .vllm | ternary dict (dict "gpus" .devices) }}
@@ -31,17 +34,20 @@ goals:
 {{- end }}
 
 {{- $pools := dict }}
+{{- $otherDrafts := list }}
 {{- range include "paceline.pools" . | fromJsonArray }}
 {{- if eq .values.scaling.owner "autoscaler" }}
 {{- if hasKey $pools .component }}{{ fail (printf "%ss: expected the autoscaler to own one pool, got several" .component) }}{{ end }}
 {{- $_ := set $pools .component . }}
+{{- else if eq .component "draft" }}
+{{- $otherDrafts = append $otherDrafts .name }}
 {{- end }}
 {{- end }}
 {{- if or (and $pools (not $pools.verifier)) (eq .Values.router.scaling.owner "autoscaler") }}
 {{- fail "scaling.owner: expected the autoscaler to own a pool of verifiers, optionally one of draft workers, and no routers" }}
 {{- end }}
 {{- if $pools }}
-{{- with dict "root" $ "name" (printf "%s-autoscaler" (include "paceline.name" $)) "component" "autoscaler" "values" .Values.autoscaler "pools" $pools }}
+{{- with dict "root" $ "name" (printf "%s-autoscaler" (include "paceline.name" $)) "component" "autoscaler" "values" .Values.autoscaler "pools" $pools "otherDrafts" (empty $pools.draft | ternary $otherDrafts list) }}
 {{- $config := mergeOverwrite (include "paceline.autoscaler.config" . | fromYaml) .values.config | toYaml }}
 apiVersion: apps/v1
 kind: Deployment

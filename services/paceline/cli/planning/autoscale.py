@@ -34,9 +34,20 @@ from paceline.types.errors import InvalidRequest
     help="Print KEDA ScaledObjects that apply the decisions of a dry run.",
 )
 @click.option("--print-hpa", is_flag=True, help="Print HorizontalPodAutoscalers that apply the decisions of a dry run.")
+@click.option(
+    "--namespace",
+    default="",
+    help="Namespace of the printed objects. Without it, KEDA also follows same-named pools in other namespaces.",
+)
 @handle_cli_errors
 def command(
-    *, config: str | None, overrides: tuple[str, ...], dry_run: bool, prometheus: str | None, print_hpa: bool
+    *,
+    config: str | None,
+    overrides: tuple[str, ...],
+    dry_run: bool,
+    prometheus: str | None,
+    print_hpa: bool,
+    namespace: str,
 ) -> None:
     """Autoscale a verifier pool and a draft worker pool together on Kubernetes, logging each decision's reason.
 
@@ -44,9 +55,11 @@ def command(
     trace first.
     """
     if prometheus or print_hpa:
-        objects = list(scaler_manifests(load(AutoscalerConfig, config, overrides), prometheus or ""))
+        objects = list(scaler_manifests(load(AutoscalerConfig, config, overrides), prometheus or "", namespace))
         if not objects:
             raise InvalidRequest("verifiers.deployment", expected="a Deployment's name", got="")
+        if prometheus and not namespace:
+            click.echo("warning: without --namespace, the query matches same-named pools in every namespace", err=True)
         click.echo(yaml.safe_dump_all(objects), nl=False)
         return
     settings = [f"--set={override}" for override in (*overrides, *["mode=export"] * dry_run)]

@@ -57,6 +57,8 @@ _PATH = click.Path(path_type=Path)
     help="Write plots of all variants, and a timeline of the chosen one, to FOLDER.",
 )
 @click.option("--values", type=_PATH, metavar="FILE", help="Write Helm values for the chosen variant to FILE.")
+@click.option("--verifier-pool", default="main", show_default=True, help="Name of the verifier pool in --values.")
+@click.option("--draft-pool", default="main", show_default=True, help="Name of the draft pool in --values.")
 @click.option("--json", "as_json", is_flag=True, help="Print all results as JSON; null stands for infinity.")
 @click.option(
     "--measure",
@@ -77,6 +79,8 @@ def command(
     explain: bool,
     plots: Path | None,
     values: Path | None,
+    verifier_pool: str,
+    draft_pool: str,
     as_json: bool,
     prompts: Path | None,
     address: str | None,
@@ -112,7 +116,8 @@ def command(
     if values is not None:
         if chosen is None:
             raise Failure(f"{values} was not written; sweep over more workers, or lower `attainment`")
-        values.write_text(yaml.safe_dump(helm_values(results[chosen].scenario), default_flow_style=None))
+        sizes = helm_values(results[chosen].scenario, verifier_pool, draft_pool)
+        values.write_text(yaml.safe_dump(sizes, default_flow_style=None))
 
 
 async def _measure_profile(address: str | None, tls: IngressTls, prompts: list[str], k: int) -> Profile:

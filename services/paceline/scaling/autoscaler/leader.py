@@ -6,6 +6,8 @@ A candidate writes the Lease if it is free, already its own, or unchanged for it
 resource version that was read, so one of two competing candidates gets a conflict. Clocks are never compared across
 machines. A leader acts only for half the duration, counted from before its last write, so that its actions have
 finished before another candidate can take over.
+
+Each renewal also stores the leader's state in an annotation, which needs no further permission and has only one writer.
 """
 
 from __future__ import annotations
@@ -19,6 +21,22 @@ from paceline.registry.kube import Kube, KubeError, Object
 
 LEASE_DURATION_S = 30
 RENEW_INTERVAL_S = 5.0
+STATE_ANNOTATION = "paceline/autoscaler-state"
+
+
+async def read_saved_state(kube: Kube, lease: str) -> str:
+    """Return the state that the last leader stored, or an empty string. Raises KubeError."""
+    metadata = (await _read(kube, lease)).get("metadata", {})
+    return str(metadata.get("annotations", {}).get(STATE_ANNOTATION, ""))
+
+
+async def _read(kube: Kube, lease: str) -> Object:
+    try:
+        return await kube.call("GET", f"leases/{lease}")
+    except KubeError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+    return {}
 
 
 class LeaderElector:
@@ -34,10 +52,10 @@ class LeaderElector:
     def is_leader(self) -> bool:
         return self._clock() < self._leader_until
 
-    async def campaign(self) -> None:
-        """Acquire or renew the Lease if possible. Raises KubeError."""
+    async def campaign(self, state: str | None = None) -> None:
+        """Acquire or renew the Lease if possible, and then store ``state``, if given. Raises KubeError."""
         started_at = self._clock()
-        lease = await self._read()
+        lease = await _read(self._kube, self._name)
         if lease != self._lease:
             self._lease = lease
             self._lease_changed_at = self._clock()
@@ -45,7 +63,7 @@ class LeaderElector:
         if holder != self._identity:
             self._leader_until = -math.inf
         free = holder in {None, "", self._identity} or started_at >= self._lease_changed_at + LEASE_DURATION_S
-        if free and await self._write(self._identity):
+        if free and await self._write(self._identity, state):
             self._leader_until = started_at + LEASE_DURATION_S / 2
 
     async def resign(self) -> None:
@@ -54,19 +72,14 @@ class LeaderElector:
             self._leader_until = -math.inf
             await self._write("")
 
-    async def _read(self) -> Object:
-        try:
-            return await self._kube.call("GET", f"leases/{self._name}")
-        except KubeError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
-                raise
-        return {}
-
-    async def _write(self, holder: str) -> bool:
+    async def _write(self, holder: str, state: str | None = None) -> bool:
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = {"holderIdentity": holder, "leaseDurationSeconds": LEASE_DURATION_S, "renewTime": now}
         method, path = ("PUT", f"leases/{self._name}") if self._lease else ("POST", "leases")
-        body = {"metadata": {"name": self._name}, **self._lease, "spec": spec}
+        metadata = dict(self._lease.get("metadata", {"name": self._name}))
+        if state is not None:
+            metadata["annotations"] = metadata.get("annotations", {}) | {STATE_ANNOTATION: state}
+        body = self._lease | {"metadata": metadata, "spec": spec}
         try:
             self._lease = await self._kube.call(method, path, body)
         except KubeError as error:

@@ -49,7 +49,9 @@ def _validated(config: AutoscalerConfig) -> AutoscalerConfig:
     if not config.verifiers.deployment:
         raise InvalidRequest("verifiers.deployment", expected="a Deployment's name", got="", hint="the chart sets it")
     urls = {"router_metrics": config.router_metrics, "verifiers.metrics": config.verifiers.metrics}
-    for name, url in (urls | ({"drafts.metrics": config.drafts.metrics} if config.drafts.deployment else {})).items():
+    if config.drafts.deployment or config.drafts.metrics:
+        urls["drafts.metrics"] = config.drafts.metrics
+    for name, url in urls.items():
         if not url.startswith(("http://", "https://")):
             raise InvalidRequest(name, expected="a URL such as http://SERVICE:PORT/metrics", got=url)
     if not (config.metrics_token_file or is_loopback(config.host)):
@@ -75,7 +77,7 @@ async def serve(config: AutoscalerConfig) -> None:
         await server.start()
         stack.push_async_callback(server.stop)
         async with asyncio.TaskGroup() as group:
-            election = group.create_task(_repeat(RENEW_INTERVAL_S, elector.campaign))
+            election = group.create_task(_repeat(RENEW_INTERVAL_S, lambda: elector.campaign(scaler.saved_state())))
             scaling = group.create_task(_repeat(config.goals.interval_s, scaler.run_once))
             await stop_signals().acquire()
             election.cancel()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,17 +14,19 @@ from paceline.telemetry.metrics import DESIRED_REPLICAS
 _NO_STABILISATION = {"behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}}}
 
 
-def scaler_manifests(config: AutoscalerConfig, prometheus_url: str) -> Iterator[dict[str, Any]]:
+def scaler_manifests(config: AutoscalerConfig, prometheus_url: str, namespace: str = "") -> Iterator[dict[str, Any]]:
     """Yield a ScaledObject per pool or, if ``prometheus_url`` is empty, an HPA on an external metric."""
     for pool, limits in ((config.verifiers, config.goals.verifiers), (config.drafts, config.goals.drafts)):
         if name := pool.deployment:
-            manifest = _keda(name, limits, prometheus_url) if prometheus_url else _hpa(name, limits)
+            manifest = _keda(name, limits, prometheus_url, namespace) if prometheus_url else _hpa(name, limits)
             manifest["spec"]["scaleTargetRef"] = {"apiVersion": "apps/v1", "kind": "Deployment", "name": name}
-            yield manifest | {"metadata": {"name": name}}
+            yield manifest | {"metadata": {"name": name} | ({"namespace": namespace} if namespace else {})}
 
 
-def _keda(name: str, limits: PoolLimits, url: str) -> dict[str, Any]:
-    query = f'max({DESIRED_REPLICAS.name}{{deployment="{name}"}})'
+def _keda(name: str, limits: PoolLimits, url: str, namespace: str) -> dict[str, Any]:
+    labels = {"deployment": name, "namespace": namespace}
+    selector = ",".join(f"{label}={json.dumps(value)}" for label, value in labels.items() if value)
+    query = f"max({DESIRED_REPLICAS.name}{{{selector}}})"
     trigger = {"serverAddress": url, "query": query, "threshold": "1", "ignoreNullValues": "false"}
     spec = {
         "minReplicaCount": limits.min,

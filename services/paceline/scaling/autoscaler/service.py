@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -18,11 +19,12 @@ from opentelemetry.trace import Tracer
 
 from paceline.registry.kube import Kube, KubeError, Object
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.scaling.autoscaler.leader import read_saved_state
 from paceline.scaling.autoscaler.scraping import ActivityTracker, Scrapes
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.scaling.planning.planner import Decision, Planner, Reason
-from paceline.scaling.planning.settings import PoolLimits
 from paceline.scaling.planning.signals import Observation, PoolSize
+from paceline.scaling.planning.state import PlannerState
 from paceline.telemetry import metrics, names
 from paceline.telemetry.exposition import render
 from paceline.telemetry.registry import MetricRegistry
@@ -47,7 +49,9 @@ class Autoscaler:
         is_leader: Callable[[], bool],
         clock: Callable[[], float],  # monotonic seconds
         tracer: Tracer,
+        unix_time: Callable[[], float] = time.time,
     ) -> None:
+        self._unix_time = unix_time
         self._config = config
         self._kube = kube
         self._scrape = scrape
@@ -56,8 +60,8 @@ class Autoscaler:
         self._tracer = tracer
         pools = {Side.VERIFIER: config.verifiers, Side.DRAFT: config.drafts}
         self._deployments = {side: pool.deployment for side, pool in pools.items() if pool.deployment}
-        overrides = {} if Side.DRAFT in self._deployments else {"drafts": PoolLimits(min=0, max=0)}
-        self._planner = Planner(config.profile, config.goals.model_copy(update=overrides))
+        self._planner = Planner(config.profile, config.goals, scales_drafts=Side.DRAFT in self._deployments)
+        self._is_restored = False
         self._tracker = ActivityTracker(config.model)
         self._registry = MetricRegistry()
         self._warn = RateLimitedLogger(log)
@@ -74,9 +78,16 @@ class Autoscaler:
             totals[metrics.DESIRED_REPLICAS.name, (self._deployments[side],)] = [size]
         return render("autoscaler", totals)
 
+    def saved_state(self) -> str | None:
+        """Return what the next autoscaler should start from, or None while the stored state is still the latest."""
+        state = self._planner.save(self._unix_time())
+        return state and state.model_dump_json()
+
     async def run_once(self) -> Decision | None:
         """Return the decision, or None if this replica is not the leader."""
         try:
+            if not self._is_restored:
+                self._restore(await read_saved_state(self._kube, self._config.lease))
             decision = self._planner.decide(await self._observe())
             if self._is_leader():
                 decision = await self._apply(decision)
@@ -91,6 +102,16 @@ class Autoscaler:
         await self._report(decision)
         return decision
 
+    def _restore(self, saved: str) -> None:
+        self._is_restored = True
+        if saved:
+            try:
+                self._planner.restore(PlannerState.model_validate_json(saved), self._unix_time())
+            except ValueError:
+                log.warning(
+                    "the state in the Lease %s is damaged or from a newer release; ignoring it", self._config.lease
+                )
+
     async def _observe(self) -> Observation:
         scrapes = await self._scrape()
         now = self._clock()
@@ -100,7 +121,8 @@ class Autoscaler:
             self._scales[side] = await self._kube.call("GET", f"deployments/{name}/scale")
         resolved = any(scrapes.values())  # without DNS results, there is no evidence that workers are missing
         ready = {side: len(scrapes[side.value]) if resolved else self._replicas(side) for side in Side}
-        return Observation(now, {side: PoolSize(self._replicas(side), ready[side]) for side in Side}, activity)
+        desired = {side: self._replicas(side) if side in self._deployments else ready[side] for side in Side}
+        return Observation(now, {side: PoolSize(desired[side], ready[side]) for side in Side}, activity)
 
     def _replicas(self, side: Side) -> int:
         return int(self._scales.get(side, {}).get("spec", {}).get("replicas", 0))  # the API omits a 0

@@ -15,7 +15,8 @@ class ScaledPool(StrictConfig):
     """The Kubernetes resources of one worker pool."""
 
     deployment: str = ""
-    """Name of the Deployment, in the autoscaler's namespace. For `drafts`, leave it empty if there is no draft pool."""
+    """Name of the Deployment, in the autoscaler's namespace. For `drafts`, leave it empty if the autoscaler should not
+    resize that pool; it then plans with the draft workers that it finds through `metrics`."""
     metrics: str = ""
     """URL of the workers' metrics. Its host must resolve to every ready worker, as a headless Service does."""
 
@@ -40,7 +41,7 @@ class AutoscalerConfig(StrictConfig):
     mode: Literal["scale", "export"] = "scale"
     """`scale` resizes the Deployments. `export` only logs the desired sizes and exports them for KEDA or an HPA."""
     lease: str = "paceline-autoscaler"
-    """Name of the Kubernetes Lease used for leader election."""
+    """Name of the Kubernetes Lease used for leader election. It also keeps the planner's state over restarts."""
     host: str = "127.0.0.1"
     """Listen address for /metrics and /healthz."""
     port: int = Field(9001, ge=0, le=65535)

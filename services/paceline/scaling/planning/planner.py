@@ -13,7 +13,8 @@ scale-ups come first. When a recommendation is held back, the decision gives the
     unschedulable   requested workers never became ready           twice their start_s; then one more is requested
     budget          the GPU budget does not cover the change       one interval; it is checked again each time
 
-Starting workers count as capacity. If load falls, they are cancelled without waiting for the scale-down window.
+Starting workers count as capacity. If load falls, they are cancelled without waiting for the scale-down window. Workers
+that were there at the first observation never are, even if they are not ready.
 Unschedulable draft workers stay requested, but the plan assumes their absence and adds verifiers to compensate.
 """
 
@@ -28,6 +29,7 @@ from enum import StrEnum
 from paceline.scaling.planning.policies import POLICIES, PolicyInput, Recommendation
 from paceline.scaling.planning.settings import Goals, PoolLimits, Profile
 from paceline.scaling.planning.signals import Activity, Forecast, Observation, PoolSize, ratio, validate_metrics
+from paceline.scaling.planning.state import PlannerState
 from paceline.types.workers import Side
 
 MAX_GROWTH_FACTOR = 4  # per decision; bounds the cost of a metric that is wrong but plausible
@@ -72,6 +74,7 @@ class _Pool:
     limits: PoolLimits
     size: PoolSize
     recommended: deque[tuple[float, int]]  # times and sizes within the scale-down window
+    established: int  # the workers that have been ready or were inherited; the others are still starting
     changed_at: float = -math.inf
     ready_deadline: float = math.inf  # for missing workers; infinite while none is missing
 
@@ -84,6 +87,7 @@ class _Pool:
             self.ready_deadline = now
         elif self.ready_deadline == math.inf or size.ready > self.size.ready:
             self.ready_deadline = now + 2 * self.limits.start_s
+        self.established = min(size.desired, max(self.established, size.ready))
         self.size = size
 
     @property
@@ -95,13 +99,27 @@ class _Pool:
 
 
 class Planner:
-    def __init__(self, profile: Profile, goals: Goals) -> None:
+    """Without ``scales_drafts``, the draft pool is taken as it is and only the verifiers are sized."""
+
+    def __init__(self, profile: Profile, goals: Goals, *, scales_drafts: bool = True) -> None:
+        self._sides = list(Side) if scales_drafts else [Side.VERIFIER]
         self._profile = profile
         self._goals = goals
         self._forecast = Forecast(profile, goals)
         self._pools: dict[Side, _Pool] = {}
         self._now = self._metrics_valid_at = self._drafts_ready_at = 0.0
-        self._saved_gpu_hours = 0.0  # starts empty, so that restarts cannot overspend
+        self._saved_gpu_hours = 0.0
+        self._restored = False
+
+    def save(self, unix_time: float) -> PlannerState | None:
+        """Return the state that a restart needs, or None before the first observation."""
+        return self._forecast.save(unix_time, self._saved_gpu_hours) if self._pools else None
+
+    def restore(self, state: PlannerState, unix_time: float) -> None:
+        """Continue from another planner's state. Call this before ``decide``."""
+        self._forecast.restore(state, unix_time)
+        self._saved_gpu_hours = state.saved_gpu_hours
+        self._restored = True
 
     def decide(self, observation: Observation) -> Decision:
         """Make the next decision. Call this about every ``interval_s``."""
@@ -117,16 +135,19 @@ class Planner:
         self._forecast.add(activity)
         recommended = self._recommend(observation)
         decision = self._constrain({Side.VERIFIER: max(1, recommended.verifiers), Side.DRAFT: recommended.drafts})
-        messages = decision.message, recommended.message, _describe(observation, activity)
+        reserve = "provisioning for recent bursts" if self._forecast.is_burst_reserve else ""
+        messages = decision.message, reserve, recommended.message, _describe(observation, activity)
         return replace(decision, message="; ".join(filter(None, messages)))
 
     def _observe(self, observation: Observation) -> None:
         now = observation.now
         if not self._pools:
             self._now = self._metrics_valid_at = self._drafts_ready_at = now
-            for side in Side:
+            for side in self._sides:
                 size = observation.pools[side]
-                self._pools[side] = _Pool(self._goals.limits(side), size, deque([(now, size.desired)]))
+                self._pools[side] = _Pool(self._goals.limits(side), size, deque([(now, size.desired)]), size.desired)
+            if not self._restored:  # pools that already exceed the budget may run for an hour before they are cut
+                self._saved_gpu_hours = max(0.0, -self._spare_gpus())
         if self._goals.gpu_hours_per_day is not None:
             hourly = self._goals.gpu_hours_per_day / 24
             unused = (hourly - self._gpus()) * (now - self._now) / 3600
@@ -154,13 +175,19 @@ class Planner:
         return Decision(Reason.FALLBACK, f"{message}; both pools have at least their fallback size")
 
     def _recommend(self, observation: Observation) -> Recommendation:
-        policy = POLICIES[self._goals.policy]
-        drafts = self._pools[Side.DRAFT]
-        inputs = PolicyInput(observation, self._forecast.demand(), self._forecast.perf_model(), drafts.limits.max)
-        ideal = policy(inputs, self._goals)
+        def recommend(min_drafts: int, max_drafts: int) -> Recommendation:
+            inputs = PolicyInput(
+                observation, self._forecast.demand(), self._forecast.perf_model(), min_drafts, max_drafts
+            )
+            return POLICIES[self._goals.policy](inputs, self._goals)
+
+        ready = observation.pools[Side.DRAFT].ready
+        if (drafts := self._pools.get(Side.DRAFT)) is None:
+            return recommend(ready, ready)
+        ideal = recommend(drafts.limits.min, drafts.limits.max)
         if drafts.ready_deadline > observation.now:
             return ideal
-        degraded = policy(replace(inputs, max_drafts=drafts.size.ready), self._goals)
+        degraded = recommend(drafts.limits.min, ready)
         return Recommendation(degraded.verifiers, ideal.drafts, f"draft workers are unavailable; {degraded.message}")
 
     def _constrain(self, recommended: Mapping[Side, int]) -> Decision:
@@ -211,7 +238,7 @@ class Planner:
         goals = self._goals
         now = self._now
         stabilised = pool.max_recommended(now - goals.scale_down_window_s)
-        size = min(stabilised, max(pool.max_recommended(now - goals.cooldown_s), pool.size.ready))
+        size = min(stabilised, max(pool.max_recommended(now - goals.cooldown_s), pool.established))
         if size >= pool.size.desired:
             last_needed_at = max(time for time, needed in pool.recommended if needed >= pool.size.desired)
             hold_s = last_needed_at + goals.scale_down_window_s + goals.interval_s - now

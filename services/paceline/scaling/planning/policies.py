@@ -23,8 +23,11 @@ from paceline.scaling.planning.signals import Demand, Observation
 from paceline.types.workers import Side
 
 # The model predicts means. Slower requests see these multiples of them.
-ITL_TAIL_FACTOR = 1.5
-TTFT_TAIL_FACTOR = 3.0
+ITL_TAIL_FACTOR = 1.15
+TTFT_TAIL_FACTOR = 1.7
+# A target is relaxed to at least these multiples of an idle cluster's latency, or it would claim every GPU.
+MIN_ITL_OVER_IDLE = 1.25
+MIN_TTFT_OVER_IDLE = 2.0
 HYSTERESIS = 1.03  # another draft pool size must be cheaper than the current one by this factor
 VERIFIER_FRACTIONS = 8  # costs are compared in eighths of a verifier, or rounding would make the draft pool flap
 MAX_ITERATIONS = 40
@@ -35,6 +38,7 @@ class PolicyInput:
     observation: Observation
     demand: Demand
     perf: PerfModel
+    min_drafts: int
     max_drafts: int  # draft workers that are obtainable
 
 
@@ -87,8 +91,9 @@ def steady_state(perf: PerfModel, demand: Demand, verifiers: float, drafts: int,
     prefill_s = prefill_steps * (overhead_s + perf.step_s(profile.step_tokens, sessions * demand.context_tokens))
     if (load := requests_per_s * prefill_s) >= 1:
         return None
-    # The queue is half that of a single server, because routers choose the least loaded verifier.
-    return SteadyState(k, cycle_s + prefill_s * (1 + 1 / (1 - load)) / 2, cycle_s / perf.tau[k])
+    # Routers choose the least loaded verifier, so queues are shorter in a larger pool.
+    num_queued = load / (1 - load) / math.sqrt(2 * verifiers)
+    return SteadyState(k, cycle_s + prefill_s * (1 + num_queued), cycle_s / perf.tau[k])
 
 
 def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
@@ -107,16 +112,16 @@ def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
         states = filter(None, (steady_state(perf, demand, verifiers, drafts, k) for k in ks))
         return min(states, key=lambda state: state.itl_s, default=SteadyState(0, math.inf, math.inf))
 
-    idle = best_state(10**6, 10**6 if inputs.max_drafts else 0)  # an unreachable target must not claim every GPU
-    ttft_s = max(goals.ttft_ms / 1e3 / TTFT_TAIL_FACTOR, 1.25 * idle.ttft_s)
-    itl_s = max(goals.itl_ms / 1e3 / ITL_TAIL_FACTOR, 1.25 * idle.itl_s)
+    idle = best_state(10**6, 10**6 if inputs.max_drafts else 0)
+    ttft_s = max(goals.ttft_ms / 1e3 / TTFT_TAIL_FACTOR, MIN_TTFT_OVER_IDLE * idle.ttft_s)
+    itl_s = max(goals.itl_ms / 1e3 / ITL_TAIL_FACTOR, MIN_ITL_OVER_IDLE * idle.itl_s)
 
     def overshoot(verifiers: float, drafts: int) -> float:
         state = best_state(verifiers, drafts)
         return max(1.0, state.ttft_s / ttft_s, state.itl_s / itl_s)
 
     def evaluate(drafts: int) -> tuple[float, float, int, int]:
-        """Return the overshoot, the cost and the two pool sizes. The smallest tuple is the best option."""
+        """Return whether a target is missed, the cost and both sizes. The smallest tuple is the best option."""
         index = bisect_left(counts, True, hi=len(counts) - 1, key=lambda count: overshoot(count / unit, drafts) <= 1)
         verifiers = counts[index] / unit
         billed = verifiers if verifiers > 2 else math.ceil(verifiers)  # with so few, rounding up dominates the cost
@@ -124,15 +129,17 @@ def joint(inputs: PolicyInput, goals: Goals) -> Recommendation:
         factor = overshoot(verifiers, drafts)
         if factor == math.inf:  # overloaded at any size, so prefer to leave the draft pool as it is
             return factor, drafts != current_drafts, math.ceil(verifiers), drafts
-        return round(factor, 1), cost / (HYSTERESIS if drafts == current_drafts else 1), math.ceil(verifiers), drafts
+        # While a target is missed, a draft worker must cut the overshoot by more than it adds to the cost.
+        cost *= factor / (HYSTERESIS if drafts == current_drafts else 1)
+        return factor > 1, cost, math.ceil(verifiers), drafts
 
     nearby = (*_geometric_range(4 * max(1, current_drafts)), current_drafts)
-    candidates = {min(max(size, goals.drafts.min), inputs.max_drafts) for size in nearby}
-    factor, _, verifiers, drafts = min(map(evaluate, candidates))
+    candidates = {min(max(size, inputs.min_drafts), inputs.max_drafts) for size in nearby}
+    missed, _, verifiers, drafts = min(map(evaluate, candidates))
     state = best_state(verifiers, drafts)
     message = (
         f"{demand.requests_per_s:.3g} requests/s ({demand.prefill_tokens:.0f} prefill + {demand.output_tokens:.0f}"
-        f" output tokens) need {'more than ' if factor > 1 else ''}{verifiers} verifiers + {drafts} draft workers;"
+        f" output tokens) need {'more than ' if missed else ''}{verifiers} verifiers + {drafts} draft workers;"
         f" predicted TTFT {1e3 * state.ttft_s:.0f} ms, ITL {1e3 * state.itl_s:.0f} ms,"
         f" K {state.k}, accepted length {perf.tau[state.k]:.2f}"
     )

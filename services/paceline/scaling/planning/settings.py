@@ -71,21 +71,26 @@ class Goals(StrictConfig):
     """Target time to first token."""
     itl_ms: float = Field(75.0, gt=0)
     """Target inter-token latency, averaged over a request."""
-    headroom: float = Field(1.8, ge=0.5, le=10)
+    headroom: float = Field(1.3, ge=0.5, le=10)
     """The `joint` policy provisions for this multiple of the forecast load."""
+    burst_quantile: float = Field(0.85, ge=0, le=1)
+    """The `joint` policy keeps workers in reserve for bursts that rise faster than workers start: enough to have served
+    this fraction of the requests in `burst_window_s`. 0 keeps no reserve."""
+    burst_window_s: float = Field(3600.0, gt=0)
+    """How long a burst is remembered, up to 4,096 intervals."""
     threshold: float = Field(0.3, gt=0, le=1)
     """The `threshold` policy's target utilisation of verifier concurrency slots and of draft worker time."""
     verifiers: PoolLimits = PoolLimits()
     drafts: PoolLimits = PoolLimits()
     interval_s: float = Field(10.0, gt=0)
-    """Time between decisions. Load is averaged over about six intervals."""
+    """Time between decisions."""
     cooldown_s: float = Field(30.0, ge=0)
     """Minimum time between changes to a pool. A scale-up by at least two workers and 10 % is exempt."""
     scale_down_window_s: float = Field(120.0, ge=0)
     """Stabilisation window: a pool shrinks only to the largest size recommended within this time."""
     metrics_timeout_s: float = Field(600.0, gt=0)
     """How long pool sizes are held while metrics are missing or implausible, before `fallback` applies."""
-    probe_s: float = Field(300.0, gt=0)
+    probe_s: float = Field(120.0, gt=0)
     """After this long without draft workers, one is started to test whether speculation pays off again."""
     gpu_hours_per_day: float | None = Field(None, gt=0)
     """GPU budget. It accrues evenly, and half a day's worth can be saved for peaks. Pools always keep their `min`."""

@@ -7,14 +7,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 
 from paceline.rounds.cost import Ema
+from paceline.scaling.planning.arrivals import ArrivalForecast, Interval
 from paceline.scaling.planning.settings import Goals, PerfModel, Profile
+from paceline.scaling.planning.state import PlannerState
 from paceline.types.workers import Side
 
-RATE_WEIGHT = 1 / 6  # of one interval in the moving average of the arrival rate
-SLOW_WEIGHT = 1 / 12  # likewise for request lengths and the trend's baseline
-CHANGE_SIGMAS = 3.0  # a larger deviation in arrivals means that the load has changed, and its history is discarded
-MIN_EVALUATED_TOKENS = 20  # per interval, to update the acceptance rate
+TOTALS_DECAY = 1 / 12  # per interval at the provisioned rate, of the totals that give the mean request
+BACKLOG_DECAY = 1 / 6  # per interval, of the arrivals that may still be queued
+ACCEPTANCE_PRIOR_TOKENS = 100  # an interval with fewer evaluated draft tokens moves the acceptance rate little
 MAX_UTILISATION = 1.5  # above 1 because a step is counted in the interval in which it ends
+_REQUEST_FIELDS = ("started", "finished", "prompt_tokens", "output_tokens", "rounds", "verified_tokens", "step_tokens")
 
 
 @dataclass(slots=True)
@@ -101,36 +103,56 @@ class Forecast:
         self._profile = profile
         self._goals = goals
         self._acceptance: float | None = None  # of a draft token whose predecessors were accepted
-        self._rate = self._slow_rate = 0.0  # requests per second
+        self._arrivals = ArrivalForecast(goals)
+        self._burst_rate = 0.0
         self._backlog = self._recent_arrivals = 0.0  # requests
-        self._intervals_since_change = 0
-        self._means = {field.name: Ema(SLOW_WEIGHT) for field in fields(Activity)}
+        self._totals = dict.fromkeys(_REQUEST_FIELDS, 0.0)
         self._step_slowdown = Ema()
         self._draft_slowdown = Ema()
 
+    @property
+    def is_burst_reserve(self) -> bool:
+        """Whether the demand comes from earlier bursts rather than from the current load."""
+        return self._burst_rate > self._current_rate()
+
     def add(self, activity: Activity) -> None:
         """Record an interval that has passed ``validate_metrics``."""
-        self._update_rate(activity)
+        self._arrivals.add(activity.arrived, activity.duration_s)
+        self._burst_rate = self._arrivals.burst_rate()
+        # The few requests between bursts must not displace what is known about those in the bursts.
+        provisioned = max(self._burst_rate, self._arrivals.current_rate) * activity.duration_s
+        kept = 1 - TOTALS_DECAY * min(1.0, ratio(activity.arrived, provisioned))
         if activity.output_tokens:
-            for name, mean in self._means.items():
-                mean.add(getattr(activity, name))
-        if activity.evaluated_tokens >= MIN_EVALUATED_TOKENS:
-            acceptance = activity.accepted_tokens / activity.evaluated_tokens
-            self._acceptance = acceptance if self._acceptance is None else (acceptance + self._acceptance) / 2
+            self._totals = {name: kept * total + getattr(activity, name) for name, total in self._totals.items()}
+        if evaluated := activity.evaluated_tokens:
+            acceptance = activity.accepted_tokens / evaluated
+            previous = self._profile.acceptance[0] if self._acceptance is None else self._acceptance
+            self._acceptance = (
+                previous + (acceptance - previous) * evaluated / (evaluated + ACCEPTANCE_PRIOR_TOKENS) / 2
+            )
         # A gauge may keep counting aborted requests, so the backlog is capped at the number of recent arrivals.
-        self._recent_arrivals = (1 - RATE_WEIGHT) * self._recent_arrivals + activity.arrived
+        self._recent_arrivals = (1 - BACKLOG_DECAY) * self._recent_arrivals + activity.arrived
         # Most of the backlog waits inside verifiers, where it counts as running. Little's law gives its size.
         excess_ttft_s = ratio(activity.ttft_sum_s, activity.started) - self._goals.ttft_ms / 2e3
-        self._backlog = min(max(activity.waiting, self._rate * excess_ttft_s), self._recent_arrivals)
+        self._backlog = min(max(activity.waiting, self._arrivals.current_rate * excess_ttft_s), self._recent_arrivals)
         self._update_slowdowns(activity)
 
-    def _update_rate(self, activity: Activity) -> None:
-        expected = self._rate * activity.duration_s
-        # Real arrivals vary more than a Poisson process, by about a tenth of their number.
-        changed = abs(activity.arrived - expected) > CHANGE_SIGMAS * math.sqrt(1 + expected + (expected / 10) ** 2)
-        age = self._intervals_since_change = 1 if changed else self._intervals_since_change + 1
-        self._rate += max(RATE_WEIGHT, 1 / age) * (activity.arrived / activity.duration_s - self._rate)
-        self._slow_rate += (1 if age < 1 / RATE_WEIGHT else SLOW_WEIGHT) * (self._rate - self._slow_rate)
+    def save(self, unix_time: float, saved_gpu_hours: float) -> PlannerState:
+        history = tuple((round(age), round(requests), round(rate, 3)) for age, requests, rate in self._arrivals.history)
+        return PlannerState(
+            time=unix_time,
+            saved_gpu_hours=saved_gpu_hours,
+            history=history,
+            totals=self._totals,
+            acceptance=self._acceptance,
+        )
+
+    def restore(self, state: PlannerState, unix_time: float) -> None:
+        self._arrivals.history = [Interval(*interval) for interval in state.history]
+        self._arrivals.advance(max(0.0, unix_time - state.time))
+        if self._arrivals.history:  # otherwise the state is too old to describe today's traffic
+            self._totals = {name: state.totals.get(name, 0.0) for name in self._totals}
+            self._acceptance = state.acceptance
 
     def _update_slowdowns(self, activity: Activity) -> None:
         nominal = PerfModel(self._profile)
@@ -142,15 +164,17 @@ class Forecast:
             run_s = nominal.draft_s(activity.verified_tokens / activity.rounds, activity.rounds / activity.draft_runs)
             self._draft_slowdown.add(ratio(activity.draft_s / activity.draft_runs, run_s))
 
+    def _current_rate(self) -> float:
+        """Return the forecast rate, plus what clears the backlog within one start-up time."""
+        rate = self._arrivals.current_rate
+        return rate + min(rate, self._backlog / self._goals.verifiers.start_s)
+
     def demand(self) -> Demand:
-        """Predict demand one verifier start-up time ahead (Brown's linear trend), including the backlog."""
-        horizon_s = self._goals.verifiers.start_s
-        lag_s = self._goals.interval_s / SLOW_WEIGHT
-        rate = self._rate + max(0.0, self._rate - self._slow_rate) * horizon_s / lag_s + self._backlog / horizon_s
-        mean = Activity(**{name: average.get(0.0) for name, average in self._means.items()})
-        prefill = ratio(max(0.0, mean.step_tokens - mean.rounds - mean.verified_tokens), mean.started)
-        output = ratio(2 * mean.output_tokens, mean.started + mean.finished)
-        return Demand(rate, prefill, output, max(prefill, ratio(mean.prompt_tokens, mean.finished)) + output / 2)
+        totals = Activity(**self._totals)
+        prefill = ratio(max(0.0, totals.step_tokens - totals.rounds - totals.verified_tokens), totals.started)
+        output = ratio(2 * totals.output_tokens, totals.started + totals.finished)
+        context = max(prefill, ratio(totals.prompt_tokens, totals.finished)) + output / 2
+        return Demand(max(self._burst_rate, self._current_rate()), prefill, output, context)
 
     def perf_model(self) -> PerfModel:
         """Return the profile, corrected by the measured speed and acceptance rate."""

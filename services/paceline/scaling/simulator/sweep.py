@@ -12,6 +12,7 @@ from pydantic import Field
 
 from paceline.config.aliases import rename_overrides
 from paceline.config.loading import parse, set_nested
+from paceline.scaling.planning.settings import PoolLimits
 from paceline.scaling.simulator.scenario import Scenario
 from paceline.scaling.simulator.simulation import SimulationResult
 from paceline.types.errors import InvalidRequest
@@ -50,18 +51,21 @@ class Sweep(Scenario):
         return min(good, key=lambda name: results[name].gpu_hours * (results[name].scenario.price or 1), default=None)
 
 
-def helm_values(scenario: Scenario) -> dict[str, Any]:
+def helm_values(scenario: Scenario, verifier_pool: str = "main", draft_pool: str = "main") -> dict[str, Any]:
     """Return Helm values with the simulated pool sizes or autoscaler. Models and devices are left to other files."""
     profile = scenario.profile
     goals = scenario.goals
-    values: dict[str, Any] = {}
-    pools = {"verifiers": (scenario.verifiers, goals.verifiers), "drafts": (scenario.drafts, goals.drafts)}
-    for name, (size, limits) in pools.items():
+
+    def scaling(size: int, limits: PoolLimits) -> dict[str, Any]:
         scaled = {"owner": "autoscaler", "min": limits.min, "max": max(1, limits.max)}
-        values[name] = {"main": {"scaling": scaled if scenario.autoscale else {"owner": "fixed", "replicas": size}}}
-    values["verifiers"]["main"]["config"] = profile.model_dump(include={"step_tokens", "max_sessions"})
+        return {"scaling": scaled if scenario.autoscale else {"owner": "fixed", "replicas": size}}
+
     max_sessions = profile.max_sessions * (goals.verifiers.max if scenario.autoscale else scenario.verifiers)
-    values["drafts"]["main"]["config"] = {"max_sessions": max_sessions}
+    verifier_config = profile.model_dump(include={"step_tokens", "max_sessions"})
+    values: dict[str, Any] = {
+        "verifiers": {verifier_pool: scaling(scenario.verifiers, goals.verifiers) | {"config": verifier_config}},
+        "drafts": {draft_pool: scaling(scenario.drafts, goals.drafts) | {"config": {"max_sessions": max_sessions}}},
+    }
     values["router"] = {"config": {"default_draft_tokens": profile.k, "max_sessions": max_sessions}}
     if scenario.autoscale:
         values["autoscaler"] = {"config": scenario.model_dump(mode="json", include={"profile", "goals"})}

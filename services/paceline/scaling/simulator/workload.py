@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import csv
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
 
 import numpy as np
@@ -12,12 +10,11 @@ from numpy.typing import NDArray
 from pydantic import Field, NonNegativeFloat
 
 from paceline.config.base import StrictConfig
+from paceline.scaling.simulator.traces import read_trace
 from paceline.types.errors import InvalidRequest
 
 MAX_REQUESTS = 20_000_000
-MAX_TOKENS = 1 << 20
 SPREAD_S = 30.0  # the copies of a scaled-up request arrive within this window
-_COLUMNS = f"a time (ISO 8601 or seconds), prompt tokens and output tokens, up to {MAX_TOKENS}"
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
@@ -27,7 +24,8 @@ class Workload(StrictConfig):
     """The requests sent to the cluster."""
 
     trace: str = ""
-    """CSV file of time, prompt tokens and output tokens, with or without a header. Empty means Poisson arrivals."""
+    """CSV file of time, prompt tokens and output tokens, with or without a header, or JSON lines in Mooncake's format.
+    Empty means Poisson arrivals."""
     rate: float = Field(5.0, gt=0)
     """Requests per second, if there is no trace."""
     prompt_tokens: int = Field(1000, ge=1, le=100_000)
@@ -93,31 +91,3 @@ def _check_request_count(requests: float) -> None:
     if requests > MAX_REQUESTS:
         hint = "for a larger load, use fewer requests with workload.scale and `fluid: true`"
         raise InvalidRequest("workload", expected=f"at most {MAX_REQUESTS} requests", got=int(requests), hint=hint)
-
-
-def read_trace(path: Path) -> tuple[Floats, Integers, Integers]:
-    """Return seconds since the first request, prompt tokens and output tokens. Raises InvalidRequest for a bad line."""
-    try:
-        lines = path.read_text(encoding="utf-8-sig").splitlines()
-    except (OSError, UnicodeError) as error:
-        raise InvalidRequest("workload.trace", expected="a UTF-8 CSV file", got=str(path), hint=str(error)) from error
-    rows = []
-    delimiter = max(",;\t", key="".join(lines[:1]).count)
-    for number, cells in enumerate(csv.reader(lines, delimiter=delimiter), 1):
-        header = number == 1 and not any(cell.strip().isdecimal() for cell in cells)
-        try:
-            if "".join(cells).strip() and not header:
-                rows.append(_parse_row(*map(str.strip, cells[:3])))
-        except (ValueError, TypeError):
-            raise InvalidRequest(f"{path.name}, line {number}", expected=_COLUMNS, got=delimiter.join(cells)) from None
-    if not rows:
-        raise InvalidRequest("workload.trace", expected=f"lines of {_COLUMNS}", got=f"none in {path}")
-    times, prompt_tokens, output_tokens = np.array(sorted(rows)).T
-    return times - times[0], prompt_tokens.astype(np.int64), output_tokens.astype(np.int64)
-
-
-def _parse_row(time: str, prompt: str, output: str) -> tuple[float, int, int]:
-    seconds = datetime.fromisoformat(time).timestamp() if ":" in time else float(time.replace(",", "."))
-    if not (np.isfinite(seconds) and all(0 <= int(tokens) <= MAX_TOKENS for tokens in (prompt, output))):
-        raise ValueError(time)
-    return seconds, max(1, int(prompt)), max(1, int(output))
