@@ -1,0 +1,68 @@
+"""The scenarios on which autoscalers are compared."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from paceline.scaling.simulator.scenario import Scenario
+from paceline.scaling.simulator.traces import read_trace
+from paceline.scaling.simulator.workload import Arrivals
+
+from bench.scaling.baselines import MAX_WORKERS
+from bench.scaling.bursts import Bursts
+
+HALF_HOUR_S = 1740  # half of an hour's trace, whose last minutes may be missing
+SLOW_DAY_S = 7200
+REPORTED_SEEDS, TUNING_SEEDS = (1, 2), (100, 101)
+GOALS = {"verifiers": {"max": MAX_WORKERS}, "drafts": {"min": 0, "max": MAX_WORKERS, "gpus": 0.25, "start_s": 60}}
+SPIKE = [(600, 1), (610, 3), (900, 3), (910, 1)]
+BURSTS = {
+    "equal bursts": Bursts((10, 25), (120, 360), 0.0, 50, prompt_tokens=1000, output_tokens=200),
+    "uneven bursts": Bursts((15, 60), (60, 300), 0.7, 60, prompt_tokens=2000, output_tokens=30),
+    "long bursts": Bursts((45, 90), (420, 900), 0.3, 50, prompt_tokens=1000, output_tokens=200),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    name: str
+    scenario: Scenario
+    arrivals: Arrivals | None = None  # replace the scenario's workload
+    is_daily: bool = False
+
+
+def cases(traces: Sequence[Path], *, tuning: bool, num_seeds: int) -> Iterator[Case]:
+    """Raises InvalidRequest for an unreadable trace."""
+    seeds = (TUNING_SEEDS if tuning else REPORTED_SEEDS)[:num_seeds]
+    slow_day = {"rate": 10, "duration_s": SLOW_DAY_S, "shape": _daily_cycle(SLOW_DAY_S)}
+    yield Case("a day in two hours", _scenario(seeds[0], slow_day), is_daily=True)
+    hour = next((trace for trace in traces if read_trace(trace)[0][-1] >= 1.9 * HALF_HOUR_S), None)
+    yield from _variations(hour, seed=0 if tuning else 1, start_s=0 if tuning else HALF_HOUR_S)
+    for trace in traces:
+        yield Case(f"all of {trace.name}", _scenario(seeds[0], {"trace": str(trace)}))
+    for name, bursts in BURSTS.items():
+        yield from (Case(f"{name}, seed {seed}", _scenario(seed, {}), bursts.arrivals(seed)) for seed in seeds)
+
+
+def _variations(trace: Path | None, seed: int, start_s: float) -> Iterator[Case]:
+    load = {"trace": str(trace or ""), "start_s": start_s, "duration_s": HALF_HOUR_S, "scale": 2}
+    incident = {"from_s": 400, "until_s": 1000}
+    yield Case("unmodified load", _scenario(seed, load))
+    yield Case("a day in half an hour", _scenario(seed, load | {"shape": _daily_cycle(HALF_HOUR_S)}), is_daily=True)
+    yield Case("a spike, 3 times for 5 minutes", _scenario(seed, load | {"shape": SPIKE}))
+    yield Case("acceptance 0.1 for 10 minutes", _scenario(seed, load, incident | {"acceptance": 0.1}))
+    yield Case("no draft pool for 10 minutes", _scenario(seed, load, incident | {"drafts_down": True}))
+
+
+def _daily_cycle(day_s: float) -> list[tuple[float, float]]:
+    return [(day_s * hour / 24, 1 + 0.7 * math.sin(2 * math.pi * hour / 24)) for hour in range(25)]
+
+
+def _scenario(seed: int, workload: dict[str, Any], *incidents: dict[str, Any]) -> Scenario:
+    return Scenario.model_validate(
+        {"workload": workload, "goals": GOALS, "verifiers": 6, "drafts": 1, "incidents": incidents, "seed": seed}
+    )
