@@ -81,7 +81,7 @@ class Autoscaler:
     def saved_state(self) -> str | None:
         """Return what the next autoscaler should start from, or None while the stored state is still the latest."""
         state = self._planner.save(self._unix_time())
-        return state and state.model_dump_json()
+        return None if state is None else state.model_dump_json()
 
     async def run_once(self) -> Decision | None:
         """Return the decision, or None if this replica is not the leader."""
