@@ -9,7 +9,8 @@ starts with 6 verifiers and 1 draft worker. Paceline uses its defaults throughou
 - a daily cycle of Poisson arrivals in two hours;
 - an hour each of generated bursts that peak at 10 to 20 times the mean, with gaps of minutes.
 
-The defaults were tuned on the first half hour of the Azure conversation trace and on other seeds (--tuning).
+The defaults were tuned on the first half hour of the Azure conversation trace and on other seeds (--tuning). Earlier
+defaults have been run on the second half hour and on the Mooncake trace, so those are not clean hold-outs.
 
 The baselines are chosen for each scenario with hindsight:
 
@@ -17,7 +18,7 @@ The baselines are chosen for each scenario with hindsight:
 - HPA: Kubernetes' algorithm and defaults, scaling verifiers by requests without a first token and draft workers by
   busy time. The best setting attains most at no more cost than Paceline; if all cost more, it is the cheapest. The
   queue target's grid grows until that setting lies inside. A busy target of 1 already keeps the draft pool minimal.
-  Also shown is the cheapest setting that attains as much as Paceline.
+  Also shown is the cheapest setting that attains as much as Paceline, or else the one that attains most.
 - KEDA: the same algorithm, with both pools scaled by requests in flight.
 - Dynamo: its planner's published latency thresholds. It adds a verifier above 40 % KV usage or a tenth of a context of
   queued prompts, and removes one below 10 % usage. It has no draft pool, so that pool keeps its size.
@@ -53,6 +54,7 @@ MAX_DEFICIT_POINTS = 1.0
 MAX_COST_RATIO, MAX_DAILY_COST_RATIO = 1.15, 0.75
 HPA_QUEUE_TARGETS = (0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 5.0)
 MAX_GRID_EXTENSIONS = 6  # each by a factor of 3, which reaches targets at which an HPA never or always scales up
+MIN_QUEUE_TARGET = 0.03  # at which one queued request already asks for every verifier
 KEDA_TARGETS = (12, 20)  # requests in flight per verifier; a draft worker takes 16 times as many
 
 
@@ -107,7 +109,8 @@ def search_hpa(run: Callable[[float, float], Result], ours: Result) -> tuple[lis
         return min(ties, key=lambda index: abs(2 * index - len(targets) + 1))
 
     for _ in range(MAX_GRID_EXTENSIONS):
-        if best_index() == 0:
+        matched = any(run(target, 1.0).attainment >= ours.attainment for target in targets)
+        if best_index() == 0 or (not matched and targets[0] > MIN_QUEUE_TARGET):
             targets.insert(0, targets[0] / 3)
         elif best_index() == len(targets) - 1:
             targets.append(targets[-1] * 3)

@@ -17,7 +17,7 @@ from bench.scaling.bursts import Bursts
 
 HALF_HOUR_S = 1740  # half of an hour's trace, whose last minutes may be missing
 SLOW_DAY_S = 7200
-REPORTED_SEEDS, TUNING_SEEDS = (1, 2), (100, 101)
+REPORTED_SEEDS, TUNING_SEEDS = (3, 4), (100, 101)
 GOALS = {"verifiers": {"max": MAX_WORKERS}, "drafts": {"min": 0, "max": MAX_WORKERS, "gpus": 0.25, "start_s": 60}}
 SPIKE = [(600, 1), (610, 3), (900, 3), (910, 1)]
 BURSTS = {

@@ -123,17 +123,16 @@ async def cluster(tmp_path: Path) -> AsyncIterator[FakeCluster]:
 
 async def test_pools_grow_at_once_and_shrink_when_load_has_settled(cluster: FakeCluster) -> None:
     cluster.rate = 20
-    assert await cluster.run(40) == ["load", "steady"]  # the rate is averaged over three intervals
-    assert cluster.size() >= 9
-    _, _, event, *_ = cluster.api.objects["events"].values()
+    assert (await cluster.run(10), cluster.size() >= 7) == (["load"], True)
+    _, _, event = cluster.api.objects["events"].values()
     assert (event["reason"], event["message"]) == ("Load", str(cluster.decisions[0][1]))
-    await cluster.run(100)
+    assert ((await cluster.run(130))[-1], cluster.size() >= 9) == ("steady", True)
     cluster.rate = 5
     assert (await cluster.run(130))[:2] == ["settling", "load"]
     (since, held), changed = cluster.decisions[0], next(at for at, entry in cluster.decisions if entry.change)
     assert changed == since + held.hold_s
     assert ((await cluster.run(70))[-1], cluster.size()) == ("steady", 3)
-    assert 'decisions_total{reason="load"} 5' in cluster.scaler.render_metrics()
+    assert 'decisions_total{reason="load"} 4' in cluster.scaler.render_metrics()
 
 
 async def test_unprofitable_draft_workers_scale_to_zero_and_back(cluster: FakeCluster) -> None:

@@ -52,6 +52,10 @@ def test_the_reserve_follows_recurring_bursts_and_ignores_a_rare_larger_one() ->
     assert forecast_after(rates, burst_quantile=0).burst_rate() == 0
 
 
+def test_a_burst_of_one_interval_is_not_averaged_away() -> None:
+    assert forecast_after(([0] * 20 + [28]) * 5).burst_rate() == pytest.approx(280 / (10 + 4))
+
+
 def test_the_reserve_ends_with_the_window() -> None:
     assert [forecast_after(burst(30) + [0] * idle).burst_rate() for idle in (350, 360)] == [30, 0]
 

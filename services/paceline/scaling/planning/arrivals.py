@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from paceline.scaling.planning.settings import Goals
 
-SMOOTHING = 1 / 3  # of the start-up time: rates are averaged over this long, because queues absorb shorter peaks
+SMOOTHING = 1 / 3  # of the start-up time: rates are averaged over this long
+QUEUE_TTFTS = 2.0  # a shorter peak counts as if queues spread it over this many more TTFT targets
 TREND_LAG = 4 / 3  # of the start-up time: the time constant of the average against which growth is measured
 BURST_FACTOR = 1.5
 NOISE_SIGMAS = 3.0  # of a Poisson process
@@ -37,13 +38,14 @@ class ArrivalForecast:
         self._recent_rates: deque[float] = deque(maxlen=max(1, round(SMOOTHING * start_intervals)))
         self._recent_forecasts: deque[float] = deque(maxlen=math.ceil(start_intervals))
         self._trend_weight = min(1.0, 1 / (TREND_LAG * start_intervals))
+        self._queue_s = QUEUE_TTFTS * goals.ttft_ms / 1e3
         self._slow_rate = 0.0
         self._num_intervals = 0
 
     def add(self, requests: float, duration_s: float) -> None:
         self._num_intervals += 1
         self._recent_rates.append(requests / duration_s)
-        rate = sum(self._recent_rates) / len(self._recent_rates)
+        rate = max(sum(self._recent_rates) / len(self._recent_rates), requests / (duration_s + self._queue_s))
         # Only workers that were wanted throughout the last start-up time are ready now.
         expected = min(self._recent_forecasts, default=math.inf) * duration_s
         is_burst = requests > BURST_FACTOR * expected + NOISE_SIGMAS * math.sqrt(1 + expected)
