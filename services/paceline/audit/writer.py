@@ -1,7 +1,8 @@
 """Write the audit log off the event loop, but before the recorded tokens are sent to the client.
 
     append ─▶ pending ─▶ writer thread: hash chain, write(2) ─▶ callers waiting in ``written`` continue
-    every fsync_s ─▶ maintenance thread: fsync, then anchor; apply retention, note other routers' files
+    every fsync_s ─▶ maintenance thread: fsync, then anchor
+    after a rotation, or every minute ─▶ clean-up thread: compress, apply retention; note other routers' files
 
 All pending records go into one write, so a batch of rounds costs one system call. Written records survive a router
 crash, and synced ones a machine crash. A failed write is truncated and retried, so the chain has no torn line. Routers
@@ -26,11 +27,10 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from paceline.audit import index
+from paceline.audit import index, retention
 from paceline.audit.anchors import ANCHOR, anchor_folder, append_anchor
 from paceline.audit.chain import FORMAT_VERSION, LOG, NAME, ChainHead, list_log_files, open_private
 from paceline.audit.records import Record
-from paceline.audit.retention import DAY_S, clean_up
 from paceline.config.router import AuditConfig
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.errors import InvalidRequest
@@ -137,8 +137,15 @@ class AuditWriter:
         header: the first record of every file.
     """
 
-    def __init__(self, config: AuditConfig, header: Record, write: Write = os.pwrite) -> None:
+    def __init__(
+        self,
+        config: AuditConfig,
+        header: Record,
+        write: Write = os.pwrite,
+        clean_up: Callable[[AuditConfig, float], None] = retention.clean_up,
+    ) -> None:
         prepare(config)
+        self._clean_up = clean_up
         self.appended = self.done = self.dropped = 0  # Cumulative record counts.
         self.lost_through = 0  # Records up to this count may have been in a file that was displaced.
         self._config = config
@@ -157,10 +164,12 @@ class AuditWriter:
         self._files: deque[_File] = deque()  # Unsealed files; the last one is being written.
         self._named: set[str] = set()  # Files that this router's log already names.
         self._cleaned_at = -CLEANUP_INTERVAL_S
-        self._writer_thread, self._maintenance_thread = (
-            ThreadPoolExecutor(1, f"audit {name}") for name in ("writer", "keeper")
+        self._cleanup_due = asyncio.Event()
+        self._writer_thread, self._maintenance_thread, self._cleanup_thread = (
+            ThreadPoolExecutor(1, f"audit {name}") for name in ("writer", "maintenance", "clean-up")
         )
-        self._tasks = [asyncio.create_task(self._write_loop()), asyncio.create_task(self._maintenance_loop())]
+        self._write_task = asyncio.create_task(self._write_loop())
+        self._upkeep_tasks = [asyncio.create_task(self._maintenance_loop()), asyncio.create_task(self._cleanup_loop())]
 
     @property
     def full(self) -> bool:
@@ -230,19 +239,24 @@ class AuditWriter:
 
     async def close(self, timeout_s: float = CLOSE_S) -> None:
         """Write pending records and seal the file. After the timeout, give up and leave it unsealed."""
-        self._tasks[1].cancel()
+        for task in self._upkeep_tasks:
+            task.cancel()
+        deadline = asyncio.get_running_loop().time() + timeout_s
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout_at(deadline):
                 await self._name_other_files()
                 while self.done < self.appended or self._writing_since is not None:
                     await self._wrote.wait()
-                self._tasks[0].cancel()
+                self._write_task.cancel()
                 await asyncio.wrap_future(self._maintenance_thread.submit(self._seal, 0))
         except OSError as error:
             log.error("audit: failed to seal the log, %d records lost: %r", self.appended - self.done, error)
-        self._tasks[0].cancel()
+        self._write_task.cancel()
         self._writer_thread.submit(self._release)
-        for thread in (self._writer_thread, self._maintenance_thread):
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):  # Let a compression finish.
+                await asyncio.wrap_future(self._cleanup_thread.submit(lambda: None))
+        for thread in (self._writer_thread, self._maintenance_thread, self._cleanup_thread):
             thread.shutdown(wait=False)
 
     async def _write_loop(self) -> None:
@@ -270,8 +284,15 @@ class AuditWriter:
             await self._run_in_thread(self._maintenance_thread, self._sync)
             if rotated or time.monotonic() > self._cleaned_at + CLEANUP_INTERVAL_S:
                 self._cleaned_at = time.monotonic()
-                await self._run_in_thread(self._maintenance_thread, clean_up, self._config, time.time())
-                await self._name_other_files()
+                self._cleanup_due.set()
+
+    async def _cleanup_loop(self) -> None:
+        """Compressing and indexing a file takes seconds, which must not delay fsyncs and anchors."""
+        while True:
+            await self._cleanup_due.wait()
+            self._cleanup_due.clear()
+            await self._run_in_thread(self._cleanup_thread, self._clean_up, self._config, time.time())
+            await self._name_other_files()
 
     async def _name_other_files(self) -> None:
         if not self._files:
@@ -310,7 +331,7 @@ class AuditWriter:
             self._files.append(_File(self._folder, self._anchors, self._header))
         file = self._files[-1]
         full = limit_size and file.size >= self._config.file_bytes
-        if file.displaced or full or time.monotonic() > file.opened_at + DAY_S:
+        if file.displaced or full or time.monotonic() > file.opened_at + retention.DAY_S:
             try:
                 self._files.append(_File(self._folder, self._anchors, self._header | {"previous": file.link()}))
             except OSError as error:

@@ -128,7 +128,7 @@ async def test_files_are_rotated_compressed_and_deleted_except_the_open_one(tmp_
     await until(lambda: [path.suffix for path in list_log_files(tmp_path).values()] == [".zst"] * 3 + [".log"])
     names = list(list_log_files(tmp_path))
     await asyncio.wrap_future(
-        writer._maintenance_thread.submit(clean_up, config.model_copy(update={"retention_bytes": 1}), time.time())
+        writer._cleanup_thread.submit(clean_up, config.model_copy(update={"retention_bytes": 1}), time.time())
     )
     assert list(list_log_files(tmp_path)) == names[2:]
     clean_up(config, time.time() + 191 * DAY_S)

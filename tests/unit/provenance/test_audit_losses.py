@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import shutil
+import threading
 import time
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from paceline.audit.anchors import append_anchor, append_expired, read_anchors, 
 from paceline.audit.chain import ChainHead, is_being_written, list_log_files
 from paceline.audit.retention import DAY_S, clean_up
 from paceline.audit.verification import verify
+from paceline.audit.writer import AuditWriter
 from paceline.config.router import AuditConfig
 from paceline.types.errors import Unavailable
 
@@ -176,3 +178,21 @@ async def test_a_log_of_format_version_1_verifies_beside_a_new_one(tmp_path):
     (tmp_path / f"{name}.log").write_bytes(lines)
     (tmp_path / f"anchors/{name}.anchor").write_bytes(b"format_version 1\n%b 1 sealed\n" % head.digest)
     assert (statuses(tmp_path), findings(tmp_path)) == (["intact"] * 4, [])
+
+
+async def test_anchors_advance_during_a_slow_clean_up(tmp_path):
+    started, finish = threading.Event(), threading.Event()
+
+    def slow_clean_up(config, now):
+        started.set()
+        finish.wait(FOREVER_S)
+
+    writer = AuditWriter(AuditConfig(folder=str(tmp_path), fsync_s=0.01), {}, clean_up=slow_clean_up)
+    try:
+        await until(started.is_set, "the clean-up")
+        await write(writer)
+        [name] = list_log_files(tmp_path)
+        await until(lambda: 2 in read_anchors(tmp_path / "anchors", name).hashes, "the record's anchor")
+    finally:
+        finish.set()
+        await writer.close()
