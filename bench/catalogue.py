@@ -48,7 +48,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "segments": Run("bench.cache.segments", "Crash recovery of the disk tier"),
     },
     "Scaling": {
-        "autoscale": Run("bench.scaling.autoscale", "SLO attainment and GPU-hours against an HPA, simulated"),
+        "autoscale": Run("bench.scaling.autoscale", "SLO attainment and GPU-hours against fixed pools and an HPA"),
         "simulator": Run("bench.scaling.simulator", "Accuracy and speed of the cluster simulator"),
     },
     "Acceptance": {

@@ -73,6 +73,7 @@ CONFIG = AutoscalerConfig.model_validate(
         "profile": {"step_ms": [(1, 61), (256, 316)], "context_ms": 0, "step_tokens": 256, "max_sessions": 8},
         "goals": {
             "itl_ms": 150,
+            "headroom": 1.8,  # with less, one verifier serves the low load without drafts, so they need not return
             "interval_s": 3,
             "cooldown_s": 6,
             "scale_down_window_s": 15,
