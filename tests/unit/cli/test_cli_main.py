@@ -185,7 +185,7 @@ def test_options_match_the_parameters_of_their_commands() -> None:
         assert command.callback is not None
         names = {str(param.name) for param in command.params if param.expose_value}
         signature = inspect.signature(command.callback)
-        if "credentials" in signature.parameters:  # tls_options turns four options into this argument
-            names ^= {"tls", "ca_file", "cert_file", "key_file", "credentials"}
+        if "tls" in signature.parameters:  # tls_options merges three more options into this argument
+            names ^= {"ca_file", "cert_file", "key_file"}
         signature.bind(**dict.fromkeys(names, 0))
         pending += command.commands.values() if isinstance(command, click.Group) else ()
