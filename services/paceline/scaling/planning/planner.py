@@ -14,7 +14,7 @@ scale-ups come first. When a recommendation is held back, the decision gives the
     budget          the GPU budget does not cover the change       one interval; it is checked again each time
 
 Starting workers count as capacity. If load falls, they are cancelled without waiting for the scale-down window. Workers
-that were there at the first observation never are, even if they are not ready.
+that existed at the first observation always get the whole window, even if they are not ready.
 Unschedulable draft workers stay requested, but the plan assumes their absence and adds verifiers to compensate.
 """
 
@@ -175,10 +175,10 @@ class Planner:
         return Decision(Reason.FALLBACK, f"{message}; both pools have at least their fallback size")
 
     def _recommend(self, observation: Observation) -> Recommendation:
+        demand, perf = self._forecast.demand(), self._forecast.perf_model()
+
         def recommend(min_drafts: int, max_drafts: int) -> Recommendation:
-            inputs = PolicyInput(
-                observation, self._forecast.demand(), self._forecast.perf_model(), min_drafts, max_drafts
-            )
+            inputs = PolicyInput(observation, demand, perf, min_drafts, max_drafts)
             return POLICIES[self._goals.policy](inputs, self._goals)
 
         ready = observation.pools[Side.DRAFT].ready
