@@ -39,3 +39,28 @@ def test_fused_step_samples_the_same_tokens(dtype, weights):
 
 def test_torch_backend_has_no_fused_step():
     assert tiny_engine(configs()["llama"], native=False).draft_stepper(8) is None
+
+
+@pytest.mark.parametrize("native", [True, False], ids=["cpu", "torch"])
+@pytest.mark.parametrize("length", [5, 16, 37])
+def test_a_fork_has_the_logits_of_its_text_and_leaves_its_parent_alone(native, length):
+    engine = tiny_engine(configs()["llama"], native=native)
+    text = tuple(random_tokens(1, 40))
+
+    def logits(name, start, tokens):
+        return engine.forward(plan(Slice(name, start, tokens, 1, GREEDY, 1)))
+
+    for name in ("parent", "reference"):
+        assert engine.reserve(name, 48)
+    logits("parent", 0, text)
+    held = engine.num_used_kv_tokens
+    assert engine.fork("parent", "fork", length, length + 3)
+    assert engine.num_used_kv_tokens == held + 16, "full pages are shared"
+    assert torch.equal(logits("fork", length, (7, 8, 9)), logits("reference", 0, (*text[:length], 7, 8, 9)))
+    engine.check_integrity()
+    if length >= 16:
+        with pytest.raises(AssertionError, match="shared by a fork"):
+            logits("parent", 3, (1,))
+    engine.free("fork")
+    assert torch.equal(logits("parent", 40, (7,)), logits("reference", 0, (*text, 7)))
+    assert engine.num_used_kv_tokens == held

@@ -22,6 +22,7 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
+from paceline.types.workers import ComputeResources
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +49,7 @@ class Slice:
     proposes: bool = False  # sample draft tokens for rejection mode
     hidden: bool = False  # return the hidden states in the plan's ``hidden_spec``
     confidence: bool = False  # return the last row's highest probability
+    alternatives: int = 0  # return this many of each sampled row's likeliest tokens; see ``sampling.alternatives``
 
     def __post_init__(self) -> None:
         assert self.start >= 0, self
@@ -124,7 +126,7 @@ class SliceResult:
 
     samples: tuple[int, ...]
     scores: Scores = Scores()
-    distributions: tuple[SparseDistribution, ...] = ()  # the draft distributions, if the slice proposes
+    distributions: tuple[SparseDistribution, ...] = ()  # the draft distributions or the alternatives, if requested
     relaxed: tuple[bool, ...] = ()  # which samples are drafts kept by relaxed acceptance; empty if none is
     hidden: HiddenStates | None = None
     error: Exception | None = None
@@ -183,6 +185,7 @@ class EngineInfo:
     features: dict[str, int] = field(default_factory=dict)  # projector fingerprint -> bytes per position
     feature_dtype: str = "bfloat16"
     capabilities: Capabilities = field(default_factory=Capabilities)
+    resources: ComputeResources | None = None  # None if the engine does not know them
 
 
 class Engine(Protocol):
@@ -241,6 +244,16 @@ class Engine(Protocol):
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
         """Return measured (rows, seconds per step) pairs, by ascending rows."""
+
+
+@runtime_checkable
+class ForkingEngine(Engine, Protocol):
+    def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:
+        """Start a session on the KV entries of its parent's first ``length`` positions. False if it does not fit.
+
+        Full pages are shared, so the parent must not be stepped until its forks are freed. Context features are not
+        copied. Call it in the engine's thread.
+        """
 
 
 @dataclass(slots=True)

@@ -13,6 +13,7 @@ from torch import Tensor
 from paceline.engine.interface import Scores, Slice, StepPlan, StepResult
 from paceline.runtime.failure_isolation import isolate_failures
 from paceline.sampling import batch_sampler
+from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.logprobs import compute_logprobs
 from paceline.sampling.sampler import NO_TOKEN, FastSampler, Row
 
@@ -35,6 +36,11 @@ def draw(plan: StepPlan, logits: Tensor, fast: FastSampler | None = None) -> Ste
     drawn, failures = _draw(_sampled(plan, logits), rows, fast)
     samples = _split(plan, drawn.tokens)
     distributions = [tuple(item for item in part if item is not None) for part in _split(plan, drawn.distributions)]
+    if not failures and any(piece.alternatives for piece in plan.slices):
+        count = max(piece.alternatives for piece in plan.slices)
+        likeliest = _split(plan, likeliest_tokens(_sampled(plan, logits), rows, count))
+        parts = zip(plan.slices, likeliest, distributions, strict=True)
+        distributions = [alternatives if piece.alternatives else drafted for piece, alternatives, drafted in parts]
     return StepResult(
         samples=samples,
         duration_s=0.0,

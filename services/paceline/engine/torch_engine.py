@@ -39,6 +39,7 @@ from paceline.engine.layers.attention import use_attention
 from paceline.engine.layers.projection import Projection, Projector
 from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.prepare import TorchOptions, prepare
+from paceline.engine.resources import resources_of
 from paceline.engine.step_output import draw
 from paceline.sampling.sampler import Row, sample
 from paceline.types.capabilities import Capabilities
@@ -48,7 +49,7 @@ _PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row
 
 
 class TorchEngine:
-    """Implements ``Engine`` and ``DraftEngine``.
+    """Implements ``Engine``, ``DraftEngine`` and ``ForkingEngine``.
 
     Args:
         model: a model with an LM head, in the dtype to run in. The engine takes ownership and modifies it.
@@ -107,6 +108,7 @@ class TorchEngine:
             features={name: width * self._dtype.itemsize for name, width in self._feature_widths.items()},
             feature_dtype=facts["dtype"],
             capabilities=Capabilities(identical_text=options.deterministic),
+            resources=resources_of(self._device),
         )
         page_format = (str(self._dtype), backend.kv_layout, tuple(prepared.shapes))
         self.blocks = Blocks(self._table, self._store, self.info.numerics_class, facts=page_format)
@@ -160,6 +162,10 @@ class TorchEngine:
         if request.max_len > self.info.context_length:
             raise context_exceeded(request.max_len, self.info.context_length)
         return self._store.admit(request, make_salt(self.info.numerics_class, request.tenant, page=PAGE))
+
+    @torch.inference_mode()
+    def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:
+        return max_len <= self.info.context_length and self._store.fork(parent_id, fork_id, length, max_len)
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
         self._table.publish(session_id, tokens, length)

@@ -27,6 +27,7 @@ from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
 from paceline.engine.step_output import draw
+from paceline.runtime.resources import local_resources
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import SAMPLER_VERSION
 
@@ -130,6 +131,7 @@ class FakeEngine:
             layers=LAYERS,
             hidden_size=HIDDEN_SIZE,
             features=self.states.row_bytes,
+            resources=local_resources(),  # it sleeps instead of computing
         )
         self._blocks = Blocks(self._table, self, self._info.numerics_class, pages=_BLOCK_PAGES)
 
@@ -184,6 +186,16 @@ class FakeEngine:
         held, expected = self.held(request.session_id)[: admission.reused], request.tokens[: admission.reused]
         assert held == tuple(expected), f"{request.session_id} starts on {held}, its tokens are {expected}"
         return admission.reused
+
+    def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:
+        new_pages = self._table.fork(parent_id, fork_id, length, max_len) if max_len <= _CONTEXT_LENGTH else None
+        if new_pages is None:
+            return False
+        self._clear(new_pages)
+        first, count = new_pages[0] * PAGE, length % PAGE
+        parent_slots = self._table.slots(parent_id, length - count, length)
+        self._slots[first : first + count] = [self._slots[slot] for slot in parent_slots]
+        return True
 
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> None:
         if self._table.publish(session_id, tokens, length):

@@ -6,8 +6,9 @@ A page is in one of three states:
 - *held*: used by sessions or by a pending load. A page of committed tokens can be *published*, and then shared.
 - *idle*: published but not held. It stays in the prefix cache until its space is needed.
 
-A session writes only after its published pages, so sharing needs no copy-on-write. Page 0 is never allocated and
-serves as padding in page tables.
+A session writes only after its published pages, so sharing needs no copy-on-write. A *fork* also shares its parent's
+unpublished pages, which neither may write until the fork is freed. Page 0 is never allocated and serves as padding in
+page tables.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ class SessionPages:
     salt: bytes = b""  # start of its hash chain; empty if it never shares
     hashes: list[bytes] = field(default_factory=list)  # of its published pages
     num_reported: int = 0  # leading pages that were cache hits or that ``Blocks.take_new_blocks`` has seen
+    is_fork: bool = False
 
     @property
     def capacity(self) -> int:
@@ -160,6 +162,25 @@ class BlockTable:
         self._sessions[request.session_id] = session
         return Allocation(length, new_pages)
 
+    def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> list[int] | None:
+        """Create a session that shares the full pages among its parent's first ``length`` positions.
+
+        Returns its new pages, or None if there are too few. The caller copies a partly filled page into the first.
+        """
+        parent = self.session_pages(parent_id)
+        assert fork_id not in self._sessions, fork_id
+        assert length <= parent.length, f"{parent_id}: forks at {length}, holds {parent.length}"
+        assert length < max_len, (length, max_len)
+        shared = parent.pages[: length // PAGE]
+        num_new = _num_pages(max_len) - len(shared)
+        if num_new > self._num_available(()):
+            return None
+        for page in shared:  # the parent holds them, so they are not idle
+            self._ref_counts[page] += 1
+        new_pages = [self._allocate_page() for _ in range(num_new)]
+        self._sessions[fork_id] = SessionPages([*shared, *new_pages], length, max_len, is_fork=True)
+        return new_pages
+
     def publish(self, session_id: str, tokens: Sequence[int], length: int) -> int:
         """Add the full pages among the first ``length`` positions to the prefix cache. Returns how many are new."""
         session = self.session_pages(session_id)
@@ -242,14 +263,17 @@ class BlockTable:
         assert plan.slices, "a step needs at least one slice"
         assert len({piece.session_id for piece in plan.slices}) == len(plan.slices), "a session appears twice"
         for piece in plan.slices:
-            session = self.session_pages(piece.session_id)
-            assert piece.start <= session.length, f"{piece.session_id}: start {piece.start}, holds {session.length}"
-            assert piece.end <= session.reserved, f"{piece.session_id}: end {piece.end}, reserved {session.reserved}"
-            assert piece.start >= session.published, (
-                f"{piece.session_id}: start {piece.start}, published {session.published}"
-            )
+            self.check_writable(piece.session_id, piece.start, piece.end)
         for piece in plan.slices:
             self.session_pages(piece.session_id).length = piece.start
+
+    def check_writable(self, session_id: str, start: int, end: int) -> None:
+        """Assert that a session may write its positions in [start, end)."""
+        session = self.session_pages(session_id)
+        assert start <= session.length, f"{session_id}: start {start}, holds {session.length}"
+        assert end <= session.reserved, f"{session_id}: end {end}, reserved {session.reserved}"
+        assert start >= session.published, f"{session_id}: start {start}, published {session.published}"
+        assert self._ref_counts[session.pages[start // PAGE]] == 1, f"{session_id}: start {start} is shared by a fork"
 
     def commit(self, plan: _Plan) -> None:
         """Extend each session by the positions that a successful step wrote."""
@@ -269,8 +293,9 @@ class BlockTable:
                 holders.setdefault(page, []).append(("", index))
         for page, users in holders.items():
             assert len({index for _, index in users}) == 1, (page, users)
-            shared = len(users) == 1 or all(
-                not name or index < len(self._sessions[name].hashes) for name, index in users
+            owners = [(name, index) for name, index in users if not (name and self._sessions[name].is_fork)]
+            shared = len(owners) <= 1 or all(
+                not name or index < len(self._sessions[name].hashes) for name, index in owners
             )
             assert shared, f"page {page} is held by {users} and not published by all"
             assert not self._index.is_idle(page), f"page {page} is idle and held by {users}"

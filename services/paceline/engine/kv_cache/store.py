@@ -99,6 +99,17 @@ class KVStore:
         self._queue_zeroing(admission.new_pages)
         return admission.reused
 
+    def fork(self, parent_id: str, fork_id: str, length: int, max_len: int) -> bool:
+        """See ``ForkingEngine.fork``. Call it in the engine's thread."""
+        new_pages = self._table.fork(parent_id, fork_id, length, max_len)
+        if new_pages is None:
+            return False
+        self._queue_zeroing(new_pages)
+        if length % PAGE:
+            self.zero_new_pages()  # later, it would erase the copy
+            self.pages[new_pages[0]] = self.pages[self._table.session_pages(parent_id).pages[length // PAGE]]
+        return True
+
     def zero_new_pages(self) -> None:
         """Zero the pages allocated since the last step. Call it before a step, in the engine's thread.
 

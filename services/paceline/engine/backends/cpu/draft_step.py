@@ -123,10 +123,10 @@ class NativeDraftStepper:
         started, buffers = time.perf_counter(), self._buffers
         buffers.fill(sequences, self._table)
         for sequence in sequences:
-            holding = self._table.session_pages(sequence.session_id)
-            assert holding.published <= sequence.start <= holding.length, sequence
+            end = sequence.start + len(sequence.pending)
+            self._table.check_writable(sequence.session_id, sequence.start, end)
             assert max(sequence.pending) < self._model.vocab, sequence
-            holding.length = sequence.start + len(sequence.pending)
+            self._table.session_pages(sequence.session_id).length = end
         self._stack.bind(self._store)
         self._kernels.draft_step(ctypes.addressof(self._model), buffers.address)
         for index, sequence in enumerate(sequences):
