@@ -6,18 +6,19 @@ committed tokens must follow. ``bench distribution`` compares the two.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
-from paceline.drafters.interface import Drafter, DraftRequest, DraftSession
+from paceline.drafters.interface import AheadRequest, DraftRequest, DraftSession
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.sampling.logits_processors import GrammarState, make_logits_processor
 from paceline.sampling.sampler import Row, probabilities, processed_logits
 from paceline.text.codec import TextCodec
-from paceline.types.messages import Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
+from paceline.types.messages import Candidate, Fence, Proposal, SessionOpen, TokenSource, Verdict, VerifyTask
 from paceline.types.params import SamplingParams
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
@@ -105,6 +106,12 @@ def _restrict_to_top_two(proposal: Proposal) -> Proposal:
     return replace(proposal, tokens=tuple(token if token in q.ids[:2] else q.ids[0] for token, q in pairs))
 
 
+AHEAD_EVERY = 8  # one session in this many drafts ahead, which is slow
+AHEAD_OUTCOMES = 4
+# A step's first rows are free and later ones dear, so that the scheduler trims some of each batch's drafts.
+COST_CURVE = ((1, 1.0), (2 * BATCH_SIZE, 1.0), (STEP_TOKENS, 1.0 + 0.2 * (STEP_TOKENS / BATCH_SIZE - 2)))
+
+
 def make_target() -> FakeEngine:
     return FakeEngine(TABLE, kv_tokens=KV_TOKENS, sleep=None)
 
@@ -115,11 +122,13 @@ def make_drafter(drafter_class: type[ModelDrafter] = ModelDrafter) -> ModelDraft
     return drafter_class(engine, step_tokens=STEP_TOKENS)
 
 
-def generate(case: Case, num_responses: int, engine: FakeEngine, drafter: Drafter) -> Iterator[Response]:
+def generate(case: Case, num_responses: int, engine: FakeEngine, drafter: ModelDrafter) -> Iterator[Response]:
     """Generate responses in batches, each with its own pair of seed and choice index."""
     limits = VerifierLimits(max_sessions=BATCH_SIZE, max_queue=BATCH_SIZE, step_tokens=STEP_TOKENS, max_draft_tokens=K)
     detokenizer = TextCodec(fake_tokenizer_files()).detokenizer
-    verifier = NativeVerifier(engine, engine.info, limits=limits, incarnation="bench", detokenizer=detokenizer)
+    verifier = NativeVerifier(
+        engine, engine.info, limits=limits, incarnation="bench", detokenizer=detokenizer, cost_curve=COST_CURVE
+    )
     for start in range(0, num_responses, BATCH_SIZE):
         yield from _Batch(case, range(start, min(num_responses, start + BATCH_SIZE)), verifier, engine, drafter).run()
 
@@ -128,7 +137,7 @@ class _Batch:
     """Plays the router's part for one batch of sessions."""
 
     def __init__(
-        self, case: Case, indices: range, verifier: NativeVerifier, engine: FakeEngine, drafter: Drafter
+        self, case: Case, indices: range, verifier: NativeVerifier, engine: FakeEngine, drafter: ModelDrafter
     ) -> None:
         self._verifier = verifier
         self._engine = engine
@@ -136,6 +145,8 @@ class _Batch:
         self._sources: dict[str, list[TokenSource]] = {}
         self._running: dict[str, DraftSession] = {}
         self._finished: list[Response] = []
+        self._candidates: dict[str, Mapping[tuple[int, ...], Candidate]] = {}
+        self._hits: dict[str, Proposal] = {}
         for index in indices:
             seed, choice = divmod(index, CHOICES_PER_SEED)
             if choice == 0 or index == indices.start:
@@ -159,11 +170,11 @@ class _Batch:
             for session_id, session in self._running.items()
             if (num_drafts := min(K, MAX_TOKENS - (len(session.tokens) - len(PROMPT)) - 1)) > 0
         ]
-        session_ids = (request.session_id for request in requests)
-        proposals = dict(zip(session_ids, self._drafter.propose(requests), strict=True))
+        proposals = self._propose(requests)
         for session_id, session in self._running.items():
             fence = Fence(session_id, "bench", 1, round_id, len(session.tokens), session.digest.value)
-            early_result = self._verifier.submit("r", VerifyTask(fence, proposals.get(session_id, Proposal(()))), 0.0)
+            task = VerifyTask(fence, proposals.get(session_id, Proposal(())), trimmable=True)
+            early_result = self._verifier.submit("r", task, 0.0)
             assert early_result is None, early_result
         plan = self._verifier.plan(0.0)
         assert plan is not None, "the submitted rounds were not scheduled"
@@ -172,7 +183,25 @@ class _Batch:
             assert isinstance(served.result.outcome, Verdict), served.result
             self._commit(served.result.fence.session_id, served.result.outcome)
 
+    def _propose(self, requests: Sequence[DraftRequest]) -> dict[str, Proposal]:
+        """Use the candidates that hit and draft the rest. Then draft ahead for some sessions, as a worker would."""
+        hits, self._hits = self._hits, {}
+        missed = [request for request in requests if request.session_id not in hits]
+        proposals = hits | dict(zip((one.session_id for one in missed), self._drafter.propose(missed), strict=True))
+        ahead = [
+            AheadRequest(request, proposals[request.session_id], math.inf, AHEAD_OUTCOMES, request.session_id in hits)
+            for request in requests[::AHEAD_EVERY]
+            if not self._running[request.session_id].sampling.rejects
+        ]
+        results = self._drafter.draft_ahead(ahead, lambda: 0.0, lambda: False)
+        while self._drafter.ahead_pending:
+            results += self._drafter.draft_ahead((), lambda: 0.0, lambda: False)
+        self._candidates = {result.session_id: result.candidates.by_outcome for result in results}
+        return proposals
+
     def _commit(self, session_id: str, verdict: Verdict) -> None:
+        if (candidate := self._candidates.get(session_id, {}).get(verdict.tokens)) is not None:
+            self._hits[session_id] = candidate.proposal
         session = self._running[session_id]
         session.tokens.extend(verdict.tokens)
         session.digest.extend(verdict.tokens)

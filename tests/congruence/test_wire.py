@@ -18,6 +18,8 @@ from paceline.types.features import FeatureChunk, FeatureWant, Feed
 from paceline.types.messages import (
     DIGEST_BYTES,
     NO_TRACE,
+    Candidate,
+    Candidates,
     DraftResult,
     DraftTask,
     Fence,
@@ -39,7 +41,7 @@ from paceline.types.messages import (
 )
 from paceline.types.params import SamplingParams, VerificationMode
 from paceline.types.vocabulary import VocabularyDigest
-from paceline.types.workers import CacheTier
+from paceline.types.workers import CacheTier, ComputeResources
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as draft
 from paceline.v1 import verifier_pb2 as verifier
@@ -148,16 +150,22 @@ def verdicts(draw: st.DrawFn) -> Verdict:
 
 
 proposer_limits = st.lists(st.tuples(st.text(), u32)).map(tuple)
+rows = st.lists(u64).map(tuple)
 draft_tasks = st.builds(
-    DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, st.lists(u64).map(tuple), proposer_limits
+    DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, rows, proposer_limits, u64, st.booleans()
 )
-draft_results = st.builds(DraftResult, fences, proposals() | resyncs, timings)
-# Confidences are not sent to the verifier. The router uses them to choose which drafts to send.
+candidates = st.builds(Candidates, st.dictionaries(tokens, st.builds(Candidate, proposals(), u32), max_size=3))
+draft_results = st.builds(DraftResult, fences, proposals() | candidates | resyncs, timings)
+# Confidences are sent to the verifier only if it may trim the proposal.
 sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=()))
 feeds = st.builds(Feed, st.text(min_size=1), names, u64, names)
 wants = st.builds(FeatureWant, names, u64, u32, st.booleans())
 caches = st.lists(st.builds(CacheTier, names, names, names)).map(tuple)
 verify_tasks = st.builds(VerifyTask, fences, sent_proposals, traces, st.none() | feeds, st.booleans())
+verify_tasks |= st.builds(
+    VerifyTask, fences, proposals().filter(lambda proposal: proposal.confidence), trimmable=st.just(True)
+)
+resources = st.builds(ComputeResources, st.text(min_size=1), st.frozensets(u32), u32, st.frozensets(names))
 
 
 @st.composite
@@ -185,6 +193,7 @@ PAIRS: list[Any] = [
     pytest.param(feeds, wire.to_feed, wire.from_feed, id="feed"),
     pytest.param(chunks(), wire.to_chunk, wire.from_chunk, id="chunk"),
     pytest.param(wants, wire.to_want, wire.from_want, id="want"),
+    pytest.param(resources, wire.to_resources, wire.from_resources, id="resources"),
     pytest.param(caches, wire.to_cache, wire.from_cache, id="cache"),
     pytest.param(
         st.dictionaries(st.integers(0, 99), st.text(), min_size=1).map(VocabularyDigest.of),
@@ -220,6 +229,7 @@ def test_every_converter_pair_is_tested() -> None:
     pairs = {name[3:] for name in wire_names if name.startswith("to_")}
     pairs -= {"draft_batch", "verify_batch"}  # decoded task by task, so that an invalid task fails alone
     decode_only = {"verifier_description", "draft_description"}  # workers write them, routers read them
+    decode_only |= {"confidence"}  # a repeated field, which needs no encoder
     assert pairs == {name[5:] for name in wire_names if name.startswith("from_")} - decode_only
     nested = {"trace", "grammar", "distributions", "logprobs"}  # tested as parts of the others
     assert pairs - nested == {str(pair.id) for pair in PAIRS}

@@ -13,7 +13,7 @@ import httpx
 import pytest
 import yaml
 from paceline.telemetry import metrics
-from paceline_client import AsyncClient, Generation
+from paceline_client import AsyncClient, Generation, Speculation
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.e2e.conftest import MAX_SESSIONS
@@ -129,6 +129,8 @@ async def test_every_panel_of_the_dashboard_has_data(fake_cluster: HostedCluster
 
         async def all_have_data() -> bool:
             await generate_many(fake_cluster, 4)
+            async with AsyncClient(fake_cluster.address) as client:  # calibration is tracked in auto mode only
+                await client.generate(PROMPT, **fixed_length_options("sampled", Speculation("auto", 4, "model"), 200))
             empty[:] = [query for query in empty if not await num_series(query)]
             return not empty
 

@@ -16,6 +16,8 @@ from paceline.types.capabilities import VLLM, Capabilities
 from paceline.types.errors import InvalidRequest, Overloaded, PacelineError, StaleLease, Unavailable
 from paceline.types.messages import (
     GRAMMAR,
+    Candidate,
+    Candidates,
     DraftResult,
     DraftTask,
     Finish,
@@ -31,7 +33,7 @@ from paceline.types.messages import (
 )
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed, Event, Started
-from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, Side, VerifierInfo
 
 from tests.scripts import check
 from tests.unit.router.router_workers import VLLM_CAPABILITIES
@@ -52,12 +54,14 @@ class Router:
     Times are seconds and tokens are small integers. Commands, with optional arguments in brackets:
 
         verifier NAME [class=C] [max_sessions=N] [engine=vllm] [k=N]    a verifier connects; likewise ``drafter NAME``
+                 [step=SECONDS]                 its step time; with ``drafter NAME ahead``, rounds ask to draft ahead
         draining NAME | lost NAME               a worker starts draining, or disconnects
         submit ID [mode=fixed] [k=3] [prompt=1,2,3] [committed=8,9] [epoch=5] [max_tokens=100] [deadline=T]
                   [relaxed=0.5]
         opened ID [draft]                       the verifier, or the draft worker, opened the session
         refused ID WHY [draft]                  the open failed: full, gone, invalid, stale
         drafts ID TOKENS… | none | resync       the response to the last draft request
+        candidates ID OUTCOME:TOKENS…           candidates for the last draft request, as in 4,9:7,8
         verdict ID TOKENS… [end] | none | resync WHY    the response to the last round; ``again`` repeats it
         heartbeat NAME IDs…                     the sessions with a round on that verifier
         behind ID | caught-up ID | cancel ID    client backpressure and cancellation
@@ -98,6 +102,9 @@ class Router:
                     new = ",".join(map(str, draft_request.appended)) or "nothing"
                     session_id = draft_request.fence.session_id
                     lines.append(f"ask {address} for {draft_request.max_draft_tokens} of {session_id}, new: {new}")
+                    if draft_request.ahead_us:
+                        used = "; a candidate was used" * draft_request.used_candidate
+                        lines[-1] += f"; draft ahead for {draft_request.ahead_us / 1e6:g} s{used}"
             for address, tasks in actions.verifies.items():
                 self.tasks.update((task.fence.session_id, (address, task)) for task in tasks)
                 lines.append(f"verify on {address}: " + ", ".join(map(_task, tasks)))
@@ -122,13 +129,16 @@ class Router:
             max_sessions=int(max_sessions),
             max_draft_tokens=int(options.get("k", 0)),
             capabilities=VLLM_CAPABILITIES if options.get("engine") == VLLM else Capabilities(),
+            cost_curve=((1, float(options["step"])),) if "step" in options else (),
+            resources=ComputeResources(name),
         )
         self.connections += 1
         self.rounds.verifier_up(name, info, f"r.{self.connections}", self.now)
 
-    def do_drafter(self, name: str) -> None:
+    def do_drafter(self, name: str, *features: str) -> None:
         self.connections += 1
-        info = DraftInfo(f"{name}#1", (DrafterInfo("ngram"),), "ngram")
+        drafter = DrafterInfo("ngram", drafts_ahead="ahead" in features)
+        info = DraftInfo(f"{name}#1", (drafter,), "ngram", resources=ComputeResources(name))
         self.rounds.draft_worker_up(name, info, f"r.{self.connections}", self.now)
 
     def do_draining(self, name: str) -> None:
@@ -184,6 +194,17 @@ class Router:
         if response != ("resync",):
             outcome = Proposal(tuple(int(word) for word in response if word != "none"), "ngram", "copies")
         self.rounds.on_drafts(address, [DraftResult(draft_request.fence, outcome)], self.now)
+
+    def do_candidates(self, session_id: str, *candidates: str) -> None:
+        address, draft_request = self.draft_requests[session_id]
+        pairs = (map(_tokens, candidate.split(":")) for candidate in candidates)
+        by_outcome = {outcome: Candidate(Proposal(tokens, "ngram", "copies"), 1000) for outcome, tokens in pairs}
+        self.rounds.on_drafts(address, [DraftResult(draft_request.fence, Candidates(by_outcome))], self.now)
+
+    def do_hits(self) -> list[str]:
+        counters = self.rounds.counters
+        results = f"{counters.ahead_hits} hits, {counters.ahead_misses} misses, {counters.ahead_absent} absent"
+        return [f"{results}; {counters.hidden_draft_us} us hidden"]
 
     def do_verdict(self, session_id: str, *response: str) -> None:
         address, task = self.tasks[session_id]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections import Counter
+from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
@@ -14,6 +15,9 @@ from tests.sim.network import NetworkConditions
 from tests.sim.properties import check
 from tests.sim.scenario import Outcome, Scenario, scenario_for_seed
 from tests.sim.workers import SimDraft, StepCost
+
+# The simulated drafter takes its whole run time for each step ahead, so tests of timing use serial rounds.
+SERIAL = replace(Scenario().policy, draft_ahead="never")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -113,6 +117,7 @@ def test_the_number_of_cohorts_does_not_change_the_output(cohorts: int) -> None:
 
 
 SINGLE_SESSION = Scenario(
+    policy=SERIAL,
     verifiers=1,
     drafts=1,
     sessions=1,
@@ -164,7 +169,7 @@ def makespan_s(cohorts: int, cost: StepCost, draft_run_s: tuple[float, float]) -
     fast_network = NetworkConditions(delay_min_s=0.0001, delay_max_s=0.0003)
     base = Scenario(verifiers=1, drafts=1, sessions=16, arrivals_s=0.01, output=(100, 101), network=fast_network)
     drafting = tuple(SpeculationParams(SpeculationMode.FIXED, k) for k in (0, 0, 3, 4, 5, 6))
-    policy = replace(base.policy, cohorts=cohorts)
+    policy = replace(SERIAL, cohorts=cohorts)
     scenario = replace(base, cost=cost, draft_run_s=draft_run_s, policy=policy, speculation=drafting)
     return run(3, scenario)[0].world.now
 
@@ -238,3 +243,28 @@ def test_sessions_on_a_verifier_without_features_use_another_drafter() -> None:
     assert {"checked", "ngram"} <= drafters
     for seed in range(3):  # sessions fail over between verifiers with and without features
         run(seed, replace(mixed, verifier_faults=4, outage_max_s=0.3, fault_window_s=0.4))
+
+
+def test_drafting_ahead_and_trimming_survive_faults_and_leak_no_kv_pages() -> None:
+    scenario = Scenario(
+        verifiers=2,
+        drafts=1,
+        sessions=8,
+        network=NetworkConditions(delay_max_s=0.001, duplicate=0.1),
+        cost=StepCost(0.02, 0.002),
+        output=(30, 60),
+        speculation=(SpeculationParams(), SpeculationParams(), SpeculationParams(SpeculationMode.FIXED, 3)),
+        verifier_faults=2,
+        cancel_rate=0.3,
+    )
+    totals = Counter[str]()
+    for seed in range(3):
+        cluster, _ = run(seed, scenario)
+        cluster.settle()
+        totals.update(asdict(cluster.rounds.counters))
+        draft = cluster.links[Side.DRAFT, "d0"].worker
+        draft.work()  # the drafter learns of releases with its next batch
+        draft.engine.check_integrity()
+        assert draft.engine.num_used_kv_tokens == 0
+    assert totals["ahead_hits"] > totals["ahead_misses"] > 0
+    assert totals["drafted_tokens"] > totals["verified_tokens"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import ClassVar
 
@@ -17,6 +17,7 @@ from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
 from paceline.engine.layers.projection import Projector
+from paceline.sampling.alternatives import likeliest_tokens
 from paceline.sampling.sampler import Row, sample
 from paceline.text.codec import TextCodec
 from paceline.text.output_processor import resume
@@ -31,7 +32,7 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
-from paceline.types.workers import DrafterInfo, DraftInfo, VerifierInfo
+from paceline.types.workers import ComputeResources, DrafterInfo, DraftInfo, VerifierInfo
 from paceline.verifier.feeds import FeatureRange
 from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import PREEMPT_IDLE_S, VerifierLimits
@@ -84,7 +85,11 @@ class SimEngine(FakeEngine):
             self._sample_cache.update(zip((keys[index] for index in new), sampled, strict=True))
         tokens_by_row = iter([self._sample_cache[key] for key in keys])
         samples = tuple(tuple(next(tokens_by_row) for _ in range(step_slice.samples)) for step_slice in plan.slices)
-        return StepResult(samples, 0.0)
+        if not any(step_slice.alternatives for step_slice in plan.slices):
+            return StepResult(samples, 0.0)
+        likeliest = iter(likeliest_tokens(logits, rows, max(step_slice.alternatives for step_slice in plan.slices)))
+        alternatives = tuple(tuple(next(likeliest) for _ in range(step_slice.samples)) for step_slice in plan.slices)
+        return StepResult(samples, 0.0, distributions=alternatives)
 
 
 def fake_target_engine(projectors: Sequence[Projector] = (), kv_tokens: int = 65536) -> SimEngine:
@@ -146,6 +151,7 @@ class SimVerifier:
             max_draft_tokens=32,
             cost_curve=tuple((rows, self._cost.seconds(rows)) for rows in (1, 16, 64, 128)),
             projectors=tuple(info.features),
+            resources=ComputeResources(self.address),
         )
 
     @property
@@ -241,7 +247,7 @@ class SimDraft:
 
     def start(self) -> None:
         self.alive, self.generation, self.draining = True, self.generation + 1, False
-        draft_engine = SimEngine(DRAFT_OPTIONS, sleep=None, duration=lambda _: 0.0, model_id="guess")
+        self.engine = draft_engine = SimEngine(DRAFT_OPTIONS, sleep=None, duration=lambda _: 0.0, model_id="guess")
         draft_engine.poison = self.world.poison
         drafters: tuple[Drafter, ...] = (
             create_auto_drafter(ModelDrafter(draft_engine), NgramDrafter()),
@@ -250,7 +256,8 @@ class SimDraft:
         if self._make_feature_drafter is not None:
             drafters = (self._make_feature_drafter(), *drafters)
         self.feature_drafters = [drafter for drafter in drafters if isinstance(drafter, FeatureDrafter)]
-        self.worker = DraftWorker(drafters, drafters[0].name, incarnation=f"{self.address}#{self.generation}")
+        incarnation = f"{self.address}#{self.generation}"
+        self.worker = DraftWorker(drafters, drafters[0].name, incarnation=incarnation, max_ahead_outcomes=3)
 
     def crash(self) -> None:
         self.alive, self.generation = False, self.generation + 1
@@ -262,7 +269,7 @@ class SimDraft:
             drafters=(
                 *(DrafterInfo(drafter.name, "", True, drafter.projector) for drafter in self.feature_drafters),
                 *(
-                    DrafterInfo(name)
+                    DrafterInfo(name, drafts_ahead=name != "ngram")
                     for name in self.worker.names
                     if name not in {drafter.name for drafter in self.feature_drafters}
                 ),
@@ -270,6 +277,7 @@ class SimDraft:
             default_drafter=self.worker.default,
             max_sessions=64,
             max_draft_tokens=self.worker.max_draft_tokens,
+            resources=ComputeResources(self.address),
         )
 
     @property
@@ -307,7 +315,11 @@ class SimDraft:
                 self.world.after(deadline - self.world.now, functools.partial(self._retry_work, self.generation))
             return
         self._send_results(batch.expired)
-        outcome = self.worker.run(batch, lambda: self.world.now)
+        stepwise = batch
+        if batch.ahead is not None and self.world.rng.random() < 0.3:  # events then occur while branches are alive
+            stepwise = replace(batch, ahead=replace(batch.ahead, interrupted=lambda: True))
+        outcome = self.worker.run(stepwise, lambda: self.world.now)
+        assert outcome.ahead_error is None, repr(outcome.ahead_error)
         generation = self.generation
 
         def complete() -> None:

@@ -53,6 +53,7 @@ def hosted(spans, audit_folder):
         *(f"{service}.telemetry.otlp_endpoint={spans.endpoint}" for service in ("router", "verifier")),
         f"router.audit.folder={audit_folder}",
         "router.generation_config=false",
+        "router.draft_ahead=always",
         "verifier.admin_port=0",
         f"verifier.engine.vllm.num_speculative_tokens={K}",
         f"draft.hidden.wait_ms={1e3 * PATIENCE_S}",
@@ -141,6 +142,14 @@ async def test_concurrent_requests_accept_the_predicted_drafts(client):
         assert max(chunk.verified for chunk in chunks) == k
     chunks = [chunk for response in responses for chunk in response]
     assert 10 < sum(chunk.accepted for chunk in chunks) < sum(chunk.verified for chunk in chunks)
+
+
+async def test_drafting_ahead_and_confidence_scheduling_change_no_token(hosted, client):
+    before = (await hosted.status())["stats"]["rounds"]
+    for speculation in (drafting(2), Speculation("auto", drafter="model")):
+        chunks = await stream(client, chat_prompt(QUESTIONS[1]), GREEDY, speculation, num_tokens=32)
+        assert any(chunk.verified for chunk in chunks)
+    assert (await hosted.status())["stats"]["rounds"]["ahead_hits"] > before["ahead_hits"]
 
 
 async def test_the_shipped_dspark_drafter_works_from_vllms_hidden_states_also_after_a_cached_prefix(client):

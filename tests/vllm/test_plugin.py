@@ -55,7 +55,7 @@ def draft_worker(folder):
 
 
 def speculative_config(address):
-    options = {"drafts": [address], "deadline_ms": 1e3 * FOREVER_S}
+    options = {"drafts": [address], "deadline_ms": 1e3 * FOREVER_S, "draft_ahead": "always"}
     return {"method": "paceline", "num_speculative_tokens": K, "speculator_options": options}
 
 

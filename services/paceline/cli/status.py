@@ -259,6 +259,15 @@ def _speculation_lines(stats: Mapping[str, Any]) -> Iterator[str]:
     for name, drafts in stats["drafters"].items():
         if drafts["rounds"]:
             yield f"  {name:<14} {_format_acceptance(drafts)}"
+    error = stats["calibration_error"]
+    calibration = "" if error is None else f"; calibration error {error:.3f}"
+    yield f"scheduling: {stats['trimmed_tokens']:,.0f} draft tokens trimmed{calibration}"
+    ahead = stats["draft_ahead"]
+    if ahead["rounds"]:
+        hidden = f"{ahead['hidden_draft_s']:,.1f} s of drafting hidden"
+        yield f"draft ahead: {100 * ahead['hit_rate']:.0f} % hits in {ahead['rounds']:,.0f} rounds; {hidden}"
+    else:
+        yield "draft ahead: not used; it needs a draft model with its own cores or GPU"
 
 
 def _format_acceptance(drafts: Mapping[str, Any]) -> str:

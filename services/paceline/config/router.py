@@ -98,6 +98,9 @@ class RouterConfig(ServiceConfig):
     """Tool call format. Empty detects it from the chat template. `json` is Paceline's grammar-constrained format."""
     draft_deadline_ms: float | None = Field(None, gt=0)
     """Maximum time a round waits for its draft. By default three measured verify steps plus 50 ms."""
+    draft_ahead: Literal["auto", "always", "never"] = "auto"
+    """Whether draft models draft the next round during verification. `auto` does so unless a draft worker competes with
+    the verifier for CPU cores or a GPU."""
     heartbeat_timeout_ms: float = Field(5_000.0, gt=0)
     """A verifier that sends nothing, not even a heartbeat, for this long is suspect: its sessions move as soon as
     another verifier has capacity. Opening a session times out after twice this."""

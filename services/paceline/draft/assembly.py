@@ -13,7 +13,7 @@ from paceline.config.draft import DraftConfig
 from paceline.drafters.choice import NAME as AUTO
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
-from paceline.drafters.interface import Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
+from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.selection import auto_model, default_drafter, draft_weights, drafter_names
 from paceline.runtime.command import Progress
@@ -24,7 +24,7 @@ from paceline.text import codec as text
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import PROTOCOL_VERSION, SAMPLER_VERSION
-from paceline.types.workers import CacheTier
+from paceline.types.workers import CacheTier, ComputeResources
 from paceline.v1 import common_pb2 as common
 from paceline.v1 import draft_pb2 as pb
 
@@ -38,6 +38,8 @@ class OfferedDrafter:
     kv_tokens: int = 0
     background_task: Runner | None = None  # a task that the drafter needs on the event loop
     redis_state: Callable[[], CacheTier] | None = None
+    resources: ComputeResources | None = None  # this and the next: of a draft model
+    used_kv_tokens: Callable[[], int] = lambda: 0
 
     @property
     def has_engine(self) -> bool:
@@ -81,10 +83,11 @@ def describe(config: DraftConfig, offered: list[OfferedDrafter], incarnation: st
             kv_tokens=sum(entry.kv_tokens for entry in offered),
             max_message_bytes=MAX_MESSAGE_BYTES,
         ),
-        drafters=[_describe_drafter(name, entry) for name, entry in by_name.items() if name != FALLBACK],
+        drafters=[_describe_drafter(config, name, entry) for name, entry in by_name.items() if name != FALLBACK],
         default_drafter=config.default_drafter or ("ngram" if "ngram" in by_name else preferred),
         preferred_drafter=preferred,
         fallback_drafter=FALLBACK if FALLBACK in by_name else "",
+        resources=next((wire.to_resources(entry.resources) for entry in offered if entry.resources), None),
     )
 
 
@@ -96,9 +99,11 @@ def redis_state_of(offered: list[OfferedDrafter]) -> Callable[[], CacheTier] | N
     return next((entry.redis_state for entry in offered if entry.redis_state is not None), None)
 
 
-def _describe_drafter(name: str, offered: OfferedDrafter) -> pb.DrafterDescription:
+def _describe_drafter(config: DraftConfig, name: str, offered: OfferedDrafter) -> pb.DrafterDescription:
     drafter = offered.drafter
     description = pb.DrafterDescription(name=name, model=offered.model, needs_features=drafter.needs_features)
+    if isinstance(drafter, AheadDrafter):
+        description.drafts_ahead = drafter.drafts_ahead and config.max_ahead_outcomes > 0
     if isinstance(drafter, FeatureDrafter):
         description.projector = drafter.projector
         description.feature_width = drafter.feature_width
@@ -181,7 +186,13 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
         eos_token_ids=info.eos_token_ids,
     )
     grammars = make_grammars(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
-    return OfferedDrafter(ModelDrafter(loaded.engine, grammars=grammars), model, info.kv_tokens)
+    return OfferedDrafter(
+        ModelDrafter(loaded.engine, grammars=grammars),
+        model,
+        info.kv_tokens,
+        resources=info.resources,
+        used_kv_tokens=lambda: loaded.engine.num_used_kv_tokens,
+    )
 
 
 def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> OfferedDrafter:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from paceline.draft.intake import WAIT_S, QueuedFeatures, feature_deadline
 from paceline.draft.sessions import PendingTask
 from paceline.drafters.interface import (
     FEATURE_BYTES,
+    AheadDrafter,
+    AheadRequest,
+    AheadResult,
     Drafter,
     DraftRequest,
     DraftSession,
@@ -17,7 +20,7 @@ from paceline.drafters.interface import (
     Features,
     PrefillingDrafter,
 )
-from paceline.runtime.failure_isolation import isolate_failures
+from paceline.runtime.failure_isolation import isolate_failures, panics_as_errors
 from paceline.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal
 from paceline.types.params import SamplingParams
 
@@ -26,8 +29,18 @@ MIN_FEATURE_BATCH_ROWS = 64  # fewer feature rows wait for the next draft task
 
 
 @dataclass(frozen=True, slots=True)
+class AheadWork:
+    drafter: AheadDrafter
+    requests: tuple[AheadRequest, ...]
+    interrupted: Callable[[], bool]  # called in the drafter's thread
+
+
+@dataclass(frozen=True, slots=True)
 class DrafterBatch:
-    """One run of a drafter, in this order: close sessions, open sessions, feed features, propose."""
+    """One run of a drafter, in this order: close sessions, open sessions, feed features, propose.
+
+    A batch without requests prefills a chunk instead, or drafts ahead if there is nothing to prefill.
+    """
 
     drafter: Drafter
     closed: tuple[str, ...]
@@ -38,6 +51,7 @@ class DrafterBatch:
     features: tuple[QueuedFeatures, ...] = ()
     feature_drafter: FeatureDrafter | None = None  # ``drafter``, if it uses features
     prefiller: PrefillingDrafter | None = None  # ``drafter``, if it prefills
+    ahead: AheadWork | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +61,8 @@ class BatchOutcome:
     ended_s: float
     evicted: frozenset[str] = frozenset()  # sessions whose features were evicted
     failed: Mapping[str, Exception] = field(default_factory=dict)  # by session id
+    ahead: Sequence[AheadResult] = ()
+    ahead_error: Exception | None = None  # costs only the candidates
 
 
 @dataclass(slots=True)
@@ -66,8 +82,12 @@ class Lane:
     running: DrafterBatch | None = None
     feature_drafter: FeatureDrafter | None = None  # ``drafter``, if it uses features
     prefiller: PrefillingDrafter | None = None  # ``drafter``, if it prefills
+    ahead_drafter: AheadDrafter | None = None  # ``drafter``, if it drafts ahead
+    ahead_queue: dict[str, AheadRequest] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        if isinstance(self.drafter, AheadDrafter) and self.drafter.drafts_ahead:
+            self.ahead_drafter = self.drafter
         if isinstance(self.drafter, FeatureDrafter):
             self.feature_drafter = self.drafter
         if isinstance(self.drafter, PrefillingDrafter):
@@ -76,11 +96,22 @@ class Lane:
     @property
     def has_background_work(self) -> bool:
         """Whether a batch is due even without tasks. Valid only while none is running."""
-        return (
-            bool(self.changes)
-            or self.has_feature_backlog
-            or (self.prefiller is not None and self.prefiller.prefill_pending)
-        )
+        return bool(self.changes) or self.has_feature_backlog or self._prefill_pending or self._ahead_pending
+
+    @property
+    def _prefill_pending(self) -> bool:
+        return self.prefiller is not None and self.prefiller.prefill_pending
+
+    @property
+    def _ahead_pending(self) -> bool:
+        return self.ahead_drafter is not None and (bool(self.ahead_queue) or self.ahead_drafter.ahead_pending)
+
+    def take_ahead_work(self) -> AheadWork | None:
+        """Dequeue the requests to draft ahead, unless sessions wait to be opened, closed or prefilled."""
+        if self.ahead_drafter is None or not self._ahead_pending or self.changes or self._prefill_pending:
+            return None
+        requests, self.ahead_queue = tuple(self.ahead_queue.values()), {}
+        return AheadWork(self.ahead_drafter, requests, lambda: bool(self.queue or self.changes or self.ahead_queue))
 
     @property
     def has_feature_backlog(self) -> bool:
@@ -128,6 +159,7 @@ class Lane:
     def remove(self, session_id: str) -> list[QueuedFeatures]:
         """Remove a session and return its discarded features."""
         self.queue.pop(session_id, None)
+        self.ahead_queue.pop(session_id, None)
         self.changes.pop(session_id, None)
         if session_id in self.open_ids:
             self.changes[session_id] = None
@@ -159,6 +191,8 @@ def run_batch(batch: DrafterBatch, clock: Callable[[], float]) -> BatchOutcome:
     """
     started_s = clock()
     drafter = batch.drafter
+    if batch.ahead is not None:
+        return _draft_ahead(batch.ahead, drafter, clock)
     feature_drafter = batch.feature_drafter
     failed = _apply_updates(batch)
     proposals: list[Proposal] = []
@@ -176,6 +210,17 @@ def run_batch(batch: DrafterBatch, clock: Callable[[], float]) -> BatchOutcome:
         batch.prefiller.prefill()
     evicted = feature_drafter.take_evicted() if feature_drafter is not None else frozenset()
     return BatchOutcome(tuple(proposals), started_s, clock(), evicted, failed)
+
+
+def _draft_ahead(work: AheadWork, drafter: Drafter, clock: Callable[[], float]) -> BatchOutcome:
+    started_s = clock()
+    try:
+        with panics_as_errors():
+            results = work.drafter.draft_ahead(work.requests, clock, work.interrupted)
+    except Exception as error:  # noqa: BLE001  # the rounds are drafted on demand instead
+        _probe(drafter)
+        return BatchOutcome((), started_s, clock(), ahead_error=error)
+    return BatchOutcome((), started_s, clock(), ahead=results)
 
 
 def _apply_updates(batch: DrafterBatch) -> dict[str, Exception]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib import metadata
 
 from paceline.draft.worker import DraftWorker
@@ -12,10 +13,12 @@ from paceline.types.facts import DraftRun
 
 
 class DraftMetrics:
-    def __init__(self, worker: DraftWorker) -> None:
+    def __init__(self, worker: DraftWorker, used_kv_tokens: Callable[[], int] = lambda: 0) -> None:
+        self._used_kv_tokens = used_kv_tokens
         self._worker = worker
         registry = self._registry = MetricRegistry()
         self._sessions = registry.scalar(metrics.SESSIONS)
+        self._kv_tokens = registry.scalar(metrics.DRAFT_KV_TOKENS)
         self._runs = {
             name: (
                 registry.histogram(metrics.DRAFT_RUNS, name),
@@ -24,15 +27,25 @@ class DraftMetrics:
             )
             for name in worker.drafters
         }
+        self._ahead = {
+            name: (registry.scalar(metrics.AHEAD_TIME, name), registry.scalar(metrics.AHEAD_CANDIDATES, name))
+            for name in worker.drafters
+        }
         registry.scalar(metrics.BUILD_INFO, "draft", metadata.version("paceline")).set(1)
 
     def run_ended(self, run: DraftRun) -> None:
         duration_s, proposed, failed = self._runs[run.drafter]
-        duration_s.observe((run.end_ns - run.start_ns) / 1e9)
         proposed.inc(sum(part.drafted for part in run.parts))
+        if run.ahead:  # counted separately, because the autoscaler reads the others as demand
+            seconds, candidates = self._ahead[run.drafter]
+            seconds.inc((run.end_ns - run.start_ns) / 1e9)
+            candidates.inc(run.candidates)
+            return
+        duration_s.observe((run.end_ns - run.start_ns) / 1e9)
         if run.error:
             failed.inc()
 
     def text(self) -> str:
         self._sessions.set(self._worker.sessions)
+        self._kv_tokens.set(self._used_kv_tokens())
         return render("draft", self._registry.totals())

@@ -15,7 +15,9 @@ import grpc
 
 from paceline.draft.intake import WINDOW_BYTES, FeatureIntake, FeatureReply
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, RoutedResult
+from paceline.draft.sessions import PendingTask
 from paceline.draft.worker import DraftWorker
+from paceline.drafters.interface import Drafter
 from paceline.runtime.calls import Context, abort_on_error
 from paceline.runtime.compute import ComputeThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
@@ -23,7 +25,7 @@ from paceline.runtime.worker import RouterStream, Runner, Streams, WorkerService
 from paceline.types import wire
 from paceline.types.errors import InvalidRequest
 from paceline.types.facts import DraftPart, DraftRun
-from paceline.types.messages import DraftResult
+from paceline.types.messages import DraftResult, Proposal
 from paceline.types.wire import from_chunk, to_want
 from paceline.types.workers import CacheTier
 from paceline.v1 import common_pb2 as common
@@ -169,7 +171,7 @@ class LaneRunner:
         drafter: the lane's name.
         thread: the drafter's thread, which ``close`` closes.
         deliver: called with results as soon as they are ready.
-        observe: called after every run that had draft requests.
+        observe: called after every run that had draft requests or drafted ahead.
         clock: monotonic seconds.
         run_limit_s: a longer run counts as hung.
     """
@@ -233,13 +235,16 @@ class LaneRunner:
                 # Non-finite logits come from the input or the weights. Anything else is a bug: log its traceback.
                 bug = None if isinstance(cause, FloatingPointError) else cause
                 self._warn("drafter %s failed on session %s: %r", self.drafter, session_id, cause, cause=bug)
+            if outcome.ahead_error is not None:
+                cause = outcome.ahead_error
+                self._warn("drafter %s failed to draft ahead: %r", self.drafter, cause, cause=cause)
         except Exception as caught:
             log.exception("drafter %s failed on a batch of %d sessions", self.drafter, len(batch.requests))
             error = caught
             self._num_failures += 1
         # Drafts are advisory, so after a failure routers continue with empty proposals.
         self._deliver(self._worker.complete(batch, outcome, self._clock()))
-        if batch.requests and self._observe is not None:
+        if (batch.requests or batch.ahead) and self._observe is not None:
             self._observe(_run_record(batch, outcome, start_ns, error))
         if isinstance(error, DrafterFailed):
             raise error
@@ -260,18 +265,25 @@ def _run_record(batch: DrafterBatch, outcome: BatchOutcome | None, start_ns: int
         model_id=batch.drafter.model_id,
         start_ns=start_ns,
         end_ns=time.time_ns(),
-        parts=tuple(
-            DraftPart(
-                trace=pending.task.trace,
-                session_id=pending.task.fence.session_id,
-                round_id=pending.task.fence.round_id,
-                asked=pending.max_tokens,
-                drafted=drafted,
-            )
-            for pending, drafted in zip(batch.pending, lengths, strict=True)
-        ),
+        parts=tuple(map(_part, batch.pending, lengths)),
         error=repr(error) if error else "",
+        ahead=batch.ahead is not None,
+        candidates=sum(len(result.candidates.by_outcome) for result in outcome.ahead) if outcome else 0,
     )
+
+
+def _part(pending: PendingTask, drafted: int) -> DraftPart:
+    fence = pending.task.fence
+    return DraftPart(pending.task.trace, fence.session_id, fence.round_id, pending.max_tokens, drafted)
+
+
+def _observe_used_candidate(
+    observe: Callable[[DraftRun], None], drafter: Drafter, pending: PendingTask, proposal: Proposal
+) -> None:
+    """Record an instant run, so that the round has a draft span like any other."""
+    now_ns = time.time_ns()
+    parts = (_part(pending, len(proposal.tokens)),)
+    observe(DraftRun(drafter.name, drafter.model_id, now_ns, now_ns, parts, ahead=True))
 
 
 SERVICE_NAME = pb.DESCRIPTOR.services_by_name["DraftService"].full_name
@@ -286,7 +298,7 @@ class DraftService(WorkerService, DraftServiceServicer):
         threads: by name, for drafters bound to the thread that created them. The others get new threads.
         background_tasks: run on the event loop on behalf of drafters.
         redis_state: reported to routers, if completions are shared through Redis.
-        observe: called after every run that had draft requests.
+        observe: called after every run that had draft requests or drafted ahead.
         clock: monotonic seconds.
     """
 
@@ -305,6 +317,8 @@ class DraftService(WorkerService, DraftServiceServicer):
         streams = DraftStreams()
         self._features = FeatureStreams(worker.intake)
         threads = threads or {}
+        if observe is not None:
+            worker.on_candidate_used = partial(_observe_used_candidate, observe)
         if redis_state is not None:
             background_tasks = [*background_tasks, RedisReporter(streams, redis_state)]
 

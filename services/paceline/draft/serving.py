@@ -38,10 +38,13 @@ async def serve(config: DraftConfig, reservation: Reservation, progress: Progres
         max_queue=config.max_queue,
         max_draft_tokens=config.max_draft_tokens,
         session_ttl_s=config.session_ttl_s,
+        max_ahead_outcomes=config.max_ahead_outcomes,
         feature_wait_s=config.hidden.wait_ms / 1e3,
     )
     tracing = setup(config.telemetry, "draft", incarnation)
-    metrics = DraftMetrics(worker) if config.exposes_metrics else None
+    metrics = None
+    if config.exposes_metrics:
+        metrics = DraftMetrics(worker, lambda: sum(entry.used_kv_tokens() for entry in offered))
     spans = DraftSpans(tracing).draft_run
     service = DraftService(
         worker,

@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from paceline.drafters.interface import DraftRequest, DraftSession
 from paceline.rounds.pricing import Prices
 from paceline.types.messages import (
+    Candidate,
+    Candidates,
     DraftResult,
     DraftTask,
     Fence,
@@ -71,6 +73,7 @@ class LeasedSession:
         self.fence: Fence | None = None
         self.pending: PendingTask | None = None
         self.result: DraftResult | None = None
+        self.candidates: Candidates | None = None  # for the round after ``fence``
         self.feature_progress = FeatureProgress()
         self.failed = False  # the drafter raised on this session, so it gets no more drafts under this lease
         self._opening = replace(opening, tokens=())
@@ -134,11 +137,14 @@ class LeasedSession:
             self.session.digest.extend(appended[overlap:])
             tokens.extend(appended[overlap:])
 
-    def begin_round(self, fence: Fence) -> None:
-        """Start a round, abandoning any unfinished earlier one."""
+    def begin_round(self, fence: Fence) -> Candidate | None:
+        """Start a round, abandoning any unfinished earlier one. Returns its proposal if that was drafted ahead."""
+        candidate = None
+        if self.candidates is not None and self.fence is not None:
+            candidate = self.candidates.by_outcome.get(tuple(self.session.tokens[self.fence.base_len :]))
         self.fence = fence
-        self.pending = None
-        self.result = None
+        self.pending = self.result = self.candidates = None
+        return candidate
 
     def finish_round(self, result: DraftResult) -> DraftResult:
         """Finish the round and cache its result for retries."""

@@ -2,18 +2,21 @@
 
     submit ──▶ PendingTask ──plan──▶ DrafterBatch ──run (drafter's thread)──▶ BatchOutcome ──complete──▶ results
 
+A task may ask to draft ahead. That work starts once its proposal is sent, yields to every other task, and ends in a
+second result with candidates.
+
 Each drafter has its own lane with at most one batch running, so an n-gram lookup never waits for a model. All methods
 except ``run`` are called from one thread. Times are seconds on a single monotonic clock.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from paceline.draft.intake import WAIT_S, FeatureIntake
 from paceline.draft.lanes import BatchOutcome, DrafterBatch, Lane, RoutedResult, empty_proposal, run_batch
-from paceline.draft.sessions import LeasedSession, PendingTask
-from paceline.drafters.interface import Drafter, SharedDrafter
+from paceline.draft.sessions import US_PER_S, LeasedSession, PendingTask
+from paceline.drafters.interface import AheadRequest, Drafter, SharedDrafter
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.types.features import FeatureChunk
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
@@ -32,6 +35,7 @@ class DraftWorker:
         max_queue: further tasks get empty proposals.
         max_draft_tokens: upper bound on K.
         session_ttl_s: a session idle for this long is released.
+        max_ahead_outcomes: upper bound on the verdicts per round that are drafted ahead for.
         feature_wait_s: the longest a task waits for features in flight.
 
     Raises:
@@ -48,6 +52,7 @@ class DraftWorker:
         max_queue: int = 1024,
         max_draft_tokens: int = 32,
         session_ttl_s: float = 300.0,
+        max_ahead_outcomes: int = 16,
         feature_wait_s: float = WAIT_S,
     ) -> None:
         self._lanes = {drafter.name: Lane(drafter, feature_wait_s) for drafter in drafters}
@@ -63,9 +68,11 @@ class DraftWorker:
         self.max_sessions = max_sessions
         self.max_queue = max_queue
         self.max_draft_tokens = max_draft_tokens
+        self._max_ahead_outcomes = max_ahead_outcomes
         self._ttl_s = session_ttl_s
         self._sessions: dict[str, LeasedSession] = {}
         self.intake = FeatureIntake(incarnation)
+        self.on_candidate_used: Callable[[Drafter, PendingTask, Proposal], None] | None = None
 
     @property
     def drafters(self) -> tuple[str, ...]:
@@ -152,15 +159,24 @@ class DraftWorker:
             return leased.result
         if not leased.append(task):
             return DraftResult(fence, Resync(ResyncReason.PREFIX_MISMATCH, leased.num_tokens))
-        leased.begin_round(fence)
+        candidate = leased.begin_round(fence)
         self.intake.on_round(leased)
         lane = self._lane(leased.session.drafter)
         lane.queue.pop(fence.session_id, None)
+        lane.ahead_queue.pop(fence.session_id, None)
         # A round commits one token after the accepted drafts, so the final token needs no draft.
         max_tokens = min(task.max_draft_tokens, self.max_draft_tokens, leased.num_remaining_tokens - 1)
+        pending = PendingTask(leased, task, router_id, now, max_tokens)
+        if candidate is not None and max_tokens > 0:
+            proposal = candidate.proposal.prefix(max_tokens)
+            self._queue_ahead(pending, proposal, now, was_candidate=True)
+            if self.on_candidate_used is not None:
+                self.on_candidate_used(lane.drafter, pending, proposal)
+            result = leased.finish_round(DraftResult(fence, proposal))
+            return None if task.used_candidate else result
         if max_tokens <= 0 or leased.failed or self._num_queued() >= self.max_queue or lane.behind_prefill(task):
             return leased.finish_round(DraftResult(fence, empty_proposal(lane.drafter)))
-        leased.pending = lane.queue[fence.session_id] = PendingTask(leased, task, router_id, now, max_tokens)
+        leased.pending = lane.queue[fence.session_id] = pending
         return None
 
     def feed(self, source: str, chunk: FeatureChunk) -> None:
@@ -184,6 +200,7 @@ class DraftWorker:
         late, runnable = lane.take_due(now)
         if not (late or runnable or lane.has_background_work):
             return None
+        ahead = None if runnable or lane.features else lane.take_ahead_work()
         closed, opened = lane.take_changes()
         requests = tuple(pending.to_request(now) for pending in runnable)
         expired = tuple(
@@ -201,6 +218,7 @@ class DraftWorker:
             features,
             lane.feature_drafter,
             lane.prefiller,
+            ahead,
         )
         return lane.running
 
@@ -242,6 +260,12 @@ class DraftWorker:
             routed = self._finish(pending, proposal, outcome.started_s, outcome.ended_s, now)
             if routed is not None:
                 results.append(routed)
+                self._queue_ahead(pending, proposal, now)
+        for session_id, base_len, candidates in outcome.ahead:
+            leased = None if session_id in lane.changes else self._sessions[session_id]
+            if leased is not None and leased.fence is not None and leased.fence.base_len == base_len:
+                leased.candidates = candidates
+                results.append((leased.router_id, DraftResult(leased.fence, candidates)))
         return results
 
     def check_integrity(self) -> None:
@@ -259,7 +283,7 @@ class DraftWorker:
                 pending = self._sessions[session_id].pending
                 known = pending is None or pending is lane.queue.get(session_id) or pending in running
                 assert known, (name, session_id, pending)
-            assert lane.queue.keys() <= session_ids, (name, lane.queue, session_ids)
+            assert lane.queue.keys() | lane.ahead_queue.keys() <= session_ids, (name, lane, session_ids)
         assert len(self._sessions) <= self.max_sessions, (len(self._sessions), self.max_sessions)
         assert self._num_queued() <= self.max_queue, (self._num_queued(), self.max_queue)
 
@@ -275,6 +299,22 @@ class DraftWorker:
         if fence.incarnation != self.incarnation:
             return Resync(ResyncReason.OTHER_INCARNATION, leased.num_tokens if leased else 0)
         return leased.check_fence(fence) if leased else None
+
+    def _queue_ahead(
+        self, pending: PendingTask, proposal: Proposal, now: float, *, was_candidate: bool = False
+    ) -> None:
+        """Queue drafting ahead, if the task asks for it.
+
+        Rejection mode is excluded: whether a round has a candidate would depend on the noise that drafts it.
+        """
+        leased, ahead_us = pending.leased, pending.task.ahead_us
+        lane = self._lane(leased.session.drafter)
+        if not (ahead_us and self._max_ahead_outcomes) or lane.ahead_drafter is None:
+            return
+        if not (leased.failed or leased.session.sampling.rejects):
+            lane.ahead_queue[leased.session.session_id] = AheadRequest(
+                pending.to_request(now), proposal, now + ahead_us / US_PER_S, self._max_ahead_outcomes, was_candidate
+            )
 
     def _num_queued(self) -> int:
         return sum(len(lane.queue) for lane in self._lanes.values())

@@ -11,20 +11,25 @@ drafters separately, and the others then compete without it.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from paceline.drafters.acceptance import AcceptanceTable, SessionAcceptance
+from paceline.drafters.guesses import better, max_tokens_of, model_request
 from paceline.drafters.interface import (
+    AheadDrafter,
+    AheadRequest,
+    AheadResult,
     Drafter,
     DraftRequest,
     DraftSession,
     FeatureDrafter,
     Features,
+    Guess,
     Lookup,
     LookupDrafter,
     PrefillingDrafter,
 )
+from paceline.rounds.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.types.messages import EMPTY_PROPOSAL, Proposal
 
 NAME = "auto"
@@ -36,15 +41,6 @@ _MATCH_PRIORS = (0.3, 0.45, 0.55, 0.7, 0.8, 0.92)
 class _Session:
     session: DraftSession
     acceptance: tuple[SessionAcceptance, ...]  # one per lookup
-
-
-@dataclass(slots=True)
-class _Guess:
-    """A lookup's tokens, how many of them are worth verifying, and their expected net gain."""
-
-    proposal: Proposal
-    length: int
-    gain: float
 
 
 class ChoiceDrafter:
@@ -62,6 +58,8 @@ class ChoiceDrafter:
         self._model = model
         self._lookups = lookups
         self._prefiller = model if isinstance(model, PrefillingDrafter) else None
+        self._ahead = model if isinstance(model, AheadDrafter) and model.drafts_ahead else None
+        self.drafts_ahead = self._ahead is not None
         self._tables = tuple(AcceptanceTable(_MATCH_PRIORS) for _ in lookups)
         self._sessions: dict[str, _Session] = {}
         self.model_id = (model or lookups[0]).model_id
@@ -71,6 +69,10 @@ class ChoiceDrafter:
     @property
     def prefill_pending(self) -> bool:
         return self._prefiller is not None and self._prefiller.prefill_pending
+
+    @property
+    def ahead_pending(self) -> bool:
+        return self._ahead is not None and self._ahead.ahead_pending
 
     def is_prefilling(self, session_id: str) -> bool:
         return self._prefiller is not None and self._prefiller.is_prefilling(session_id)
@@ -99,36 +101,65 @@ class ChoiceDrafter:
                 lookup.close(session_id)
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
-        auto_requests = [request for request in requests if request.session_id in self._sessions]
-        looked_up = zip(auto_requests, *(lookup.look_up(auto_requests) for lookup in self._lookups), strict=True)
-        guesses = {request.session_id: self._best_guess(request, found) for request, *found in looked_up}
+        guesses = self._look_up(requests)
         if self._model is None:
             return [guess.proposal.prefix(guess.length) for guess in guesses.values()]
         allowed = [
-            _model_request(request, max_tokens, guesses.get(request.session_id))
+            model_request(request, max_tokens, guesses.get(request.session_id))
             for request in requests
-            if (max_tokens := _max_tokens(request, self.model_id))
+            if (max_tokens := max_tokens_of(request, self.model_id))
         ]
         proposals = self._model.propose(allowed) if allowed else []
         drafts = {request.session_id: draft for request, draft in zip(allowed, proposals, strict=True)}
         return [
-            _better(request, drafts.get(request.session_id, EMPTY_PROPOSAL), guesses.get(request.session_id))
+            better(request, drafts.get(request.session_id, EMPTY_PROPOSAL), guesses.get(request.session_id))
             for request in requests
         ]
 
-    def _best_guess(self, request: DraftRequest, found: Sequence[Lookup]) -> _Guess:
-        state = self._sessions[request.session_id]
-        guesses = []
-        for lookup, acceptance in zip(found, state.acceptance, strict=True):
-            acceptance.begin_round(state.session.tokens, request.base_len)
-            proposal = lookup.proposal
-            if request.proposer_limits:
-                proposal = proposal.prefix(_max_tokens(request, proposal.proposer_model_id))
-            # Every accepted token makes the match one longer.
-            matches = enumerate(proposal.tokens, lookup.match_len)
-            confidence = tuple(acceptance.add(token, bisect_right(_MATCH_EDGES, length)) for length, token in matches)
-            guesses.append(_Guess(replace(proposal, confidence=confidence), *request.prices.best_prefix(confidence)))
-        return max(guesses, key=lambda guess: guess.gain)
+    def draft_ahead(
+        self, requests: Sequence[AheadRequest], clock: Callable[[], float], interrupted: Callable[[], bool]
+    ) -> list[AheadResult]:
+        assert self._ahead is not None
+        guesses = self._look_up([request.round for request in requests if request.was_candidate])
+        with_lookups = [
+            replace(
+                request,
+                round=model_request(request.round, request.round.max_tokens, guesses.get(request.round.session_id)),
+                guess=self._peek if request.round.session_id in self._sessions else None,
+            )
+            for request in requests
+        ]
+        return self._ahead.draft_ahead(with_lookups, clock, interrupted)
+
+    def _look_up(self, requests: Sequence[DraftRequest]) -> dict[str, Guess]:
+        """Begin a round for the sessions that use lookups, and return their best guesses."""
+        requests = [request for request in requests if request.session_id in self._sessions]
+        guesses = {}
+        for request, *found in zip(requests, *(lookup.look_up(requests) for lookup in self._lookups), strict=True):
+            state = self._sessions[request.session_id]
+            for acceptance in state.acceptance:
+                acceptance.begin_round(state.session.tokens, request.base_len)
+            guesses[request.session_id] = _best_guess(request, found, state.acceptance)
+        return guesses
+
+    def _peek(self, outcome: tuple[int, ...], request: DraftRequest) -> Guess:
+        """Return the best guess for ``request``, whose last tokens are the uncommitted ``outcome``."""
+        session_id, base_len = request.session_id, request.base_len - len(outcome)
+        found = [lookup.peek(session_id, base_len, outcome, request.max_tokens) for lookup in self._lookups]
+        return _best_guess(request, found, [view.branch() for view in self._sessions[session_id].acceptance])
+
+
+def _best_guess(request: DraftRequest, found: Sequence[Lookup], views: Sequence[SessionAcceptance]) -> Guess:
+    guesses = []
+    for lookup, acceptance in zip(found, views, strict=True):
+        proposal = lookup.proposal
+        if request.proposer_limits:
+            proposal = proposal.prefix(max_tokens_of(request, proposal.proposer_model_id))
+        # Every accepted token makes the match one longer.
+        matches = enumerate(proposal.tokens, lookup.match_len)
+        confidence = tuple(acceptance.add(token, bisect_right(_MATCH_EDGES, length)) for length, token in matches)
+        guesses.append(Guess(replace(proposal, confidence=confidence), *request.prices.best_prefix(confidence)))
+    return max(guesses, key=lambda guess: guess.gain)
 
 
 class FeatureChoiceDrafter(ChoiceDrafter):
@@ -157,22 +188,3 @@ def create_auto_drafter(model: Drafter | None, *lookups: LookupDrafter) -> Choic
     if isinstance(model, FeatureDrafter):
         return FeatureChoiceDrafter(model, *lookups)
     return ChoiceDrafter(model, *lookups)
-
-
-def _max_tokens(request: DraftRequest, model_id: str) -> int:
-    return min(request.max_tokens, dict(request.proposer_limits).get(model_id, request.max_tokens))
-
-
-def _model_request(request: DraftRequest, max_tokens: int, guess: _Guess | None) -> DraftRequest:
-    if max_tokens < request.max_tokens:
-        request = replace(request, max_tokens=max_tokens)
-    if guess is None or not guess.proposal.tokens:
-        return request
-    return replace(request, hint=guess.proposal.tokens[:max_tokens], alternative_gain=guess.gain)
-
-
-def _better(request: DraftRequest, draft: Proposal, guess: _Guess | None) -> Proposal:
-    # A draft drawn for rejection sampling must be verified whatever its tokens are.
-    if guess is None or draft.distributions or request.prices.best_prefix(draft.confidence)[1] >= guess.gain:
-        return draft
-    return guess.proposal.prefix(guess.length)

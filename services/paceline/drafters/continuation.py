@@ -20,7 +20,7 @@ import time
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
@@ -32,6 +32,7 @@ from paceline.cache.continuations import (
     pack_noise_id,
 )
 from paceline.drafters.completion_index import NGRAM_SIZE, CompletionIndex
+from paceline.drafters.extended_text import ExtendedText
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.types.messages import Proposal, SparseDistribution
 from paceline.types.params import SamplingParams
@@ -139,9 +140,8 @@ class _Cursor:
         """Whether a stored completion was sampled with the noise that verifies this session's drafts."""
         return self.session.sampling.rejects and self.index.has_noise(_noise(self.session))
 
-    def look_up(self, length: int, max_tokens: int) -> tuple[tuple[int, ...], int]:
-        """Return up to ``max_tokens`` drafts after the first ``length`` tokens, and the match length."""
-        text = self.session.tokens
+    def look_up(self, text: Sequence[int], length: int, max_tokens: int) -> tuple[tuple[int, ...], int]:
+        """Return up to ``max_tokens`` drafts after ``text[:length]``, and the match length."""
         index = self.index
         num_new = length - self.length
         position = self.position + num_new if self.position else 0
@@ -209,12 +209,20 @@ class ContinuationDrafter:
     def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
         return [self._look_up(self._sessions[request.session_id], request) for request in requests]
 
+    def peek(self, session_id: str, base_len: int, outcome: Sequence[int], max_tokens: int) -> Lookup:
+        cursor = self._sessions[session_id]
+        if cursor is None:
+            return Lookup(Proposal((), self.name, self.model_id), 0)
+        text = ExtendedText(cursor.session.tokens, base_len, outcome)
+        draft, match_len = replace(cursor).look_up(text, len(text), max_tokens)
+        return Lookup(Proposal(draft, self.name, self.model_id), match_len)
+
     def _look_up(self, cursor: _Cursor | None, request: DraftRequest) -> Lookup:
         draft: tuple[int, ...] = ()
         match_len = 0
         rejects = cursor is not None and cursor.session.sampling.rejects
         if cursor is not None and not cursor.has_same_noise():
-            draft, match_len = cursor.look_up(request.base_len, request.max_tokens)
+            draft, match_len = cursor.look_up(cursor.session.tokens, request.base_len, request.max_tokens)
             if cursor.has_same_noise():  # another thread stored it during the lookup
                 draft = ()
                 match_len = 0

@@ -7,12 +7,12 @@ at a time and may block.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from paceline.rounds.pricing import FREE, Prices
-from paceline.types.messages import PrefixDigest, Proposal, SessionOpen
+from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen
 from paceline.types.params import SamplingParams
 
 
@@ -69,6 +69,32 @@ class DraftRequest:
     def __post_init__(self) -> None:
         assert self.base_len > 0, self
         assert self.max_tokens > 0, self
+
+
+class Guess(NamedTuple):
+    """A lookup's tokens, how many of them are worth verifying, and their expected net gain."""
+
+    proposal: Proposal
+    length: int
+    gain: float
+
+
+@dataclass(frozen=True, slots=True)
+class AheadRequest:
+    """A request to draft the next round for the likeliest verdicts on a proposal."""
+
+    round: DraftRequest  # the round that is being verified; the next one has the same limits and prices
+    proposal: Proposal
+    deadline_s: float  # candidates that are not ready by then are useless
+    max_outcomes: int
+    was_candidate: bool = False  # the proposal was itself drafted ahead, so ``propose`` has not seen this round
+    guess: Callable[[tuple[int, ...], DraftRequest], Guess] | None = None  # the lookups' offer after an outcome
+
+
+class AheadResult(NamedTuple):
+    session_id: str
+    base_len: int  # of the round that is being verified
+    candidates: Candidates
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +157,34 @@ class LookupDrafter(Drafter, Protocol):
 
     def look_up(self, requests: Sequence[DraftRequest]) -> list[Lookup]:
         """Like ``propose``, but also return the match lengths."""
+        ...
+
+    def peek(self, session_id: str, base_len: int, outcome: Sequence[int], max_tokens: int) -> Lookup:
+        """Look up as if ``outcome`` were committed after the last request's ``base_len``. Changes no state."""
+        ...
+
+
+@runtime_checkable
+class AheadDrafter(Protocol):
+    """A drafter that drafts the next round while the current one is being verified.
+
+    ``propose``, ``open`` and ``close`` cancel such work for their sessions.
+    """
+
+    @property
+    def drafts_ahead(self) -> bool:
+        """Whether its model and engine support it."""
+        ...
+
+    @property
+    def ahead_pending(self) -> bool:
+        """Whether ``draft_ahead`` was interrupted and has work left."""
+        ...
+
+    def draft_ahead(
+        self, requests: Sequence[AheadRequest], clock: Callable[[], float], interrupted: Callable[[], bool]
+    ) -> list[AheadResult]:
+        """Start the requests and continue earlier ones, until some are finished or ``interrupted`` after a step."""
         ...
 
 

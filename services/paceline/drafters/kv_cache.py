@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from paceline.drafters.interface import DraftSession
@@ -33,10 +33,15 @@ class _Entry:
 
 
 class DraftKvCache:
-    """The sessions that hold KV pages in an engine."""
+    """The sessions that hold KV pages in an engine.
 
-    def __init__(self, engine: Engine) -> None:
+    Args:
+        reclaim: frees pages that are worth less than any session's, and returns whether there were any.
+    """
+
+    def __init__(self, engine: Engine, reclaim: Callable[[], bool]) -> None:
         self._engine = engine
+        self._reclaim = reclaim
         self._entries: OrderedDict[str, _Entry] = OrderedDict()  # least recently used first
 
     def prepare(
@@ -54,6 +59,8 @@ class DraftKvCache:
         if max_len > self._engine.info.kv_tokens:
             return None
         while (entry := self._reserve(session, base_len, max_len)) is None:
+            if self._reclaim():
+                continue
             victim = next((other for other in self._entries if other not in protected), None)
             if victim is None:
                 return None

@@ -7,11 +7,14 @@ whether it is verified. That would bias the output.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import replace
+from itertools import takewhile
 
-from paceline.drafters.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.drafters.interface import DraftRequest, DraftSession
+from paceline.rounds.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.types.messages import Proposal
 
 _EDGES = (0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 0.97)  # between levels of a model's own confidence
@@ -39,25 +42,39 @@ class LengthPolicy:
 class DraftLength:
     """Decides the length of one session's drafts. Each round: ``begin``, ``add`` for every token, then ``trim``."""
 
-    def __init__(self, session: DraftSession, acceptance: SessionAcceptance) -> None:
+    def __init__(self, session: DraftSession, acceptance: SessionAcceptance, shares: Sequence[float] = ()) -> None:
         self._session = session
         self._acceptance = acceptance
         self._rejects = session.sampling.rejects
         self._initial_shares = _ONLY_UNKNOWN if self._rejects else _INITIAL_SHARES
-        self._shares = list(self._initial_shares)  # how often each level of confidence occurs
+        self._shares = list(shares or self._initial_shares)  # how often each level of confidence occurs
+        self._update_level_stats()
 
     def begin(self, request: DraftRequest) -> None:
         """Learn from the text committed since the last round, and start a new one."""
         self._acceptance.begin_round(self._session.tokens, request.base_len)
-        self._request = request
-        self._hint = () if self._rejects else request.hint
-        self._confidences: list[float] = []
-        self._survival = 1.0
+        self.start_draft(request)
         shares = zip(self._shares, self._initial_shares, strict=True)
         self._shares = [share + _RECOVERY_RATE * (initial - share) for share, initial in shares]
         total = sum(self._shares)
         self._shares = [share / total for share in self._shares]
+        self._update_level_stats()
+
+    def _update_level_stats(self) -> None:
         self._level_stats = [(share, self._acceptance.probability(level)) for level, share in enumerate(self._shares)]
+
+    def branch(self, request: DraftRequest) -> DraftLength:
+        """Start a draft after tokens that are not committed yet. Nothing is learned from it."""
+        branch = DraftLength(self._session, self._acceptance.branch(), self._shares)
+        branch.start_draft(request)
+        return branch
+
+    def start_draft(self, request: DraftRequest) -> None:
+        self._request = request
+        self._hint = () if self._rejects else request.hint
+        self._confidences: list[float] = []
+        self._survival = 1.0
+        self.drafted: list[tuple[int, float | None]] = []  # the arguments of ``add``
 
     def worth_starting(self, max_tokens: int, *, round_s: float = 0.0, token_s: float = 0.0) -> bool:
         """Whether the model is expected to beat the request's alternative, given its time per round and per token."""
@@ -73,10 +90,19 @@ class DraftLength:
                 return True
         return False
 
-    def worth_extending(self, token_s: float) -> bool:
-        """Whether one more token is expected to gain more than drafting and verifying it costs."""
-        prices = self._request.prices
-        return not prices.token_s or self._expected_gain(len(self._confidences), self._survival) > prices.cost(token_s)
+    def next_token_value_s(self) -> float:
+        """Return the time that one more token is expected to save, net of verifying it. Infinite at a fixed K."""
+        token_s = self._request.prices.token_s
+        return token_s * self._expected_gain(len(self._confidences), self._survival) if token_s else math.inf
+
+    def forgone_gain(self, max_tokens: int, token_s: float) -> float:
+        """Return the net gain expected from continuing the draft, at a drafting time of ``token_s`` per token."""
+        mean, cost = self._mean_acceptance(), self._request.prices.cost(token_s)
+        start = len(self._confidences)
+        gains = (
+            self._expected_gain(at, self._survival * mean ** (at - start)) - cost for at in range(start, max_tokens)
+        )
+        return sum(takewhile(lambda gain: gain > 0, gains))
 
     def planned_length(self, max_tokens: int, token_s: float) -> int:
         """Return how many tokens to draft, at least one, if that must be decided before any confidence is known."""
@@ -91,6 +117,7 @@ class DraftLength:
 
     def add(self, token: int, confidence: float | None) -> None:
         """Record a drafted token and the model's own confidence, if it has one."""
+        self.drafted.append((token, confidence))
         level = _UNKNOWN if confidence is None or self._rejects else bisect_right(_EDGES, confidence)
         if level == _UNKNOWN:
             self._initial_shares = _ONLY_UNKNOWN

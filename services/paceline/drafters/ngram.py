@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
+from paceline.drafters.extended_text import ExtendedText
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Proposal, SparseDistribution
@@ -53,11 +54,11 @@ class NgramIndex:
         if self._ends[n].get(ngram) == end:
             del self._ends[n][ngram]
 
-    def find(self, tokens: Sequence[int]) -> int | None:
-        """Return the end of the latest earlier occurrence of the longest indexed suffix, if there is one."""
+    def find(self, tokens: Sequence[int], length: int) -> int | None:
+        """Return the end of the latest indexed occurrence of the longest suffix of ``tokens[:length]``, if any."""
         for n in reversed(self._lengths):
-            if n < self.length:
-                end = self._ends[n].get(tuple(tokens[self.length - n : self.length]))
+            if n < length:
+                end = self._ends[n].get(tuple(tokens[length - n : length]))
                 if end is not None:
                     return end
         return None
@@ -128,14 +129,23 @@ class NgramDrafter:
             index.extend(tokens, min(request.base_len, old_length + token_budget))
             token_budget -= index.length - old_length
             self._num_indexed += self._size(index) - old_size
-            draft, match_len = (
-                _draft_from_match(tokens, index, request.max_tokens) if index.length == request.base_len else ((), 0)
-            )
+            draft: tuple[int, ...] = ()
+            match_len = 0
+            if index.length == request.base_len:
+                draft, match_len = _draft_from_match(tokens, index.length, index, request.max_tokens)
             # A lookup is deterministic, so its draft distribution is one-hot.
             one_hot = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if session.sampling.rejects else ()
             found.append(Lookup(Proposal(draft, self.name, self.model_id, distributions=one_hot), match_len))
         self._evict()
         return found
+
+    def peek(self, session_id: str, base_len: int, outcome: Sequence[int], max_tokens: int) -> Lookup:
+        index = self._indexes.get(session_id)
+        if index is None or index.length != base_len:
+            return Lookup(Proposal((), self.name, self.model_id), 0)
+        text = ExtendedText(self._sessions[session_id].tokens, base_len, outcome)
+        draft, match_len = _draft_from_match(text, len(text), index, max_tokens)
+        return Lookup(Proposal(draft, self.name, self.model_id), match_len)
 
     def _index(self, session_id: str) -> NgramIndex:
         index = self._indexes.get(session_id)
@@ -157,15 +167,17 @@ class NgramDrafter:
             self._drop_index(next(iter(self._indexes)))
 
 
-def _draft_from_match(tokens: Sequence[int], index: NgramIndex, max_tokens: int) -> tuple[tuple[int, ...], int]:
-    end = index.find(tokens)
+def _draft_from_match(
+    tokens: Sequence[int], length: int, index: NgramIndex, max_tokens: int
+) -> tuple[tuple[int, ...], int]:
+    end = index.find(tokens, length)
     if end is None:
         return (), 0
     draft: list[int] = []
     for source in range(end, end + max_tokens):
         # Past the end of the text, copy from the draft; end < length, so that token already exists.
-        draft.append(tokens[source] if source < index.length else draft[source - index.length])
-    return tuple(draft), _match_length(tokens, end, index.length)
+        draft.append(tokens[source] if source < length else draft[source - length])
+    return tuple(draft), _match_length(tokens, end, length)
 
 
 def _match_length(tokens: Sequence[int], end: int, length: int) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 
@@ -49,6 +50,20 @@ class StepBudget:
         """Return the estimated time per row in a step of ``rows`` rows."""
         rows = max(1, min(rows, len(self._step_times_s)))
         return self._step_times_s[rows - 1] * self._scale / rows
+
+    def min_value_s(self, values_s: Iterable[float]) -> float:
+        """Return the lowest value of a row in the most profitable step. Rows of infinite value are always computed.
+
+        Most of a step's time does not depend on its rows, so they must pay for it together rather than one by one.
+        """
+        ranked = sorted((value for value in values_s if value > 0), reverse=True)
+        num_required = ranked.count(math.inf)
+        best_profit_s, min_value_s, total_s = -self.step_s(num_required), math.inf, 0.0
+        for rows, value_s in enumerate(ranked[num_required:], num_required + 1):
+            total_s += value_s
+            if (profit_s := total_s - self.step_s(rows)) > best_profit_s:
+                best_profit_s, min_value_s = profit_s, value_s
+        return min_value_s
 
     def skip(self) -> None:
         """Record a batch that was not worth a step. The estimate decays, so an overestimate is corrected."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,6 +22,7 @@ from paceline.drafters import selection
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.local.vllm_launch import num_processes
+from paceline.runtime.resources import available_cpus
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest
 
@@ -270,7 +270,7 @@ class Configurations:
 
 
 def _cores() -> int:
-    return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return len(available_cpus())
 
 
 class _Sections(StrictConfig):

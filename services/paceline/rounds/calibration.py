@@ -18,6 +18,9 @@ GRID = tuple(2 ** (step / 8) for step in range(-16, 17))  # temperatures, 1/4 to
 MIN_ROUNDS = 30  # a position with fewer observations keeps temperature 1
 EPSILON = 1e-6
 
+WINDOW_TOKENS = 4096  # of the running error: older counts are halved when there are this many
+MIN_TOKENS = 512  # with fewer, the running error would mostly be sampling noise
+
 Pairs = Sequence[tuple[float, bool]]  # estimate, outcome
 
 
@@ -30,6 +33,27 @@ def ece(pairs: Pairs) -> float | None:
         bins.setdefault(min(BINS - 1, int(estimate * BINS)), []).append((estimate, outcome))
     total_gap = sum(abs(sum(estimate - outcome for estimate, outcome in members)) for members in bins.values())
     return total_gap / len(pairs)
+
+
+class RunningCalibration:
+    """The ECE of the survival estimates of recently verified tokens."""
+
+    def __init__(self) -> None:
+        self._gaps = [0.0] * (BINS + 1)  # estimated minus observed survivors; an estimate of 1 has its own bin
+        self._count = 0.0
+
+    def add(self, confidence: Sequence[float], verified: int, accepted: int) -> None:
+        survival, gaps = 1.0, self._gaps
+        for position in range(verified):
+            survival *= confidence[position]
+            gaps[int(survival * BINS)] += survival - (position < accepted)
+        self._count += verified
+        if self._count >= WINDOW_TOKENS:
+            self._gaps, self._count = [gap / 2 for gap in gaps], self._count / 2
+
+    @property
+    def error(self) -> float | None:
+        return sum(map(abs, self._gaps)) / self._count if self._count >= MIN_TOKENS else None
 
 
 def scaled(confidence: float, temperature: float) -> float:

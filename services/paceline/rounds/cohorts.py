@@ -20,6 +20,7 @@ from paceline.rounds.cost import CostCurve, Ema
 MIN_SWITCH_GAIN = 0.1  # predicted relative gain required to change the number of cohorts
 SWITCH_AFTER_BATCHES = 8  # consecutive batches that must predict that gain
 STAGGER_STEPS = 0.5  # minimum gap between the two cohorts' batches; closer ones would merge into one step
+REGROUP_STEPS = 2.0  # verify steps that a round waits for its cohort's last batch, which may be queued behind a prefill
 DEADLINE_STEPS = 3.0  # verify steps that a round waits for drafts; later drafts would rarely pay off
 DEADLINE_SLACK_S = 0.05  # added for scheduling delays, which do not shrink with the model
 
@@ -58,11 +59,12 @@ class Cohorts:
     def __init__(self, *, draft_deadline_s: float | None, fixed_count: int = 0, curve: CostCurve | None = None) -> None:
         self.num_cohorts = fixed_count or 1
         self.curve = curve or CostCurve()
-        self.draft_s = Ema()  # draft request latency; batches without drafts count as 0
+        self.draft_s = Ema()  # draft request latency; batches that waited for none count as 0
         self.network_s = Ema()  # round trip to the verifier, excluding the time spent there
         self._count_is_fixed = bool(fixed_count)
         self._draft_deadline_s = draft_deadline_s
         self._rows_per_session = Ema()
+        self._step_deviation = Ema(0.1, 0.0)  # mean relative distance of steps from the estimate
         self._cohorts = (_Cohort(), _Cohort())
         self._prefills = _Cohort()
         self._cohort_of: dict[str, _Cohort] = {}
@@ -151,8 +153,8 @@ class Cohorts:
         if cohort.drafting:
             return latest
         at = max(cohort.ready.values())
-        if cohort.verifying:  # wait about one step for the rest of the last batch, to keep the cohort together
-            return min(latest, at + self.verify_s(cohort.size))
+        if cohort.verifying:  # wait for the rest of the last batch, to keep the cohort together
+            return min(latest, at + REGROUP_STEPS * self.verify_s(cohort.size))
         other = self._cohorts[1] if cohort is self._cohorts[0] else self._cohorts[0]
         if self.num_cohorts == 2 and other.verifying:
             at = max(at, other.dispatched_at + STAGGER_STEPS * self.verify_s(other.size))
@@ -160,9 +162,17 @@ class Cohorts:
 
     # Measured times ---------------------------------------------------------------------------------------------
 
+    def step_s(self, num_sessions: float) -> float:
+        """Estimate the duration of a batch's step."""
+        return self.curve.seconds(num_sessions * self._rows_per_session.get(1.0))
+
+    def short_step_s(self, num_sessions: float) -> float:
+        """Estimate a duration that most steps of a batch exceed."""
+        return self.step_s(num_sessions) * max(0.5, 1 - self._step_deviation.get(0.0))
+
     def verify_s(self, num_sessions: float) -> float:
         """Estimate the time from dispatching a batch to receiving its verdicts."""
-        return self.curve.seconds(num_sessions * self._rows_per_session.get(1.0)) + self.network_s.get(0.0)
+        return self.step_s(num_sessions) + self.network_s.get(0.0)
 
     @property
     def costs(self) -> StepCosts:
@@ -180,10 +190,15 @@ class Cohorts:
 
     def observe_step(self, num_sessions: int, num_rows: int, duration_s: float) -> None:
         self._costs = None
-        if num_sessions > 0 and num_rows > 0:
+        if num_sessions <= 0 or num_rows <= 0:
+            return
+        expected_s = self.step_s(num_sessions)
+        is_decode = num_rows <= 16 * num_sessions  # a prefill's rows have other costs
+        if is_decode or not expected_s:
             self.curve.observe(num_rows, duration_s)
-            if num_rows <= 16 * num_sessions:  # skip prefills, which are not representative of decode rounds
-                self._rows_per_session.add(num_rows / num_sessions)
+        if is_decode:
+            self._step_deviation.add(min(1.0, abs(duration_s / expected_s - 1)) if expected_s else 0.0)
+            self._rows_per_session.add(num_rows / num_sessions)
 
     def cycle_times_s(self) -> tuple[float, float]:
         """Predict the time for every session to complete one round, with one cohort and with two."""

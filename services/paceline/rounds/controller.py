@@ -3,20 +3,24 @@
 A request speculates while its measured net gain, plus a prior from other requests, is positive. Measurements decay, so
 a request that stopped speculating retries later, after a delay that grows with its loss. Unpredictable text thus costs
 the prior plus one round at first, then ``DECAY`` times that per round. An isolated stall is only partly charged.
+The larger its batch, the more a request counts the mean gain of all requests instead of its own.
 
-Drafters that report confidences choose the length themselves, token by token. For the others it follows from the
-request's acceptance rate. Decisions depend on past rounds alone, so they cannot change the output.
+Drafters that report confidences choose the length themselves, token by token. For the others, the router estimates
+confidences by position. Decisions depend on past rounds alone, so they cannot change the output.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise, repeat
 
+from paceline.rounds.acceptance import AcceptanceTable
 from paceline.rounds.cost import Ema
 from paceline.rounds.pricing import FREE, Prices
+from paceline.types.messages import Proposal
 
 DECAY = 1 / 256  # of a request's measured gain, per round
 PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
@@ -63,7 +67,6 @@ class DraftedRound:
     wait_s: float
     verified: int
     accepted: int
-    had_confidences: bool = False
 
 
 class DrafterStats:
@@ -75,6 +78,7 @@ class DrafterStats:
         self.accepted = Ema(0.1, 0.0)
         self.gain = Ema(0.02, INITIAL_GAIN)
         self.reports_confidences = False
+        self.by_position = AcceptanceTable((INITIAL_ACCEPTANCE,) * PRICED_POSITIONS)  # the last covers later ones
         self._prices: tuple[StepCosts | None, Prices] = None, FREE
 
     def prices(self, costs: StepCosts) -> Prices:
@@ -91,8 +95,6 @@ class DrafterStats:
         self.verified.add(drafted.verified)
         self.accepted.add(drafted.accepted)
         self.gain.add(gain)
-        if drafted.verified:
-            self.reports_confidences = drafted.had_confidences
 
 
 class SpeculationController:
@@ -104,13 +106,25 @@ class SpeculationController:
         self._gain = 0.0
         self._rounds_since_stall = STALL_INTERVAL
         self._excused = 0.0  # loss waived for the last stall; charged after all if another follows soon
-        self._acceptance = Ema(0.1, INITIAL_ACCEPTANCE)
+        self._acceptance = stats.by_position.new_session()
+        self._accepted = Ema(0.1, stats.accepted.get(0.0))
+        self._verified = Ema(0.1, stats.verified.get(0.0))
         self._batch_size = 0.0  # of the last round with drafts
 
     @property
     def speculates(self) -> bool:
         """Whether the next round requests drafts."""
-        return self._gain + self._prior > 0
+        # The requests of a batch test the same thing together, so each needs less credit for it.
+        return self._gain + self._prior / math.sqrt(max(1.0, self._batch_size)) > 0
+
+    def prices(self, costs: StepCosts) -> Prices:
+        """Return prices at this request's own speed: a token of predictable text saves less time than a hard one."""
+        stats, shared = self.stats, self.stats.prices(costs)
+        mean_verified = stats.verified.get(0.0)
+        extra_rows_s = (self._verified.get(0.0) - mean_verified) * shared.row_s(int(mean_verified))
+        round_s = shared.token_s * (1 + stats.accepted.get(0.0)) + extra_rows_s
+        token_s = min(costs.plain.token_s, round_s / (1 + self._accepted.get(0.0)))
+        return Prices(token_s, shared.rows_s) if token_s > 0 else shared
 
     def update_load(self, batch_size: float) -> None:
         """Retry speculation once the batch size has halved, because smaller batches benefit more from it."""
@@ -125,7 +139,18 @@ class SpeculationController:
             return 0
         if self.stats.reports_confidences:
             return max_tokens
-        return max(1, prices.best_prefix(repeat(self._acceptance.get(0.0), max_tokens))[0])
+        return max(1, prices.best_prefix(map(self._acceptance.probability, _buckets(max_tokens)))[0])
+
+    def with_confidences(self, proposal: Proposal, text: Sequence[int]) -> Proposal:
+        """Return a proposal that continues ``text`` with calibrated confidences, estimating any that it lacks."""
+        if not proposal.tokens:
+            return proposal
+        self.stats.reports_confidences = bool(proposal.confidence)
+        if proposal.confidence:
+            return proposal
+        self._acceptance.begin_round(text, len(text))
+        confidence = tuple(map(self._acceptance.add, proposal.tokens, _buckets(len(proposal.tokens))))
+        return replace(proposal, confidence=confidence)
 
     def observe(self, drafted: DraftedRound, costs: StepCosts) -> None:
         extra_s = drafted.wait_s / costs.batch_size + costs.per_request_s(drafted.verified) - costs.plain.token_s
@@ -138,8 +163,13 @@ class SpeculationController:
             else:
                 gain, self._excused = gain - self._excused, 0.0
             self._rounds_since_stall = 0
-        self._gain = min(MAX_GAIN, self._gain + gain)
         self.stats.observe(drafted, gain)
-        if not drafted.had_confidences:
-            for position in range(min(drafted.accepted + 1, drafted.verified)):
-                self._acceptance.add(position < drafted.accepted)
+        self._accepted.add(drafted.accepted)
+        self._verified.add(drafted.verified)
+        # A batch waits for drafts whether or not one request stops, and the verifier trims that request's poor tokens.
+        own_share = 1 / costs.batch_size
+        self._gain = min(MAX_GAIN, self._gain + own_share * gain + (1 - own_share) * self.stats.gain.get(0.0))
+
+
+def _buckets(num_tokens: int) -> list[int]:
+    return [min(position, PRICED_POSITIONS - 1) for position in range(num_tokens)]

@@ -6,9 +6,15 @@ import math
 from bisect import bisect_left
 from collections.abc import Sequence
 
-KNOTS = (1, 2, 3, 4, 6, 8, 12, 16)  # row counts at which the curve can bend, besides the profiled ones
-SHAPE_LEARNING_RATE = 0.08  # weight of one pair of steps in the shape update
-MAX_LOG_ERROR = 0.3  # larger prediction errors of a pair are clipped, as one of its steps was stalled
+KNOTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128, 256, 512)  # where the curve can bend, besides profiled rows
+# Standard deviations of logarithms, so roughly relative errors.
+STEP_NOISE = 0.08  # of one step's time
+LEVEL_DRIFT = 0.025  # of all step times together, from one step to the next
+INITIAL_LEVEL_ERROR = 1.0  # a profile may have been measured under any load
+INITIAL_SLOPE_ERROR = 0.15  # of the ratio between the times of n and e·n rows
+SLOPE_DRIFT = 0.002  # of that ratio, from one step to the next
+OUTLIER_DEVIATIONS = 3.0  # a step this far from the estimate corrects only the level,
+OUTLIER_WEIGHT = 0.3  # and by this share of its error
 MAX_SLOWDOWN = 2.0  # a step slower than this multiple of the estimate was stalled, and is clipped
 
 
@@ -31,49 +37,74 @@ class Ema:
 class CostCurve:
     """A piecewise linear, non-decreasing estimate of step time by rows.
 
-    The scale tracks observed steps. The shape is corrected from pairs of consecutive steps of different sizes: both
-    see the same machine load, so their ratio is informative even while the scale drifts.
+    A Kalman filter corrects the logarithms of the times at the knots. Their common level drifts quickly with the
+    machine's load, and their ratios slowly. A ratio is thus learned when steps of different sizes follow each other:
+    fast at first, and more cautiously once it is known.
 
     Args:
         points: profiled (rows, seconds). Without any, the first observed step defines a flat curve.
     """
 
     def __init__(self, points: Sequence[tuple[int, float]] = ()) -> None:
-        measured = _isotonic_fit(sorted((rows, seconds) for rows, seconds in points if rows > 0 and seconds > 0))
-        between = [rows for rows in KNOTS if measured and measured[0][0] < rows < measured[-1][0]]
-        self._rows = sorted({*map(float, between), *(float(rows) for rows, _ in measured)})
-        self._seconds = [_initial_estimate(measured, rows) for rows in self._rows]
-        self._scale = Ema()
-        self._last: tuple[int, float] | None = None
+        self._rows: list[float] = []
+        self._seconds: list[float] = []
+        self._logs: list[float] = []  # of ``_seconds``
+        self._covariance: list[list[float]] = []  # built on first use, since many curves are never corrected
+        self._drift: list[list[float]] = []
+        self._set_profile(_isotonic_fit(sorted((rows, s) for rows, s in points if rows > 0 and s > 0)))
 
     def observe(self, rows: int, seconds: float) -> None:
         if rows <= 0 or seconds <= 0:
             return
         if not self._rows:
-            self._rows, self._seconds = [float(rows)], [seconds]
-        if self._last is not None and self._last[0] != rows:
-            last_rows, last_s = self._last
-            log_error = math.log(seconds / last_s) - math.log(self._shape(rows) / self._shape(last_rows))
-            log_error = min(MAX_LOG_ERROR, max(-MAX_LOG_ERROR, log_error))
-            self._tilt(last_rows, rows, SHAPE_LEARNING_RATE * log_error)
-        self._last = (rows, seconds)
-        self._scale.add(min(seconds / self._shape(rows), MAX_SLOWDOWN * self._scale.get(math.inf)))
+            self._set_profile([(rows, seconds)])
+        error = math.log(seconds / self.seconds(rows))
+        if is_first := not self._covariance:
+            self._covariance = self._random_walk(INITIAL_LEVEL_ERROR, INITIAL_SLOPE_ERROR)
+            self._drift = self._random_walk(LEVEL_DRIFT, SLOPE_DRIFT)
+        left, right, weight = self._neighbours(rows)
+        gains = [(1 - weight) * row[left] + weight * row[right] for row in self._covariance]
+        variance = (1 - weight) * gains[left] + weight * gains[right] + STEP_NOISE**2
+        if not is_first and error**2 > OUTLIER_DEVIATIONS**2 * variance:  # a stall or a change of load, not of shape
+            self._set_logs([value + OUTLIER_WEIGHT * min(error, math.log(MAX_SLOWDOWN)) for value in self._logs])
+            return
+        logs = [value + gain * error / variance for value, gain in zip(self._logs, gains, strict=True)]
+        self._covariance = [
+            [value + drift - gain / variance * other for value, drift, other in zip(row, drifts, gains, strict=True)]
+            for row, drifts, gain in zip(self._covariance, self._drift, gains, strict=True)
+        ]
+        self._set_logs(_non_decreasing(logs))
 
     def seconds(self, rows: float) -> float:
         """Return the expected step time, or 0 before any measurement."""
-        return self._shape(rows) * self._scale.get(1.0) if self._rows else 0.0
+        return _interpolate(self._rows, self._seconds, rows) if self._rows else 0.0
 
-    def _shape(self, rows: float) -> float:
-        return _interpolate(self._rows, self._seconds, rows)
+    def points(self, max_rows: float) -> tuple[list[float], list[float]]:
+        """Return row counts and their step times, between which the curve is linear up to at least ``max_rows``."""
+        last = max(max_rows, self._rows[-1] + 1) if self._rows else max_rows
+        return [*self._rows, last], [*self._seconds, self.seconds(last)]
 
-    def _tilt(self, lowered_rows: int, raised_rows: int, log_factor: float) -> None:
-        """Scale by exp(∓log_factor) at the two row counts, smoothly between them and uniformly beyond."""
-        span = math.log(raised_rows / lowered_rows)
-        log_factor *= min(1.0, abs(span))  # steps of nearly equal size differ mostly by noise
-        floor = 0.0
-        for index, rows in enumerate(self._rows):
-            position = min(1.0, max(0.0, math.log(rows / lowered_rows) / span))
-            floor = self._seconds[index] = max(floor, self._seconds[index] * math.exp(log_factor * (2 * position - 1)))
+    def _set_profile(self, measured: Sequence[tuple[int, float]]) -> None:
+        knots = [rows for rows in KNOTS if len(measured) > 1 and rows > measured[0][0]]
+        self._rows = sorted({*map(float, knots), *(float(rows) for rows, _ in measured)})
+        self._seconds = [_initial_estimate(measured, rows) for rows in self._rows]
+        self._logs = list(map(math.log, self._seconds))
+
+    def _set_logs(self, logs: list[float]) -> None:
+        self._logs = logs
+        self._seconds = list(map(math.exp, logs))
+
+    def _random_walk(self, level: float, slope: float) -> list[list[float]]:
+        """Return the covariance of a common error, plus one that accumulates with the logarithm of the rows."""
+        distances = [math.log(rows / self._rows[0]) for rows in self._rows]
+        return [[level**2 + slope**2 * min(one, other) for other in distances] for one in distances]
+
+    def _neighbours(self, rows: float) -> tuple[int, int, float]:
+        """Return the knots around ``rows``, and the weight of the right one."""
+        right = min(bisect_left(self._rows, rows), len(self._rows) - 1)
+        left = max(0, right - 1)
+        span = self._rows[right] - self._rows[left]
+        return left, right, min(1.0, (rows - self._rows[left]) / span) if span else 1.0
 
 
 def _initial_estimate(measured: Sequence[tuple[int, float]], rows: float) -> float:
@@ -86,16 +117,22 @@ def _initial_estimate(measured: Sequence[tuple[int, float]], rows: float) -> flo
 
 
 def _isotonic_fit(points: Sequence[tuple[int, float]]) -> list[tuple[int, float]]:
-    """Fit the closest non-decreasing curve (pool adjacent violators, in log space)."""
-    pools: list[tuple[list[int], float]] = []  # rows, mean logarithm
-    for rows, seconds in points:
-        pool, level = [rows], math.log(seconds)
-        while pools and pools[-1][1] > level:
-            previous_pool, previous_level = pools.pop()
-            level = (previous_level * len(previous_pool) + level * len(pool)) / (len(previous_pool) + len(pool))
-            pool = [*previous_pool, *pool]
-        pools.append((pool, level))
-    return [(rows, math.exp(level)) for pool, level in pools for rows in pool]
+    """Fit the closest non-decreasing curve, in log space."""
+    logs = _non_decreasing([math.log(seconds) for _, seconds in points])
+    return [(rows, math.exp(level)) for (rows, _), level in zip(points, logs, strict=True)]
+
+
+def _non_decreasing(values: Sequence[float]) -> list[float]:
+    """Return the closest non-decreasing sequence (pool adjacent violators)."""
+    pools: list[tuple[int, float]] = []  # size, mean
+    for value in values:
+        size, mean = 1, value
+        while pools and pools[-1][1] > mean:
+            previous_size, previous_mean = pools.pop()
+            mean = (previous_mean * previous_size + mean * size) / (previous_size + size)
+            size += previous_size
+        pools.append((size, mean))
+    return [mean for size, mean in pools for _ in range(size)]
 
 
 def _interpolate(rows: Sequence[float], seconds: Sequence[float], at: float) -> float:

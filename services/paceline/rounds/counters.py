@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from paceline.rounds.steering import Scope
+from paceline.types.facts import AheadOutcome
 from paceline.types.workers import CacheTier, Side, UnusedDrafter
 
 
@@ -23,6 +24,10 @@ class RoundCounters:
     accepted_tokens: int = 0
     missed_drafts: int = 0
     late_draft_tokens: int = 0  # arrived when no round was waiting for them
+    ahead_hits: int = 0  # this and the next two: see AheadOutcome
+    ahead_misses: int = 0
+    ahead_absent: int = 0
+    hidden_draft_us: int = 0  # estimated draft time that hits saved
     ignored_messages: int = 0  # late, duplicate, or for finished sessions
     verifier_opens: int = 0
     draft_opens: int = 0
@@ -37,6 +42,12 @@ class RoundCounters:
     draft_wait_us: int = 0
     verify_wait_us: int = 0
     network_us: int = 0
+
+    def count_ahead(self, outcome: AheadOutcome, hidden_draft_us: int) -> None:
+        self.ahead_hits += outcome is AheadOutcome.HIT
+        self.ahead_misses += outcome is AheadOutcome.MISS
+        self.ahead_absent += outcome is AheadOutcome.ABSENT
+        self.hidden_draft_us += hidden_draft_us
 
     def opened(self, side: Side) -> None:
         if side is Side.VERIFIER:
@@ -145,6 +156,7 @@ class RouterStats:
     leases: tuple[LeaseState, ...] = ()
     oversight: OversightCounters = OversightCounters()
     guardrails: GuardrailStatus | None = None  # None without a rules file
+    calibration_errors: tuple[tuple[str, float], ...] = ()  # by drafter, once enough of its tokens were verified
 
     @property
     def messages(self) -> int:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from paceline.rounds.ahead import AheadMode
+
 
 @dataclass(frozen=True, slots=True)
 class RoundPolicy:
@@ -15,3 +17,4 @@ class RoundPolicy:
     default_draft_tokens: int = 8
     cohorts: int = 0  # 1 or 2 per verifier; 0 chooses from measured times
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
+    draft_ahead: AheadMode = "auto"

@@ -20,9 +20,12 @@ class Prices:
         """Convert a duration to the number of tokens that could be committed in it."""
         return seconds / self.token_s if self.token_s else 0.0
 
+    def row_s(self, position: int) -> float:
+        """Time to verify the draft token at a position, counted from 0."""
+        return self.rows_s[min(position, len(self.rows_s) - 1)]
+
     def row_cost(self, position: int) -> float:
-        """Cost of verifying the draft token at a position, counted from 0."""
-        return self.cost(self.rows_s[min(position, len(self.rows_s) - 1)])
+        return self.cost(self.row_s(position))
 
     def best_prefix(self, confidences: Iterable[float]) -> tuple[int, float]:
         """How many draft tokens are worth verifying, and their expected net gain.

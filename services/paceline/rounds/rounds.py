@@ -4,7 +4,7 @@ A round is draft → verify → commit for one session. Rounds of many sessions 
 
              opened          begin: request drafts             drafts arrive or time out
     OPENING ───────▶ (begin) ───────────────────────▶ DRAFTING ─────────────────────────────▶ READY
-       ▲              ▲  ├ no drafts to wait for ──────────────────────────────────────────────▶ │
+       ▲              ▲  ├ no drafts to wait for, or they were drafted ahead ──────────────────▶ │
        │              │  ├ backpressure ─▶ PAUSED ─ client catches up ─▶ (begin)                 │ batch is
        │              │  └ verifier is draining, another has capacity ─▶ OPENING                 │ dispatched
        │ lost, resync │ verdict                                                                  │
@@ -38,20 +38,21 @@ from __future__ import annotations
 
 import heapq
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import TypeVar
 
 from paceline.rounds.actions import Actions, Open, Release, RoundObserver
 from paceline.rounds.affinity import Affinity
+from paceline.rounds.calibration import RunningCalibration
 from paceline.rounds.cohorts import Cohorts
 from paceline.rounds.controller import DraftedRound, DrafterStats, SpeculationController
 from paceline.rounds.cost import CostCurve
 from paceline.rounds.counters import LeaseState, RoundCounters
+from paceline.rounds.draft_requests import request_drafts, usable_proposal
 from paceline.rounds.pending_draft import PendingDraft
 from paceline.rounds.policy import RoundPolicy
-from paceline.rounds.pricing import FREE
 from paceline.rounds.session import Lease, Phase, Session, SessionSpec
 from paceline.rounds.steering import DraftLimits, Scope, Steering
 from paceline.rounds.workers import KnownDraftWorker, KnownVerifier, Workers
@@ -65,12 +66,12 @@ from paceline.types.errors import (
     dead_end,
     isolated_failure_error,
 )
-from paceline.types.facts import RoundFact
+from paceline.types.facts import AheadOutcome, RoundFact
 from paceline.types.features import Feed
 from paceline.types.messages import (
     EMPTY_PROPOSAL,
+    Candidates,
     DraftResult,
-    DraftTask,
     Proposal,
     Resync,
     ResyncReason,
@@ -90,7 +91,6 @@ log = logging.getLogger(__name__)
 
 ResultT = TypeVar("ResultT", DraftResult, VerifyResult)
 
-DRAFT_BUDGET_FRACTION = 0.8  # of the draft deadline, so that a drafter using its whole budget is still on time
 MAX_REOPENS = 8  # a session fails after this many reopens without a committed token
 MAX_FAILED_VERIFIERS = 2  # a session fails once its own step has failed on this many verifiers
 FIRST_RETRY_S = 0.05
@@ -132,6 +132,7 @@ class Rounds:
         self._traced = traced and bool(observers)
         self._actions = Actions()
         self._drafter_stats: dict[tuple[str, DrafterInfo], DrafterStats] = {}  # by target model and drafter
+        self._calibration: dict[str, RunningCalibration] = defaultdict(RunningCalibration)  # by drafter
         # A heap. Timers are never cancelled: a stale one does nothing when it fires.
         self._timers: list[tuple[float, int, Callable[[float], None]]] = []
         self._timer_sequence = 0  # breaks ties, so that timers with equal times fire in creation order
@@ -147,6 +148,10 @@ class Rounds:
             if session.verifier is not None:
                 pairs[session.verifier.worker, session.draft.worker if session.draft else ""] += 1
         return tuple(LeaseState(*pair, sessions) for pair, sessions in sorted(pairs.items()))
+
+    def calibration_errors(self) -> tuple[tuple[str, float], ...]:
+        errors = ((drafter, calibration.error) for drafter, calibration in self._calibration.items())
+        return tuple((drafter, error) for drafter, error in errors if error is not None)
 
     def next_deadline(self) -> float | None:
         """Return when ``tick`` must next be called if no other input arrives."""
@@ -633,70 +638,22 @@ class Rounds:
         session.round_id += 1
         session.began_at = now
         session.missed_draft = False
-        session.num_requested_tokens = session.network_us = 0
+        session.proposal, session.ahead = EMPTY_PROPOSAL, None
+        session.num_requested_tokens = session.network_us = session.hidden_draft_us = 0
         session.trace = round_trace(session.spec.trace, session.round_id) if self._traced else session.spec.trace
         if self._observers:
             session.record_pairing(session.verifier)
-        awaits_draft = self._request_drafts(session, cohorts, now)
+        task = request_drafts(session, cohorts, self.workers, self.policy, now)
+        if task is not None and session.draft is not None:
+            self._actions.drafts[session.draft.worker].append(task)
+        awaits_draft = session.num_requested_tokens > 0 and session.ahead is not AheadOutcome.HIT
         draft_deadline = session.pending_draft.deadline if awaits_draft else None
         cohorts.begin_round(session.session_id, now, draft_deadline, is_prefill=session.rounds_on_verifier == 0)
         if awaits_draft:
             session.enter(Phase.DRAFTING)
         else:
-            session.proposal = EMPTY_PROPOSAL
             session.ready_at = now
             session.enter(Phase.READY)
-
-    def _request_drafts(self, session: Session, cohorts: Cohorts, now: float) -> bool:
-        """Request drafts if they are enabled and worthwhile. Returns whether the round waits for them."""
-        lease, pending = session.draft, session.pending_draft
-        worker = self.workers.draft_workers.get(lease.worker) if lease is not None and lease.incarnation else None
-        if lease is None or worker is None or not pending.may_start(now):
-            return False
-        controller = session.controller
-        assert controller is not None, "a draft lease always has a controller"
-        max_tokens = min(lease.limits.max_k, self._max_draft_tokens(session, worker))
-        prices = FREE
-        is_auto = session.spec.speculation.mode is SpeculationMode.AUTO
-        if session.rounds_on_verifier == 0 and (is_auto or not session.model.capabilities.drafts_in_prefill):
-            return False  # the step is a prefill, which a draft could only delay
-        if is_auto:  # a fixed K is drafted whatever it costs
-            if cohorts.costs.compute_bound:
-                return False
-            controller.update_load(cohorts.costs.batch_size)
-            prices = controller.stats.prices(cohorts.costs)
-            max_tokens = controller.next_round(max_tokens, prices)
-        timeout_s = cohorts.draft_deadline_s
-        if max_tokens <= 0 or not worker.breaker.allows(session.session_id, now, timeout_s):
-            return False
-        fence = session.fence(lease)
-        pending.start(fence, now, timeout_s)
-        rows_us = tuple(int(row_s * 1e6) for row_s in prices.rows_s)
-        task = DraftTask(
-            fence=fence,
-            appended=tuple(session.tokens[lease.num_synced_tokens :]),
-            append_from=lease.num_synced_tokens,
-            max_draft_tokens=max_tokens,
-            deadline_us=int(timeout_s * DRAFT_BUDGET_FRACTION * 1e6),
-            token_us=int(prices.token_s * 1e6),
-            row_us=sum(rows_us) // len(rows_us),
-            rows_us=rows_us,
-            proposer_limits=lease.limits.by_proposer,
-            trace=session.trace,
-        )
-        self._actions.drafts[lease.worker].append(task)
-        if not (pending.on_time and worker.breaker.closed):
-            return False
-        session.num_requested_tokens = max_tokens
-        return True
-
-    def _max_draft_tokens(self, session: Session, worker: KnownDraftWorker) -> int:
-        """Return the requested draft length, capped by ``max_tokens``, the context length and both workers' limits."""
-        model = session.model
-        limit = session.spec.speculation.max_draft_tokens
-        limit = self.policy.default_draft_tokens if limit is None else limit
-        remaining = min(session.max_seq_len, model.context_length) - len(session.tokens) - 1  # for the bonus token
-        return max(0, min(limit, remaining, worker.info.max_draft_tokens or limit, model.max_draft_tokens or limit))
 
     def on_drafts(self, address: str, results: Sequence[DraftResult], now: float) -> None:
         worker = self.workers.draft_workers.get(address)
@@ -709,6 +666,10 @@ class Rounds:
     def _on_draft(self, session: Session, result: DraftResult, now: float) -> None:
         """Accept only the response to the latest draft request under the current lease."""
         lease = session.draft
+        if isinstance(result.outcome, Candidates):
+            if lease is not None and lease.candidates.receive(result.fence, result.outcome):
+                lease.num_synced_tokens = max(lease.num_synced_tokens, result.fence.base_len)
+            return
         if lease is None or not session.pending_draft.expects(result.fence) or result.fence.lease_epoch != lease.epoch:
             self.counters.ignored_messages += 1
             self._count_late_drafts(result.outcome)
@@ -728,12 +689,7 @@ class Rounds:
         lease.num_synced_tokens = max(lease.num_synced_tokens, result.fence.base_len)
         if waited:
             session.network_us += _network_us(elapsed_s, result.timing)
-            fits = len(result.outcome.tokens) <= session.num_requested_tokens
-            proposal = truncate_to_vocab(result.outcome, session.model.vocab_size) if fits else EMPTY_PROPOSAL
-            for model_id, max_k in lease.limits.by_proposer:  # an older worker ignores these limits
-                if model_id == proposal.proposer_model_id:
-                    proposal = proposal.prefix(max_k)
-            self._finish_drafting(session, proposal, now)
+            self._finish_drafting(session, usable_proposal(session, lease, result.outcome), now)
         else:
             self._count_late_drafts(result.outcome)
 
@@ -754,10 +710,10 @@ class Rounds:
             for batch in cohorts.pop_due_batches(now):
                 self.counters.verify_batches += 1
                 self.counters.verify_batch_sessions += len(batch)
-                tasks = [self._start_verify(self.sessions[session_id], cohorts, now) for session_id in batch]
-                if not any(task.proposal.tokens for task in tasks):
+                sessions = [self.sessions[session_id] for session_id in batch]
+                if not any(session.proposal.tokens and session.ahead is not AheadOutcome.HIT for session in sessions):
                     cohorts.draft_s.add(0.0)
-                self._actions.verifies[address].extend(tasks)
+                self._actions.verifies[address] += [self._start_verify(session, cohorts, now) for session in sessions]
 
     @staticmethod
     def _start_verify(session: Session, cohorts: Cohorts, now: float) -> VerifyTask:
@@ -768,9 +724,10 @@ class Rounds:
         feed = session.draft.feed if session.draft is not None else None
         disabled = session.draft is not None and session.draft.limits.model_disabled
         features_later = disabled or (session.controller is not None and not session.controller.speculates)
-        if feed is not None and session.spec.speculation.mode is SpeculationMode.AUTO:
+        is_auto = session.spec.speculation.mode is SpeculationMode.AUTO
+        if feed is not None and is_auto:
             features_later = features_later or cohorts.costs.compute_bound
-        return VerifyTask(session.verify_fence, session.proposal, session.trace, feed, features_later)
+        return VerifyTask(session.verify_fence, session.proposal, session.trace, feed, features_later, is_auto)
 
     def on_verdicts(self, address: str, results: Sequence[VerifyResult], step: StepReport, now: float) -> None:
         verifier, cohorts = self.workers.verifiers.get(address), self.cohorts.get(address)
@@ -854,6 +811,8 @@ class Rounds:
         counters.verified_tokens += verdict.verify_len
         counters.accepted_tokens += verdict.accepted
         counters.missed_drafts += session.missed_draft
+        if session.ahead is not None:
+            counters.count_ahead(session.ahead, session.hidden_draft_us)
         counters.draft_wait_us += draft_us
         counters.verify_wait_us += verify_us
         counters.network_us += session.network_us
@@ -873,6 +832,8 @@ class Rounds:
             chosen_for=session.verifier.expected_cached_tokens if session.verifier is not None else 0,
             since_s=since_s,
             pairing=session.pairing,
+            ahead=session.ahead,
+            hidden_draft_us=session.hidden_draft_us,
         )
         self._notify_observers(fact)
 
@@ -886,8 +847,9 @@ class Rounds:
         # The verifier's own drafts say nothing about the drafter.
         verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
         wait_s = session.ready_at - session.began_at
-        drafted = DraftedRound(wait_s, verified, accepted, bool(session.proposal.confidence))
-        session.controller.observe(drafted, cohorts.costs)
+        session.controller.observe(DraftedRound(wait_s, verified, accepted), cohorts.costs)
+        if verified:
+            self._calibration[session.proposal.drafter].add(session.proposal.confidence, verified, accepted)
 
     def _report_lost_round(self, session: Session) -> None:
         """Report a round that will never get a verdict, so that the workers' spans still have a parent."""
@@ -976,15 +938,3 @@ def _is_valid_verdict(verdict: Verdict, proposal: Proposal) -> bool:
 
 def _network_us(round_trip_s: float, timing: Timing) -> int:
     return max(0, int(round_trip_s * 1e6) - timing.residence_us)
-
-
-def truncate_to_vocab(proposal: Proposal, vocab_size: int) -> Proposal:
-    """Cut a proposal before the first token id outside the target's vocabulary.
-
-    Proposals with distributions are left intact: truncating by token value would bias rejection sampling, and the
-    target rejects such a token anyway.
-    """
-    if proposal.distributions or max(proposal.tokens, default=0) < vocab_size:
-        return proposal
-    keep = next(index for index, token in enumerate(proposal.tokens) if token >= vocab_size)
-    return proposal.prefix(keep)

@@ -7,12 +7,13 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from paceline.rounds.affinity import prefix_hashes
+from paceline.rounds.ahead import ExpectedCandidates
 from paceline.rounds.controller import SpeculationController
 from paceline.rounds.pending_draft import PendingDraft
 from paceline.rounds.steering import UNLIMITED, DraftLimits
 from paceline.types.capabilities import required_options
 from paceline.types.errors import PacelineError
-from paceline.types.facts import UNPAIRED, Pairing
+from paceline.types.facts import UNPAIRED, AheadOutcome, Pairing
 from paceline.types.features import Feed
 from paceline.types.messages import EMPTY_PROPOSAL, NO_TRACE, Fence, PrefixDigest, RoundStats, Trace
 from paceline.types.params import SamplingParams, SpeculationParams
@@ -75,6 +76,7 @@ class Lease:
     drafter: DrafterInfo | None = None  # draft workers only
     is_fallback: bool = False  # the drafter replaces one that a guardrail disabled
     limits: DraftLimits = UNLIMITED  # set by guardrails
+    candidates: ExpectedCandidates = field(default_factory=ExpectedCandidates)  # draft workers only
 
 
 class Session:
@@ -116,7 +118,9 @@ class Session:
         self.trace = NO_TRACE
         self.began_at = self.ready_at = self.sent_at = 0.0
         self.last_commit_at = 0.0  # the arrival time before the first commit
-        self.num_requested_tokens = 0  # draft tokens; 0 unless the round waits for them
+        self.num_requested_tokens = 0  # draft tokens; 0 unless the round waits for them or has a candidate
+        self.ahead: AheadOutcome | None = None
+        self.hidden_draft_us = 0
         self.proposal = EMPTY_PROPOSAL
         self.missed_draft = False
         self.network_us = 0

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
+from paceline.rounds.ahead import AheadMode, may_draft_ahead
 from paceline.rounds.cohorts import DEADLINE_SLACK_S
 from paceline.rounds.membership import Membership
 from paceline.runtime.breaker import Breaker, BreakerState
@@ -79,10 +80,12 @@ class Workers:
         self._departed: dict[str, KnownVerifier] = {}  # the last verifier forgotten, by model
         self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
         self._breaker_max_s = breaker_max_s
+        self._may_draft_ahead: dict[tuple[str, str], bool] = {}  # cached until a worker connects or disconnects
 
     def verifier_up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
         """Register a connected verifier. ``router_id`` identifies the connection."""
         self.verifiers[address] = KnownVerifier(address, info, router_id, last_seen_at=now)
+        self._may_draft_ahead.clear()
 
     def draft_worker_up(self, address: str, info: DraftInfo, router_id: str) -> None:
         """Register a connected draft worker. Its circuit breaker survives reconnects."""
@@ -93,6 +96,7 @@ class Workers:
             else Breaker(probe_timeout_s=deadline_s, first_pause_s=2 * deadline_s, max_pause_s=self._breaker_max_s)
         )
         self.draft_workers[address] = KnownDraftWorker(address, info, router_id, breaker=breaker)
+        self._may_draft_ahead.clear()
 
     def by_side(self, side: Side) -> dict[str, KnownVerifier] | dict[str, KnownDraftWorker]:
         return self.verifiers if side is Side.VERIFIER else self.draft_workers
@@ -103,6 +107,7 @@ class Workers:
         if worker is None or not worker.up:
             return frozenset()
         worker.up = False
+        self._may_draft_ahead.clear()
         if isinstance(worker, KnownDraftWorker) and not worker.draining:
             worker.breaker.trip(now)
         lost = frozenset(worker.sessions)
@@ -119,6 +124,15 @@ class Workers:
 
     def num_up(self, side: Side) -> int:
         return sum(worker.up for worker in self.by_side(side).values())
+
+    def may_draft_ahead(self, mode: AheadMode, verifier: str, draft: str) -> bool:
+        """Return whether a draft worker may compute during a verifier's steps. Both are given by address."""
+        allowed = self._may_draft_ahead.get((verifier, draft))
+        if allowed is None:
+            everyone = (worker.info.resources for side in Side for worker in self.by_side(side).values() if worker.up)
+            pair = self.verifiers[verifier].info.resources, self.draft_workers[draft].info.resources
+            allowed = self._may_draft_ahead[verifier, draft] = may_draft_ahead(mode, *pair, everyone)
+        return allowed
 
     # Load balancing ---------------------------------------------------------------------------------------------------
 

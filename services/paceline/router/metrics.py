@@ -20,7 +20,7 @@ from paceline.runtime.status import status_of
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import render, render_vllm
 from paceline.telemetry.registry import MetricRegistry, Scalar, SeriesKey
-from paceline.types.facts import RequestFact, RoundFact
+from paceline.types.facts import AheadOutcome, RequestFact, RoundFact
 from paceline.types.messages import TokenSource
 from paceline.types.requests import Completed
 from paceline.types.workers import Side
@@ -53,6 +53,9 @@ class RouterMetrics:
         # Export these at 0 from the start, or PromQL's increase() would miss their first increment.
         for metric in (metrics.MISSED_DRAFTS, metrics.LATE_DRAFT_TOKENS, metrics.ROUTER_TIME, metrics.NETWORK_TIME):
             registry.scalar(metric)
+        registry.scalar(metrics.HIDDEN_DRAFT_TIME)
+        for result in AheadOutcome:
+            registry.scalar(metrics.AHEAD_ROUNDS, result.value)
         for side in Side:
             registry.scalar(metrics.REOPENED, side.value)
         for event in ("refused", "alert_lost"):
@@ -154,6 +157,12 @@ class RouterMetrics:
         self._waiting.set(stats.waiting)
         scalar(metrics.MISSED_DRAFTS).advance_to(stats.rounds.missed_drafts)
         scalar(metrics.LATE_DRAFT_TOKENS).advance_to(stats.rounds.late_draft_tokens)
+        scalar(metrics.AHEAD_ROUNDS, AheadOutcome.HIT.value).advance_to(stats.rounds.ahead_hits)
+        scalar(metrics.AHEAD_ROUNDS, AheadOutcome.MISS.value).advance_to(stats.rounds.ahead_misses)
+        scalar(metrics.AHEAD_ROUNDS, AheadOutcome.ABSENT.value).advance_to(stats.rounds.ahead_absent)
+        scalar(metrics.HIDDEN_DRAFT_TIME).advance_to(stats.rounds.hidden_draft_us / 1e6)
+        for drafter, error in stats.calibration_errors:
+            scalar(metrics.CALIBRATION_ERROR, drafter).set(error)
         scalar(metrics.ROUTER_TIME).advance_to(stats.rounds.router_us / 1e6)
         scalar(metrics.NETWORK_TIME).advance_to(stats.rounds.network_us / 1e6)
         scalar(metrics.REOPENED, "verifier").advance_to(stats.rounds.verifier_resyncs)

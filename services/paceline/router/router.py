@@ -107,6 +107,7 @@ def _round_policy(config: RouterConfig) -> RoundPolicy:
         default_draft_tokens=config.default_draft_tokens,
         cohorts=config.cohorts,
         affinity=config.affinity,
+        draft_ahead=config.draft_ahead,
     )
 
 
@@ -317,6 +318,7 @@ class Router:
             leases=self._rounds.leases(),
             oversight=self._monitors.counters(),
             guardrails=self._monitors.guardrail_status(),
+            calibration_errors=self._rounds.calibration_errors(),
         )
 
     def _precheck(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, RequestTexts]:

@@ -123,7 +123,7 @@ VERIFY_ROUND_TOKENS = _counter(
 )
 DRAFT_TOKENS = _counter(
     "paceline_draft_tokens_total",
-    "Draft tokens by fate: accepted, rejected or unverified.",
+    "Draft tokens by fate: accepted, rejected, or unverified because the verifier trimmed them.",
     'sum by (drafter) (rate(paceline_draft_tokens_total{fate="accepted"}[5m]))'
     ' / sum by (drafter) (rate(paceline_draft_tokens_total{fate=~"accepted|rejected"}[5m]))',
     ("model", "drafter", "fate"),
@@ -151,6 +151,24 @@ MISSED_DRAFTS = _counter(
     "paceline_missed_drafts_total",
     "Rounds that requested a draft and continued without one.",
     "rate(paceline_missed_drafts_total[5m])",
+)
+AHEAD_ROUNDS = _counter(
+    "paceline_draft_ahead_rounds_total",
+    "Rounds whose draft was requested ahead, by result: hit, miss, or absent if no candidates arrived in time.",
+    'sum(rate(paceline_draft_ahead_rounds_total{result="hit"}[5m])) / sum(rate(paceline_draft_ahead_rounds_total[5m]))',
+    ("result",),
+)
+HIDDEN_DRAFT_TIME = _counter(
+    "paceline_hidden_draft_seconds_total",
+    "Draft time that rounds did not wait for because of hits, as estimated by the draft worker.",
+    "rate(paceline_hidden_draft_seconds_total[5m])",
+)
+CALIBRATION_ERROR = _gauge(
+    "paceline_draft_calibration_error",
+    "Expected calibration error of the survival probabilities of recently verified draft tokens, in `auto` mode.",
+    "max by (drafter) (paceline_draft_calibration_error)",
+    ("drafter",),
+    merge_by_max=True,
 )
 
 # Rounds and workers, measured by the router ---------------------------------------------------------------------------
@@ -334,7 +352,7 @@ CACHE_BYTES = _gauge(
 )
 DRAFT_RUNS = _histogram(
     "paceline_draft_run_seconds",
-    "Duration of drafter runs. One run serves a batch of sessions.",
+    "Duration of drafter runs, excluding drafting ahead. One run serves a batch of sessions.",
     "sum by (drafter) (rate(paceline_draft_run_seconds_sum[5m]))"
     " / sum by (drafter) (rate(paceline_draft_run_seconds_count[5m]))",
     ("drafter",),
@@ -345,6 +363,26 @@ PROPOSED_TOKENS = _counter(
     "paceline_proposed_tokens_total",
     "Draft tokens proposed.",
     "sum by (drafter) (rate(paceline_proposed_tokens_total[5m]))",
+    ("drafter",),
+    services=("draft",),
+)
+DRAFT_KV_TOKENS = _gauge(
+    "paceline_draft_kv_tokens",
+    "KV cache positions of the draft model that are held by sessions and by their branches drafted ahead.",
+    "max(paceline_draft_kv_tokens)",
+    services=("draft",),
+)
+AHEAD_TIME = _counter(
+    "paceline_draft_ahead_seconds_total",
+    "Idle time spent drafting ahead. It is not demand, and the autoscaler ignores it.",
+    "sum by (drafter) (rate(paceline_draft_ahead_seconds_total[5m]))",
+    ("drafter",),
+    services=("draft",),
+)
+AHEAD_CANDIDATES = _counter(
+    "paceline_draft_ahead_candidates_total",
+    "Proposals drafted ahead, one for each predicted verdict.",
+    "sum by (drafter) (rate(paceline_draft_ahead_candidates_total[5m]))",
     ("drafter",),
     services=("draft",),
 )

@@ -277,7 +277,9 @@ def _round_attributes(fact: RoundFact, committed: Committed) -> dict[str, AnyVal
     count = len(verdict.tokens)
     assert count <= MAX_ROUND_TOKENS, count
     models = list(map(safe_text, _authors(committed)))
+    ahead = {names.AHEAD: fact.ahead.value, names.HIDDEN_DRAFT_US: fact.hidden_draft_us} if fact.ahead else {}
     return {
+        **ahead,
         names.AUTHORS: _run_length_encode(models),
         names.COMMITTED_POSITIONS: tuple(range(committed.index, committed.index + count)),
         names.COMMITTED_SOURCES: [source.name.lower() for source in verdict.sources],
@@ -288,6 +290,7 @@ def _round_attributes(fact: RoundFact, committed: Committed) -> dict[str, AnyVal
         names.DRAFTED: committed.drafted,
         names.VERIFIED: verdict.verify_len,
         names.ACCEPTED: verdict.accepted,
+        names.TRIMMED: committed.drafted - verdict.verify_len,
         names.LOSSY: verdict.lossy,
         names.MISSED_DRAFT: fact.missed_draft,
         names.DRAFT_WAIT_US: fact.waits.draft_us,

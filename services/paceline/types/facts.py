@@ -6,6 +6,7 @@ Observers receive them on the event loop between rounds, so they must neither bl
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import StrEnum
 
 from paceline.types.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
 from paceline.types.messages import NO_TRACE, StepReport, Trace
@@ -56,6 +57,14 @@ class Pairing:
 UNPAIRED = Pairing()
 
 
+class AheadOutcome(StrEnum):
+    """Whether a round's proposal had been drafted ahead."""
+
+    HIT = "hit"
+    MISS = "miss"  # no candidate matched the verdict
+    ABSENT = "absent"  # no candidates had arrived, because the draft worker was busy or late
+
+
 @static_frozen_dataclass(frozen=True, slots=True)
 class RoundFact:
     """One round of a session, once it is over."""
@@ -72,6 +81,8 @@ class RoundFact:
     chosen_for: int = 0  # tokens the verifier was expected to have cached; 0 if chosen as least loaded
     since_s: float = 0.0  # since the previous commit or, in the first round, since the request arrived
     pairing: Pairing = UNPAIRED
+    ahead: AheadOutcome | None = None  # None unless the previous round asked for candidates
+    hidden_draft_us: int = 0  # estimated draft time that a hit saved
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +104,8 @@ class DraftRun:
     end_ns: int
     parts: tuple[DraftPart, ...]
     error: str = ""  # why the run failed, if it did
+    ahead: bool = False  # it drafted ahead in idle time, or took no time because its part was drafted ahead
+    candidates: int = 0  # that it finished
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

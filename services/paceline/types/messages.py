@@ -4,13 +4,15 @@ A round is draft → verify → commit for one session:
 
     router ──DraftTask──▶ draft worker ──DraftResult(Proposal | Resync)──▶ router
     router ──VerifyTask─▶ target       ──VerifyResult(Verdict | Resync)──▶ router
+
+While the target verifies, the draft worker may send a second result with ``Candidates`` for the next round.
 """
 
 from __future__ import annotations
 
 import hashlib
 from array import array
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple
@@ -165,6 +167,8 @@ class DraftTask:
     trace: Trace = NO_TRACE
     rows_us: tuple[int, ...] = ()  # row_us for each successive draft token; the last one repeats
     proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
+    ahead_us: int = 0  # time from the proposal to its expected verdict; 0 = do not draft ahead
+    used_candidate: bool = False  # the sender already has the proposal, from the previous round's candidates
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,10 +231,22 @@ EMPTY_PROPOSAL = Proposal(())
 GRAMMAR = "grammar"  # drafter and proposer name for tokens that a grammar forces
 
 
+class Candidate(NamedTuple):
+    """The next round's proposal, drafted before the verdict that it continues."""
+
+    proposal: Proposal
+    draft_us: int = 0  # estimated time to draft it on demand
+
+
+@dataclass(frozen=True, slots=True)
+class Candidates:
+    by_outcome: Mapping[tuple[int, ...], Candidate]  # keyed by the tokens that the verdict must commit
+
+
 @static_frozen_dataclass(frozen=True, slots=True)
 class DraftResult:
     fence: Fence
-    outcome: Proposal | Resync
+    outcome: Proposal | Candidates | Resync
     timing: Timing = Timing()
 
 
@@ -243,6 +259,7 @@ class VerifyTask:
     trace: Trace = NO_TRACE
     feed: Feed | None = None  # destination of the context features, if the drafter needs them
     features_later: bool = False  # no draft request follows this round, so features can be deferred
+    trimmable: bool = False  # the verifier may verify only a prefix, chosen by the proposal's confidences
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

@@ -26,6 +26,16 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
+class ComputeResources:
+    """The processors on which a worker runs its model."""
+
+    host: str  # the same in all containers of a machine
+    cpus: frozenset[int] = frozenset()  # empty unless the model runs on the CPU
+    threads: int = 0
+    gpus: frozenset[str] = frozenset()  # UUIDs
+
+
+@dataclass(frozen=True, slots=True)
 class VerifierInfo:
     incarnation: str
     model_id: str
@@ -44,6 +54,7 @@ class VerifierInfo:
     codec_fingerprint: str = ""  # of its tokenizer and chat template; empty if it offers none
     vocabulary: VocabularyDigest | None = None
     capabilities: Capabilities = field(default_factory=Capabilities)
+    resources: ComputeResources | None = None  # None if not reported
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +77,7 @@ class DrafterInfo:
     model_id: str = ""
     fingerprint: str = ""  # of its weights; lookups have none
     vocabulary: VocabularyDigest | None = None
+    drafts_ahead: bool = False
 
     def tokenizer_mismatch(self, verifier: VerifierInfo) -> str:
         """Why it cannot read the target's token ids; empty if it can."""
@@ -99,6 +111,7 @@ class DraftInfo:
     max_draft_tokens: int = 0
     sampler_version: str = ""
     fallback_drafter: str = ""  # `auto` without its model; older workers have none
+    resources: ComputeResources | None = None  # None if not reported
 
     def drafter_for(self, wanted: str, verifier: VerifierInfo) -> DrafterInfo | None:
         """A drafter for sessions of that target: the one wanted, else the default; None if unfit.

@@ -316,6 +316,18 @@ class WorkerLimits(_message.Message):
     max_message_bytes: int
     def __init__(self, max_sessions: _Optional[int] = ..., max_queue: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., kv_tokens: _Optional[int] = ..., max_message_bytes: _Optional[int] = ...) -> None: ...
 
+class ComputeResources(_message.Message):
+    __slots__ = ("host", "cpus", "threads", "gpus")
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    CPUS_FIELD_NUMBER: _ClassVar[int]
+    THREADS_FIELD_NUMBER: _ClassVar[int]
+    GPUS_FIELD_NUMBER: _ClassVar[int]
+    host: str
+    cpus: _containers.RepeatedScalarFieldContainer[int]
+    threads: int
+    gpus: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, host: _Optional[str] = ..., cpus: _Optional[_Iterable[int]] = ..., threads: _Optional[int] = ..., gpus: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class Timing(_message.Message):
     __slots__ = ("queue_us", "step_us", "residence_us")
     QUEUE_US_FIELD_NUMBER: _ClassVar[int]

@@ -8,21 +8,23 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class DrafterDescription(_message.Message):
-    __slots__ = ("name", "model", "needs_features", "projector", "feature_width")
+    __slots__ = ("name", "model", "needs_features", "projector", "feature_width", "drafts_ahead")
     NAME_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     NEEDS_FEATURES_FIELD_NUMBER: _ClassVar[int]
     PROJECTOR_FIELD_NUMBER: _ClassVar[int]
     FEATURE_WIDTH_FIELD_NUMBER: _ClassVar[int]
+    DRAFTS_AHEAD_FIELD_NUMBER: _ClassVar[int]
     name: str
     model: _common_pb2.ModelDescription
     needs_features: bool
     projector: str
     feature_width: int
-    def __init__(self, name: _Optional[str] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., needs_features: _Optional[bool] = ..., projector: _Optional[str] = ..., feature_width: _Optional[int] = ...) -> None: ...
+    drafts_ahead: bool
+    def __init__(self, name: _Optional[str] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., needs_features: _Optional[bool] = ..., projector: _Optional[str] = ..., feature_width: _Optional[int] = ..., drafts_ahead: _Optional[bool] = ...) -> None: ...
 
 class DraftDescription(_message.Message):
-    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "default_drafter", "preferred_drafter", "fallback_drafter")
+    __slots__ = ("protocol_version", "sampler_version", "incarnation", "limits", "drafters", "default_drafter", "preferred_drafter", "fallback_drafter", "resources")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     SAMPLER_VERSION_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -31,6 +33,7 @@ class DraftDescription(_message.Message):
     DEFAULT_DRAFTER_FIELD_NUMBER: _ClassVar[int]
     PREFERRED_DRAFTER_FIELD_NUMBER: _ClassVar[int]
     FALLBACK_DRAFTER_FIELD_NUMBER: _ClassVar[int]
+    RESOURCES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: str
     sampler_version: str
     incarnation: str
@@ -39,10 +42,11 @@ class DraftDescription(_message.Message):
     default_drafter: str
     preferred_drafter: str
     fallback_drafter: str
-    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ...) -> None: ...
+    resources: _common_pb2.ComputeResources
+    def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ...) -> None: ...
 
 class DraftTask(_message.Message):
-    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits")
+    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     APPENDED_FIELD_NUMBER: _ClassVar[int]
     APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
@@ -53,6 +57,8 @@ class DraftTask(_message.Message):
     ROW_US_FIELD_NUMBER: _ClassVar[int]
     ROWS_US_FIELD_NUMBER: _ClassVar[int]
     PROPOSER_LIMITS_FIELD_NUMBER: _ClassVar[int]
+    AHEAD_US_FIELD_NUMBER: _ClassVar[int]
+    USED_CANDIDATE_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     appended: _containers.RepeatedScalarFieldContainer[int]
     append_from: int
@@ -63,7 +69,9 @@ class DraftTask(_message.Message):
     row_us: int
     rows_us: _containers.RepeatedScalarFieldContainer[int]
     proposer_limits: _containers.RepeatedCompositeFieldContainer[ProposerLimit]
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ...) -> None: ...
+    ahead_us: int
+    used_candidate: bool
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ...) -> None: ...
 
 class ProposerLimit(_message.Message):
     __slots__ = ("model_id", "max_draft_tokens")
@@ -95,17 +103,35 @@ class DraftProposal(_message.Message):
     distributions: _containers.RepeatedCompositeFieldContainer[_common_pb2.SparseDistribution]
     def __init__(self, tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., confidence: _Optional[_Iterable[float]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ...) -> None: ...
 
+class DraftCandidate(_message.Message):
+    __slots__ = ("outcome", "proposal", "draft_us")
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    PROPOSAL_FIELD_NUMBER: _ClassVar[int]
+    DRAFT_US_FIELD_NUMBER: _ClassVar[int]
+    outcome: _containers.RepeatedScalarFieldContainer[int]
+    proposal: DraftProposal
+    draft_us: int
+    def __init__(self, outcome: _Optional[_Iterable[int]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., draft_us: _Optional[int] = ...) -> None: ...
+
+class DraftCandidates(_message.Message):
+    __slots__ = ("candidates",)
+    CANDIDATES_FIELD_NUMBER: _ClassVar[int]
+    candidates: _containers.RepeatedCompositeFieldContainer[DraftCandidate]
+    def __init__(self, candidates: _Optional[_Iterable[_Union[DraftCandidate, _Mapping]]] = ...) -> None: ...
+
 class DraftResult(_message.Message):
-    __slots__ = ("fence", "proposal", "resync", "timing")
+    __slots__ = ("fence", "proposal", "resync", "candidates", "timing")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     PROPOSAL_FIELD_NUMBER: _ClassVar[int]
     RESYNC_FIELD_NUMBER: _ClassVar[int]
+    CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TIMING_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     proposal: DraftProposal
     resync: _common_pb2.Resync
+    candidates: DraftCandidates
     timing: _common_pb2.Timing
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ...) -> None: ...
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., proposal: _Optional[_Union[DraftProposal, _Mapping]] = ..., resync: _Optional[_Union[_common_pb2.Resync, _Mapping]] = ..., candidates: _Optional[_Union[DraftCandidates, _Mapping]] = ..., timing: _Optional[_Union[_common_pb2.Timing, _Mapping]] = ...) -> None: ...
 
 class DraftBatchResult(_message.Message):
     __slots__ = ("results", "leaving", "redis")

@@ -120,7 +120,11 @@ def build_verifier(config: VerifierConfig, loaded: LoadedTarget, incarnation: st
     if isinstance(loaded, LoadedRoundEngine):
         limits = replace(limits, max_draft_tokens=min(limits.max_draft_tokens, loaded.engine.max_draft_tokens))
         return DelegatingVerifier(
-            loaded.engine.info, limits=limits, incarnation=incarnation, detokenizer=codec.detokenizer
+            loaded.engine.info,
+            limits=limits,
+            incarnation=incarnation,
+            detokenizer=codec.detokenizer,
+            cost_curve=loaded.engine.cost_curve(),
         )
     engine = loaded.engine
     return NativeVerifier(
@@ -199,5 +203,6 @@ def describe(verifier: Verifier[Any, Any], loaded: LoadedTarget) -> pb.VerifierD
         cost_curve=[common.CostPoint(tokens=size, seconds=seconds) for size, seconds in loaded.engine.cost_curve()],
         projectors=list(info.features),
         capabilities=wire.to_capabilities(info.capabilities),
+        resources=wire.to_resources(info.resources) if info.resources else None,
         codec_fingerprint=text.codec_fingerprint(loaded.tokenizer_files),
     )

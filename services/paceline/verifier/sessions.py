@@ -29,6 +29,7 @@ from paceline.types.messages import (
     Verdict,
     VerifyTask,
 )
+from paceline.verifier.draft_scheduler import DraftOffer
 
 MIN_TOKEN_BUDGET = 2  # one decode token and one prefill token
 RETRY_FULL_S = 1.0  # a running request has to finish first
@@ -217,6 +218,12 @@ class VerifierSession:
         if self.logits_processor is None:
             return ()
         return tuple(self.logits_processor.forced(())[: max(0, min(max_drafts, self.output.remaining - 1))])
+
+    def draft_offer(self, pending: PendingRound) -> DraftOffer:
+        """Describe a round's drafts for the scheduler. Tokens that a grammar forces are always verified."""
+        task = pending.task
+        confidence = task.proposal.confidence if task.trimmable and not pending.from_grammar else ()
+        return DraftOffer(len(pending.drafts), confidence, bool(confidence) and self.ledger.opening.sampling.rejects)
 
     def drafts_to_judge(self, pending: PendingRound) -> tuple[Draft, ...]:
         """Return a round's drafts, in rejection mode each with the distribution that it was sampled from."""

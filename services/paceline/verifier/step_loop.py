@@ -75,12 +75,13 @@ class StepLoop:
         """Run steps until cancelled. Raise EngineFailed if one times out or too many fail in a row.
 
         The next step is launched before the previous step's results are sent, so that the two overlap. Only a
-        prefill-only step first waits briefly, for the decodes that those results trigger.
+        prefill-only step first waits briefly, for the decodes that are in flight or that those results trigger.
         """
         send_results: Callable[[], None] | None = None
         while True:
-            if send_results is not None and (wait_s := self._verifier.decode_wait_s(self._clock())):
-                send_results()
+            if wait_s := self._verifier.decode_wait_s(self._clock()):
+                if send_results is not None:
+                    send_results()
                 send_results = None
                 await self._wait_for_decodes(wait_s)
             plan = self._verifier.plan(self._clock())

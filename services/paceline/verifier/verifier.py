@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from paceline.engine.interface import EngineInfo, SliceResult
+from paceline.rounds.cost import CostCurve
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.sampling.logits_processors import GrammarState
 from paceline.text.output_processor import Detokenizer
@@ -33,6 +34,7 @@ from paceline.types.messages import (
     VerifyResult,
     VerifyTask,
 )
+from paceline.verifier.draft_scheduler import DraftScheduler
 from paceline.verifier.feeds import FeatureFeeds
 from paceline.verifier.sessions import (
     PendingRound,
@@ -81,7 +83,12 @@ class RoundOutput:
 
 
 class Verifier(ABC, Generic[PlanT, ResultT]):
-    """All sessions of one target model. ``detokenizer`` creates the detokenizer for the output of a given prompt."""
+    """All sessions of one target model.
+
+    Args:
+        detokenizer: Creates the detokenizer for the output of a given prompt.
+        cost_curve: Measured (tokens, seconds) of steps. If it is empty, the curve is learned while serving.
+    """
 
     def __init__(
         self,
@@ -90,12 +97,15 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         limits: VerifierLimits,
         incarnation: str,
         detokenizer: Callable[[Sequence[int]], Detokenizer],
+        cost_curve: Sequence[tuple[int, float]] = (),
     ) -> None:
         self.info = info
         self.limits = limits
         self.incarnation = incarnation
         self.feeds = FeatureFeeds(info.features, info.feature_dtype)
         self._table = SessionTable(info, limits, detokenizer)
+        self._curve = CostCurve(cost_curve)
+        self._draft_scheduler = DraftScheduler(self._curve)
 
     @property
     def sessions(self) -> int:

@@ -28,6 +28,7 @@ from paceline.vllm_adapter.engine import VllmEngine
 from paceline.vllm_adapter.kv_blocks import VllmBlockCache
 from paceline.vllm_adapter.registration import register
 from paceline.vllm_adapter.release import installed_release
+from paceline.vllm_adapter.resources import vllm_resources
 
 DEFAULT_MAX_PADDED_ROWS = 128  # roughly where a GPU's step stops being bound by reading the weights
 CAPABILITIES = Capabilities(
@@ -124,4 +125,5 @@ def _describe(vllm_config: VllmConfig, model: LocalModel, model_id: str, weights
         hidden_size=model_config.get_hidden_size(),
         feature_dtype=facts["dtype"],
         capabilities=CAPABILITIES,
+        resources=vllm_resources(vllm_config),
     )

@@ -45,6 +45,13 @@ paceline_verify_rounds_total{model="m",drafter="dspark"} 10.0
 paceline_verify_round_tokens_total{model="m",drafter="dspark"} 35.0
 paceline_draft_tokens_total{model="m",drafter="dspark",fate="accepted"} 25.0
 paceline_draft_tokens_total{model="m",drafter="dspark",fate="rejected"} 5.0
+paceline_draft_tokens_total{model="m",drafter="dspark",fate="unverified"} 5.0
+paceline_draft_calibration_error{drafter="dspark"} 0.031
+paceline_draft_calibration_error{drafter="ngram"} 0.02
+paceline_draft_ahead_rounds_total{result="hit"} 12.0
+paceline_draft_ahead_rounds_total{result="miss"} 3.0
+paceline_draft_ahead_rounds_total{result="absent"} 1.0
+paceline_hidden_draft_seconds_total 1.5
 """,
     "/internal/status": {
         "sessions": 3,
@@ -141,6 +148,8 @@ def test_speculation_gain_is_reported_overall_and_per_drafter(web: str) -> None:
         "drafts: τ 3.00, 80 % accepted, 20 rounds",
         "  dspark         τ 3.50, 83 % accepted, 10 rounds",
         "  ngram          τ 2.50, 75 % accepted, 10 rounds",
+        "scheduling: 12 draft tokens trimmed; calibration error 0.031",
+        "draft ahead: 75 % hits in 16 rounds; 1.5 s of drafting hidden",
     ]
     assert (seen["accepted_length"], seen["drafters"]["ngram"]["acceptance_rate"]) == (3.0, 0.75)
 

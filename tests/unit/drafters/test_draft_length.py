@@ -3,9 +3,9 @@
 import random
 
 import pytest
-from paceline.drafters.acceptance import AcceptanceTable
 from paceline.drafters.interface import DraftRequest
 from paceline.drafters.length import LengthPolicy
+from paceline.rounds.acceptance import AcceptanceTable
 from paceline.rounds.pricing import FREE, Prices
 from paceline.types.messages import Proposal
 from paceline.types.params import SamplingParams, VerificationMode
@@ -21,7 +21,7 @@ def draft(confidences, *, prices=PRICES, sampling=GREEDY, hint=()):
     length = LengthPolicy().new_session(session(tokens=[1], sampling=sampling))
     length.begin(DraftRequest("s", 1, len(confidences), prices=prices, hint=hint))
     drafted = 0
-    while drafted < len(confidences) and length.worth_extending(0.1):
+    while drafted < len(confidences) and length.next_token_value_s() > 0.1:
         length.add(7, confidences[drafted])
         drafted += 1
     return drafted, len(length.trim(Proposal((7,) * drafted)).tokens)

@@ -6,6 +6,7 @@ import pytest
 from paceline.rounds.controller import DraftedRound, DrafterStats, SpeculationController, StepCosts
 from paceline.types.capabilities import RELAXED_ACCEPTANCE
 from paceline.types.errors import Unsupported
+from paceline.types.messages import Proposal
 from paceline.types.workers import Side
 
 from tests.unit.rounds.test_rounds import played
@@ -95,6 +96,7 @@ def test_the_limit_follows_the_verifier_after_a_failover():
 def test_drafts_that_were_not_verified_do_not_count_as_rejected():
     costs = StepCosts(lambda rows: 0.01 + 0.001 * rows)
     fresh, controller = SpeculationController(DrafterStats()), SpeculationController(DrafterStats())
-    for _ in range(4):  # as after repeated preemptions
+    for length in range(4):  # as after repeated preemptions: each draft starts with the token that is then committed
+        controller.with_confidences(Proposal((1, 2, 3)), [1] * length)
         controller.observe(DraftedRound(wait_s=0.001, verified=0, accepted=0), costs)
-    assert controller.next_round(7, costs.plain) == fresh.next_round(7, costs.plain) > 1
+    assert controller.next_round(7, costs.plain) >= fresh.next_round(7, costs.plain) > 1

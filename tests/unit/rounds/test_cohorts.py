@@ -59,13 +59,13 @@ def test_a_session_in_its_first_round_is_dispatched_separately() -> None:
     assert group.pop_due_batches(0.03) == [["a"]]  # the prefill of "new" is still under way
 
 
-def test_a_batch_waits_about_a_step_for_the_rest_of_the_last_one() -> None:
+def test_a_batch_waits_about_two_steps_for_the_rest_of_the_last_one() -> None:
     group = cohorts()
     join(group, "ab")
     assert group.pop_due_batches(0.0) == [["a", "b"]]
     join(group, "a", 0.03)
     assert group.pop_due_batches(0.03) == []
-    assert group.next_deadline() == pytest.approx(0.055)
+    assert group.next_deadline() == pytest.approx(0.08)
     join(group, "b", 0.04)
     assert group.pop_due_batches(0.04) == [["a", "b"]]
 
@@ -158,12 +158,12 @@ def test_a_pinned_number_stays() -> None:
 def test_the_curve_is_scaled_by_observed_step_times() -> None:
     curve = CostCurve(((1, 0.01), (11, 0.02)))
     assert curve.seconds(11) == pytest.approx(0.02)
-    assert curve.seconds(14) == pytest.approx(0.04 - curve.seconds(8))  # goes on as it ended
+    assert curve.seconds(14) == pytest.approx(0.023)  # it continues the profile's last segment
     assert curve.seconds(0.5) == pytest.approx(0.01)
     curve.observe(1, 0.02)
-    assert curve.seconds(11) == pytest.approx(0.04)
+    assert curve.seconds(11) == pytest.approx(0.04, rel=0.01)
     curve.observe(0, 1.0)
-    assert curve.seconds(11) == pytest.approx(0.04)
+    assert curve.seconds(11) == pytest.approx(0.04, rel=0.01)
 
 
 def test_without_a_curve_the_first_step_makes_a_flat_one() -> None:

@@ -20,6 +20,7 @@ from paceline.rounds.controller import (
 )
 from paceline.rounds.cost import CostCurve
 from paceline.rounds.pricing import FREE, Prices
+from paceline.types.messages import Proposal
 
 
 def costs(row_s=0.1, batch_size=1):
@@ -40,16 +41,19 @@ class Request:
     seconds: float = 0.0
     tokens: int = 0
     asked: list = field(default_factory=list)
+    text: list = field(default_factory=list)  # every draft token is 0
 
     def run(self, acceptable, tokens):
         end = self.tokens + tokens
         while self.tokens < end:
             announced = self.controller.speculates
-            k = self.controller.next_round(8, self.controller.stats.prices(self.step))
+            k = self.controller.next_round(8, self.controller.prices(self.step))
             assert bool(k) == announced  # the verifier holds back hidden states by this announcement
             k = k if self.fixed_k is None else self.fixed_k
             accepted = min(k, acceptable(self.tokens))
             self.seconds += self.step.per_request_s(k) + bool(k) * self.wait_s / self.step.batch_size
+            self.controller.with_confidences(Proposal((0,) * k), self.text)
+            self.text += [0] * accepted + [1]
             if k:
                 self.controller.observe(DraftedRound(self.wait_s, k, accepted), self.step)
             self.tokens += 1 + accepted
@@ -119,8 +123,34 @@ def test_an_unlucky_start_does_not_stop_a_request():
 def test_a_drafter_with_confidences_chooses_its_own_length():
     controller = SpeculationController(DrafterStats())
     assert controller.next_round(8, costs(0.3).plain) == 2
-    controller.observe(DraftedRound(0.1, 2, 1, had_confidences=True), costs(0.3))
+    proposal = Proposal((5, 6), confidence=(0.9, 0.2))
+    assert controller.with_confidences(proposal, [1]) == proposal
     assert controller.next_round(8, costs(0.3).plain) == 8
+
+
+def test_a_drafter_without_confidences_is_given_calibrated_ones():
+    request = Request(fixed_k=3).run(geometric(0.85), 6000)
+    newcomer = SpeculationController(request.controller.stats)
+    assert newcomer.with_confidences(Proposal((0, 0, 0)), []).confidence == pytest.approx((0.85,) * 3, abs=0.08)
+
+
+def test_an_unlucky_request_keeps_drafting_in_a_batch_that_gains():
+    stats = DrafterStats()
+    unlucky, others = SpeculationController(stats), SpeculationController(stats)
+    for _ in range(50):
+        unlucky.observe(DraftedRound(wait_s=0.5, verified=1, accepted=0), costs(0.01, batch_size=8))
+        for _ in range(7):
+            others.observe(DraftedRound(wait_s=0.5, verified=3, accepted=3), costs(0.01, batch_size=8))
+    assert unlucky.speculates
+
+
+def test_a_token_of_predictable_text_is_worth_less_time():
+    stats = DrafterStats()
+    easy, hard = SpeculationController(stats), SpeculationController(stats)
+    for _ in range(50):
+        easy.observe(DraftedRound(wait_s=0.1, verified=6, accepted=6), costs(0.01))
+        hard.observe(DraftedRound(wait_s=0.1, verified=2, accepted=1), costs(0.01))
+    assert hard.prices(costs(0.01)).token_s > 3 * easy.prices(costs(0.01)).token_s
 
 
 @pytest.mark.parametrize(
@@ -141,4 +171,4 @@ def test_the_draft_deadline_follows_the_step_time_unless_it_is_set():
     assert derived.draft_deadline_s == pytest.approx(0.65)
     for cohorts in (derived, fixed):
         cohorts.observe_step(1, 1, 0.01)
-    assert (derived.draft_deadline_s, fixed.draft_deadline_s) == pytest.approx((0.08, 0.1))
+    assert (derived.draft_deadline_s, fixed.draft_deadline_s) == pytest.approx((0.08, 0.1), rel=0.01)

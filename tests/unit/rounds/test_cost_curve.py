@@ -39,3 +39,19 @@ def test_one_stalled_step_moves_the_estimate_little() -> None:
     curve.observe(1, 0.1)
     curve.observe(1, 30.0)
     assert curve.seconds(1) < 0.13
+
+
+def test_a_few_changes_of_load_reveal_that_rows_beyond_the_profile_are_dearer() -> None:
+    curve = CostCurve([(1, 0.08), (8, 0.086), (16, 0.1)])
+    for rows in (32, 56, 32, 56):
+        for _ in range(10):
+            curve.observe(rows, 0.005 * rows)
+    assert curve.seconds(56) / curve.seconds(32) == pytest.approx(56 / 32, rel=0.1)
+
+
+def test_a_sudden_slowdown_is_followed_without_changing_the_shape() -> None:
+    curve = CostCurve([(1, 0.1), (16, 0.2)])
+    for slowdown in (1, 3):
+        for rows in (16, 1) * 20:
+            curve.observe(rows, slowdown * (0.1 if rows == 1 else 0.2))
+    assert (curve.seconds(1), curve.seconds(16)) == pytest.approx((0.3, 0.6), rel=0.03)

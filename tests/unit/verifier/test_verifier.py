@@ -235,7 +235,7 @@ def test_a_prefill_only_step_waits_for_decodes_in_flight() -> None:
     assert not verifier.decode_wait_s(0.0), "nothing else is to be done"
     verifier.open(prompt, 0.0)
     verifier.submit("r1", task(prompt), 0.0)
-    assert 0 < verifier.decode_wait_s(0.0) < 0.010
+    assert verifier.decode_wait_s(0.0) == pytest.approx(0.010), "one read of the weights"
     assert not verifier.decode_wait_s(2 * PREEMPT_IDLE_S), "it doesn't seem to come"
     verifier.submit("r1", task(decoding, verdict_of([result]).tokens, round_id=2), 0.0)
     assert not verifier.decode_wait_s(0.0), "it is here"

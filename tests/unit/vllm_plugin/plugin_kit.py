@@ -30,13 +30,13 @@ def reserve():
 
 
 @asynccontextmanager
-async def serving(port, *drafters, model=None, trust=OPEN, incarnation="first", **limits):
+async def serving(port, *drafters, model=None, trust=OPEN, incarnation="first", observe=None, **limits):
     """Serve a draft worker whose default is the first drafter. ``model`` describes that drafter's model."""
     models = [model or common.ModelDescription(), *(common.ModelDescription() for _ in drafters[1:])]
     offered = list(map(OfferedDrafter, drafters, models))
     description = describe(DraftConfig(default_drafter=drafters[0].name), offered, incarnation)
     worker = DraftWorker(drafters, drafters[0].name, incarnation=incarnation, **limits)
-    service = DraftService(worker, description)
+    service = DraftService(worker, description, observe=observe)
     server = create_worker_server(port, trust, Side.DRAFT, SERVICE_NAME, add_to(service))
     await server.start()
     service.start()

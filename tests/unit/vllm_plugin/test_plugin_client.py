@@ -6,8 +6,10 @@ from contextlib import aclosing
 
 import pytest
 from paceline.drafters.model import ModelDrafter
+from paceline.engine.fake.engine import FakeOptions
 from paceline.runtime.trust import Trust
 from paceline.types import wire
+from paceline.types.messages import Proposal
 from paceline.types.vocabulary import VocabularyDigest
 from paceline.v1 import common_pb2 as common
 from paceline.vllm_adapter.plugin import discovery
@@ -290,3 +292,42 @@ async def test_a_name_with_several_addresses_is_a_pool_that_outlasts_dns(port, o
         records.clear()
         await until(lambda: "cannot resolve" in caplog.text)
         await until(both_used)
+
+
+class AheadOnlyDrafter(ModelDrafter):
+    """Drafts ahead whatever the deadline, and records its results. On demand it proposes nothing."""
+
+    def __init__(self):
+        super().__init__(RecordingEngine(FakeOptions(vocab_size=64, eos=0)))
+        self.results = []
+        self.used_candidates = []
+
+    def propose(self, requests):
+        super().propose(requests)
+        return [Proposal(())] * len(requests)
+
+    def draft_ahead(self, requests, clock, interrupted):
+        self.used_candidates += [request.proposal.tokens for request in requests if request.was_candidate]
+        results = super().draft_ahead(requests, lambda: 0.0, interrupted)
+        self.results += results
+        return results
+
+
+async def test_steps_use_drafts_that_were_made_ahead(port):
+    drafter = AheadOnlyDrafter()
+    service_runs = []  # a run is observed once its results have been sent
+    async with serving(port, drafter, observe=service_runs.append), stepping(port, draft_ahead="always") as steps:
+        steps.add()
+
+        async def has_candidates():
+            await steps.step()
+            return drafter.results
+
+        await until(has_candidates, "candidates")
+        for _ in range(3):
+            await until(lambda: drafter.results[-1].base_len == len(steps.tokens["a"]))
+            await until(lambda: len(service_runs) and service_runs[-1].candidates)
+            service_runs.clear()
+            outcome, candidate = next(iter(drafter.results[-1].candidates.by_outcome.items()))
+            assert await steps.step(outcome) == {"a": candidate.proposal.tokens}
+            await until(lambda: drafter.used_candidates[-1:] == [candidate.proposal.tokens])  # noqa: B023

@@ -28,6 +28,7 @@ from paceline.types.messages import (
 )
 from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
 from paceline.types.vocabulary import VocabularyDigest
+from paceline.types.workers import ComputeResources
 from paceline.v1 import common_pb2
 
 EnumT = TypeVar("EnumT", bound=IntEnum)
@@ -126,6 +127,18 @@ def from_grammar(message: common_pb2.Grammar) -> Grammar | None:
 
 def to_distributions(distributions: Sequence[SparseDistribution]) -> list[common_pb2.SparseDistribution]:
     return [common_pb2.SparseDistribution(ids=draw.ids, probabilities=draw.probabilities) for draw in distributions]
+
+
+def from_confidence(values: Sequence[float], tokens: Sequence[int], field: str) -> tuple[float, ...]:
+    """Convert confidences, of which there must be one per token or none."""
+    if not values:
+        return ()
+    confidence = tuple(values[:])
+    if len(confidence) != len(tokens):
+        raise InvalidRequest(field, expected=f"{len(tokens)} values, one per token, or none", got=len(confidence))
+    if not all(0 <= value <= 1 for value in confidence):
+        raise InvalidRequest(field, expected="numbers from 0 to 1", got=confidence)
+    return confidence
 
 
 def from_distributions(
@@ -272,3 +285,15 @@ def to_vocabulary(digest: VocabularyDigest) -> common_pb2.VocabularyDigest:
 
 def from_vocabulary(message: common_pb2.VocabularyDigest) -> VocabularyDigest | None:
     return VocabularyDigest(message.size, message.prefix_hashes) if message.size else None
+
+
+def to_resources(resources: ComputeResources) -> common_pb2.ComputeResources:
+    return common_pb2.ComputeResources(
+        host=resources.host, cpus=sorted(resources.cpus), threads=resources.threads, gpus=sorted(resources.gpus)
+    )
+
+
+def from_resources(message: common_pb2.ComputeResources) -> ComputeResources | None:
+    if not message.host:
+        return None
+    return ComputeResources(message.host, frozenset(message.cpus), message.threads, frozenset(message.gpus))

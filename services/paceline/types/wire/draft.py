@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paceline.types.errors import InvalidRequest
-from paceline.types.messages import DraftResult, DraftTask, Proposal, Resync
+from paceline.types.messages import Candidate, Candidates, DraftResult, DraftTask, Proposal, Resync
 from paceline.types.wire.common import (
     check_protocol,
+    from_confidence,
     from_distributions,
     from_fence,
+    from_resources,
     from_resync,
     from_timing,
     from_trace,
@@ -44,6 +45,9 @@ def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> d
     message.token_us = task.token_us
     message.row_us = task.row_us
     message.rows_us.extend(task.rows_us)
+    if task.ahead_us or task.used_candidate:
+        message.ahead_us = task.ahead_us
+        message.used_candidate = task.used_candidate
     for model_id, max_draft_tokens in task.proposer_limits:
         message.proposer_limits.add(model_id=model_id, max_draft_tokens=max_draft_tokens)
     if trace := to_trace(task.trace):
@@ -64,6 +68,8 @@ def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
         rows_us=tuple(message.rows_us[:]),
         proposer_limits=tuple((limit.model_id, limit.max_draft_tokens) for limit in limits) if limits else (),
         trace=from_trace(message.trace),
+        ahead_us=message.ahead_us,
+        used_candidate=message.used_candidate,
     )
 
 
@@ -74,32 +80,43 @@ def to_draft_result(result: DraftResult) -> draft_pb2.DraftResult:
     to_timing(result.timing, message.timing)
     if isinstance(outcome, Resync):
         message.resync.CopyFrom(to_resync(outcome))
-        return message
-    proposal = message.proposal
-    proposal.drafter = outcome.drafter
-    proposal.proposer_model_id = outcome.proposer_model_id
-    proposal.tokens.extend(outcome.tokens)
-    proposal.confidence.extend(outcome.confidence)
-    if outcome.distributions:
-        proposal.distributions.extend(to_distributions(outcome.distributions))
+    elif isinstance(outcome, Candidates):
+        message.candidates.SetInParent()
+        for tokens, (proposal, draft_us) in outcome.by_outcome.items():
+            _to_proposal(proposal, message.candidates.candidates.add(outcome=tokens, draft_us=draft_us).proposal)
+    else:
+        _to_proposal(outcome, message.proposal)
     return message
+
+
+def _to_proposal(proposal: Proposal, into: draft_pb2.DraftProposal) -> None:
+    into.drafter = proposal.drafter
+    into.proposer_model_id = proposal.proposer_model_id
+    into.tokens.extend(proposal.tokens)
+    into.confidence.extend(proposal.confidence)
+    if proposal.distributions:
+        into.distributions.extend(to_distributions(proposal.distributions))
 
 
 def from_draft_result(message: draft_pb2.DraftResult) -> DraftResult:
     kind = message.WhichOneof("outcome")
-    require(kind is not None, "outcome", "a proposal or a resync", kind)
-    outcome = from_resync(message.resync) if kind == "resync" else _proposal(message.proposal)
+    require(kind is not None, "outcome", "a proposal, candidates or a resync", kind)
+    outcome: Proposal | Candidates | Resync
+    if kind == "proposal":
+        outcome = _from_proposal(message.proposal)
+    elif kind == "candidates":
+        items = message.candidates.candidates
+        outcome = Candidates(
+            {tuple(item.outcome[:]): Candidate(_from_proposal(item.proposal), item.draft_us) for item in items}
+        )
+    else:
+        outcome = from_resync(message.resync)
     return DraftResult(from_fence(message.fence), outcome, from_timing(message.timing))
 
 
-def _proposal(message: draft_pb2.DraftProposal) -> Proposal:
+def _from_proposal(message: draft_pb2.DraftProposal) -> Proposal:
     tokens = tuple(message.tokens[:])
-    confidence = tuple(message.confidence[:])
-    if confidence and len(confidence) != len(tokens):
-        expected = f"{len(tokens)} values, one per token, or none"
-        raise InvalidRequest("proposal.confidence", expected=expected, got=len(confidence))
-    if confidence and not all(0 <= value <= 1 for value in confidence):
-        raise InvalidRequest("proposal.confidence", expected="numbers from 0 to 1", got=confidence)
+    confidence = from_confidence(message.confidence, tokens, "proposal.confidence")
     distributions = from_distributions(message.distributions, tokens)
     return Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions)
 
@@ -119,8 +136,10 @@ def from_draft_description(message: draft_pb2.DraftDescription) -> DraftInfo:
                 drafter.model.model_id,
                 drafter.model.fingerprint,
                 from_vocabulary(drafter.model.vocabulary),
+                drafter.drafts_ahead,
             )
             for drafter in message.drafters
         ),
         default_drafter=message.preferred_drafter or message.default_drafter,
+        resources=from_resources(message.resources),
     )

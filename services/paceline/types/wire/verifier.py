@@ -10,10 +10,12 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.messages import Proposal, Resync, StepReport, TokenSource, Verdict, VerifyResult, VerifyTask
 from paceline.types.wire.common import (
     check_protocol,
+    from_confidence,
     from_distributions,
     from_fence,
     from_finish,
     from_logprobs,
+    from_resources,
     from_resync,
     from_timing,
     from_trace,
@@ -56,6 +58,8 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
     message.drafter = proposal.drafter
     message.proposer_model_id = proposal.proposer_model_id
     message.features_later = task.features_later
+    if task.trimmable:
+        message.confidence.extend(proposal.confidence)
     if proposal.distributions:
         message.distributions.extend(to_distributions(proposal.distributions))
     if trace := to_trace(task.trace):
@@ -68,13 +72,15 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
 def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
     tokens = tuple(message.draft_tokens[:])
     distributions = from_distributions(message.distributions, tokens)
-    proposal = Proposal(tokens, message.drafter, message.proposer_model_id, distributions=distributions)
+    confidence = from_confidence(message.confidence, tokens, "confidence")
+    proposal = Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions)
     return VerifyTask(
         from_fence(message.fence),
         proposal,
         from_trace(message.trace),
         from_feed(message.feed),
         message.features_later,
+        bool(confidence),
     )
 
 
@@ -195,4 +201,5 @@ def from_verifier_description(message: verifier_pb2.VerifierDescription) -> Veri
         projectors=tuple(message.projectors),
         vocabulary=from_vocabulary(model.vocabulary),
         capabilities=from_capabilities(message.capabilities) if message.HasField("capabilities") else Capabilities(),
+        resources=from_resources(message.resources),
     )

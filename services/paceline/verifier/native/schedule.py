@@ -3,8 +3,8 @@
 As in vLLM, there are no separate phases, only tokens that are not in the KV cache yet. A running round with one such
 token is a decode. Any other round is a prefill, including one that waits for KV pages; its last chunk is sampled.
 
-1. Decodes get one token each, in ``FairQueue`` order. Draft tokens follow position by position across all rounds,
-   because earlier positions are likelier to be accepted. A quarter of the budget is reserved if prefills are waiting.
+1. Decodes get one token each, in ``FairQueue`` order. Draft tokens follow as ``draft_scheduler`` admits them. A
+   quarter of the budget is reserved if prefills are waiting.
 2. Prefills get the rest, up to the limit of ``PrefillPacer``: half for the oldest, then shortest first. Prompts thus
    finish one after another instead of all slowly, and a long one delays neither a short one nor a prefix cache hit.
 3. If a prefill finds no KV pages, no later one is admitted: small sessions would take all the pages that become free.
@@ -19,12 +19,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from paceline.rounds.cost import CostCurve, Ema
+from paceline.verifier.draft_scheduler import DraftOffer, admit
 from paceline.verifier.sessions import MIN_TOKEN_BUDGET
 
 MIN_PREFILL_CHUNK = 16  # smaller chunks re-read the prompt's KV cache too often to pay off
 PREFILL_RESERVE_DIVISOR = 4
 MAX_ITL_SLOWDOWN = 3.0  # default ITL limit during prefills, relative to a decode-only step
-DECODE_WAIT_FRACTION = 0.25  # how long a prefill-only step waits for decodes, relative to a decode-only step
+
+SelectDrafts = Callable[[Sequence[DraftOffer], int], list[int]]  # (offers, token budget) -> draft tokens by offer
 
 
 @dataclass(slots=True)
@@ -38,6 +40,8 @@ class TokenAllocation:
     admit: Callable[[TokenAllocation], bool] | None = None
     num_scheduled_tokens: int = 0  # excludes drafts; at most num_uncomputed_tokens
     num_scheduled_drafts: int = 0
+    confidence: Sequence[float] = ()  # this and the next: see DraftOffer
+    no_look_ahead: bool = False
 
     @property
     def is_decode(self) -> bool:
@@ -52,8 +56,15 @@ class TokenAllocation:
         return self.num_scheduled_tokens + self.num_scheduled_drafts
 
 
+def _fill_budget(offers: Sequence[DraftOffer], token_budget: int) -> list[int]:
+    return admit(offers, token_budget, CostCurve(), 0.0).counts
+
+
 def schedule_step(
-    allocations: Sequence[TokenAllocation], token_budget: int, max_prefill_tokens: int | None = None
+    allocations: Sequence[TokenAllocation],
+    token_budget: int,
+    max_prefill_tokens: int | None = None,
+    select_drafts: SelectDrafts = _fill_budget,
 ) -> None:
     """Fill in the scheduled counts of ``allocations``, which are given in fair order."""
     assert token_budget >= MIN_TOKEN_BUDGET, token_budget
@@ -64,19 +75,17 @@ def schedule_step(
     decodes = decodes[: token_budget - num_reserved]
     for decode in decodes:
         decode.num_scheduled_tokens = 1
-    _schedule_drafts(decodes, token_budget - num_reserved - len(decodes))
+    _schedule_drafts(decodes, token_budget - num_reserved - len(decodes), select_drafts)
     prefill_budget = min(prefill_budget, token_budget - sum(decode.total_tokens for decode in decodes))
     if prefills:
         unused_budget = _schedule_prefills(prefills, prefill_budget)
-        _schedule_drafts([prefill for prefill in prefills if prefill.is_sampled], unused_budget)
+        _schedule_drafts([prefill for prefill in prefills if prefill.is_sampled], unused_budget, _fill_budget)
 
 
-def _schedule_drafts(pending: Sequence[TokenAllocation], token_budget: int) -> None:
-    while token_budget and pending:
-        pending = [item for item in pending if item.num_scheduled_drafts < item.num_draft_tokens]
-        for item in pending[:token_budget]:
-            item.num_scheduled_drafts += 1
-        token_budget -= min(token_budget, len(pending))
+def _schedule_drafts(pending: Sequence[TokenAllocation], token_budget: int, select: SelectDrafts) -> None:
+    offers = [DraftOffer(item.num_draft_tokens, item.confidence, item.no_look_ahead) for item in pending]
+    for item, count in zip(pending, select(offers, token_budget), strict=True):
+        item.num_scheduled_drafts = count
 
 
 def _schedule_prefills(prefills: Sequence[TokenAllocation], token_budget: int) -> int:
@@ -114,12 +123,12 @@ class PrefillPacer:
         self._max_itl_s = max_itl_s
         self._prefill_token_s = Ema()
 
-    def decode_wait_s(self, num_decode_tokens: int) -> float:
+    def decode_wait_s(self) -> float:
         """Return how long a prefill-only step should wait for decodes whose next rounds are in flight.
 
-        Missing the step would delay them by all of it, while joining it costs almost nothing.
+        Sharing a step saves one read of the weights, so waiting pays for up to that long.
         """
-        return DECODE_WAIT_FRACTION * self._curve.seconds(num_decode_tokens)
+        return self._curve.seconds(1)
 
     def max_prefill_tokens(self, num_decode_tokens: int, *, in_flight: bool = False) -> int | None:
         """Return the prefill limit, or None if only the token budget applies.

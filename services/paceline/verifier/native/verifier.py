@@ -10,7 +10,6 @@ from functools import partial
 from typing import NamedTuple
 
 from paceline.engine.interface import EngineInfo, Slice, SliceResult, StepPlan, StepResult
-from paceline.rounds.cost import CostCurve
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.output_processor import Detokenizer
 from paceline.types.messages import Resync, ResyncReason, StepReport, Verdict
@@ -30,8 +29,6 @@ class _BatchEntry(NamedTuple):
 
 
 class NativeVerifier(Verifier[StepPlan, StepResult]):
-    """``cost_curve`` holds measured (tokens, seconds) of steps. If it is empty, the curve is learned while serving."""
-
     def __init__(
         self,
         kv: KvAllocator,
@@ -42,9 +39,9 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         detokenizer: Callable[[Sequence[int]], Detokenizer],
         cost_curve: Sequence[tuple[int, float]] = (),
     ) -> None:
-        super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer)
+        super().__init__(info, limits=limits, incarnation=incarnation, detokenizer=detokenizer, cost_curve=cost_curve)
         self._kv = kv
-        self._pacer = PrefillPacer(CostCurve(cost_curve), limits.max_itl_s)
+        self._pacer = PrefillPacer(self._curve, limits.max_itl_s)
         self._admission = KvAdmission(
             kv,
             self._table,
@@ -86,7 +83,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         """Return how long the next step should wait for decodes in flight: 0 unless it would be prefill-only."""
         num_queued, num_in_flight = self._admission.count_decode_tokens(now)
         prefill_only = num_in_flight and not num_queued and self._schedulable()
-        return self._pacer.decode_wait_s(num_in_flight) if prefill_only else 0.0
+        return self._pacer.decode_wait_s() if prefill_only else 0.0
 
     def plan(self, now: float) -> StepPlan | None:
         assert self._plan is None, f"step {self._plan.step_id} is still running"
@@ -95,7 +92,9 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         entries = [self._batch_entry(session, now) for session in sessions]
         num_queued, num_in_flight = self._admission.count_decode_tokens(now)
         max_prefill_tokens = self._pacer.max_prefill_tokens(num_queued + num_in_flight, in_flight=num_in_flight > 0)
-        schedule_step([entry.allocation for entry in entries], self.limits.step_tokens, max_prefill_tokens)
+        allocations = [entry.allocation for entry in entries]
+        select_drafts = partial(self._draft_scheduler.select, now=now)
+        schedule_step(allocations, self.limits.step_tokens, max_prefill_tokens, select_drafts)
         self._batch = {entry.session.session_id: entry for entry in entries if entry.allocation.total_tokens}
         if not self._batch:
             return None
@@ -115,6 +114,7 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
         assert len(result.samples) == len(entries), (len(result.samples), len(entries))
         num_decode_tokens = sum(entry.allocation.total_tokens for entry in entries if entry.allocation.is_decode)
         self._pacer.observe(num_decode_tokens, plan.rows - num_decode_tokens, result.duration_s)
+        self._draft_scheduler.step_ended(now)
         outputs = []
         for entry, slice_result in zip(entries, result.by_slice(), strict=True):
             outcome: Verdict | Resync | None = None
@@ -168,7 +168,14 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
 
     def _batch_entry(self, session: VerifierSession, now: float) -> _BatchEntry:
         assert session.round is not None, session.session_id
-        allocation = TokenAllocation(session.num_uncomputed_tokens, len(session.round.drafts), session.arrival_index)
+        num_drafts, confidence, no_look_ahead = session.draft_offer(session.round)
+        allocation = TokenAllocation(
+            session.num_uncomputed_tokens,
+            num_drafts,
+            session.arrival_index,
+            confidence=confidence,
+            no_look_ahead=no_look_ahead,
+        )
         if session.running:
             allocation.num_draft_tokens = self._admission.reserve_drafts(session, allocation.num_draft_tokens)
         else:

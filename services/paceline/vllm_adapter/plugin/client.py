@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, KeysView, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from paceline.rounds.cost import MAX_SLOWDOWN, Ema
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.types.workers import Side, VerifierInfo
 from paceline.vllm_adapter.plugin import discovery
@@ -47,6 +49,8 @@ class DraftClient:
         self._deadline_s = options.deadline_ms / 1e3
         self._pool = Pool(options, target, partial(options.load_trust().channel, side=Side.DRAFT))
         self._lengths: dict[str, int] = {}  # tokens that the pool has been given, by request id
+        self._step_s = Ema()  # from one call's drafts to the next call's tokens
+        self._proposed_at: float | None = None
         self._warn = RateLimitedLogger(log)
         self._loop = asyncio.new_event_loop()
         self._task = self._loop.create_task(self._pool.run(addresses or discovery.watch(options.drafts)))
@@ -78,21 +82,30 @@ class DraftClient:
         if not starts or not self._pool.can_draft:
             return {}
         new = read(starts)
+        self._observe_step()
         for request_id, (tokens, _) in new.items():
             self._lengths[request_id] += len(tokens)
         current = Round(
             {request_id: tokens for request_id, (tokens, _) in new.items()},
             [request_id for request_id, (_, complete) in new.items() if complete],
             max_draft_tokens,
+            self._step_s.get(0.0),
         )
         self._submit(partial(self._pool.begin_round, current))
         current.done.wait(self._deadline_s)
         self._submit(self._pool.end_round)
+        self._proposed_at = time.monotonic()
         return current.drafts.copy()  # the event loop may still add to it
 
     def close(self) -> None:
         self._submit(self._task.cancel)
         self._thread.join(CLOSE_TIMEOUT_S)
+
+    def _observe_step(self) -> None:
+        """Measure vLLM's step. A much longer time was a prefill or idle time, and is clipped."""
+        if self._proposed_at is not None:
+            elapsed_s = time.monotonic() - self._proposed_at
+            self._step_s.add(min(elapsed_s, MAX_SLOWDOWN * self._step_s.get(elapsed_s)))
 
     def _submit(self, work: Callable[[], object]) -> None:
         with suppress(RuntimeError):  # the loop is closed, and the pool has no workers

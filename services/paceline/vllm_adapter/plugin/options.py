@@ -11,6 +11,7 @@ from pydantic import Field, field_validator
 from paceline.config.base import StrictConfig
 from paceline.config.common import ClusterTls
 from paceline.config.loading import parse
+from paceline.rounds.ahead import AheadMode
 from paceline.runtime.ports import host_of
 from paceline.runtime.trust import VARIABLE, Trust
 from paceline.types.errors import InvalidRequest
@@ -24,6 +25,9 @@ class PluginOptions(StrictConfig):
     """Addresses of draft workers, as host:port. Every address that a DNS name resolves to is a worker."""
     deadline_ms: float = Field(10.0, gt=0, le=3_600_000)
     """The longest that a step waits for drafts."""
+    draft_ahead: AheadMode = "auto"
+    """Whether draft models draft the next step's tokens during this one. `auto` does so unless a worker competes with
+    vLLM for CPU cores or a GPU."""
     drafter: str = ""
     """The drafter to use. Defaults to each worker's default."""
     tenant: str = Field("", max_length=128)

@@ -27,6 +27,7 @@ class Round:
     committed: Mapping[str, Sequence[int]]  # new tokens, by request id
     request_ids: Collection[str]  # the requests to draft for
     max_draft_tokens: int
+    step_s: float = 0.0  # expected time from the end of this round to the next; 0 if unknown
     drafts: dict[str, tuple[int, ...]] = field(default_factory=dict)
     done: threading.Event = field(default_factory=threading.Event)
     num_pending: int = 0
@@ -76,7 +77,9 @@ class Pool:
         known = (self._sessions[request_id] for request_id in current.request_ids if request_id in self._sessions)
         sessions = [session for session in known if session.num_remaining_tokens > 1]  # the last token needs no draft
         for worker in self._workers.values():
-            current.num_pending += len(worker.ask(sessions, current.max_draft_tokens))
+            ready, num_pending = worker.ask(sessions, current.max_draft_tokens, current.step_s)
+            current.drafts |= {key: tokens[: current.max_draft_tokens] for key, tokens in ready.items() if tokens}
+            current.num_pending += num_pending
         if not current.num_pending:
             current.done.set()
 

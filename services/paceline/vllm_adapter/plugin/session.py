@@ -6,7 +6,8 @@ import uuid
 from collections.abc import Sequence
 
 from paceline.rounds.actions import Release
-from paceline.types.messages import DraftTask, Fence, PrefixDigest, SessionOpen
+from paceline.rounds.ahead import ExpectedCandidates
+from paceline.types.messages import Candidate, DraftTask, Fence, PrefixDigest, SessionOpen
 from paceline.types.params import SamplingParams
 from paceline.types.workers import Side
 
@@ -26,6 +27,7 @@ class Session:
         self.request_id = request_id
         self.session_id = f"v-{uuid.uuid4().hex}"  # clients can choose request ids, and workers are shared
         self.lease_epoch = 0
+        self.candidates = ExpectedCandidates()
         self._tokens = list(tokens)
         self._digest = PrefixDigest(tokens)
         self._prompt_len = prompt_len
@@ -47,6 +49,7 @@ class Session:
     def open(self, router_id: str, drafter: str, tenant: str, tokenizer_fingerprint: str) -> SessionOpen:
         """Start a lease. Without a tenant, the session is its own tenant and shares nothing."""
         self.lease_epoch += 1
+        self.candidates = ExpectedCandidates()
         self._num_sent = len(self._tokens)
         return SessionOpen(
             self.session_id,
@@ -61,14 +64,32 @@ class Session:
             tokenizer_fingerprint=tokenizer_fingerprint,
         )
 
-    def next_task(self, incarnation: str, max_draft_tokens: int, deadline_us: int) -> DraftTask:
-        """The stream is ordered, and a worker keeps the tokens of a late round, so each token is sent once."""
+    def next_task(
+        self, incarnation: str, max_draft_tokens: int, deadline_us: int, ahead_us: int = 0
+    ) -> tuple[DraftTask, Candidate | None]:
+        """Return the next round's task, and its proposal if that was drafted ahead.
+
+        The stream is ordered, and a worker keeps the tokens of a late round, so each token is sent once.
+        """
+        _, candidate = self.candidates.take(self._tokens)
         self._round_id += 1
         start, self._num_sent = self._num_sent, len(self._tokens)
         fence = Fence(
             self.session_id, incarnation, self.lease_epoch, self._round_id, self._num_sent, self._digest.value
         )
-        return DraftTask(fence, tuple(self._tokens[start:]), start, max_draft_tokens, deadline_us, TOKEN_US)
+        if ahead_us:
+            self.candidates.expect(fence)
+        task = DraftTask(
+            fence,
+            tuple(self._tokens[start:]),
+            start,
+            max_draft_tokens,
+            deadline_us,
+            TOKEN_US,
+            ahead_us=ahead_us,
+            used_candidate=candidate is not None,
+        )
+        return task, candidate
 
     def release(self, address: str) -> Release:
         """End the lease, with the tokens that no round has carried, for drafters that learn from completions."""

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from vllm.config import ModelConfig, VllmConfig
+from vllm.config import VllmConfig
 from vllm.distributed import get_tp_group
 from vllm.tokenizers import cached_tokenizer_from_config
 from vllm.utils.gpu_sync_debug import gpu_sync_allowed
@@ -28,6 +28,7 @@ from paceline.types.vocabulary import VocabularyDigest
 from paceline.types.workers import VerifierInfo
 from paceline.vllm_adapter.plugin.client import DraftClient, NewTokens
 from paceline.vllm_adapter.plugin.options import parse_options
+from paceline.vllm_adapter.resources import vllm_resources
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +47,7 @@ class PoolSpeculator(BaseSpeculator):
         if get_tp_group().is_first_rank:
             _log_through_vllm()
             options = parse_options(vllm_config.speculative_config.speculator_options)
-            self._client = DraftClient(options, _describe(vllm_config.model_config))
+            self._client = DraftClient(options, _describe(vllm_config))
 
     def init_cudagraph_manager(self, cudagraph_mode: object) -> None:
         pass
@@ -115,8 +116,9 @@ def _sampled_requests(batch: InputBatch) -> list[str]:
     return [request_id for request_id, has_token in zip(batch.req_ids, sampled, strict=True) if has_token]
 
 
-def _describe(model: ModelConfig) -> VerifierInfo:
+def _describe(config: VllmConfig) -> VerifierInfo:
     """Describe the target as far as choosing a drafter requires. It offers no hidden states."""
+    model = config.model_config
     tokenizer = cached_tokenizer_from_config(model)
     if tokenizer is None:
         log.warning("vLLM runs without a tokenizer, so no draft model can be matched to it; only lookups are used")
@@ -131,6 +133,7 @@ def _describe(model: ModelConfig) -> VerifierInfo:
         context_length=model.max_model_len,
         tokenizer_fingerprint=f"vllm-{vocabulary.prefix_hashes[:8].hex()}",  # vLLM need not have a tokenizer.json
         vocabulary=vocabulary,
+        resources=vllm_resources(config),
     )
 
 

@@ -14,11 +14,12 @@ from itertools import takewhile
 
 from paceline.registry.links import DraftAdapter, Info, Link, Task
 from paceline.rounds.actions import Release
+from paceline.rounds.ahead import MAX_AHEAD_BATCH, may_draft_ahead
 from paceline.runtime.breaker import Breaker, BreakerState
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Connect
 from paceline.types.errors import DeadlineExceeded, PacelineError, Unavailable
-from paceline.types.messages import DraftResult, DraftTask, Fence, Resync, SessionOpen
+from paceline.types.messages import Candidates, DraftResult, DraftTask, Fence, Proposal, Resync, SessionOpen
 from paceline.types.workers import DraftInfo, Side, VerifierInfo
 from paceline.vllm_adapter.plugin.options import PluginOptions
 from paceline.vllm_adapter.plugin.session import Session
@@ -30,7 +31,7 @@ REFUSAL_PAUSE_S = 1.0
 RECONNECT_MAX_S = 2.0
 FIRST_PAUSE_DEADLINES = 10  # so that steps spend at most about a tenth of their time on a worker's missed deadlines
 MAX_PAUSE_S = 10.0
-DRAFTING_SHARE = 0.8  # of the deadline; the rest is for the network and serialisation
+DRAFTING_SHARE = 0.8  # of the deadline, or of a step; the rest is for the network and serialisation
 DEFAULT_MAX_SESSIONS = 1024  # for a worker that reports no limit
 
 OnDraft = Callable[[Session, tuple[int, ...]], None]
@@ -46,8 +47,8 @@ class Worker:
     """A ``Listener`` of its own link. Used only from the event loop, except for ``can_draft``.
 
     Args:
-        on_draft: called once for each session of ``ask``, with no tokens if the session lost its lease, unless the
-            round ends first.
+        on_draft: called once for each waiting session of ``ask``, with no tokens if the session lost its lease, unless
+            the round ends first.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class Worker:
         self._info: DraftInfo | None = None  # None while the link is down
         self._router_id = ""
         self._drafter = ""  # empty if the worker has no usable drafter or is draining
+        self._drafts_ahead = False
         self._refuses_until = 0.0
         self._leases: dict[str, _Lease] = {}  # by session id, from the start of Open
         self._opened: set[str] = set()  # the leases whose Open has succeeded
@@ -174,17 +176,32 @@ class Worker:
 
     # Rounds -----------------------------------------------------------------------------------------------------------
 
-    def ask(self, sessions: Sequence[Session], max_draft_tokens: int) -> list[Session]:
-        """Start a round for those of the sessions that are open here, and return them."""
+    def ask(
+        self, sessions: Sequence[Session], max_draft_tokens: int, step_s: float
+    ) -> tuple[dict[str, tuple[int, ...]], int]:
+        """Start a round for those of the sessions that are open here. ``step_s`` is the time until the next round.
+
+        Returns the drafts that were made ahead, by request id, and the number of sessions that wait for ``on_draft``.
+        """
         asked = [session for session in sessions if session.session_id in self._opened]
         if not asked or self.paused or self._info is None:
-            return []
+            return {}, 0
         deadline_us = max(1, round(DRAFTING_SHARE * self._deadline_s * 1e6))
-        tasks = [session.next_task(self._info.incarnation, max_draft_tokens, deadline_us) for session in asked]
-        self._pending = {task.fence.session_id: task.fence for task in tasks}
+        ahead_us = (
+            round(DRAFTING_SHARE * step_s * 1e6) if self._drafts_ahead and len(sessions) <= MAX_AHEAD_BATCH else 0
+        )
+        tasks, ready = [], {}
+        self._pending = {}
+        for session in asked:
+            task, candidate = session.next_task(self._info.incarnation, max_draft_tokens, deadline_us, ahead_us)
+            tasks.append(task)
+            if candidate is None:
+                self._pending[session.session_id] = task.fence
+            else:
+                ready[session.request_id] = self._valid_tokens(candidate.proposal)
         self._asked_at = time.monotonic()
         self._link.put(tasks)
-        return asked
+        return ready, len(self._pending)
 
     def end_round(self) -> bool:
         """Update the breaker. Returns True if the round was a probe after a pause and missed the deadline again."""
@@ -213,11 +230,15 @@ class Worker:
             if isinstance(outcome, Resync):
                 self._warn("draft worker %s lost a session (%s); reopening it", address, outcome.reason.name)
                 self.release(lease.session)
+            elif isinstance(outcome, Candidates):
+                lease.session.candidates.receive(fence, outcome)
             elif self._pending.get(fence.session_id) == fence:
                 del self._pending[fence.session_id]
-                # An id outside the vocabulary would fail vLLM's whole step.
-                valid = takewhile(lambda token: token < self._target.vocab_size, outcome.tokens)
-                self._on_draft(lease.session, tuple(valid))
+                self._on_draft(lease.session, self._valid_tokens(outcome))
+
+    def _valid_tokens(self, proposal: Proposal) -> tuple[int, ...]:
+        """An id outside the vocabulary would fail vLLM's whole step."""
+        return tuple(takewhile(lambda token: token < self._target.vocab_size, proposal.tokens))
 
     # The link's events ------------------------------------------------------------------------------------------------
 
@@ -225,6 +246,9 @@ class Worker:
         assert isinstance(info, DraftInfo), info
         self._info, self._router_id = info, router_id
         self._drafter = self._select_drafter(info)
+        pair = self._target.resources, info.resources
+        capable = any(drafter.drafts_ahead for drafter in info.drafters if drafter.name == self._drafter)
+        self._drafts_ahead = capable and may_draft_ahead(self._options.draft_ahead, *pair, pair)
 
     def draining(self, side: Side, address: str) -> None:
         self._drafter = ""

@@ -1,9 +1,9 @@
 """Online estimates of the probability that a draft token is accepted.
 
 A drafter sorts its tokens into buckets by what predicts acceptance: a model's confidence, or the length of a lookup's
-match. Each bucket's rate is learned over all sessions, and each session learns one offset to the log-odds, for text
-that is easier or harder than usual. Drafts are scored against the text that was then committed, so those that were
-never verified count too.
+match. For a drafter that reports no confidences, the router uses the position in the draft. Each bucket's rate is
+learned over all sessions, and each session learns one offset to the log-odds, for text that is easier or harder than
+usual. Drafts are scored against the text that was then committed, so those that were never verified count too.
 """
 
 from __future__ import annotations
@@ -59,6 +59,12 @@ class SessionAcceptance:
                 break
         self._base_len = base_len
         self._drafts = []
+
+    def branch(self) -> SessionAcceptance:
+        """Return a view with the same estimates, for drafts that may never be used."""
+        branch = SessionAcceptance(self._table)
+        branch._offset = self._offset
+        return branch
 
     def add(self, token: int, bucket: int) -> float:
         """Record this round's next draft token. Returns its probability of acceptance if all before it are accepted."""

@@ -1,0 +1,15 @@
+"""The processors behind a torch device."""
+
+from __future__ import annotations
+
+import torch
+
+from paceline.runtime.resources import local_resources
+from paceline.types.workers import ComputeResources
+
+
+def resources_of(device: torch.device) -> ComputeResources:
+    """Call this in the thread that computes, since torch's thread count is set per thread."""
+    if device.type == "cuda":
+        return local_resources(gpus=[str(torch.cuda.get_device_properties(device).uuid)])
+    return local_resources(threads=torch.get_num_threads())

@@ -1,0 +1,67 @@
+"""Where drafting ahead is allowed, and the running calibration error."""
+
+import random
+
+import pytest
+from paceline.rounds.ahead import ExpectedCandidates, may_draft_ahead
+from paceline.rounds.calibration import MIN_TOKENS, RunningCalibration
+from paceline.runtime.resources import available_cpus, local_resources
+from paceline.types import wire
+from paceline.types.facts import AheadOutcome
+from paceline.types.messages import Candidate, Candidates, Fence, Proposal
+from paceline.types.workers import ComputeResources
+
+
+def cpu(cpus, threads, host="a"):
+    return ComputeResources(host, frozenset(cpus), threads)
+
+
+def gpu(*uuids):
+    return ComputeResources("a", gpus=frozenset(uuids))
+
+
+@pytest.mark.parametrize(
+    ("verifier", "draft", "others", "allowed"),
+    [
+        (cpu([0, 1], 2), cpu([0, 1], 2), [], False),
+        (cpu([0, 1], 2), cpu([0, 1], 2, host="b"), [], True),
+        (cpu([0], 1), cpu([1], 1), [], True),
+        (cpu([0, 1], 1), cpu([0, 1], 1), [], True),
+        (cpu([0, 1], 1), cpu([0, 1], 1), [cpu([0, 1], 1)], False),
+        (cpu([0, 1], 1), cpu([0, 1], 1), [cpu([2, 3], 2), cpu([0, 1], 2, host="b"), None], True),
+        (gpu("x", "y"), gpu("y"), [], False),
+        (gpu("x"), gpu("y"), [], True),
+        (gpu("x"), cpu([0, 1], 2), [], True),
+        (None, cpu([0], 1), [], False),
+    ],
+)
+def test_drafting_ahead_needs_processors_that_the_verifier_does_not_use(verifier, draft, others, allowed):
+    workers = [verifier, draft, *others]
+    assert may_draft_ahead("auto", verifier, draft, workers) == allowed
+    assert may_draft_ahead("always", verifier, draft, workers)
+    assert not may_draft_ahead("never", verifier, draft, workers)
+
+
+def test_two_workers_on_all_of_this_machines_cores_compete_after_a_round_trip():
+    resources = wire.from_resources(wire.to_resources(local_resources(threads=len(available_cpus()))))
+    assert not may_draft_ahead("auto", resources, resources, [resources, resources])
+    assert local_resources(gpus=["GPU-12ab"]).gpus == local_resources(gpus=["12ab"]).gpus
+
+
+def test_candidates_of_an_earlier_task_are_never_used():
+    first, second = (Fence("s", "i", 1, round_id, 2, b"") for round_id in (1, 2))
+    expected = ExpectedCandidates()
+    expected.expect(second)
+    assert not expected.receive(first, Candidates({(5,): Candidate(Proposal((6,)))}))
+    assert expected.take([1, 2, 5]) == (AheadOutcome.ABSENT, None)
+    assert expected.take([1, 2, 5]) == (None, None)
+
+
+@pytest.mark.parametrize(("claimed", "error"), [(0.6, 0.0), (0.9, 0.375), (1.0, 0.52)])
+def test_the_running_error_is_the_gap_between_claimed_and_observed_survival(claimed, error):
+    rng, calibration = random.Random(1), RunningCalibration()
+    for count in range(0, 20_000, 2):
+        assert (calibration.error is None) == (count < MIN_TOKENS)
+        accepted = next((position for position in range(2) if rng.random() >= 0.6), 2)
+        calibration.add((claimed,) * 3, 2, accepted)
+    assert calibration.error == pytest.approx(error, abs=0.03)

@@ -1,0 +1,107 @@
+"""Which draft tokens a step verifies."""
+
+from dataclasses import replace
+from itertools import accumulate, product
+from operator import mul
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from paceline.rounds.cost import CostCurve
+from paceline.types import wire
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import Proposal
+from paceline.verifier.delegating.verifier import DelegatingVerifier
+from paceline.verifier.draft_scheduler import DraftOffer, DraftScheduler, admit
+from paceline.verifier.native.verifier import NativeVerifier
+from paceline.verifier.sessions import VerifierLimits
+
+from tests.unit.verifier.test_delegating_verifier import ScriptedRoundEngine
+from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, opening, plain, task
+
+
+def curve_of(*seconds):
+    return CostCurve(list(enumerate(seconds, 1)))
+
+
+def offer(*confidence, **options):
+    return DraftOffer(len(confidence), confidence, **options)
+
+
+LINEAR = curve_of(*range(1, 40))
+
+
+def test_rows_go_to_the_likeliest_tokens_whichever_request_has_them():
+    offers = [offer(0.9, 0.9, 0.9, 0.5), offer(0.3, 0.99), offer(0.6, 0.5)]
+    assert admit(offers, 100, LINEAR, 0.5).counts == [3, 0, 1]
+    assert admit(offers, 2, LINEAR, 0.0).counts == [2, 0, 0]
+    assert admit(offers, 100, LINEAR, 0.0).counts == [4, 2, 2]
+    assert admit(offers, 100, LINEAR, 1.0).counts == [0, 0, 0]
+
+
+def test_a_fixed_k_is_verified_whatever_it_costs_and_makes_the_other_rows_dearer():
+    knee = curve_of(1, 1, 1, 1, 1, 2, 3, 4, 5)
+    assert admit([offer(0.5, 0.5), offer()], 100, knee, 1.0).counts == [2, 0]
+    assert admit([offer(0.5, 0.5), DraftOffer(4)], 100, knee, 1.0).counts == [0, 4]
+
+
+def test_only_agreement_mode_looks_past_a_step_in_the_curve():
+    stairs = curve_of(1, 1, 2, 2, 2, 2, 2, 2)
+    assert admit([offer(0.8, 0.9), offer(0.7, 0.9)], 100, stairs, 1.0).counts == [2, 2]
+    assert admit([offer(0.8, 0.9, no_look_ahead=True), offer(0.7, 0.9)], 100, stairs, 1.0).counts == [0, 2]
+
+
+@given(
+    confidences=st.lists(st.lists(st.floats(0.01, 1), max_size=3), min_size=1, max_size=3),
+    increments=st.lists(st.floats(0, 1), min_size=12, max_size=12),
+    budget=st.integers(0, 9),
+)
+def test_no_other_choice_gains_more(confidences, increments, budget):
+    curve = curve_of(*accumulate(increments, initial=1.0))
+
+    def gain(counts):
+        accepted = sum(sum(accumulate(values[:count], mul)) for values, count in zip(confidences, counts, strict=True))
+        return accepted - curve.seconds(len(counts) + sum(counts))
+
+    choices = [
+        counts for counts in product(*(range(len(values) + 1) for values in confidences)) if sum(counts) <= budget
+    ]
+    chosen = tuple(admit([offer(*values) for values in confidences], budget, curve, 1.0).counts)
+    assert chosen in choices
+    assert gain(chosen) == pytest.approx(max(map(gain, choices)))
+
+
+@pytest.mark.parametrize(("batch_size", "expected"), [(1, 8), (16, 3), (64, 0)])
+def test_drafts_shrink_as_the_batch_grows(batch_size, expected):
+    """A step is free up to 64 rows and proportional to its rows beyond."""
+    scheduler = DraftScheduler(CostCurve([(1, 0.02), (64, 0.02), (640, 0.2)]))
+    for _ in range(50):
+        counts = scheduler.select([offer(*[0.7] * 8)] * batch_size, 1000, 0.0)
+    assert counts == [expected] * batch_size
+
+
+@pytest.mark.parametrize("delegating", [False, True], ids=["native", "vllm"])
+@pytest.mark.parametrize(("trimmable", "expected"), [(True, 2), (False, 4)], ids=["auto", "fixed"])
+def test_a_verifier_trims_unlikely_tokens_of_auto_requests(delegating, trimmable, expected):
+    options = {"limits": VerifierLimits(), "incarnation": "inc-1", "detokenizer": Words, "cost_curve": ((1, 1), (9, 3))}
+    engine = ScriptedRoundEngine() if delegating else ScriptedEngine()
+    verifier = (
+        DelegatingVerifier(engine.info, **options) if delegating else NativeVerifier(engine, engine.info, **options)
+    )
+    source = opening(max_tokens=20)
+    text, _ = plain(source)
+    verifier.open(source, 0.0)
+    proposal = Proposal(text[1:5], confidence=(0.9, 0.9, 0.1, 0.9))
+    for sent in task(source), replace(task(source, text[:1], round_id=2), proposal=proposal, trimmable=trimmable):
+        verifier.submit("r1", wire.from_verify_task(wire.to_verify_task(sent)), 0.0)
+        plan = verifier.plan(0.0)
+        (output,) = verifier.complete(plan, engine.step(plan), 0.0)
+    assert (output.result.outcome.verify_len, output.result.outcome.tokens) == (expected, text[1 : expected + 2])
+
+
+@pytest.mark.parametrize("confidence", [[0.5], [0.5, 1.5], [0.5, float("nan")]])
+def test_malformed_confidences_are_refused(confidence):
+    message = wire.to_verify_task(task(opening(), drafts=(1, 2)))
+    message.confidence.extend(confidence)
+    with pytest.raises(InvalidRequest, match="confidence"):
+        wire.from_verify_task(message)
