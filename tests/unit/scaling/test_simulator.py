@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 import yaml
 from click.testing import CliRunner
 from paceline.cli.main import paceline
+from paceline.scaling.planning.settings import PerfModel, Profile
 from paceline.scaling.simulator.scenario import Scenario
 from paceline.scaling.simulator.simulation import SimulationResult, simulate
 from paceline.scaling.simulator.traces import read_trace
@@ -43,6 +45,35 @@ def test_one_slot_matches_the_pollaczek_khinchine_formula() -> None:
     times = np.random.default_rng(1).exponential(0.2, 20_000).cumsum()
     latencies = run(identical_requests(times, 1, 1), profile=FLAT | {"max_sessions": 1}, verifiers=1).latencies
     assert latencies.ttft_s.mean() == pytest.approx(0.1 + 0.5 * 0.1 / (2 * (1 - 0.5)), rel=0.03)
+
+
+@both_modes
+@pytest.mark.parametrize(("draft_position_ms", "hidden_share"), [(10, 0.8), (30, 0.0)], ids=["idle time", "no time"])
+def test_drafting_ahead_hides_draft_time_if_it_fits_into_a_step(fluid, draft_position_ms, hidden_share) -> None:
+    profile = FLAT | {"acceptance": [1], "draft_ms": 0, "draft_position_ms": draft_position_ms, "ahead_hit_rate": 0.8}
+    arrivals = replace(identical_requests([0.0], 1, 10_001), duration_s=200)
+    result = run(arrivals, profile=profile, fixed_k=True, fluid=fluid, verifiers=1)
+    expected_s = 0.1 + (1 - hidden_share) * 4 * draft_position_ms / 1e3
+    assert result.total("itl_sum_s") / result.total("rounds") == pytest.approx(expected_s, rel=0.02)
+
+
+def test_scheduling_moves_accepted_tokens_to_the_first_rows_without_adding_any() -> None:
+    fixed, scheduled = (PerfModel(Profile(acceptance=(0.8,), k=6, confidence_spread=spread)) for spread in (0, 0.4))
+    assert scheduled.tau[6] == pytest.approx(fixed.tau[6], rel=0.01)
+    assert scheduled.survival[0] > 0.95
+    assert scheduled.tau[2] > 1.1 * fixed.tau[2]
+
+
+@both_modes
+def test_scheduling_lowers_the_latency_of_a_compute_bound_verifier(fluid: bool) -> None:
+    def itl_s(spread: float) -> float:
+        profile = FLAT | {"step_ms": [(1, 100), (64, 100), (1024, 1600)], "acceptance": [0.6]}
+        profile["confidence_spread"] = spread
+        arrivals = replace(identical_requests([0.0] * 32, 1, 2000), duration_s=100)
+        result = run(arrivals, profile=profile, fluid=fluid, verifiers=1)
+        return result.total("itl_sum_s") / result.total("output_tokens")
+
+    assert itl_s(0.4) < 0.95 * itl_s(0.0)
 
 
 @both_modes

@@ -20,6 +20,7 @@ from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from paceline.scaling.planning.signals import Activity
 from paceline.telemetry import metrics
 from paceline.telemetry.exposition import parse_samples
+from paceline.types.facts import AheadOutcome
 from paceline.types.workers import Side
 
 log = logging.getLogger(__name__)
@@ -95,6 +96,8 @@ class ActivityTracker:
             if name in fields and model_matches and labels.get("outcome") not in _CLIENT_ERRORS:
                 values[fields[name]] += value
                 values["accepted_tokens"] += value if labels.get("verdict") == "accepted" else 0
+            elif name == metrics.AHEAD_ROUNDS.name and labels.get("result") == AheadOutcome.HIT:
+                values["ahead_hits"] += value
         return values
 
 

@@ -10,7 +10,10 @@ from pydantic import Field, PositiveFloat, PositiveInt, model_validator
 
 from paceline.config.base import StrictConfig
 from paceline.rounds.cost import CostCurve
+from paceline.scaling.planning.confidence import scheduled_survival
 from paceline.types.workers import Side
+
+AHEAD_OUTCOMES = 8  # branches per session that drafting ahead needs for its hit rate
 
 
 class Profile(StrictConfig):
@@ -33,6 +36,12 @@ class Profile(StrictConfig):
     """Extra network and router time per session in the step."""
     acceptance: tuple[Annotated[float, Field(ge=0, le=1)], ...] = Field((0.8, 0.75, 0.7), min_length=1)
     """Acceptance rate at each draft position, given that all earlier ones were accepted. The last value repeats."""
+    confidence_spread: float = Field(0.0, ge=0, lt=1)
+    """Share of the variance in acceptance that the drafter's confidences explain: about 0.4 for SmolLM2-135M and 1.7B.
+    Above 0, verifiers spend their rows on the likeliest draft tokens of a batch."""
+    ahead_hit_rate: float = Field(0.0, ge=0, le=1)
+    """Share of rounds whose draft is ready when they begin, while draft workers have the time to draft ahead. `paceline
+    status` reports it. Only the simulator uses it: the autoscaler plans for serial rounds."""
     k: int = Field(4, ge=0, le=64)
     """Maximum draft tokens per round."""
     step_tokens: int = Field(1024, ge=2)
@@ -109,6 +118,9 @@ class PerfModel:
         self._draft_scale = draft_slowdown / 1e3
         rates = (*profile.acceptance, *[profile.acceptance[-1]] * profile.k)[: profile.k]
         self.survival = tuple(accumulate(rates, mul))  # unconditional probability that each position is accepted
+        self._schedules = profile.confidence_spread > 0 and profile.k > 0
+        if self._schedules:
+            self.survival = scheduled_survival(rates, profile.confidence_spread)
         self.tau = tuple(accumulate(self.survival, initial=1.0))  # expected tokens committed per round, indexed by K
 
     def step_s(self, num_tokens: float, context_tokens: float) -> float:
@@ -116,8 +128,18 @@ class PerfModel:
 
     def draft_s(self, k: float, num_sessions: float) -> float:
         """Return the duration of one run on one draft worker, or 0 if ``k`` is 0."""
-        position_ms = self.profile.draft_position_ms + self.profile.draft_token_ms * num_sessions
-        return k and self._draft_scale * (self.profile.draft_ms + k * position_ms)
+        profile = self.profile
+        # With scheduling, k is a mean: the longest drafts take about twice as many steps.
+        positions = min(2 * k, max(k, profile.k)) if self._schedules else k
+        run_ms = profile.draft_ms + positions * profile.draft_position_ms + k * profile.draft_token_ms * num_sessions
+        return k and self._draft_scale * run_ms
+
+    def ahead_hit_rate(self, k: int, sessions_per_draft_worker: float, step_s: float) -> float:
+        """Return the hit rate, which is 0 unless a draft worker can draft for all its sessions' outcomes in a step."""
+        if not (k and self.profile.ahead_hit_rate):
+            return 0.0
+        fits = self.draft_s(k + 1, AHEAD_OUTCOMES * max(1.0, sessions_per_draft_worker)) <= step_s
+        return self.profile.ahead_hit_rate if fits else 0.0
 
     def network_s(self, num_sessions: float) -> float:
         return (self.profile.network_ms + self.profile.session_ms * num_sessions) / 1e3

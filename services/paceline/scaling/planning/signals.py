@@ -36,8 +36,9 @@ class Activity:
     steps: float = 0.0
     step_tokens: float = 0.0  # computed in steps, so excluding prefix cache hits
     step_s: float = 0.0
-    draft_runs: float = 0.0
+    draft_runs: float = 0.0  # this and the next exclude drafting ahead, which uses idle time
     draft_s: float = 0.0
+    ahead_hits: float = 0.0  # rounds that needed no draft run
     ttft_sum_s: float = 0.0  # over started requests
     itl_sum_s: float = 0.0  # over output tokens
     running: float = 0.0  # sessions on verifiers at the end of the interval
@@ -161,7 +162,8 @@ class Forecast:
             step_s = nominal.step_s(activity.step_tokens / activity.steps, context_tokens)
             self._step_slowdown.add(activity.step_s / activity.steps / step_s)
         if activity.draft_runs and activity.verified_tokens >= activity.rounds > 0:
-            run_s = nominal.draft_s(activity.verified_tokens / activity.rounds, activity.rounds / activity.draft_runs)
+            sessions_per_run = max(0.0, activity.rounds - activity.ahead_hits) / activity.draft_runs
+            run_s = nominal.draft_s(activity.verified_tokens / activity.rounds, sessions_per_run)
             self._draft_slowdown.add(ratio(activity.draft_s / activity.draft_runs, run_s))
 
     def _current_rate(self) -> float:
@@ -178,7 +180,7 @@ class Forecast:
 
     def perf_model(self) -> PerfModel:
         """Return the profile, corrected by the measured speed and acceptance rate."""
-        profile = self._profile.model_copy(
-            update={} if self._acceptance is None else {"acceptance": (self._acceptance,)}
-        )
+        # The measured rate is that of verified tokens, so it already includes the gain from scheduling.
+        measured = {"acceptance": (self._acceptance,), "confidence_spread": 0.0}
+        profile = self._profile.model_copy(update={} if self._acceptance is None else measured)
         return PerfModel(profile, self._step_slowdown.get(1.0), self._draft_slowdown.get(1.0))

@@ -5,6 +5,7 @@
 
 A verifier's sessions are spread over all draft workers, so the pool acts as one batch server whose work is divided.
 The token budget is assigned as in ``verifier.schedule``: decode tokens, drafts, then prefills. K is chosen per step.
+A batch skips the draft run if all its sessions' drafts were made ahead; otherwise only the misses are drafted.
 
 Not modelled: two cohorts and prefill during draft waits (both make a real cluster faster), prefill pacing, and
 preemption. The sessions of a removed verifier move without recomputation, as they would with a shared cache tier.
@@ -45,6 +46,7 @@ class _Verifier:
     # The current round:
     k: int = 0
     batch_size: int = 0  # a prefix of ``decoding``
+    num_drafting: int = 0  # those of the batch whose draft was not made ahead
     prefill_chunk: int = 0
     round_start: float = 0.0
 
@@ -159,12 +161,24 @@ class ExactCluster:
         num_tokens -= max(1, num_tokens // 4) if verifier.prefills else 0
         verifier.batch_size = batch_size = min(len(verifier.remaining), num_tokens)
         verifier.k = min(self._choose_k(verifier), num_tokens // batch_size - 1) if batch_size and self._drafts else 0
-        if not verifier.k:
+        hit_rate = self._hit_rate(verifier, verifier.k)
+        hits = int(self._rng.binomial(batch_size, hit_rate)) if hit_rate else 0
+        self.activity.ahead_hits += hits
+        verifier.num_drafting = batch_size - hits
+        if not (verifier.k and verifier.num_drafting):
             self._start_step(verifier)
             return
         self._awaiting_drafts.append(verifier)
         if not self._drafting:
             self._advance_draft_pool()
+
+    def _hit_rate(self, verifier: _Verifier, k: int) -> float:
+        if not (k and self._perf.profile.ahead_hit_rate):
+            return 0.0
+        step_s = self._perf.step_s(verifier.batch_size * (1 + k), verifier.context_tokens)
+        return self._perf.ahead_hit_rate(
+            k, sum(len(other.decoding) for other in self._verifiers) / self._drafts, step_s
+        )
 
     def _choose_k(self, verifier: _Verifier) -> int:
         verifier.steps += 1
@@ -176,6 +190,7 @@ class ExactCluster:
         def cycle_s(k: int) -> float:
             num_tokens = verifier.batch_size * (1 + k) + verifier.prefill_tokens / REPLAN_STEPS
             wait_s = k and others_s / 2 + max(others_s, perf.draft_s(k, verifier.batch_size / self._drafts))
+            wait_s *= 1 - self._hit_rate(verifier, k) ** verifier.batch_size
             return wait_s + perf.network_s(verifier.batch_size) + perf.step_s(num_tokens, verifier.context_tokens)
 
         verifier.planned_k = best_k(self._scenario, perf, cycle_s)
@@ -189,9 +204,9 @@ class ExactCluster:
             self._start_step(verifier)
         self._drafting, self._awaiting_drafts = self._awaiting_drafts, []
         if self._drafting:
-            workers = max(1, min(self._drafts, sum(verifier.batch_size for verifier in self._drafting)))
+            workers = max(1, min(self._drafts, sum(verifier.num_drafting for verifier in self._drafting)))
             k = max(verifier.k for verifier in self._drafting)
-            draft_tokens = sum(verifier.batch_size * verifier.k for verifier in self._drafting)
+            draft_tokens = sum(verifier.num_drafting * verifier.k for verifier in self._drafting)
             self._draft_run_s = self._perf.draft_s(k, draft_tokens / k / workers)
             self.activity.draft_runs += workers
             self.activity.draft_s += workers * self._draft_run_s

@@ -110,6 +110,7 @@ class FluidCluster:
 
         def cycle_s(k: int) -> float:
             wait_s = k and max(others_s, self._perf.draft_s(k, batch_size / self._drafts))
+            wait_s *= self._waiting_share(k, batch_size, num_active)
             return wait_s + sum(self._cycle_times_s(batch_size, num_active, k, self._mean_chunk)[1:])
 
         return best_k(self._scenario, self._perf, cycle_s) if self._drafts else 0
@@ -124,7 +125,17 @@ class FluidCluster:
         mean_step_s = (1 - full_share) * step_s(num_tokens) + full_share * step_s(num_tokens + prefill_budget)
         rounds_per_s = self._sessions / self._cycle_s
         wait_s = draft_wait_s(perf, k, rounds_per_s, batch_size, verifiers=max(1.0, num_active), drafts=self._drafts)
-        return wait_s, perf.network_s(batch_size), mean_step_s
+        return wait_s * self._waiting_share(k, batch_size, num_active), perf.network_s(batch_size), mean_step_s
+
+    def _hit_rate(self, k: int, batch_size: float, num_active: float) -> float:
+        if not (k and self._drafts and self._perf.profile.ahead_hit_rate):
+            return 0.0
+        step_s = self._perf.step_s(batch_size * (1 + k), self._context_tokens / num_active)
+        return self._perf.ahead_hit_rate(k, self._sessions / self._drafts, step_s)
+
+    def _waiting_share(self, k: int, batch_size: float, num_active: float) -> float:
+        """Return the share of batches that wait for drafts, because not all were made ahead."""
+        return 1 - math.pow(self._hit_rate(k, batch_size, num_active), max(1.0, batch_size))
 
     def _count_drafts(self, k: int, num_active: float, wait_s: float) -> None:
         perf = self._perf
@@ -133,11 +144,14 @@ class FluidCluster:
         if self._drafts and (positions := k or min(1, perf.profile.k)):  # at K = 0, sessions still probe
             activity.evaluated_tokens += sessions * perf.tau[positions - 1]
             activity.accepted_tokens += sessions * (perf.tau[positions] - 1)
+        hits = sessions * self._hit_rate(k, sessions / num_active, num_active)
+        activity.ahead_hits += hits
+        activity.verified_tokens += sessions * k
         if wait_s:
-            runs = self._drafts * min(num_active, 1.5 * self._cycle_s / wait_s)
-            activity.verified_tokens += sessions * k
+            num_waiting = num_active * self._waiting_share(k, sessions / num_active, num_active)
+            runs = self._drafts * min(num_waiting, 1.5 * self._cycle_s / wait_s)
             activity.draft_runs += runs
-            activity.draft_s += runs * perf.draft_s(k, sessions / runs)
+            activity.draft_s += runs * perf.draft_s(k, (sessions - hits) / runs)
 
     def _arrive(self, now: float) -> None:
         before = self._arrived
