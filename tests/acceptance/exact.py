@@ -3,7 +3,7 @@
 (a) Greedy speculative decoding in float32 must equal plain `generate` of transformers. A difference counts as a tie if
     the reference's two largest logits are within 1e-3 of each other. At most two ties are allowed.
 (b) In bfloat16 and deterministic mode, every combination of drafter, K and concurrency must equal plain decoding of one
-    request at a time, both greedy and sampled.
+    request at a time, both greedy and sampled. The draft model drafts ahead, and in `auto` mode drafts are trimmed.
 
 Every drafter must have some of its tokens accepted, because the comparison would otherwise not involve it.
 """
@@ -18,6 +18,7 @@ from collections import Counter
 from dataclasses import replace
 
 from paceline.local.spec import ClusterSpec
+from paceline.types.params import SpeculationParams
 from paceline.types.requests import SamplingRequest
 
 from bench.lib import stats
@@ -36,6 +37,7 @@ SAMPLINGS = {
 }
 DRAFT_LENGTHS = {"ngram": (1, 4, 8), "model": (1, 4, 8), "dspark": (5,)}
 SPECULATIONS = {"off": OFF} | {f"{name} K {k}": fixed(name, k) for name, ks in DRAFT_LENGTHS.items() for k in ks}
+SPECULATIONS["auto"] = SpeculationParams(continuations=False)
 SETTINGS = [(name, concurrency) for concurrency in (1, 8) for name in SPECULATIONS]
 """The first setting is the baseline for the others."""
 
@@ -87,7 +89,7 @@ async def compare_settings(arguments: Namespace) -> dict[str, bool]:
     )
     total_tokens = total_differing = 0
     accepted_by_drafter = Counter[str | None]()
-    async with cluster(spec, **LONG_TIMEOUTS) as router:
+    async with cluster(spec, draft_ahead="always", **LONG_TIMEOUTS) as router:
         for kind, base in SAMPLINGS.items():
             sampling = replace(base, max_tokens=arguments.setting_tokens)
             expected: list[Completion] = []
@@ -108,12 +110,15 @@ async def compare_settings(arguments: Namespace) -> dict[str, bool]:
                 total_tokens += num_tokens
                 total_differing += num_differing
                 accepted_by_drafter[speculation.drafter] += num_accepted
+        counters = router.snapshot().rounds
+    print(f"(b) {counters.drafted_tokens - counters.verified_tokens} draft tokens were not verified")
     num_settings = len(SAMPLINGS) * len(SETTINGS)
     accepted = ", ".join(f"{name} {accepted_by_drafter[name]}" for name in DRAFT_LENGTHS)
     all_accepted = all(accepted_by_drafter[name] for name in DRAFT_LENGTHS)
     return {
         f"(b) no token differs in {num_settings} settings: {total_differing} of {total_tokens}": total_differing == 0,
         f"(b) every drafter had tokens accepted: {accepted}": all_accepted,
+        f"(b) drafts made ahead were used: {counters.ahead_hits}": counters.ahead_hits > 0,
     }
 
 

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 
 from paceline.local.spec import ClusterSpec
 
+from bench.lib import stats
 from bench.lib.arguments import SampleSize, base_parser
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
@@ -96,7 +97,9 @@ async def measure(arguments: argparse.Namespace, hosted: HostedCluster) -> bool:
         finally:
             loop.remove_signal_handler(signal.SIGINT)
             print_fault_table(probes, spans)
-    return check_response_bars(probes, arguments.requests, len(faults), all_injected=not injecting.cancelled())
+    met = check_response_bars(probes, arguments.requests, len(faults), all_injected=not injecting.cancelled())
+    hits = sum(status["stats"]["rounds"]["ahead_hits"] for status in (await hosted.statuses()).values())
+    return stats.bars({f"drafts made ahead were used, since the routers last started: {hits}": hits > 0}) and met
 
 
 def main() -> int:
