@@ -24,7 +24,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair wheel wheel-test arm interchange vllm vllm-quick vllm-bench gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair bench-ahead wheel wheel-test arm interchange vllm vllm-quick vllm-bench gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -128,6 +128,10 @@ clients: install ## Test third-party OpenAI clients (MODEL=fake: is faster; ONLY
 
 bench-pair: install ## Measure the speedup of the 1.7B and 135M pair
 	$(BIN)/python -m bench pair --check --report
+
+bench-ahead: install ## Measure drafting ahead, and speculation under load, on the same pair
+	$(BIN)/python -m bench ahead --check --report
+	$(BIN)/python -m bench load --check --report
 
 bench: install ## Run all self-contained benchmarks and store their reports (hours); QUICK=1 uses fewer samples and stores none
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'

@@ -16,6 +16,8 @@ class Run:
 GROUPS: dict[str, dict[str, Run]] = {
     "Speculation": {
         "pair": Run("bench.speculation.pair", "Speedup of a 1.7B target with a 135M draft model"),
+        "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
+        "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),
         "speedup": Run("bench.speculation.speedup", "Speedup and accepted length on a folder of prompts"),
         "quick": Run("bench.speculation.overview", "Plain and speculative decoding against transformers"),
         "continuation": Run("bench.speculation.continuation", "Speedup from drafting out of earlier responses"),

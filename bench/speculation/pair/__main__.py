@@ -36,9 +36,9 @@ from functools import partial
 from pathlib import Path
 
 from bench.lib import report, stats
-from bench.lib.arguments import SampleSize, base_parser, parse
-from bench.speculation.pair import workload
+from bench.lib.arguments import SampleSize, base_parser
 from bench.speculation.pair.assisted import compare_with_transformers
+from bench.speculation.pair.cases import add_options, exit_status, parse_options, positive
 from bench.speculation.pair.draft_cost import measure_draft_cost
 from bench.speculation.pair.grid import compare_with_fixed_k
 from bench.speculation.pair.llama_cpp import compare_with_llama_cpp
@@ -95,39 +95,10 @@ async def run_cases(target: str, arguments: Namespace, header: str, results: Pat
     return passed
 
 
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise ValueError(text)
-    return int(text)
-
-
 def parser() -> ArgumentParser:
     options = base_parser(__doc__)
+    add_options(options, NAMES, per_kind=SampleSize(4, quick=1), max_tokens=SampleSize(64, quick=8))
     add = options.add_argument
-    add("--cases", type=lambda text: text.split(","), default=NAMES, metavar="A,B", help="cases to run (default: all)")
-    add("--model", default="HuggingFaceTB/SmolLM2-1.7B-Instruct", help="target model (default: %(default)s)")
-    add("--draft-model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="draft model (default: %(default)s)")
-    add(
-        "--prompts",
-        type=Path,
-        default=workload.HELD_OUT,
-        metavar="FOLDER",
-        help="JSONL files, one per kind of prompt (default: the held-out set)",
-    )
-    add(
-        "--per-kind",
-        type=positive,
-        default=SampleSize(4, quick=1),
-        metavar="N",
-        help="prompts of each kind (default: %(default)s)",
-    )
-    add(
-        "--max-tokens",
-        type=positive,
-        default=SampleSize(64, quick=8),
-        metavar="N",
-        help="output tokens per request (default: %(default)s)",
-    )
     add(
         "--long-words",
         type=positive,
@@ -143,26 +114,16 @@ def parser() -> ArgumentParser:
         help="batches per streams case; 5 give an interval (default: 5, 2 and 2, or 1 with --quick)",
     )
     add("--no-ceiling", action="store_true", help="skip the verify cost curve and the ceilings")
-    add("--set", action="append", default=[], metavar="SERVICE.KEY=VALUE", help="override a setting in every cluster")
     return options
 
 
 def main(argv: Sequence[str], results: Path = report.RESULTS) -> int:
-    options = parser()
-    arguments = parse(options, "pair", argv)
-    if unknown := [name for name in arguments.cases if name not in NAMES]:
-        options.error(f"unknown cases {unknown}; expected some of {', '.join(NAMES)}")
-    try:
-        workload.load(arguments.prompts, arguments.per_kind)
-    except ValueError as error:
-        options.error(str(error))
+    arguments = parse_options("pair", parser(), NAMES, argv)
     header = report.header("pair", argv)
     passed: dict[str, bool] = {}
     for target in CASES:
         passed |= asyncio.run(run_cases(target, arguments, header, results))
-    failed = [name for name, met in passed.items() if not met]
-    print(f"\n{len(passed) - len(failed)} of {len(passed)} cases passed; failed: {', '.join(failed) or 'none'}")
-    return 1 if failed and arguments.check else 0
+    return exit_status(passed, check=arguments.check)
 
 
 if __name__ == "__main__":

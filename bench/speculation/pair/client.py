@@ -23,6 +23,8 @@ _COUNTERS = (
     "verify_wait_us",
 )  # fmt: skip
 _SETTLING_ROUNDS = 2
+_ENDLESS = 1024  # output tokens of a stream that is cancelled
+_STEP_SPREAD_S = 0.03  # the chunks of one step arrive within this time
 
 
 def fixed(k: int, drafter: str = "model") -> Speculation:
@@ -50,9 +52,13 @@ class Response:
         return decode_rate([self])
 
 
-def decode_rate(responses: Sequence[Response]) -> float:
-    """Return total tokens/s from the moment every stream has its first chunk, which excludes all prefill."""
-    start = max(response.arrivals[0] for response in responses)
+def decode_rate(responses: Sequence[Response], settle_s: float = 0.0) -> float:
+    """Return total tokens/s from the moment every stream has its first chunk, which excludes all prefill.
+
+    Chunks within ``settle_s`` of that moment belong to the same step, and are excluded too.
+    """
+    first = max(response.arrivals[0] for response in responses)
+    start = max(moment for response in responses for moment in response.arrivals if moment <= first + settle_s)
     later = [moment for response in responses for moment in response.arrivals if moment > start]
     if not later:
         raise ValueError("the response ended with its first chunk, so it has no decode rate")
@@ -104,6 +110,40 @@ class Client:
                     return await self._counters() - before
         raise RuntimeError(f"expected {last} rounds, got {num_rounds}")
 
+    async def steady_rate(
+        self, prompts: Sequence[Prompt], speculation: Speculation, tokens_per_stream: int
+    ) -> tuple[float, list[list[int]]]:
+        """Return the total tokens/s while one stream runs for each prompt, and the streams' tokens.
+
+        The measurement starts when every stream has a token, and covers ``tokens_per_stream`` more on average.
+        """
+        responses = [Response(time.perf_counter()) for _ in prompts]
+        remaining = tokens_per_stream * len(prompts)
+        done = asyncio.Event()
+
+        async def read(prompt: Prompt, response: Response) -> None:
+            nonlocal remaining
+            async with aclosing(self._stream(prompt, speculation, _ENDLESS, {"ignore_eos": True})) as chunks:
+                async for chunk in chunks:
+                    tokens = _tokens(chunk)
+                    remaining -= len(tokens) * all(other.tokens for other in responses)
+                    response.arrivals += [time.perf_counter()] * len(tokens)
+                    response.tokens += tokens
+                    if remaining <= 0:
+                        done.set()
+            raise RuntimeError("a stream ended before the measurement")
+
+        async with asyncio.TaskGroup() as tasks:
+            readers = [tasks.create_task(read(*stream)) for stream in zip(prompts, responses, strict=True)]
+            await done.wait()
+            await asyncio.sleep(_STEP_SPREAD_S)
+            for reader in readers:
+                reader.cancel()
+        return decode_rate(responses, settle_s=_STEP_SPREAD_S), [response.tokens for response in responses]
+
+    async def status(self) -> Any:
+        return (await self._http.get("/internal/status")).raise_for_status().json()
+
     async def draft_hits(self, prompt: Prompt, max_tokens: int, temperature: float) -> list[bool]:
         """Return one flag per output token, which is False if the draft model proposed a different token."""
         options = {"temperature": temperature, "stream_options": {"include_provenance": True}}
@@ -115,7 +155,7 @@ class Client:
         ]
 
     async def _counters(self) -> Counter[str]:
-        status = (await self._http.get("/internal/status")).raise_for_status().json()
+        status = await self.status()
         return Counter({name: status["stats"]["rounds"][name] for name in _COUNTERS})
 
     async def _stream(

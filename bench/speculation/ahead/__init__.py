@@ -1,0 +1,1 @@
+"""Drafting during verification; see ``python -m bench ahead --help``."""

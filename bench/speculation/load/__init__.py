@@ -1,0 +1,1 @@
+"""Speculation under load; see ``python -m bench load --help``."""

@@ -1,0 +1,113 @@
+"""Replay workers as real processes that serve gRPC, each also behind a proxy that adds network delay."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import queue
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from multiprocessing import get_context
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import NamedTuple
+
+from paceline.draft import service as draft_service
+from paceline.engine.fake.engine import fake_tokenizer_files
+from paceline.runtime.server import WorkerServer
+from paceline.runtime.worker import WorkerService
+from paceline.verifier import service as verifier_service
+
+from bench.lib.small_cluster import serving
+from bench.speculation.replay.engine import NETWORK_S, ReplayEngine
+from bench.speculation.replay.recording import load_recording
+from bench.speculation.replay.workers import replay_draft_worker, replay_verifier
+
+HOST = "127.0.0.1"
+START_TIMEOUT_S = 120.0
+_READ_BYTES = 1 << 16
+_MAX_DELAYED_READS = 1024
+
+
+class Addresses(NamedTuple):
+    verifier: str
+    draft: str
+
+
+@contextmanager
+def replay_processes(recording: Path) -> Iterator[tuple[Addresses, Addresses]]:
+    """Yield the workers' own addresses, and those with network delay."""
+    with ExitStack() as stack:
+        verifier = stack.enter_context(_process(partial(_run_worker, recording, is_draft=False)))
+        draft = stack.enter_context(_process(partial(_run_worker, recording, is_draft=True)))
+        delayed = [stack.enter_context(_process(partial(_run_proxy, address))) for address in (verifier, draft)]
+        yield Addresses(verifier, draft), Addresses(*delayed)
+
+
+@contextmanager
+def _process(serve: Callable[[Connection], None]) -> Iterator[str]:
+    """Run ``serve`` in a process, and yield the address that it sends."""
+    context = get_context("spawn")
+    ours, theirs = context.Pipe()
+    process = context.Process(target=serve, args=(theirs,), daemon=True)
+    process.start()
+    theirs.close()
+    try:
+        if not ours.poll(START_TIMEOUT_S):
+            raise TimeoutError("a replay process did not start")
+        yield ours.recv()
+    finally:
+        process.kill()
+        process.join()
+
+
+def _run_worker(recording: Path, pipe: Connection, *, is_draft: bool) -> None:
+    async def serve() -> None:
+        engine = ReplayEngine(load_recording(recording), is_draft=is_draft)
+        service: WorkerService
+        if is_draft:
+            service = drafts = draft_service.DraftService(*replay_draft_worker(engine))
+            name, add = draft_service.SERVICE_NAME, draft_service.add_to(drafts)
+        else:
+            core, description = replay_verifier(engine)
+            service = verifier = verifier_service.VerifierService(core, engine, description, fake_tokenizer_files())
+            name, add = verifier_service.SERVICE_NAME, verifier_service.add_to(verifier)
+        async with serving(WorkerServer(HOST, 0, services=(name,), add=add), service) as address:
+            gc.freeze()  # as a worker does after loading
+            pipe.send(address)
+            await asyncio.Event().wait()
+
+    asyncio.run(serve())
+
+
+def _run_proxy(address: str, pipe: Connection) -> None:
+    """Uses threads, because asyncio's timers are only accurate to a millisecond."""
+    with socket.create_server((HOST, 0)) as listener:
+        pipe.send(f"{HOST}:{listener.getsockname()[1]}")
+        while True:
+            client, _ = listener.accept()
+            upstream = socket.create_connection((HOST, int(address.rpartition(":")[2])))
+            for source, sink in ((client, upstream), (upstream, client)):
+                sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                delayed: queue.Queue[tuple[float, bytes]] = queue.Queue(_MAX_DELAYED_READS)
+                threading.Thread(target=_receive, args=(source, delayed), daemon=True).start()
+                threading.Thread(target=_send, args=(sink, delayed), daemon=True).start()
+
+
+def _receive(source: socket.socket, delayed: queue.Queue[tuple[float, bytes]]) -> None:
+    with suppress(OSError):
+        while data := source.recv(_READ_BYTES):
+            delayed.put((time.perf_counter() + NETWORK_S / 2, data))
+    delayed.put((0.0, b""))
+
+
+def _send(sink: socket.socket, delayed: queue.Queue[tuple[float, bytes]]) -> None:
+    with suppress(OSError):
+        for due, data in iter(delayed.get, (0.0, b"")):
+            time.sleep(max(0.0, due - time.perf_counter()))
+            sink.sendall(data)
+        sink.shutdown(socket.SHUT_WR)
