@@ -18,7 +18,11 @@ from tools.docs import cli_reference, generated
 
 DOCS = ROOT / "docs"
 MAKE_TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-PROCESSORS = ("amd-epyc-25-17-1", "amd-epyc-25-1-1")  # in the order of the columns
+PROCESSORS = {
+    "Zen 5": "amd-epyc-26-2-1",
+    "Zen 4": "amd-epyc-25-17-1",
+    "Zen 3": "amd-epyc-25-1-1",
+}  # in the order of the columns
 
 
 def test_generated_pages_are_fresh(capsys: pytest.CaptureFixture[str]) -> None:
@@ -110,9 +114,7 @@ def benchmark_figures() -> list[tuple[str, Path]]:
     """Return every figure of the benchmarks page, with the report for its row and processor."""
     results = []
     for section in (DOCS / "benchmarks.md").read_text().split("\n## "):
-        columns = [
-            name for name, label in zip(PROCESSORS, ("Zen 4", "Zen 3"), strict=True) if f"| {label} |" in section
-        ]
+        columns = [name for label, name in PROCESSORS.items() if f" | {label} |" in section]
         for _, _, *figures, report in (row for row in rows(section) if len(row) > 3):
             for figure, processor in zip(figures, columns[-len(figures) :], strict=True):
                 results.append((figure, ROOT / "bench" / "results" / f"{report.strip('`')}-{processor}.txt"))
@@ -131,7 +133,9 @@ def test_every_benchmark_figure_is_in_its_report_and_bold_if_it_missed() -> None
 
 def test_the_readme_repeats_figures_of_the_benchmarks_page() -> None:
     known = {(re.sub(r" \[.*\]", "", figure), report.stem.partition("-")[2]) for figure, report in benchmark_figures()}
-    headlines = list(rows(README.read_text().partition("## Speed")[2].partition("## Limits")[0]))
-    assert headlines
-    for _, *figures in headlines:
-        assert set(zip(figures, PROCESSORS, strict=True)) <= known
+    tables = [block for block in README.read_text().partition("## Speed")[2].split("\n\n") if "| AMD Zen" in block]
+    assert tables
+    for table in tables:
+        columns = [name for label, name in PROCESSORS.items() if f"| AMD {label} " in table]
+        for _, *figures in rows(table):
+            assert set(zip(figures, columns, strict=True)) <= known
