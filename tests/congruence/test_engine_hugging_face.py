@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from paceline.engine import architecture
 from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import VOCAB, configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
@@ -116,6 +117,24 @@ def test_greedy_output_matches_transformers_generate(arch: str, native: bool) ->
         ),
     ],
 )  # fmt: skip
-def test_models_that_cannot_be_batch_invariant_are_rejected(config: Any, message: str) -> None:
+def test_models_that_cannot_be_batch_invariant_are_rejected(config: Any, message: str, tmp_path) -> None:
     with pytest.raises(InvalidRequest, match=message):
         tiny_engine(config)
+    config.save_pretrained(tmp_path)
+    with pytest.raises(InvalidRequest, match=message):
+        architecture.check(tmp_path)
+
+
+@pytest.mark.parametrize("arch", ARCHITECTURES)
+def test_supported_models_pass_the_check_without_weights(arch, tmp_path) -> None:
+    configs()[arch].save_pretrained(tmp_path)
+    architecture.check(tmp_path)
+
+
+def test_only_the_layers_that_are_kept_are_checked(tmp_path) -> None:
+    config = configs()["deepseek"]
+    config.first_k_dense_replace = 1
+    config.save_pretrained(tmp_path)
+    architecture.check(tmp_path, layers=1)
+    with pytest.raises(InvalidRequest, match=r"layers\.1\."):
+        architecture.check(tmp_path)

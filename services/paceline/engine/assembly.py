@@ -13,10 +13,11 @@ from torch import Tensor
 from paceline.engine.fake import engine as fake
 from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, KvBudget, format_bytes
-from paceline.engine.kv_cache.host_memory import release_free_memory
+from paceline.engine.kv_cache.host_memory import available_bytes, release_free_memory
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
 from paceline.engine.loader import reference, resolver
+from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -74,9 +75,25 @@ def load_engine(
             options, kv_tokens=spec.kv_tokens or MAX_TOKENS, model_id=spec.model_id or spec.model, projectors=projectors
         )
         return LoadedEngine(engine, fake.fake_tokenizer_files())
-    local = resolver.resolve(spec.model, progress)
+    local = _fetch(spec, report)
     report(f"loading {local.model_id} from {local.folder}")
     return LoadedEngine(_load_preferred(spec, local, report, projectors), tokenizer_files(local.folder, local.sampling))
+
+
+def _fetch(spec: EngineSpec, report: resolver.Progress) -> resolver.LocalModel:
+    """Resolve the model, but download no weights that could not be loaded."""
+    local = resolver.locate(spec.model, report)
+    if local.pending is not None:
+        resolver.check_architecture(local, report)
+        needed, available = footprint(local, spec.dtype, spec.weights).weights, available_bytes()
+        if spec.device == "cpu" and needed > available:
+            raise InvalidRequest(
+                "memory",
+                expected=f"about {format_bytes(needed)} for the weights of {local.model_id}",
+                got=f"{format_bytes(available)} available",
+                hint="use a smaller model, or quantise it with engine.weights",
+            )
+    return resolver.fetch_weights(local, report)
 
 
 def _load_preferred(

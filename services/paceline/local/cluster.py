@@ -28,7 +28,7 @@ from paceline.local import vllm_launch
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.memory import MemoryPlan, plan_memory
-from paceline.local.preflight import check_draft_model, fetch_models
+from paceline.local.preflight import check_draft_model, fetch_weights, locate_models
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
 from paceline.runtime import trust
@@ -93,11 +93,14 @@ class LocalWorkers:
         self._configurations.check()
         if self._configurations.uses_vllm:
             self._plan_vllm(progress)
-        fetched = fetch_models(self.models, progress)
+        located = locate_models(self.models, progress)
         engines = self._configurations.engines()
         if "draft" in engines:
-            check_draft_model(engines["draft"].model, engines["verifier"].model, fetched)
-        self._memory = plan_memory(self.spec, fetched, available_bytes())
+            check_draft_model(engines["draft"].model, engines["verifier"].model, located)
+        self._memory = plan_memory(self.spec, located, available_bytes())
+        if self._configurations.uses_vllm:
+            del engines["verifier"]
+        fetched = fetch_weights(located, [engine.model for engine in engines.values()], progress)
         load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
         self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
 

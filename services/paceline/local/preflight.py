@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
@@ -13,14 +12,22 @@ from paceline.types.errors import InvalidRequest
 from paceline.types.vocabulary import VocabularyDigest
 
 
-def fetch_models(names: Iterable[str], progress: resolver.Progress) -> dict[str, resolver.LocalModel]:
-    """The models on disk, by name. Fake models have no files and are left out."""
+def locate_models(names: Iterable[str], progress: resolver.Progress) -> dict[str, resolver.LocalModel]:
+    """The models by name, whose weights may be pending. Fake models have no files and are left out."""
+    return {name: resolver.locate(name, progress) for name in names if name.partition(":")[0] != "fake"}
+
+
+def fetch_weights(
+    located: Mapping[str, resolver.LocalModel], native: Collection[str], progress: resolver.Progress
+) -> dict[str, resolver.LocalModel]:
+    """Download pending weights, unless the native engine cannot run one of the models named in ``native``."""
+    for name, model in located.items():
+        if model.pending is not None and name in native:
+            resolver.check_architecture(model, progress)
     fetched = {}
-    for name in names:
-        if name.partition(":")[0] != "fake":
-            started_at = time.monotonic()
-            fetched[name] = resolver.resolve(name, progress)
-            progress(f"model {name}: on disk after {time.monotonic() - started_at:.1f} s")
+    for name, model in located.items():
+        fetched[name] = resolver.fetch_weights(model, progress)
+        progress(f"model {name}: on disk")
     return fetched
 
 

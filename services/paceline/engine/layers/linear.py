@@ -64,17 +64,24 @@ def inputs_divisible(model: nn.Module, divisor: int) -> bool:
 def replace_linears(model: Any, linears: Linears) -> None:
     """Replace a model's linear layers one at a time, so that the weights are never in memory twice.
 
-    Raises Unsupported if a weight matrix is used outside a linear layer, as in a mixture of experts or a convolution,
-    because that would not be batch-invariant.
+    Raises as ``require_linear_weights``.
     """
+    require_linear_weights(model)
     head = model.get_output_embeddings()
     for parent in list(model.modules()):
         for name, child in list(parent.named_children()):
             weights = linear_weights(child)
             if weights is not None:
                 setattr(parent, name, (linears.make_head if child is head else linears.make_layer)(*weights))
+
+
+def require_linear_weights(model: nn.Module) -> None:
+    """Raise Unsupported if a weight matrix is used outside a linear layer, as in a mixture of experts or a convolution.
+
+    That would not be batch-invariant.
+    """
     for path, module in model.named_modules():
-        if isinstance(module, nn.Embedding):
+        if isinstance(module, nn.Embedding) or linear_weights(module) is not None:
             continue
         for name, parameter in module.named_parameters(recurse=False):
             if parameter.dim() > 1:

@@ -21,7 +21,9 @@ class Footprint:
 
 
 def file_bytes(model: LocalModel) -> int:
-    """Size of the weights on disk."""
+    """Size of the weight files, downloaded or not."""
+    if model.pending is not None:
+        return model.pending.num_bytes
     return sum(path.stat().st_size for path in weight_files(model.folder))
 
 

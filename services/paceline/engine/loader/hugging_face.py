@@ -28,14 +28,9 @@ def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None) -
         Unsupported: the weights are quantised, or transformers has no causal language model for them.
         InvalidRequest: the weights do not match the configuration.
     """
-    config, weights = _load_config(folder), Weights(folder)
-    text_config = config.get_text_config()
-    total_layers = text_config.num_hidden_layers
-    if layers is not None:
-        check_truncation(total_layers, layers)
-        text_config.num_hidden_layers = layers
-        if getattr(text_config, "layer_types", None):
-            text_config.layer_types = text_config.layer_types[:layers]
+    config, weights = load_config(folder), Weights(folder)
+    total_layers = config.get_text_config().num_hidden_layers
+    truncate(config, layers)
     with as_invalid_request(folder):
         empty = empty_model(config, [math.prod(shape) for shape in weights.shapes.values()])
         model, report = type(empty).from_pretrained(
@@ -58,12 +53,23 @@ def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None) -
     return model
 
 
+def truncate(config: Any, layers: int | None) -> None:
+    """Keep only a configuration's first ``layers`` layers, if given."""
+    text_config = config.get_text_config()
+    if layers is not None:
+        check_truncation(text_config.num_hidden_layers, layers)
+        text_config.num_hidden_layers = layers
+        if getattr(text_config, "layer_types", None):
+            text_config.layer_types = text_config.layer_types[:layers]
+
+
 def check_truncation(total_layers: int, layers: int) -> None:
     if layers > total_layers:
         raise InvalidRequest("model", expected=f"at most @layers={total_layers}", got=f"@layers={layers}")
 
 
-def _load_config(folder: Path) -> Any:
+def load_config(folder: Path) -> Any:
+    """Raises Unsupported unless it is that of an unquantised causal language model that transformers defines."""
     import transformers  # noqa: PLC0415  # takes seconds
     from transformers.utils import logging  # noqa: PLC0415
 

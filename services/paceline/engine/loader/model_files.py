@@ -7,6 +7,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +22,7 @@ SAFETENSORS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 PICKLED = "pytorch_model.bin"
 PICKLED_INDEX = "pytorch_model.bin.index.json"
+GGUF_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")  # stem, number, count
 # Everything but the weights: configuration, tokenizer and chat templates.
 METADATA_PATTERNS = ("*.json", "*.jinja", "*.model", "*.txt", "additional_chat_templates/*.jinja")
 
@@ -50,6 +55,19 @@ def pickled_files(folder: Path) -> list[Path]:
     return _find_weights(folder, PICKLED, PICKLED_INDEX)
 
 
+def weight_names(folder: Path, exists: Callable[[str], bool]) -> list[str]:
+    """Return the names of the safetensors files, or else of the pickled ones. Only their index has to be in ``folder``.
+
+    Raises InvalidRequest if the index names a file that does not exist.
+    """
+    return _weight_names(folder, SAFETENSORS, INDEX, exists) or _weight_names(folder, PICKLED, PICKLED_INDEX, exists)
+
+
+def is_metadata(name: str) -> bool:
+    """Return whether ``metadata_files`` would list a file with this relative path."""
+    return any(fnmatchcase(name, pattern) and name.count("/") == pattern.count("/") for pattern in METADATA_PATTERNS)
+
+
 def metadata_files(folder: Path) -> list[Path]:
     return sorted({path for pattern in METADATA_PATTERNS for path in folder.glob(pattern) if path.is_file()})
 
@@ -70,9 +88,17 @@ def read_eos_token_ids(folder: Path) -> list[int]:
 
 
 def _find_weights(folder: Path, single: str, index: str) -> list[Path]:
-    if (folder / single).is_file():
-        return [folder / single]
-    if not (folder / index).is_file():
+    return [folder / name for name in _weight_names(folder, single, index, partial(_is_file, folder))]
+
+
+def _is_file(folder: Path, name: str) -> bool:
+    return os.path.isfile(folder / name)  # unlike Path.is_file, never raises for an invalid path
+
+
+def _weight_names(folder: Path, single: str, index: str, exists: Callable[[str], bool]) -> list[str]:
+    if exists(single):
+        return [single]
+    if not exists(index):
         return []
     weight_map = read_json(folder / index).get("weight_map")
     values = list(weight_map.values()) if isinstance(weight_map, dict) else []
@@ -80,6 +106,6 @@ def _find_weights(folder: Path, single: str, index: str) -> list[Path]:
         raise InvalidRequest("model", expected="a weight_map with files in the same folder", got=str(folder / index))
     names = sorted(set(values))
     for name in names:
-        if not os.path.isfile(folder / name):  # unlike Path.is_file, never raises for an invalid path
+        if not exists(name):
             raise InvalidRequest("model", expected=f"{name}, which {index} names", got=f"none in {folder}")
-    return [folder / name for name in names]
+    return names

@@ -68,7 +68,7 @@ def cached_logits(folder: Path, *, dtype: torch.dtype, layers: int | None) -> Te
         with tempfile.TemporaryDirectory() as directory:
             target = Path(directory) / name
             arguments = [str(folder), dtype_name, "all" if layers is None else str(layers), str(target)]
-            resolver.run_reader("reference", folder, arguments)
+            resolver.run_reader("loader.reference", folder, arguments)
             logits = torch.from_numpy(np.load(target))
     file = io.BytesIO()
     np.save(file, logits.numpy())

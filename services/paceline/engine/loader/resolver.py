@@ -1,6 +1,6 @@
 """Resolves model names to local folders. The CLI uses this module, so it imports neither torch nor transformers.
 
-A name is ``demo``, a folder, a GGUF file or a Hugging Face id; the suffix ``@layers=N`` keeps the first N layers.
+A name is ``demo``, a folder, a GGUF file or a ``hub.HubId``; the suffix ``@layers=N`` keeps the first N layers.
 Downloads and conversions happen once, under a lock, and are moved into the cache folder atomically.
 """
 
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import gc
 import hashlib
 import os
 import re
@@ -18,11 +17,11 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from paceline.engine.loader.model_files import METADATA_PATTERNS, metadata_files, pickled_files
+from paceline.engine.loader import hub
+from paceline.engine.loader.model_files import GGUF_SHARD, metadata_files, pickled_files
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
 Progress = Callable[[str], None]
@@ -35,8 +34,6 @@ DEMO_SAMPLING = {"temperature": 0.2, "top_p": 0.9}  # recommended by the authors
 
 _LAYERS = "@layers="
 _COUNT = re.compile(r"[1-9][0-9]{0,5}")
-_HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)  # ./here and ../there are folders
-_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")
 _CONVERSION = "3"  # version of convert.py's output; changing it invalidates cached conversions
 _EXIT_INVALID_MODEL = 3
 _LOCK_TIMEOUT_S = 1800.0
@@ -63,7 +60,7 @@ class ModelName:
         if os.path.isdir(path):
             name = path.resolve().name
         elif path.suffix == ".gguf":
-            split = _SHARD.fullmatch(path.name)
+            split = GGUF_SHARD.fullmatch(path.name)
             name = split[1] if split else path.stem
         return name.encode(errors="replace").decode() + self.suffix  # file names may not be valid UTF-8
 
@@ -74,6 +71,7 @@ class LocalModel:
     model_id: str
     layers: int | None = None
     sampling: Mapping[str, float] = field(default_factory=dict)  # defaults, used if the folder recommends none
+    pending: hub.PendingWeights | None = None  # set if the weights have yet to be downloaded
 
 
 def parse(name: str) -> ModelName:
@@ -103,29 +101,56 @@ def resolve(name: str, progress: Progress | None = None) -> LocalModel:
 
     Raises InvalidRequest for an invalid name or model, and Unavailable if it cannot be fetched now.
     """
+    return fetch_weights(locate(name, progress), progress)
+
+
+def locate(name: str, progress: Progress | None = None) -> LocalModel:
+    """Like ``resolve``, but leave the weights of a Hugging Face model pending, so that it can be checked first."""
     parsed = parse(name)
     sampling = DEMO_SAMPLING if parsed.base == DEMO else {}
-    folder = _folder_of(parsed.base, progress or (lambda line: None))
-    return LocalModel(folder, parsed.model_id, parsed.layers, sampling)
+    folder, pending = _folder_of(parsed.base, progress or _ignore)
+    return LocalModel(folder, parsed.model_id, parsed.layers, sampling, pending)
+
+
+def fetch_weights(model: LocalModel, progress: Progress | None = None) -> LocalModel:
+    """Download any pending weights. Raises as ``resolve``."""
+    if model.pending is None:
+        return model
+    progress = progress or _ignore
+    return replace(model, folder=_with_safetensors(model.pending.download(progress), progress), pending=None)
 
 
 def fetch(name: str, progress: Progress | None = None) -> Path:
     return resolve(name, progress).folder
 
 
-def _folder_of(base: str, progress: Progress) -> Path:
+def check_architecture(model: LocalModel, progress: Progress) -> None:
+    """Raise InvalidRequest if the configuration shows that the native engine cannot run a model."""
+    progress(f"checking the architecture of {model.model_id}")
+    arguments = [str(model.folder), str(model.layers or "all")]
+    run_reader("architecture", model.model_id, arguments, "a model that the native engine can run")
+
+
+def _ignore(line: str) -> None:
+    pass
+
+
+def _folder_of(base: str, progress: Progress) -> tuple[Path, hub.PendingWeights | None]:
     path = _path(base)
     if base == DEMO:
-        return ensure_built(demo_folder(), lambda staging: _fetch_demo(staging, progress), progress)
+        return ensure_built(demo_folder(), lambda staging: _fetch_demo(staging, progress), progress), None
     if base and os.path.isdir(path):  # an empty name must not mean the working directory
-        return _with_safetensors(path, progress)
+        return _with_safetensors(path, progress), None
     if os.path.isfile(path):
-        return _fetch_gguf(path, progress)
-    if _HUB_ID.fullmatch(base):
-        return _with_safetensors(_fetch_hub(base, progress), progress)
-    raise InvalidRequest(
-        "model", expected="`demo`, a model folder, a .gguf file or a Hugging Face id (owner/name)", got=base
-    )
+        return _fetch_gguf(path, progress), None
+    hub_id = hub.HubId.parse(base)
+    if hub_id is None:
+        expected = "`demo`, a model folder, a .gguf file or a Hugging Face id (owner/name[:quantisation][@revision])"
+        raise InvalidRequest("model", expected=expected, got=base)
+    if hub_id.quantisation:
+        return _fetch_gguf(hub.fetch_gguf(hub_id, progress), progress), None
+    folder, pending = hub.fetch_metadata(hub_id, progress)
+    return folder if pending else _with_safetensors(folder, progress), pending
 
 
 def write_cache_file(path: Path, content: bytes) -> None:
@@ -200,8 +225,10 @@ def demo_folder() -> Path:
 
 
 def _fetch_demo(staging: Path, progress: Progress) -> Path:
-    progress(f"downloading {DEMO_MODEL_ID} (270 MB)")
-    folder = _fetch_hub(DEMO_REPOSITORY, progress, revision=DEMO_REVISION, into=staging / "model")
+    hub_id = hub.HubId(DEMO_REPOSITORY, revision=DEMO_REVISION)
+    folder, pending = hub.fetch_metadata(hub_id, progress, staging / "model")
+    if pending is not None:
+        pending.download(progress)
     shutil.rmtree(folder / ".cache", ignore_errors=True)  # the hub client's download metadata
     return folder
 
@@ -214,9 +241,9 @@ def _fetch_gguf(path: Path, progress: Progress) -> Path:
 
 def gguf_shards(path: Path) -> list[Path]:
     """Return all shards of a GGUF model, given any of them. Raises InvalidRequest if one is missing."""
-    if path.is_symlink() and not _SHARD.fullmatch(path.name):  # the other shards are next to the link's target
+    if path.is_symlink() and not GGUF_SHARD.fullmatch(path.name):  # the other shards are next to the link's target
         path = path.resolve()
-    split = _SHARD.fullmatch(path.name)
+    split = GGUF_SHARD.fullmatch(path.name)
     if split is None:
         return [path]
     count = int(split[3])
@@ -252,18 +279,18 @@ def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -
 
 
 def convert(kind: str, source: Path, target: Path) -> None:
-    run_reader("convert", source, [kind, str(source), str(target)])
+    run_reader("loader.convert", source, [kind, str(source), str(target)])
 
 
-def run_reader(module: str, source: Path, arguments: list[str]) -> None:
-    """Run a loader module that needs transformers in a subprocess. The module must exit with ``exit_code``.
+def run_reader(module: str, source: Path | str, arguments: list[str], expected: str = "a fully loadable model") -> None:
+    """Run an engine module that needs transformers in a subprocess. The module must exit with ``exit_code``.
 
     Raises InvalidRequest if the model is invalid, and Unavailable for any other failure.
     """
     failure = f"cannot read {source}"
-    done = _run([sys.executable, "-m", f"paceline.engine.loader.{module}", *arguments], failure)
+    done = _run([sys.executable, "-m", f"paceline.engine.{module}", *arguments], failure)
     if done.returncode == _EXIT_INVALID_MODEL:
-        raise InvalidRequest("model", expected="a fully loadable model", got=str(source), hint=_last_lines(done, 1))
+        raise InvalidRequest("model", expected=expected, got=str(source), hint=_last_lines(done, 1))
     if done.returncode != 0:
         raise Unavailable(f"{failure}\n{_last_lines(done)}")
 
@@ -277,26 +304,6 @@ def exit_code(read: Callable[[], object]) -> int:
         sys.stderr.write("\n" + " ".join(message.split()) + "\n")  # the first newline ends any progress bar
         return _EXIT_INVALID_MODEL
     return 0
-
-
-def _fetch_hub(repo: str, progress: Progress, *, revision: str | None = None, into: Path | None = None) -> Path:
-    """Download a model to ``into``, or by default to the Hugging Face cache."""
-    from huggingface_hub import snapshot_download  # noqa: PLC0415  # only needed for hub ids, and slow to import
-
-    progress(f"looking up {repo} on the Hugging Face hub")
-    download = partial(snapshot_download, repo, revision=revision, local_dir=into)
-    try:
-        folder = Path(download(allow_patterns=["*.safetensors", *METADATA_PATTERNS]))
-        if not any(folder.glob("*.safetensors")):  # older models are pickled
-            folder = Path(download(allow_patterns=["pytorch_model*.bin", *METADATA_PATTERNS]))
-        gc.collect()  # the hub client's progress bars redraw over later output until they are collected
-        return folder
-    except (OSError, ValueError) as error:  # the hub's own errors are both
-        reason = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
-        raise Unavailable(
-            f"model {repo} is neither in the local Hugging Face cache nor reachable on the hub ({reason}); "
-            "download it on a machine with network access, or pass a local folder"
-        ) from error
 
 
 def run_tool(command: list[str], failure: str) -> None:

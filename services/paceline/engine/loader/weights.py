@@ -87,21 +87,25 @@ def as_invalid_request(source: Path | str, field: str = "model") -> Iterator[Non
         raise InvalidRequest(field, expected="a loadable model", got=str(source), hint=message) from error
 
 
-def empty_model(config: Any, sizes: Collection[int]) -> Any:
-    """Build a transformers causal LM on the meta device. ``sizes`` are the element counts of the available tensors.
-
-    Raises InvalidRequest if they are far too few, since initialising the rest could exhaust memory or take forever.
-    """
+def meta_model(config: Any) -> Any:
+    """Build a transformers causal LM on the meta device."""
     from transformers import AutoModelForCausalLM  # noqa: PLC0415  # takes seconds to import
 
     auto: Any = AutoModelForCausalLM
+    with torch.device("meta"):
+        # Ignore the configured attention implementation, which may name remote code.
+        return auto.from_config(config, attn_implementation=None, trust_remote_code=False)
+
+
+def empty_model(config: Any, sizes: Collection[int]) -> Any:
+    """Return ``meta_model``, given the element counts of the available tensors.
+
+    Raises InvalidRequest if they are far too few, since initialising the rest could exhaust memory or take forever.
+    """
     if config.get_text_config().num_hidden_layers <= len(sizes):
-        with torch.device("meta"):
-            # Ignore the configured attention implementation, which may name remote code.
-            model = auto.from_config(config, attn_implementation=None, trust_remote_code=False)
-        if sum(parameter.numel() for parameter in model.parameters()) <= 2 * sum(
-            sizes
-        ):  # tied weights still count twice
+        model = meta_model(config)
+        num_elements = sum(parameter.numel() for parameter in model.parameters())
+        if num_elements <= 2 * sum(sizes):  # tied weights still count twice
             return model
     got = f"{len(sizes)} tensors with {sum(sizes)} elements"
     raise InvalidRequest("model", expected="weights for all that its configuration describes", got=got)

@@ -1,0 +1,255 @@
+"""Downloads models from the Hugging Face hub.
+
+The configuration and the tokenizer come first, so that a model can be refused before its weights are downloaded. All
+files come from one commit. If the hub cannot be reached, a complete copy in the Hugging Face cache is used.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import glob
+import re
+import shutil
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import huggingface_hub as hf  # imports its submodules on first use
+
+from paceline.engine.kv_cache.capacity import format_bytes
+from paceline.engine.loader import model_files
+from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
+
+Progress = Callable[[str], None]
+
+_HUB_ID = re.compile(  # ./here and ../there are folders
+    r"(\w[\w.-]*/\w[\w.-]*)(?::([\w-]+))?(?:@([\w-]+(?:[./][\w-]+)*))?", re.ASCII
+)
+_LOOKUP_TIMEOUT_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class HubId:
+    """``owner/name[:quantisation][@revision]``, where a quantisation selects a GGUF file."""
+
+    repository: str
+    quantisation: str | None = None
+    revision: str | None = None  # a branch, tag or commit; None is the main branch
+
+    @classmethod
+    def parse(cls, name: str) -> HubId | None:
+        match = _HUB_ID.fullmatch(name)
+        return cls(*match.groups()) if match else None
+
+
+@dataclass(frozen=True, slots=True)
+class _Commit:
+    hub_id: HubId
+    sha: str
+    files: frozenset[str]
+    licence: str
+    local_dir: Path | None  # None is the Hugging Face cache
+
+    def download(self, names: Sequence[str]) -> Path:
+        with self._explained():
+            patterns = list(map(glob.escape, names))
+            repository = self.hub_id.repository
+            folder = hf.snapshot_download(
+                repository, revision=self.sha, allow_patterns=patterns, local_dir=self.local_dir
+            )
+        gc.collect()  # the hub client's progress bars redraw over later output until they are collected
+        return Path(folder)
+
+    def sizes(self, names: Collection[str]) -> dict[str, int]:
+        with self._explained():
+            entries = hf.list_repo_tree(self.hub_id.repository, revision=self.sha, recursive=True)
+            return {one.path: one.size for one in entries if isinstance(one, hf.RepoFile) and one.path in names}
+
+    def remember_revision(self, name: str) -> None:
+        """Point the cache's branch or tag at this commit, for offline use. ``name`` is any downloaded file.
+
+        This happens last, so that a refused or interrupted update leaves the previous commit in use.
+        """
+        repository, revision = self.hub_id.repository, self.hub_id.revision
+        if self.local_dir is None and _cached_folder(repository, revision) != _cached_folder(repository, self.sha):
+            with contextlib.suppress(*_hub_errors()):
+                hf.hf_hub_download(repository, name, revision=revision, etag_timeout=_LOOKUP_TIMEOUT_S)
+
+    @contextlib.contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except _hub_errors() as error:
+            raise _explain(self.hub_id, error, self.licence) from error
+
+
+@dataclass(frozen=True, slots=True)
+class PendingWeights:
+    """A model's weight files, some of which are not on disk yet."""
+
+    commit: _Commit
+    sizes: dict[str, int]  # by file
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(self.sizes.values())
+
+    def download(self, progress: Progress) -> Path:
+        """Return the folder. Raises Unavailable if the disk is too small or the download fails."""
+        commit, repository = self.commit, self.commit.hub_id.repository
+        folder = commit.local_dir or _cached_folder(repository, commit.sha) or Path(hf.constants.HF_HUB_CACHE)
+        needed = sum(size for name, size in self.sizes.items() if not (folder / name).is_file())
+        free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
+        if needed > free:
+            variable = "PACELINE_HOME" if commit.local_dir else "HF_HOME"
+            raise Unavailable(
+                f"model {repository} needs {format_bytes(needed)} of disk space, but {folder} has "
+                f"{format_bytes(free)} free; free some space, or set {variable} to a folder on another disk"
+            )
+        progress(f"downloading the weights of {repository} ({format_bytes(needed)})")
+        folder = commit.download(list(self.sizes))
+        commit.remember_revision(min(self.sizes))
+        return folder
+
+
+def fetch_metadata(
+    hub_id: HubId, progress: Progress, local_dir: Path | None = None
+) -> tuple[Path, PendingWeights | None]:
+    """Download all but the weights. Returns the model's folder, and its weights unless they are already there.
+
+    Raises InvalidRequest if the repository holds no model, and Unavailable if it cannot be fetched now.
+    """
+    try:
+        commit = _look_up(hub_id, progress, local_dir)
+    except Unavailable:
+        folder = None if local_dir else _cached_folder(hub_id.repository, hub_id.revision)
+        if folder is None or not _has_weights(folder):
+            raise
+        return folder, None
+    if model_files.CONFIG not in commit.files:
+        raise _no_model(hub_id, commit.files, model_files.CONFIG)
+    metadata = sorted(filter(model_files.is_metadata, commit.files))
+    folder = local_dir or _cached_folder(hub_id.repository, commit.sha)
+    if folder is None or not _has_files(folder, metadata):
+        folder = commit.download(metadata)
+    weights = model_files.weight_names(folder, commit.files.__contains__)
+    if not weights:
+        raise _no_model(hub_id, commit.files, f"{model_files.SAFETENSORS} or {model_files.INDEX}")
+    if not _has_files(folder, weights):
+        return folder, PendingWeights(commit, commit.sizes(weights))
+    commit.remember_revision(model_files.CONFIG)
+    return folder, None
+
+
+def fetch_gguf(hub_id: HubId, progress: Progress) -> Path:
+    """Download the GGUF model with the id's quantisation, and return its first file. Raises as ``fetch_metadata``."""
+    try:
+        commit = _look_up(hub_id, progress)
+    except Unavailable:
+        folder = _cached_folder(hub_id.repository, hub_id.revision)
+        cached = [path.relative_to(folder).as_posix() for path in folder.rglob("*.gguf")] if folder else []
+        if folder is None or not (names := _select_gguf(hub_id, cached)):
+            raise
+        return folder / names[0]
+    names = _select_gguf(hub_id, commit.files)
+    if not names:
+        raise _no_model(hub_id, commit.files, f"a {hub_id.quantisation} GGUF file")
+    folder = _cached_folder(hub_id.repository, commit.sha)
+    if folder is None or not _has_files(folder, names):
+        folder = PendingWeights(commit, commit.sizes(names)).download(progress)
+    commit.remember_revision(names[0])
+    return folder / names[0]
+
+
+def _look_up(hub_id: HubId, progress: Progress, local_dir: Path | None = None) -> _Commit:
+    progress(f"looking up {hub_id.repository} on the Hugging Face hub")
+    try:
+        info = hf.model_info(hub_id.repository, revision=hub_id.revision, timeout=_LOOKUP_TIMEOUT_S)
+    except _hub_errors() as error:
+        raise _explain(hub_id, error) from error
+    if not info.sha or not re.fullmatch(r"[0-9a-f]{40}", info.sha):
+        raise Unavailable(f"the hub named no commit for {hub_id.repository}; check HF_ENDPOINT")
+    card = info.card_data
+    licence = card and (card.get("license_name") or card.get("license"))
+    files = frozenset(sibling.rfilename for sibling in info.siblings or ())
+    return _Commit(hub_id, info.sha, files, str(licence or ""), local_dir)
+
+
+def _cached_folder(repository: str, revision: str | None) -> Path | None:
+    """Return a revision's folder in the Hugging Face cache, complete or not."""
+    try:
+        return Path(hf.snapshot_download(repository, revision=revision, allow_patterns=[], local_files_only=True))
+    except (OSError, ValueError):
+        return None
+
+
+def _has_files(folder: Path, names: Collection[str]) -> bool:
+    return all((folder / name).is_file() for name in names)
+
+
+def _has_weights(folder: Path) -> bool:
+    try:
+        return bool(model_files.weight_names(folder, lambda name: (folder / name).is_file()))
+    except InvalidRequest:
+        return False
+
+
+def _gguf_models(files: Collection[str]) -> dict[str, list[str]]:
+    """Group GGUF files by model. A model that exists both whole and in shards is taken whole."""
+    models: dict[str, list[str]] = {}
+    for name in sorted(files):
+        if name.endswith(".gguf") and "mmproj" not in name:  # a vision encoder
+            shard = model_files.GGUF_SHARD.fullmatch(name)
+            models.setdefault(shard[1] if shard else name.removesuffix(".gguf"), []).append(name)
+    return {stem: [f"{stem}.gguf"] if f"{stem}.gguf" in names else names for stem, names in models.items()}
+
+
+def _select_gguf(hub_id: HubId, files: Collection[str]) -> list[str]:
+    suffix = re.compile(rf"(?:^|[-_./]){re.escape(hub_id.quantisation or '')}$", re.IGNORECASE)
+    matches = {stem: names for stem, names in _gguf_models(files).items() if suffix.search(stem)}
+    if len(matches) > 1:
+        expected = f"one {hub_id.quantisation} model in {hub_id.repository}"
+        raise InvalidRequest("model", expected=expected, got=sorted(matches), hint="give more of the name's end")
+    return next(iter(matches.values()), [])
+
+
+def _no_model(hub_id: HubId, files: Collection[str], expected: str) -> InvalidRequest:
+    quantisations = sorted({re.split(r"[-./]", stem)[-1] for stem in _gguf_models(files)})
+    hint = ""
+    if quantisations:
+        hint = f"choose a GGUF file with {hub_id.repository}:NAME, where NAME is one of {', '.join(quantisations)}"
+    elif "adapter_config.json" in files:
+        hint = "it is an adapter; merge it into its base model"
+    return InvalidRequest("model", expected=f"a repository with {expected}", got=hub_id.repository, hint=hint)
+
+
+def _hub_errors() -> tuple[type[Exception], ...]:
+    from huggingface_hub.utils import httpx  # type: ignore[attr-defined]  # noqa: PLC0415  # slow to import
+
+    return OSError, ValueError, httpx.HTTPError
+
+
+def _explain(hub_id: HubId, error: BaseException, licence: str = "") -> PacelineError:
+    from huggingface_hub import errors  # noqa: PLC0415  # slow to import
+
+    repository = hub_id.repository
+    if isinstance(error, errors.GatedRepoError):
+        terms = f"its licence ({licence})" if licence else "its licence"
+        return Unavailable(
+            f"model {repository} is gated; accept {terms} at {hf.constants.ENDPOINT}/{repository}, "
+            "and set HF_TOKEN to an access token of that account"
+        )
+    if isinstance(error, errors.RepositoryNotFoundError):
+        return Unavailable(
+            f"model {repository} is not on the Hugging Face hub; check the name, or set HF_TOKEN if it is private"
+        )
+    if isinstance(error, errors.RevisionNotFoundError):
+        return Unavailable(f"model {repository} has no branch, tag or commit named {hub_id.revision or 'main'}")
+    reason = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
+    if isinstance(error, errors.OfflineModeIsEnabled):
+        reason = "HF_HUB_OFFLINE is set"
+    return Unavailable(
+        f"model {repository} is neither in the local Hugging Face cache nor reachable on the hub ({reason}); "
+        "download it on a machine with network access, or pass a local folder"
+    )

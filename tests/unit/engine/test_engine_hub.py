@@ -1,0 +1,172 @@
+"""Downloads from a mock hub. The hub client reads its environment on import, so each runs in a subprocess."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+from paceline.engine.fake.engine import fake_tokenizer_files
+from paceline.engine.loader.hub import HubId
+
+from tests.congruence.engine_tiny import COMMON, configs, tiny_model
+from tests.congruence.gguf_kit import write_gguf
+from tests.mock_hub import TOKEN, mock_hub
+
+CONFIG = {"config.json": configs()["llama"].to_json_string().encode()}
+SINGLE = CONFIG | {"model.safetensors": b"weights"}
+FETCH = "print(resolver.fetch(name))"
+LOAD = "from paceline.engine.assembly import EngineSpec, load_engine; load_engine(EngineSpec(name))"
+UP = (
+    "from paceline.local.cluster import ClusterSpec, LocalCluster; "
+    "LocalCluster(ClusterSpec(model=name, draft_model={!r})).prepare(lambda line: None)"
+)
+
+
+@pytest.fixture
+def hub():
+    with mock_hub() as server:
+        yield server
+
+
+@pytest.fixture
+def run(hub, tmp_path):
+    """Return a function that runs a statement for a model's name, and returns its output or error."""
+
+    def run_statement(name, statement=FETCH, **variables):
+        script = (
+            "import sys; from paceline.engine.loader import resolver; from paceline.types.errors import PacelineError\n"
+            f"name = sys.argv[1]\ntry: {statement}\nexcept PacelineError as error: print(error)"
+        )
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}
+        environment |= {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(tmp_path / "hf"), "NO_PROXY": "127.0.0.1"}
+        environment |= {"PACELINE_HOME": str(tmp_path / "home"), **variables}
+        command = [sys.executable, "-c", script, name]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    return run_statement
+
+
+def index(*names):
+    return json.dumps({"weight_map": {f"tensor {name}": name for name in names}}).encode()
+
+
+@pytest.mark.parametrize(
+    ("name", "parts"),
+    [
+        ("a/b-1.7B", ("a/b-1.7B", None, None)),
+        ("a/b@v1.0", ("a/b", None, "v1.0")),
+        ("a/b:Q4_K_M@refs/pr/3", ("a/b", "Q4_K_M", "refs/pr/3")),
+        *((name, None) for name in ("a", "./a", "a/b/c", "a/b@", "a/b:", "a/b@../c", "a/b@c/../d", "a/b@c\n")),
+    ],
+)
+def test_ids_are_parsed(name, parts):
+    assert HubId.parse(name) == (parts and HubId(*parts))
+
+
+def test_only_metadata_and_indexed_weights_are_downloaded_and_only_once(hub, run):
+    wanted = CONFIG | {"model.safetensors.index.json": index("a[1].safetensors", "b.safetensors")}
+    wanted |= {"a[1].safetensors": b"a", "b.safetensors": b"b", "additional_chat_templates/tools.jinja": b"c"}
+    others = ("consolidated.safetensors", "a1.safetensors", "pytorch_model.bin", "original/params.json", "README.md")
+    hub.add("a/b", wanted | {name: name.encode() for name in others})
+    folder = run("a/b")
+    assert sorted(hub.downloads) == sorted(wanted)
+    assert (Path(folder) / "b.safetensors").read_bytes() == b"b"
+    assert run("a/b") == folder
+    assert len(hub.downloads) == len(wanted)
+
+
+def test_revisions_are_fetched_and_then_work_offline(hub, run):
+    repository = hub.add("a/b", SINGLE)
+    sha = repository.commit(CONFIG | {"model.safetensors": b"second"}, "v2")
+    assert "neither in the local Hugging Face cache nor reachable" in run("a/b", HF_HUB_OFFLINE="1")
+    folders = {name: run(name) for name in ("a/b", "a/b@v2", f"a/b@{sha}")}
+    contents = [(Path(folder) / "model.safetensors").read_bytes() for folder in folders.values()]
+    assert contents == [b"weights", b"second", b"second"]
+    assert run("a/b@v3") == "model a/b has no branch, tag or commit named v3"
+    assert {name: run(name, HF_HUB_OFFLINE="1") for name in folders} == folders
+    hub.is_down = True
+    assert run("a/b@v2") == folders["a/b@v2"]
+
+
+def test_an_update_that_does_not_fit_the_disk_leaves_the_old_commit_in_use(hub, run):
+    repository = hub.add("a/b", SINGLE)
+    folder = run("a/b")
+    repository.commit(CONFIG | {"model.safetensors": b"larger"})
+    repository.claimed_sizes["model.safetensors"] = 1 << 60
+    assert "needs 1073741824.00 GiB of disk space" in run("a/b")
+    assert hub.downloads.count("model.safetensors") == 1
+    assert run("a/b", HF_HUB_OFFLINE="1") == folder
+
+
+def test_a_gated_model_names_its_licence_and_the_token(hub, run):
+    hub.add("a/b", SINGLE, gated=True)
+    error = run("a/b")
+    assert f"accept its licence (llama3.2) at {hub.endpoint}/a/b, and set HF_TOKEN" in error
+    assert (Path(run("a/b", HF_TOKEN=TOKEN)) / "model.safetensors").is_file()
+
+
+@pytest.mark.parametrize(
+    ("files", "message"),
+    [
+        (None, "a/b is not on the Hugging Face hub; check the name, or set HF_TOKEN"),
+        (CONFIG, "expected a repository with model.safetensors"),
+        ({"adapter_config.json": b"{}"}, "merge it into its base model"),
+        (CONFIG | {"model.safetensors.index.json": index("x.safetensors")}, "expected x.safetensors, which"),
+        (
+            {"m-Q8_0.gguf": b"8", "m.Q4_0.gguf": b"4", "mmproj-F16.gguf": b"v"},
+            "a/b:NAME, where NAME is one of Q4_0, Q8_0",
+        ),
+    ],
+    ids=["missing", "no weights", "adapter", "incomplete", "GGUF"],
+)
+def test_a_repository_without_a_model_is_explained(files, message, hub, run):
+    if files:
+        hub.add("a/b", files)
+    assert message in run("a/b")
+
+
+def test_a_quantisation_selects_one_gguf_model_with_all_its_shards(hub, run, tmp_path):
+    (tmp_path / "shards").mkdir()
+    write_gguf(tmp_path / "shards" / "m-q4_k_m.gguf", tiny_model(configs()["llama"], torch.float32), "llama", split=5)
+    shards = {f"small/{path.name}": path.read_bytes() for path in (tmp_path / "shards").iterdir()}
+    hub.add("a/b", shards | {"m-IQ4_K_M.gguf": b"1", "x-Q8_0.gguf": b"2", "y-Q8_0.gguf": b"3"})
+    folder = run("a/b:Q4_K_M")
+    assert (Path(folder) / "model.safetensors").is_file()
+    assert sorted(hub.downloads) == sorted(shards)
+    assert run("a/b:Q4_K_M", HF_HUB_OFFLINE="1") == folder
+    assert "expected one Q8_0 model" in run("a/b:Q8_0")
+    assert "expected a repository with a Q2_K GGUF file" in run("a/b:Q2_K")
+
+
+@pytest.mark.parametrize("statement", [LOAD, UP.format("")], ids=["worker", "up"])
+def test_an_unsupported_architecture_is_refused_before_its_weights(statement, hub, run):
+    config = transformers.MixtralConfig(**COMMON).to_json_string().encode()
+    hub.add("a/b", SINGLE | {"config.json": config})
+    error = run("a/b", statement)
+    assert "not supported in this mixtral model" in error
+    assert "--engine vllm" in error
+    assert hub.downloads == ["config.json"]
+
+
+@pytest.mark.parametrize("statement", [LOAD, UP.format("")], ids=["worker", "up"])
+def test_a_model_larger_than_memory_is_refused_before_its_weights(statement, hub, run):
+    hub.add("a/b", SINGLE, claimed_sizes={"model.safetensors": 1 << 50})
+    assert run("a/b", statement).startswith("memory: expected about")
+    assert hub.downloads == ["config.json"]
+
+
+def test_an_incompatible_draft_model_is_refused_before_any_weights(hub, run):
+    tokenizer = fake_tokenizer_files()
+    swapped = json.loads(tokenizer["tokenizer.json"])
+    vocabulary = swapped["model"]["vocab"]
+    vocabulary["a"], vocabulary["b"] = vocabulary["b"], vocabulary["a"]
+    hub.add("a/target", SINGLE | tokenizer)
+    hub.add("a/draft", SINGLE | tokenizer | {"tokenizer.json": json.dumps(swapped).encode()})
+    assert "expected a model with the vocabulary of a/target" in run("a/target", UP.format("a/draft"))
+    assert "model.safetensors" not in hub.downloads
