@@ -114,5 +114,7 @@ def test_the_first_load_rejects_a_corrupt_model_with_a_one_line_error(
     del tensors["model.norm.weight"]
     save_file(tensors, tmp_path / "model.safetensors", metadata={"format": "pt"})
     with pytest.raises(InvalidRequest, match=r"^.*none for model\.norm\.weight.*$") as raised:
-        resolver.run_reader("reference", tmp_path, [str(tmp_path), "bfloat16", "all", str(tmp_path / "logits.npy")])
+        resolver.run_reader(
+            "loader.reference", tmp_path, [str(tmp_path), "bfloat16", "all", str(tmp_path / "logits.npy")]
+        )
     assert "\n" not in str(raised.value)

@@ -13,7 +13,7 @@ from paceline.types import wire
 from paceline.v1 import common_pb2 as common
 from paceline.v1.draft_pb2_grpc import DraftServiceStub
 from paceline.v1.verifier_pb2_grpc import VerifierServiceStub
-from paceline_client import AsyncClient
+from paceline_client import AsyncClient, Speculation
 
 from tests.e2e.hosting import HostedCluster, logs_on_failure
 from tests.unit.verifier.verifier_kit import opening
@@ -53,7 +53,8 @@ async def test_a_request_survives_a_ray_crash(fake_cluster: HostedCluster) -> No
     async with logs_on_failure(fake_cluster.log_tails), AsyncClient(fake_cluster.address) as client:
         expected = await client.generate(PROMPT, max_tokens=TOKENS, seed=3)
         before = fake_cluster.cluster.processes
-        async with client.stream(PROMPT, max_tokens=TOKENS, seed=3) as stream:
+        # Drafts from the first response could finish the second before the crash is noticed.
+        async with client.stream(PROMPT, max_tokens=TOKENS, seed=3, speculation=Speculation("off")) as stream:
             count = 0
             while count < TOKENS_BEFORE_KILL:
                 count += len((await anext(stream)).tokens)

@@ -36,7 +36,8 @@ def raw(channel: grpc.aio.Channel, service: str, method: str) -> Any:
 
 def quiet(log: pytest.LogCaptureFixture) -> bool:
     """Return whether no traceback was logged."""
-    return not any(record.exc_info for record in log.records)
+    # gRPC's shared poller can still deliver an event to an earlier test's closed loop.
+    return not any(record.exc_info and "PollerCompletionQueue" not in record.getMessage() for record in log.records)
 
 
 BROKEN_ROUNDS = {
