@@ -25,6 +25,7 @@ from paceline.types.messages import (
     Fence,
     Finish,
     FinishReason,
+    Leaf,
     Proposal,
     Resync,
     ResyncReason,
@@ -126,7 +127,10 @@ def proposals(draw: st.DrawFn) -> Proposal:
     has_confidence = draw(st.booleans())
     confidence = draw(st.lists(floats32, min_size=len(ids), max_size=len(ids)).map(tuple)) if has_confidence else ()
     drawn_from = tuple(draw(distributions(token)) for token in ids) if draw(st.booleans()) else ()
-    return Proposal(ids, draw(names), draw(names), confidence, drawn_from)
+    leaves = (
+        draw(st.lists(st.builds(Leaf, st.integers(0, len(ids) - 1), u32, floats32), max_size=3)) if confidence else ()
+    )
+    return Proposal(ids, draw(names), draw(names), confidence, drawn_from, tuple(leaves))
 
 
 @st.composite
@@ -146,18 +150,19 @@ def verdicts(draw: st.DrawFn) -> Verdict:
         tuple(draw(st.lists(logprobs(), max_size=3))),
         draw(st.booleans()),
         draw(names),
+        verified_leaves=draw(u32),
     )
 
 
 proposer_limits = st.lists(st.tuples(st.text(), u32)).map(tuple)
 rows = st.lists(u64).map(tuple)
 draft_tasks = st.builds(
-    DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, rows, proposer_limits, u64, st.booleans()
+    DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, rows, proposer_limits, u64, st.booleans(), u32
 )
 candidates = st.builds(Candidates, st.dictionaries(tokens, st.builds(Candidate, proposals(), u32), max_size=3))
 draft_results = st.builds(DraftResult, fences, proposals() | candidates | resyncs, timings)
 # Confidences are sent to the verifier only if it may trim the proposal.
-sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=()))
+sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=(), leaves=()))
 feeds = st.builds(Feed, st.text(min_size=1), names, u64, names)
 wants = st.builds(FeatureWant, names, u64, u32, st.booleans())
 caches = st.lists(st.builds(CacheTier, names, names, names)).map(tuple)
@@ -202,7 +207,7 @@ PAIRS: list[Any] = [
         id="vocabulary",
     ),
     pytest.param(
-        st.builds(Capabilities, st.sampled_from([NATIVE, VLLM]), st.frozensets(names), st.booleans(), st.booleans()),
+        st.builds(Capabilities, st.sampled_from([NATIVE, VLLM]), st.frozensets(names), *[st.booleans()] * 3),
         wire.to_capabilities,
         wire.from_capabilities,
         id="capabilities",
@@ -231,7 +236,7 @@ def test_every_converter_pair_is_tested() -> None:
     decode_only = {"verifier_description", "draft_description"}  # workers write them, routers read them
     decode_only |= {"confidence"}  # a repeated field, which needs no encoder
     assert pairs == {name[5:] for name in wire_names if name.startswith("from_")} - decode_only
-    nested = {"trace", "grammar", "distributions", "logprobs"}  # tested as parts of the others
+    nested = {"trace", "grammar", "distributions", "logprobs", "leaves"}  # tested as parts of the others
     assert pairs - nested == {str(pair.id) for pair in PAIRS}
 
 
@@ -254,6 +259,10 @@ def test_unset_sampling_fields_keep_their_defaults() -> None:
 
 
 FENCE = common.Fence(session_id="s", prefix_digest=b"12345678")
+
+
+def tree_task(**leaf):
+    return verifier.VerifyTask(fence=FENCE, draft_tokens=[1], confidence=[0.5], leaves=[common.DraftLeaf(**leaf)])
 
 
 def verdict(**fields: Any) -> verifier.VerifyResult:
@@ -291,6 +300,8 @@ def verdict(**fields: Any) -> verifier.VerifyResult:
         (wire.from_verify_result, verdict(verify_len=1, accepted=2), "verdict.accepted"),
         (wire.from_draft_task, draft.DraftTask(), "fence.session_id"),
         (wire.from_verify_task, verifier.VerifyTask(), "fence.session_id"),
+        (wire.from_verify_task, tree_task(position=1), "leaves.position"),
+        (wire.from_verify_task, tree_task(confidence=float("nan")), "leaves.confidence"),
         (wire.from_chunk, draft.FeatureChunk(), "session_id"),
         (wire.from_chunk, draft.FeatureChunk(session_id="s", count=1), "data"),
         (wire.from_chunk, draft.FeatureChunk(session_id="s", data=b"12"), "data"),

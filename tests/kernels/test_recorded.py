@@ -47,7 +47,8 @@ def test_every_function_of_the_kernels_is_recorded() -> None:
     called = {name for case in all_cases() for name, _ in case.calls}
     assert declared
     # Drafts cannot change the output; test_draft_step.py compares them with the engine's own step.
-    assert {name for name in declared if "_draft_" not in name} == called
+    # Accepting a leaf only moves bytes; test_engine_leaves.py checks that.
+    assert {name for name in declared if "_draft_" not in name and "_accept_leaf_" not in name} == called
 
 
 def test_new_recorded_results_need_a_new_numerics_revision() -> None:

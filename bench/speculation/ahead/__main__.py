@@ -11,7 +11,8 @@ ahead, which are all but the first drafted round of a request. The cases and the
   simulated  real processes whose engines replay a recording of the pair, at 25 ms per target step and 3 ms per draft
              step, with 1 ms added to each round trip. Speedup over the best serial setting: at least 1.3, and at least
              1 over the best serial setting without the added delay.
-  trees      an estimate of the gain from verifying trees instead of chains: no bar.
+  trees      the real pair with default settings, against proposals without leaves: no bar.
+  ceiling    an optimistic estimate of the gain from trees of any shape, from a recording: no bar.
 
 No token may differ between the settings.
 """
@@ -31,7 +32,8 @@ CASES: dict[str, Callable[[Namespace], Awaitable[bool]]] = {
     "pinned": real_pair.pinned,
     "shared": real_pair.shared,
     "simulated": simulated.measure,
-    "trees": trees.estimate,
+    "trees": real_pair.trees,
+    "ceiling": trees.estimate,
 }
 
 

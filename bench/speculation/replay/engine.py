@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from string import ascii_lowercase
 
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.interface import Slice, StepPlan, StepResult
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.rounds.cost import CostCurve
+from paceline.types.capabilities import Capabilities
 from paceline.types.messages import SparseDistribution
 
 from bench.speculation.replay.recording import Position, Recording
@@ -58,6 +60,7 @@ class ReplayEngine(FakeEngine):
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         super().__init__(FakeOptions(eos=0), kv_tokens=1 << 17, model_id="replay-draft" if is_draft else "replay")
+        self._info = replace(self._info, capabilities=Capabilities())  # it replays chains only
         self._recording = recording
         self._is_draft = is_draft
         self._points = DRAFT_CURVE if is_draft else TARGET_CURVE

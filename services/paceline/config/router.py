@@ -98,6 +98,9 @@ class RouterConfig(ServiceConfig):
     """Tool call format. Empty detects it from the chat template. `json` is Paceline's grammar-constrained format."""
     draft_deadline_ms: float | None = Field(None, gt=0)
     """Maximum time a round waits for its draft. By default three measured verify steps plus 50 ms."""
+    max_draft_leaves: int = Field(8, ge=0, le=32)
+    """Maximum number of alternative tokens that a draft model adds to a proposal in `auto` mode. 0 disables tree
+    drafts."""
     draft_ahead: Literal["auto", "always", "never"] = "auto"
     """Whether draft models draft the next round during verification. `auto` does so unless a draft worker competes with
     the verifier for CPU cores or a GPU."""

@@ -42,7 +42,15 @@ class PendingTask:
         task = self.task
         prices = Prices(task.token_us / US_PER_S, tuple(row_us / US_PER_S for row_us in task.rows_us or (task.row_us,)))
         budget_s, limits = self.deadline_s - now, task.proposer_limits
-        return DraftRequest(fence.session_id, fence.base_len, self.max_tokens, budget_s, prices, proposer_limits=limits)
+        return DraftRequest(
+            fence.session_id,
+            fence.base_len,
+            self.max_tokens,
+            budget_s,
+            prices,
+            proposer_limits=limits,
+            max_leaves=task.max_leaves,
+        )
 
     def timing(self, started_s: float, ended_s: float, now: float) -> Timing:
         """Return the queue, compute and total times of a task whose result is sent at ``now``."""
@@ -141,7 +149,7 @@ class LeasedSession:
         """Start a round, abandoning any unfinished earlier one. Returns its proposal if that was drafted ahead."""
         candidate = None
         if self.candidates is not None and self.fence is not None:
-            candidate = self.candidates.by_outcome.get(tuple(self.session.tokens[self.fence.base_len :]))
+            candidate = self.candidates.find(tuple(self.session.tokens[self.fence.base_len :]))
         self.fence = fence
         self.pending = self.result = self.candidates = None
         return candidate

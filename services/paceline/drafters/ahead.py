@@ -19,6 +19,7 @@ from itertools import count
 
 from paceline.drafters.guesses import better, max_tokens_of, model_request
 from paceline.drafters.interface import AheadRequest, AheadResult, DraftRequest, Guess
+from paceline.drafters.length import DraftedToken
 from paceline.drafters.model_drafts import ModelDraft, ModelSession, engine_step, fast_step
 from paceline.drafters.outcomes import outcomes
 from paceline.drafters.step_budget import StepBudget
@@ -114,14 +115,18 @@ class AheadDrafting:
         if not self._jobs:
             self._paused_at = None
 
-    def take_drafts(self, request: DraftRequest, text: Sequence[int]) -> list[tuple[int, float | None]]:
-        """Cancel a session's work, and return any tokens already drafted for ``request``, with their confidences."""
+    def take_drafts(self, request: DraftRequest, text: Sequence[int]) -> list[DraftedToken]:
+        """Cancel a session's work, and return any tokens already drafted for ``request``."""
         job = self._jobs.get(request.session_id) or self._finished.get(request.session_id)
         self.forget(request.session_id)
         if job is None:
             return []
         outcome = tuple(text[job.request.round.base_len : request.base_len])
-        return next((branch.run.state.length.drafted for branch in job.branches if branch.run.outcome == outcome), [])
+        drafts = {branch.run.outcome: branch.run.state.length.drafted for branch in job.branches}
+        if outcome in drafts:
+            return drafts[outcome]
+        drafted = drafts.get(outcome[:-1], [])  # see ``Candidates.find``
+        return drafted[1:] if drafted and drafted[0].token == outcome[-1] else []
 
     def cancel_all(self) -> bool:
         """Cancel all work, and return whether there was any."""
@@ -135,8 +140,8 @@ class AheadDrafting:
         drafted = self.take_drafts(request.round, state.session.tokens)
         if request.was_candidate:
             state.length.begin(request.round)
-            for token, confidence in drafted:
-                state.length.add(token, confidence)
+            for token in drafted:
+                state.length.add(*token)
 
     def admit(self, requests: Sequence[AheadRequest], now: float) -> list[AheadRequest]:
         """Return the requests for which there is idle time."""

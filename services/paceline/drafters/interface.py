@@ -65,6 +65,7 @@ class DraftRequest:
     hint: tuple[int, ...] = ()  # a lookup's guess at the same positions
     alternative_gain: float = 0.0  # expected net gain of that guess, in tokens; a model that cannot beat it is not run
     proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
+    max_leaves: int = 0
 
     def __post_init__(self) -> None:
         assert self.base_len > 0, self

@@ -26,7 +26,7 @@ from functools import partial
 from paceline.drafters.ahead import AheadDrafting
 from paceline.drafters.interface import AheadRequest, AheadResult, DraftRequest, DraftSession
 from paceline.drafters.kv_cache import DraftKvCache
-from paceline.drafters.length import LengthPolicy
+from paceline.drafters.length import DraftedToken, LengthPolicy
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS, ModelDraft, ModelSession, engine_step, fast_step
 from paceline.drafters.step_budget import StepBudget
@@ -213,7 +213,7 @@ class ModelDrafter:
                 self._warn("draft model step failed for session %s: %r", name, cause, cause=cause)
 
     def _begin(
-        self, request: DraftRequest, batch: Collection[str], drafted: Sequence[tuple[int, float | None]]
+        self, request: DraftRequest, batch: Collection[str], drafted: Sequence[DraftedToken]
     ) -> ModelDraft | None:
         """Start a run with the tokens ``drafted`` ahead, or return None if the session gets no drafts in this round."""
         state = self._states[request.session_id]
@@ -231,8 +231,8 @@ class ModelDrafter:
             if request.prices.token_s:
                 return None
         state.logits_processor = self._processors.at(state.session, state.logits_processor, request.base_len)
-        for token, confidence in drafted[: run.max_tokens]:
-            run.append(token, confidence)
+        for token in drafted[: run.max_tokens]:
+            run.append(*token)
         run.append_forced()
         return run
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from paceline.drafters.interface import DraftSession
 from paceline.drafters.length import DraftLength
 from paceline.engine import isolation
-from paceline.engine.interface import DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
+from paceline.engine.interface import RUNNERS_UP, DraftSequence, DraftStepper, Engine, Slice, SliceResult, StepPlan
 from paceline.sampling.logits_processors import LogitsProcessor
 from paceline.sampling.sampler import NO_TOKEN
 from paceline.types.messages import Proposal, SparseDistribution
@@ -48,6 +48,10 @@ class ModelDraft:
     def needs_full_sampler(self) -> bool:
         return self.state.logits_processor is not None or self.sequence.sampling.rejects
 
+    @property
+    def wants_runners_up(self) -> bool:
+        return self.state.length.wants_runners_up and not self.needs_full_sampler
+
     def next_slice(self, rows: int) -> Slice:
         sequence = self.sequence
         logits_processor = self.state.logits_processor
@@ -64,6 +68,7 @@ class ModelDraft:
             logits_processors=(logits_processor.row(following),) if logits_processor and samples else (),
             proposes=sequence.sampling.rejects,
             confidence=samples and not sequence.sampling.rejects,
+            alternatives=1 + RUNNERS_UP if samples and self.wants_runners_up else 0,
         )
 
     def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
@@ -72,11 +77,13 @@ class ModelDraft:
             self.stopped = True
             return
         self.advance(len(step_slice.tokens))
-        self.distributions.extend(result.distributions)
+        if step_slice.proposes:
+            self.distributions.extend(result.distributions)
         if NO_TOKEN in result.samples:
             self.stopped = True
         elif result.samples:
-            self.append(result.samples[0], result.confidence)
+            runners_up = _runners_up(result) if step_slice.alternatives and result.distributions else ()
+            self.append(result.samples[0], result.confidence, runners_up)
             self.append_forced()
 
     def advance(self, rows: int) -> None:
@@ -85,10 +92,10 @@ class ModelDraft:
         del self.sequence.pending[:rows]
         self.sequence.start += rows
 
-    def append(self, token: int, confidence: float | None) -> None:
+    def append(self, token: int, confidence: float | None, runners_up: Sequence[tuple[int, float]] = ()) -> None:
         self.sequence.pending.append(token)
         self.drafts.append(token)
-        self.state.length.add(token, confidence)
+        self.state.length.add(token, confidence, runners_up)
         self.stopped = token in self.ends
 
     def apply_loop(self, tokens: Sequence[int], confidences: Sequence[float]) -> None:
@@ -121,6 +128,13 @@ class ModelDraft:
         return self.state.length.trim(drafted)
 
 
+def _runners_up(result: SliceResult) -> list[tuple[int, float]]:
+    likeliest = result.distributions[0]
+    others = dict(zip(likeliest.ids, likeliest.probabilities, strict=True))
+    own = others.pop(result.samples[0], 0.0)
+    return [(token, probability / own) for token, probability in others.items()] if own else []
+
+
 def engine_step(engine: Engine, runs: Sequence[ModelDraft], rows: int) -> float:
     """Run one general step of at most ``rows`` rows and return its duration in seconds."""
     slices: list[tuple[ModelDraft, Slice]] = []
@@ -137,6 +151,8 @@ def engine_step(engine: Engine, runs: Sequence[ModelDraft], rows: int) -> float:
 
 def fast_step(stepper: DraftStepper, runs: Sequence[ModelDraft]) -> float:
     """Compute all pending tokens with the low-overhead stepper and return the duration in seconds."""
+    for run in runs:
+        run.sequence.wants_runners_up = run.wants_runners_up
     duration_s = stepper.step([run.sequence for run in runs])
     for run in runs:
         sequence = run.sequence
@@ -144,5 +160,5 @@ def fast_step(stepper: DraftStepper, runs: Sequence[ModelDraft]) -> float:
         if sequence.sampled < 0:
             run.fail_not_finite()
         else:
-            run.append(sequence.sampled, sequence.confidence)
+            run.append(sequence.sampled, sequence.confidence, sequence.runners_up)
     return duration_s

@@ -19,10 +19,12 @@ from paceline.engine.kv_cache.pages import KvRequest
 from paceline.sampling.logits_processors import RowLogitsProcessor
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Draft, SparseDistribution, TokenLogprobs
+from paceline.types.messages import Draft, Leaf, SparseDistribution, TokenLogprobs
 from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
 from paceline.types.workers import ComputeResources
+
+RUNNERS_UP = 3  # per draft token; kernels.h has the same constant
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +34,10 @@ class Slice:
     The tokens are written at positions [start, end). KV entries from ``start`` on are discarded first, which is how
     rejected drafts are rolled back. Each of the last ``samples`` rows samples the next token, using the noise of that
     token's output position. The first ``len(scored)`` rows return prompt logprobs.
+
+    The last ``samples - 1`` tokens are drafts, and ``leaves`` are alternatives to them, which need ``tree_drafts`` and
+    one more reserved position each. If the first sample that differs from its draft equals a leaf, that leaf takes the
+    draft's place in the KV cache, and the samples end with the one after it.
     """
 
     session_id: str
@@ -50,6 +56,7 @@ class Slice:
     hidden: bool = False  # return the hidden states in the plan's ``hidden_spec``
     confidence: bool = False  # return the last row's highest probability
     alternatives: int = 0  # return this many of each sampled row's likeliest tokens; see ``sampling.alternatives``
+    leaves: tuple[Leaf, ...] = ()
 
     def __post_init__(self) -> None:
         assert self.start >= 0, self
@@ -57,10 +64,15 @@ class Slice:
         assert 0 <= self.samples <= len(self.tokens) - len(self.scored), self
         assert len(self.logits_processors) in (0, self.samples), self
         assert not self.drafts or len(self.drafts) < self.samples, self
+        assert not self.leaves or not (self.logits_processors or self.drafts or self.hidden), self
 
     @property
     def end(self) -> int:
         return self.start + len(self.tokens)
+
+    @property
+    def first_draft_position(self) -> int:
+        return self.end - self.samples + 1
 
     @property
     def logit_rows(self) -> list[int]:
@@ -70,7 +82,7 @@ class Slice:
     @property
     def first_noise_position(self) -> int:
         """Output position of the first sampled token; the first generated token has position 0."""
-        return self.end - self.samples + 1 - self.prompt_len
+        return self.first_draft_position - self.prompt_len
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +119,12 @@ class StepPlan:
 
     @property
     def rows(self) -> int:
-        return sum(len(piece.tokens) for piece in self.slices)
+        return sum(len(piece.tokens) + len(piece.leaves) for piece in self.slices)
+
+    @property
+    def leaves(self) -> list[tuple[int, Leaf]]:
+        """All leaves with the index of their slice. Their rows, and their logits, follow those of all slices."""
+        return [(index, leaf) for index, piece in enumerate(self.slices) for leaf in piece.leaves]
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +148,7 @@ class SliceResult:
     hidden: HiddenStates | None = None
     error: Exception | None = None
     confidence: float | None = None
+    accepted_leaf: int | None = None  # its index in the ``leaves`` of the plan that the engine ran
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +163,21 @@ class StepResult:
     hidden: tuple[HiddenStates | None, ...] = ()
     errors: tuple[Exception | None, ...] = ()
     confidences: tuple[float | None, ...] = ()
+    accepted_leaves: tuple[int | None, ...] = ()
+
+    @classmethod
+    def of(cls, parts: Sequence[SliceResult], duration_s: float) -> StepResult:
+        return cls(
+            samples=tuple(part.samples for part in parts),
+            duration_s=duration_s,
+            scores=tuple(part.scores for part in parts),
+            distributions=tuple(part.distributions for part in parts),
+            relaxed=tuple(part.relaxed for part in parts),
+            hidden=tuple(part.hidden for part in parts),
+            errors=tuple(part.error for part in parts),
+            confidences=tuple(part.confidence for part in parts),
+            accepted_leaves=tuple(part.accepted_leaf for part in parts),
+        )
 
     def by_slice(self) -> list[SliceResult]:
         count = len(self.samples)
@@ -156,6 +189,7 @@ class StepResult:
             self.hidden or (None,) * count,
             self.errors or (None,) * count,
             self.confidences or (None,) * count,
+            self.accepted_leaves or (None,) * count,
         )
         return [SliceResult(*values) for values in zip(*columns, strict=True)]
 
@@ -268,6 +302,8 @@ class DraftSequence:
     pending: list[int]  # tokens to compute before the next one can be sampled
     sampled: int = -1  # result of the last step; negative if the logits were not finite
     confidence: float = 0.0  # the model's own, uncalibrated
+    wants_runners_up: bool = False
+    runners_up: tuple[tuple[int, float], ...] = ()  # the next likeliest tokens, with their odds against ``sampled``
 
 
 class DraftStepper(Protocol):

@@ -39,13 +39,4 @@ def _merge(parts: Sequence[tuple[Sequence[Slice], StepResult | Exception]]) -> S
             out += outcome.by_slice()
         else:
             out += [SliceResult((NO_TOKEN,) * piece.samples, error=outcome) for piece in slices]
-    return StepResult(
-        samples=tuple(item.samples for item in out),
-        duration_s=sum(outcome.duration_s for _, outcome in parts if isinstance(outcome, StepResult)),
-        scores=tuple(item.scores for item in out),
-        distributions=tuple(item.distributions for item in out),
-        relaxed=tuple(item.relaxed for item in out),
-        hidden=tuple(item.hidden for item in out),
-        errors=tuple(item.error for item in out),
-        confidences=tuple(item.confidence for item in out),
-    )
+    return StepResult.of(out, sum(outcome.duration_s for _, outcome in parts if isinstance(outcome, StepResult)))

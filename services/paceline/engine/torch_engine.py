@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -35,17 +35,23 @@ from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceed
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore
-from paceline.engine.layers.attention import use_attention
+from paceline.engine.layers.attention import AttentionBackend, TreeAttention, use_attention
 from paceline.engine.layers.projection import Projection, Projector
+from paceline.engine.leaves import draw_with_leaves
 from paceline.engine.models.taps import StateRecorder, Taps
 from paceline.engine.prepare import TorchOptions, prepare
 from paceline.engine.resources import resources_of
-from paceline.engine.step_output import draw
 from paceline.sampling.sampler import Row, sample
 from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 
 _PROBE_ROWS = 16  # the unit of row counts in checks and timings, unless the row tile is larger
+
+
+class _Forward(NamedTuple):
+    logits: Tensor
+    hidden: tuple[HiddenStates | None, ...]
+    attention: AttentionBackend
 
 
 class TorchEngine:
@@ -107,7 +113,7 @@ class TorchEngine:
             hidden_size=config.hidden_size,
             features={name: width * self._dtype.itemsize for name, width in self._feature_widths.items()},
             feature_dtype=facts["dtype"],
-            capabilities=Capabilities(identical_text=options.deterministic),
+            capabilities=Capabilities(identical_text=options.deterministic, tree_drafts=backend.ragged),
             resources=resources_of(self._device),
         )
         page_format = (str(self._dtype), backend.kv_layout, tuple(prepared.shapes))
@@ -192,9 +198,23 @@ class TorchEngine:
         started = time.perf_counter()
         if plan.hidden_spec is not None:
             self._taps.require(plan.hidden_spec.layers, "layers")
-        logits, hidden = self._run(plan, self._table, self._store)
-        result = draw(plan, logits, self._backend.sampler)
+        logits, hidden, attention = self._run(plan, self._table, self._store)
+        result = draw_with_leaves(plan, logits, self._backend.sampler)
+        for index in result.accepted_leaves:
+            if index is not None:
+                self._accept_leaf(plan, index, attention)
         return replace(result, duration_s=time.perf_counter() - started, hidden=hidden)
+
+    @torch.inference_mode()
+    def _accept_leaf(self, plan: StepPlan, index: int, attention: AttentionBackend) -> None:
+        """Move a leaf's KV entries and context features from its spare position to its own."""
+        assert isinstance(attention, TreeAttention)
+        attention.accept_leaf(index)
+        owner, leaf = plan.leaves[index]
+        piece = plan.slices[owner]
+        slots = self._table.slots(piece.session_id, piece.first_draft_position, piece.end + len(piece.leaves))
+        for features in self._store.features.values():
+            features[slots[leaf.position]] = features[slots[piece.samples - 1 + piece.leaves.index(leaf)]]
 
     def draft_stepper(self, max_rows: int) -> DraftStepper | None:
         fused = self.prepared.fused_model
@@ -229,7 +249,8 @@ class TorchEngine:
         """Measured at the first call, which also warms the engine up."""
         if not self._cost_curve:
             tile = max(_PROBE_ROWS, self._layout.row_tile)
-            row_counts = (1, tile // 2, tile, 2 * tile, 4 * tile, 8 * tile)
+            # Kernels compute rows in blocks, so one row past a full block can cost as much as the whole next one.
+            row_counts = (1, tile // 2, tile // 2 + 1, tile, 2 * tile, 4 * tile, 8 * tile)
             scratch = self.scratch(probe.cost_tokens(row_counts[-1]))
             self._cost_curve = timing.measure(partial(self._synthetic_step, scratch), row_counts, time.perf_counter)
         return self._cost_curve
@@ -242,17 +263,14 @@ class TorchEngine:
     def _forward(self, plan: StepPlan, table: BlockTable, store: KVStore) -> Tensor:
         return self._run(plan, table, store)[0]
 
-    def _run(self, plan: StepPlan, table: BlockTable, store: KVStore) -> tuple[Tensor, tuple[HiddenStates | None, ...]]:
-        """Return the logits and the requested hidden states."""
+    def _run(self, plan: StepPlan, table: BlockTable, store: KVStore) -> _Forward:
         fused = self.prepared.fused_model
         if fused is None:  # torch runs large operations, so it needs the threads itself
             return self._run_model(plan, table, store)
         return fused.hold_threads(partial(self._run_model, plan, table, store))
 
     @torch.inference_mode()
-    def _run_model(
-        self, plan: StepPlan, table: BlockTable, store: KVStore, tokens: Tensor | None = None
-    ) -> tuple[Tensor, tuple[HiddenStates | None, ...]]:
+    def _run_model(self, plan: StepPlan, table: BlockTable, store: KVStore, tokens: Tensor | None = None) -> _Forward:
         """``tokens``, int64 [rows] on the device, replace the tokens of the plan."""
         table.begin(plan)
         store.zero_new_pages()
@@ -260,7 +278,8 @@ class TorchEngine:
         if tokens is not None:
             batch.input_ids[0, : len(tokens)] = tokens
         hidden: tuple[HiddenStates | None, ...] = ()
-        with use_attention(self._backend.attention(batch, store)):
+        attention = self._backend.attention(batch, store)
+        with use_attention(attention):
             if plan.hidden_spec is None and not self._feature_layers:
                 logits = self._logits(batch)
             else:
@@ -270,7 +289,7 @@ class TorchEngine:
                 self._store_features(recorder, batch, store)
                 hidden = recorder.split(plan.hidden_spec, plan.slices) if plan.hidden_spec else ()
         table.commit(plan)
-        return logits, hidden
+        return _Forward(logits, hidden, attention)
 
     def _store_features(self, recorder: StateRecorder, batch: Batch, store: KVStore) -> None:
         for projection in self._projections:

@@ -64,5 +64,5 @@ class ExpectedCandidates:
         self._fence = self._candidates = None
         if candidates is None:
             return AheadOutcome.ABSENT, None
-        candidate = candidates.by_outcome.get(tuple(tokens[fence.base_len :]))
+        candidate = candidates.find(tuple(tokens[fence.base_len :]))
         return AheadOutcome.MISS if candidate is None else AheadOutcome.HIT, candidate

@@ -73,6 +73,7 @@ def request_drafts(
         trace=session.trace,
         ahead_us=ahead_us,
         used_candidate=candidate is not None,
+        max_leaves=policy.max_draft_leaves if is_auto and _verifies_trees(session) else 0,
     )
 
 
@@ -108,6 +109,10 @@ def _max_draft_tokens(session: Session, worker: KnownDraftWorker, policy: RoundP
     limit = policy.default_draft_tokens if limit is None else limit
     remaining = min(session.max_seq_len, model.context_length) - len(session.tokens) - 1  # for the bonus token
     return max(0, min(limit, remaining, worker.info.max_draft_tokens or limit, model.max_draft_tokens or limit))
+
+
+def _verifies_trees(session: Session) -> bool:
+    return session.model.capabilities.tree_drafts and session.spec.sampling.relaxed_acceptance is None
 
 
 def _ahead_us(session: Session, lease: Lease, cohorts: Cohorts, workers: Workers, policy: RoundPolicy) -> int:

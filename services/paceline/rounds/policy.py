@@ -17,4 +17,5 @@ class RoundPolicy:
     default_draft_tokens: int = 8
     cohorts: int = 0  # 1 or 2 per verifier; 0 chooses from measured times
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
+    max_draft_leaves: int = 8
     draft_ahead: AheadMode = "auto"

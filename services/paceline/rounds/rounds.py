@@ -847,9 +847,11 @@ class Rounds:
         # The verifier's own drafts say nothing about the drafter.
         verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
         wait_s = session.ready_at - session.began_at
-        session.controller.observe(DraftedRound(wait_s, verified, accepted), cohorts.costs)
+        session.controller.observe(DraftedRound(wait_s, verified + verdict.verified_leaves, accepted), cohorts.costs)
         if verified:
-            self._calibration[session.proposal.drafter].add(session.proposal.confidence, verified, accepted)
+            proposal, last = session.proposal, min(accepted, len(verdict.tokens)) - 1
+            accepted -= last >= 0 and verdict.tokens[last] != proposal.tokens[last]  # a leaf, not the chain's token
+            self._calibration[proposal.drafter].add(proposal.confidence, verified, accepted)
 
     def _report_lost_round(self, session: Session) -> None:
         """Report a round that will never get a verdict, so that the workers' spans still have a parent."""

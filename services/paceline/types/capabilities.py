@@ -30,13 +30,14 @@ def required_options(params: SamplingParams) -> dict[str, object]:
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """The defaults describe the native engine, and so also a verifier that is too old to declare any."""
+    """The defaults describe a verifier that is too old to declare any."""
 
     engine: str = NATIVE
     unsupported_options: frozenset[str] = frozenset()
     # The text is identical whatever the drafts, the batch and the chunking. Otherwise it is lossless up to rounding.
     identical_text: bool = True
     drafts_in_prefill: bool = True  # drafts are verified in the step that prefills their session
+    tree_drafts: bool = False  # the leaves of a proposal are verified
 
     def supports(self, options: Iterable[str]) -> bool:
         return self.unsupported_options.isdisjoint(options)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 from array import array
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -169,6 +169,7 @@ class DraftTask:
     proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
     ahead_us: int = 0  # time from the proposal to its expected verdict; 0 = do not draft ahead
     used_candidate: bool = False  # the sender already has the proposal, from the previous round's candidates
+    max_leaves: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,15 +206,24 @@ class TokenLogprobs:
         assert len(self.top_ids) == len(self.top_logprobs), self
 
 
+class Leaf(NamedTuple):
+    """An alternative to a proposal's token. It follows the tokens before that one, and nothing follows it."""
+
+    position: int  # index of the token that it replaces
+    token: int
+    confidence: float  # estimated acceptance, given that the tokens before it are accepted
+
+
 @static_frozen_dataclass(frozen=True, slots=True)
 class Proposal:
-    """Draft tokens for the positions after the fence's base_len."""
+    """Draft tokens for the positions after the fence's base_len: a chain, which leaves can turn into a tree."""
 
     tokens: tuple[int, ...]
     drafter: str = ""
     proposer_model_id: str = ""
     confidence: tuple[float, ...] = ()  # estimated conditional acceptance, per token, or empty
     distributions: tuple[SparseDistribution, ...] = ()  # rejection mode: what each token was drawn from
+    leaves: tuple[Leaf, ...] = ()  # only with ``confidence``
 
     def __post_init__(self) -> None:
         assert not self.distributions or len(self.distributions) == len(self.tokens)
@@ -223,7 +233,8 @@ class Proposal:
         tokens = self.tokens[:length]
         confidence = self.confidence[:length]
         distributions = self.distributions[:length]
-        return Proposal(tokens, self.drafter, self.proposer_model_id, confidence, distributions)
+        leaves = self.leaves and tuple(leaf for leaf in self.leaves if leaf.position < length)
+        return Proposal(tokens, self.drafter, self.proposer_model_id, confidence, distributions, leaves)
 
 
 EMPTY_PROPOSAL = Proposal(())
@@ -241,6 +252,21 @@ class Candidate(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Candidates:
     by_outcome: Mapping[tuple[int, ...], Candidate]  # keyed by the tokens that the verdict must commit
+
+    def find(self, outcome: tuple[int, ...]) -> Candidate | None:
+        """Return the candidate that continues ``outcome``.
+
+        An accepted leaf adds one token to a predicted outcome. If its candidate begins with that token, use the rest.
+        """
+        if (candidate := self.by_outcome.get(outcome)) is not None:
+            return candidate
+        proposal, draft_us = self.by_outcome.get(outcome[:-1], Candidate(EMPTY_PROPOSAL))
+        count = len(proposal.tokens)
+        if count < 2 or proposal.tokens[:1] != outcome[-1:]:
+            return None
+        leaves = tuple(leaf._replace(position=leaf.position - 1) for leaf in proposal.leaves if leaf.position)
+        rest = replace(proposal, tokens=proposal.tokens[1:], confidence=proposal.confidence[1:], leaves=leaves)
+        return Candidate(rest, draft_us * (count - 1) // count)
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -272,7 +298,7 @@ class Verdict:
 
     tokens: tuple[int, ...]
     sources: tuple[TokenSource, ...]
-    verify_len: int  # draft tokens verified
+    verify_len: int  # draft tokens verified, not counting leaves
     accepted: int  # draft tokens that the target accepted, including any after a stop condition
     text: str = ""  # text that became final in this round
     finish: Finish | None = None
@@ -282,6 +308,7 @@ class Verdict:
     lossy: bool = False  # relaxed acceptance committed a draft token that is not the target's own sample
     drafter: str = ""  # set if the verifier drafted; otherwise see the proposal
     cached: int = 0  # prompt tokens served from the prefix cache; set with the first output
+    verified_leaves: int = 0
 
     def __post_init__(self) -> None:
         assert len(self.tokens) == len(self.sources), (self.tokens, self.sources)

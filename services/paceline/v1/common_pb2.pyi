@@ -347,3 +347,13 @@ class FileChunk(_message.Message):
     data: bytes
     last: bool
     def __init__(self, name: _Optional[str] = ..., data: _Optional[bytes] = ..., last: _Optional[bool] = ...) -> None: ...
+
+class DraftLeaf(_message.Message):
+    __slots__ = ("position", "token", "confidence")
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CONFIDENCE_FIELD_NUMBER: _ClassVar[int]
+    position: int
+    token: int
+    confidence: float
+    def __init__(self, position: _Optional[int] = ..., token: _Optional[int] = ..., confidence: _Optional[float] = ...) -> None: ...

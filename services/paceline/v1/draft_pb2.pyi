@@ -46,7 +46,7 @@ class DraftDescription(_message.Message):
     def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ...) -> None: ...
 
 class DraftTask(_message.Message):
-    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate")
+    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     APPENDED_FIELD_NUMBER: _ClassVar[int]
     APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
@@ -59,6 +59,7 @@ class DraftTask(_message.Message):
     PROPOSER_LIMITS_FIELD_NUMBER: _ClassVar[int]
     AHEAD_US_FIELD_NUMBER: _ClassVar[int]
     USED_CANDIDATE_FIELD_NUMBER: _ClassVar[int]
+    MAX_LEAVES_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     appended: _containers.RepeatedScalarFieldContainer[int]
     append_from: int
@@ -71,7 +72,8 @@ class DraftTask(_message.Message):
     proposer_limits: _containers.RepeatedCompositeFieldContainer[ProposerLimit]
     ahead_us: int
     used_candidate: bool
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ...) -> None: ...
+    max_leaves: int
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ..., max_leaves: _Optional[int] = ...) -> None: ...
 
 class ProposerLimit(_message.Message):
     __slots__ = ("model_id", "max_draft_tokens")
@@ -90,18 +92,20 @@ class DraftBatch(_message.Message):
     def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[DraftTask, _Mapping]]] = ...) -> None: ...
 
 class DraftProposal(_message.Message):
-    __slots__ = ("tokens", "drafter", "proposer_model_id", "confidence", "distributions")
+    __slots__ = ("tokens", "drafter", "proposer_model_id", "confidence", "distributions", "leaves")
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
     PROPOSER_MODEL_ID_FIELD_NUMBER: _ClassVar[int]
     CONFIDENCE_FIELD_NUMBER: _ClassVar[int]
     DISTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
+    LEAVES_FIELD_NUMBER: _ClassVar[int]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     drafter: str
     proposer_model_id: str
     confidence: _containers.RepeatedScalarFieldContainer[float]
     distributions: _containers.RepeatedCompositeFieldContainer[_common_pb2.SparseDistribution]
-    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., confidence: _Optional[_Iterable[float]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ...) -> None: ...
+    leaves: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftLeaf]
+    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., confidence: _Optional[_Iterable[float]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ...) -> None: ...
 
 class DraftCandidate(_message.Message):
     __slots__ = ("outcome", "proposal", "draft_us")

@@ -73,16 +73,18 @@ class VerifierDescription(_message.Message):
     def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., model: _Optional[_Union[_common_pb2.ModelDescription, _Mapping]] = ..., cost_curve: _Optional[_Iterable[_Union[_common_pb2.CostPoint, _Mapping]]] = ..., projectors: _Optional[_Iterable[str]] = ..., codec_fingerprint: _Optional[str] = ..., capabilities: _Optional[_Union[Capabilities, _Mapping]] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ...) -> None: ...
 
 class Capabilities(_message.Message):
-    __slots__ = ("engine", "unsupported_options", "identical_text", "drafts_in_prefill")
+    __slots__ = ("engine", "unsupported_options", "identical_text", "drafts_in_prefill", "tree_drafts")
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     UNSUPPORTED_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     IDENTICAL_TEXT_FIELD_NUMBER: _ClassVar[int]
     DRAFTS_IN_PREFILL_FIELD_NUMBER: _ClassVar[int]
+    TREE_DRAFTS_FIELD_NUMBER: _ClassVar[int]
     engine: str
     unsupported_options: _containers.RepeatedScalarFieldContainer[str]
     identical_text: bool
     drafts_in_prefill: bool
-    def __init__(self, engine: _Optional[str] = ..., unsupported_options: _Optional[_Iterable[str]] = ..., identical_text: _Optional[bool] = ..., drafts_in_prefill: _Optional[bool] = ...) -> None: ...
+    tree_drafts: bool
+    def __init__(self, engine: _Optional[str] = ..., unsupported_options: _Optional[_Iterable[str]] = ..., identical_text: _Optional[bool] = ..., drafts_in_prefill: _Optional[bool] = ..., tree_drafts: _Optional[bool] = ...) -> None: ...
 
 class FeatureFeed(_message.Message):
     __slots__ = ("address", "incarnation", "lease_epoch", "projector")
@@ -97,7 +99,7 @@ class FeatureFeed(_message.Message):
     def __init__(self, address: _Optional[str] = ..., incarnation: _Optional[str] = ..., lease_epoch: _Optional[int] = ..., projector: _Optional[str] = ...) -> None: ...
 
 class VerifyTask(_message.Message):
-    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence")
+    __slots__ = ("fence", "draft_tokens", "drafter", "proposer_model_id", "trace", "distributions", "feed", "features_later", "confidence", "leaves")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     DRAFT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
@@ -107,6 +109,7 @@ class VerifyTask(_message.Message):
     FEED_FIELD_NUMBER: _ClassVar[int]
     FEATURES_LATER_FIELD_NUMBER: _ClassVar[int]
     CONFIDENCE_FIELD_NUMBER: _ClassVar[int]
+    LEAVES_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     draft_tokens: _containers.RepeatedScalarFieldContainer[int]
     drafter: str
@@ -116,7 +119,8 @@ class VerifyTask(_message.Message):
     feed: FeatureFeed
     features_later: bool
     confidence: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ...) -> None: ...
+    leaves: _containers.RepeatedCompositeFieldContainer[_common_pb2.DraftLeaf]
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., draft_tokens: _Optional[_Iterable[int]] = ..., drafter: _Optional[str] = ..., proposer_model_id: _Optional[str] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., distributions: _Optional[_Iterable[_Union[_common_pb2.SparseDistribution, _Mapping]]] = ..., feed: _Optional[_Union[FeatureFeed, _Mapping]] = ..., features_later: _Optional[bool] = ..., confidence: _Optional[_Iterable[float]] = ..., leaves: _Optional[_Iterable[_Union[_common_pb2.DraftLeaf, _Mapping]]] = ...) -> None: ...
 
 class VerifyBatch(_message.Message):
     __slots__ = ("router_id", "tasks")
@@ -127,7 +131,7 @@ class VerifyBatch(_message.Message):
     def __init__(self, router_id: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[VerifyTask, _Mapping]]] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached")
+    __slots__ = ("tokens", "sources", "verify_len", "accepted", "text", "finish", "verifier_model_id", "logprobs", "prompt_logprobs", "lossy", "drafter", "cached", "verified_leaves")
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
     VERIFY_LEN_FIELD_NUMBER: _ClassVar[int]
@@ -140,6 +144,7 @@ class Verdict(_message.Message):
     LOSSY_FIELD_NUMBER: _ClassVar[int]
     DRAFTER_FIELD_NUMBER: _ClassVar[int]
     CACHED_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_LEAVES_FIELD_NUMBER: _ClassVar[int]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     sources: _containers.RepeatedScalarFieldContainer[_common_pb2.TokenSource]
     verify_len: int
@@ -152,7 +157,8 @@ class Verdict(_message.Message):
     lossy: bool
     drafter: str
     cached: int
-    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., verify_len: _Optional[int] = ..., accepted: _Optional[int] = ..., text: _Optional[str] = ..., finish: _Optional[_Union[_common_pb2.Finish, _Mapping]] = ..., verifier_model_id: _Optional[str] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., drafter: _Optional[str] = ..., cached: _Optional[int] = ...) -> None: ...
+    verified_leaves: int
+    def __init__(self, tokens: _Optional[_Iterable[int]] = ..., sources: _Optional[_Iterable[_Union[_common_pb2.TokenSource, str]]] = ..., verify_len: _Optional[int] = ..., accepted: _Optional[int] = ..., text: _Optional[str] = ..., finish: _Optional[_Union[_common_pb2.Finish, _Mapping]] = ..., verifier_model_id: _Optional[str] = ..., logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., prompt_logprobs: _Optional[_Iterable[_Union[_common_pb2.TokenLogprobs, _Mapping]]] = ..., lossy: _Optional[bool] = ..., drafter: _Optional[str] = ..., cached: _Optional[int] = ..., verified_leaves: _Optional[int] = ...) -> None: ...
 
 class VerifyResult(_message.Message):
     __slots__ = ("fence", "verdict", "resync", "timing")

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 
 from paceline.engine.interface import EngineInfo, SliceResult
+from paceline.rounds.tree import RankedTree, rank
 from paceline.sampling.acceptance import agree
 from paceline.sampling.logits_processors import GrammarState, LogitsProcessor, make_logits_processor
 from paceline.sampling.sampler import NO_TOKEN
@@ -18,6 +19,7 @@ from paceline.types.messages import (
     NO_TRACE,
     Draft,
     Fence,
+    Leaf,
     PrefixDigest,
     Proposal,
     Resync,
@@ -130,12 +132,23 @@ class PendingRound:
     drafts: tuple[int, ...]
     arrived_s: float
     from_grammar: bool = False  # the drafts are tokens forced by the grammar, not the proposal's
+    tree: RankedTree | None = None  # set if the drafts have leaves
     started_s: float | None = None  # start of its first step
     step_s: float = 0.0  # total time in steps
 
     @property
     def fence(self) -> Fence:
         return self.task.fence
+
+    @property
+    def num_nodes(self) -> int:
+        """The number of drafts and leaves."""
+        return len(self.drafts if self.tree is None else self.tree.nodes)
+
+    def likeliest(self, num_nodes: int) -> tuple[tuple[int, ...], tuple[Leaf, ...]]:
+        """Return the drafts and leaves that a step with room for ``num_nodes`` verifies."""
+        length, leaves = (num_nodes, ()) if self.tree is None else self.tree.prefix(num_nodes)
+        return self.drafts[:length], leaves
 
     def timing(self, now: float) -> Timing:
         started_s = now if self.started_s is None else self.started_s
@@ -213,6 +226,15 @@ class VerifierSession:
             return drafts[:num_allowed]
         return proposal.tokens[: min(num_known + 1, max_drafts, len(proposal.distributions))]
 
+    def usable_tree(self, proposal: Proposal, info: EngineInfo, max_nodes: int) -> RankedTree | None:
+        """Rank a proposal of usable drafts with its leaves, or return None if none can be verified."""
+        sampling = self.ledger.opening.sampling
+        if self.logits_processor is not None or sampling.rejects or sampling.relaxed_acceptance is not None:
+            return None
+        room = min(max_nodes, info.context_length - len(self.ledger.tokens)) - len(proposal.tokens)
+        leaves = [leaf for leaf in proposal.leaves if leaf.token < info.vocab_size][: max(0, room)]
+        return rank(proposal.confidence, leaves) if leaves else None
+
     def grammar_drafts(self, *, max_drafts: int) -> tuple[int, ...]:
         """Return the tokens that the grammar forces next, as drafts for a round that has none."""
         if self.logits_processor is None:
@@ -221,6 +243,8 @@ class VerifierSession:
 
     def draft_offer(self, pending: PendingRound) -> DraftOffer:
         """Describe a round's drafts for the scheduler. Tokens that a grammar forces are always verified."""
+        if pending.tree is not None:
+            return DraftOffer(pending.num_nodes, pending.tree.confidence)
         task = pending.task
         confidence = task.proposal.confidence if task.trimmable and not pending.from_grammar else ()
         return DraftOffer(len(pending.drafts), confidence, bool(confidence) and self.ledger.opening.sampling.rejects)
@@ -241,12 +265,13 @@ class VerifierSession:
         if self.prompt_logprobs is not None:
             self.prompt_logprobs += result.scores.prompt
 
-    def commit(self, pending: PendingRound, num_drafts: int, result: SliceResult, model_id: str) -> Verdict | Resync:
+    def commit(self, pending: PendingRound, num_nodes: int, result: SliceResult, model_id: str) -> Verdict | Resync:
         """Decide acceptance, and commit the target's samples until the output ends or no token is allowed.
 
         Raises the slice's error if that leaves nothing to commit.
         """
-        agreement = agree(pending.drafts[:num_drafts], result.samples)
+        drafts, leaves = pending.likeliest(num_nodes)
+        agreement = agree(drafts if result.accepted_leaf is None else result.samples[:-1], result.samples)
         candidates = agreement.tokens[:-1] if agreement.tokens[-1] == NO_TOKEN else agreement.tokens
         if not candidates:
             if result.error is not None:
@@ -257,7 +282,8 @@ class VerifierSession:
         verdict = Verdict(
             tokens=agreement.tokens[:num_committed],
             sources=agreement.sources[:num_committed],
-            verify_len=num_drafts,
+            verify_len=len(drafts),
+            verified_leaves=len(leaves),
             accepted=agreement.accepted,
             text=text,
             finish=self.output.finish,

@@ -242,6 +242,8 @@ class Verifier(ABC, Generic[PlanT, ResultT]):
         except Exception as error:  # noqa: BLE001  # a grammar error fails only this session
             return VerifyResult(fence, self._fail_session(session, error))
         session.round = PendingRound(task, drafts or forced, arrived_s=now, from_grammar=bool(forced))
+        if task.proposal.leaves and task.trimmable and self.info.capabilities.tree_drafts:
+            session.round.tree = session.usable_tree(task.proposal.prefix(len(drafts)), self.info, max_drafts)
         if pending is None:
             self._on_round(session)
         return None

@@ -26,8 +26,9 @@ from paceline.engine.kv_cache.pages import BlockTable, KvRequest, context_exceed
 from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.layers.projection import Projector
-from paceline.engine.step_output import draw
+from paceline.engine.leaves import draw_with_leaves
 from paceline.runtime.resources import local_resources
+from paceline.types.capabilities import Capabilities
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import SAMPLER_VERSION
 
@@ -131,6 +132,7 @@ class FakeEngine:
             layers=LAYERS,
             hidden_size=HIDDEN_SIZE,
             features=self.states.row_bytes,
+            capabilities=Capabilities(tree_drafts=True),
             resources=local_resources(),  # it sleeps instead of computing
         )
         self._blocks = Blocks(self._table, self, self._info.numerics_class, pages=_BLOCK_PAGES)
@@ -220,7 +222,12 @@ class FakeEngine:
         if plan.hidden_spec is not None:
             require_layers(plan.hidden_spec.layers, LAYERS, "layers")
         logits = self.forward(plan)
-        drawn = draw(plan, logits)
+        drawn = draw_with_leaves(plan, logits)
+        for index in drawn.accepted_leaves:
+            if index is not None:
+                owner, leaf = plan.leaves[index]
+                piece = plan.slices[owner]
+                self._write_token(piece.session_id, piece.first_draft_position + leaf.position, leaf.token)
         if plan.hidden_spec is not None:
             parts = [self.states.hidden(piece, plan.hidden_spec, self.held(piece.session_id)) for piece in plan.slices]
             drawn = replace(drawn, hidden=tuple(parts))
@@ -233,21 +240,32 @@ class FakeEngine:
         """Do nothing: a fake engine cannot break."""
 
     def forward(self, plan: StepPlan) -> Tensor:
-        """Write a plan's tokens and return float32 logits [rows, vocab] for its slices' ``logit_rows``."""
+        """Write a plan's tokens and return float32 logits [rows, vocab] for its ``logit_rows`` and leaves."""
         self._table.begin(plan)
         rows: list[Tensor] = []
         for piece in plan.slices:
             assert all(0 <= token < self.options.vocab_size for token in piece.tokens), piece.tokens
             pages = self._table.session_pages(piece.session_id).pages
             for position, token in enumerate(piece.tokens, piece.start):
-                slot = pages[position // PAGE] * PAGE + position % PAGE
-                self._slots[slot] = token
-                if self._info.features:
-                    self.states.write(slot, self._read(pages, max(0, position + 1 - self.options.order), position + 1))
+                self._write_token(piece.session_id, position, token)
             ends = [piece.start + row + 1 for row in piece.logit_rows]
             rows += [self.next_logits(self._read(pages, max(0, end - self.options.order), end)) for end in ends]
+        for owner, leaf in plan.leaves:
+            piece = plan.slices[owner]
+            session, end = self._table.session_pages(piece.session_id), piece.first_draft_position + leaf.position
+            assert piece.end + len(piece.leaves) <= session.reserved, piece
+            rows.append(
+                self.next_logits((*self._read(session.pages, max(0, end - self.options.order), end), leaf.token))
+            )
         self._table.commit(plan)
         return torch.stack(rows) if rows else torch.empty(0, self.options.vocab_size)
+
+    def _write_token(self, session_id: str, position: int, token: int) -> None:
+        pages = self._table.session_pages(session_id).pages
+        slot = pages[position // PAGE] * PAGE + position % PAGE
+        self._slots[slot] = token
+        if self._info.features:
+            self.states.write(slot, self._read(pages, max(0, position + 1 - self.options.order), position + 1))
 
     def next_logits(self, tokens: list[int] | tuple[int, ...]) -> Tensor:
         """Return the float32 logits [vocab] of the token after ``tokens``."""

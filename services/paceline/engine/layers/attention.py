@@ -6,11 +6,19 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
 NAME = "paceline"  # the key in transformers' AttentionInterface
+
+
+@runtime_checkable
+class TreeAttention(Protocol):
+    """The attention of a step that can have leaves."""
+
+    def accept_leaf(self, index: int) -> None:
+        """After the step, move the KV entries of one of its leaves into the place of the draft token it replaces."""
 
 
 class AttentionBackend(Protocol):

@@ -18,6 +18,7 @@ from paceline.types.messages import (
     Fence,
     Finish,
     FinishReason,
+    Leaf,
     Resync,
     ResyncReason,
     SessionOpen,
@@ -139,6 +140,21 @@ def from_confidence(values: Sequence[float], tokens: Sequence[int], field: str) 
     if not all(0 <= value <= 1 for value in confidence):
         raise InvalidRequest(field, expected="numbers from 0 to 1", got=confidence)
     return confidence
+
+
+def to_leaves(leaves: Sequence[Leaf]) -> list[common_pb2.DraftLeaf]:
+    return [common_pb2.DraftLeaf(position=position, token=token, confidence=value) for position, token, value in leaves]
+
+
+def from_leaves(messages: Sequence[common_pb2.DraftLeaf], confidence: Sequence[float]) -> tuple[Leaf, ...]:
+    """Convert leaves, each of which must replace a token that has a confidence."""
+    if not messages:
+        return ()
+    leaves = tuple(Leaf(message.position, message.token, message.confidence) for message in messages)
+    for leaf in leaves:
+        require(leaf.position < len(confidence), "leaves.position", "that of a token with a confidence", leaf.position)
+        require(0 <= leaf.confidence <= 1, "leaves.confidence", "a number from 0 to 1", leaf.confidence)
+    return leaves
 
 
 def from_distributions(

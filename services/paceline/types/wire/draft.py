@@ -10,6 +10,7 @@ from paceline.types.wire.common import (
     from_confidence,
     from_distributions,
     from_fence,
+    from_leaves,
     from_resources,
     from_resync,
     from_timing,
@@ -19,6 +20,7 @@ from paceline.types.wire.common import (
     select,
     to_distributions,
     to_fence,
+    to_leaves,
     to_resync,
     to_timing,
     to_trace,
@@ -45,6 +47,7 @@ def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> d
     message.token_us = task.token_us
     message.row_us = task.row_us
     message.rows_us.extend(task.rows_us)
+    message.max_leaves = task.max_leaves
     if task.ahead_us or task.used_candidate:
         message.ahead_us = task.ahead_us
         message.used_candidate = task.used_candidate
@@ -70,6 +73,7 @@ def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
         trace=from_trace(message.trace),
         ahead_us=message.ahead_us,
         used_candidate=message.used_candidate,
+        max_leaves=message.max_leaves,
     )
 
 
@@ -94,6 +98,8 @@ def _to_proposal(proposal: Proposal, into: draft_pb2.DraftProposal) -> None:
     into.proposer_model_id = proposal.proposer_model_id
     into.tokens.extend(proposal.tokens)
     into.confidence.extend(proposal.confidence)
+    if proposal.leaves:
+        into.leaves.extend(to_leaves(proposal.leaves))
     if proposal.distributions:
         into.distributions.extend(to_distributions(proposal.distributions))
 
@@ -118,7 +124,8 @@ def _from_proposal(message: draft_pb2.DraftProposal) -> Proposal:
     tokens = tuple(message.tokens[:])
     confidence = from_confidence(message.confidence, tokens, "proposal.confidence")
     distributions = from_distributions(message.distributions, tokens)
-    return Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions)
+    leaves = from_leaves(message.leaves, confidence)
+    return Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions, leaves)
 
 
 def from_draft_description(message: draft_pb2.DraftDescription) -> DraftInfo:

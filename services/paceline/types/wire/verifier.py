@@ -14,6 +14,7 @@ from paceline.types.wire.common import (
     from_distributions,
     from_fence,
     from_finish,
+    from_leaves,
     from_logprobs,
     from_resources,
     from_resync,
@@ -26,6 +27,7 @@ from paceline.types.wire.common import (
     to_distributions,
     to_fence,
     to_finish,
+    to_leaves,
     to_logprobs,
     to_resync,
     to_timing,
@@ -38,7 +40,7 @@ from paceline.v1 import verifier_pb2
 _SOURCES = {int(source): source for source in TokenSource}
 _VERDICT_FIELDS = scalar_fields(verifier_pb2.Verdict)
 _MODEL_FIELDS = ("model_id", "fingerprint", "numerics_class", "vocab_size", "context_length", "tokenizer_fingerprint")
-_CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill")
+_CAPABILITY_FIELDS = ("engine", "identical_text", "drafts_in_prefill", "tree_drafts")
 _step_values = attrgetter(*StepReport.__match_args__)  # in constructor order
 
 
@@ -60,6 +62,8 @@ def to_verify_task(task: VerifyTask, into: verifier_pb2.VerifyTask | None = None
     message.features_later = task.features_later
     if task.trimmable:
         message.confidence.extend(proposal.confidence)
+        if proposal.leaves:
+            message.leaves.extend(to_leaves(proposal.leaves))
     if proposal.distributions:
         message.distributions.extend(to_distributions(proposal.distributions))
     if trace := to_trace(task.trace):
@@ -73,7 +77,8 @@ def from_verify_task(message: verifier_pb2.VerifyTask) -> VerifyTask:
     tokens = tuple(message.draft_tokens[:])
     distributions = from_distributions(message.distributions, tokens)
     confidence = from_confidence(message.confidence, tokens, "confidence")
-    proposal = Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions)
+    leaves = from_leaves(message.leaves, confidence)
+    proposal = Proposal(tokens, message.drafter, message.proposer_model_id, confidence, distributions, leaves)
     return VerifyTask(
         from_fence(message.fence),
         proposal,

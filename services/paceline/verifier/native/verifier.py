@@ -237,7 +237,7 @@ def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_si
     assert session.round is not None
     opening = session.ledger.opening
     start = session.num_computed_tokens
-    drafts = session.round.drafts[: allocation.num_scheduled_drafts]
+    drafts, leaves = session.round.likeliest(allocation.num_scheduled_drafts)
     engine_judges_drafts = opening.sampling.rejects or opening.sampling.relaxed_acceptance is not None
     # An out-of-vocabulary draft is never accepted, so any token can stand in for it.
     draft_ids = tuple(token if token < vocab_size else 0 for token in drafts)
@@ -245,7 +245,7 @@ def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_si
         session_id=session.session_id,
         start=start,
         tokens=tuple(session.ledger.tokens[start : start + allocation.num_scheduled_tokens]) + draft_ids,
-        samples=allocation.num_scheduled_drafts + 1 if allocation.is_sampled else 0,
+        samples=len(drafts) + 1 if allocation.is_sampled else 0,
         sampling=opening.sampling,
         prompt_len=opening.prompt_len,
         choice=opening.choice,
@@ -256,6 +256,7 @@ def _build_slice(session: VerifierSession, allocation: TokenAllocation, vocab_si
         scored=_prompt_logprob_targets(session, allocation.num_scheduled_tokens),
         prompt_logprobs=opening.sampling.prompt_logprobs or 0,
         drafts=session.drafts_to_judge(session.round)[: len(drafts)] if engine_judges_drafts else (),
+        leaves=leaves,
     )
 
 

@@ -19,6 +19,7 @@ class NativeAttention:
     def __init__(self, kernels: Kernels, batch: Batch, store: KVStore) -> None:
         assert batch.ragged is not None
         self._attend = kernels.attend
+        self._accept_leaf = kernels.accept_leaf
         self._batch = batch  # keeps alive the tensors that ``_step`` points into
         self.store = store
         ragged = batch.ragged
@@ -58,6 +59,13 @@ class NativeAttention:
         )  # fmt: skip
         self._run(layer, arguments, inputs)
         return out
+
+    def accept_leaf(self, index: int) -> None:
+        """Implements ``TreeAttention``."""
+        for layer, shape in enumerate(self.store.shapes):
+            arguments = layer_arguments(shape, shape.kv_heads, {})
+            bind_kv(arguments, self.store, layer)
+            self._accept_leaf(ctypes.addressof(arguments), self.step_address, index)
 
     def _run(self, layer: int, arguments: LayerArguments, inputs: InputArguments) -> None:
         bind_kv(arguments, self.store, layer)

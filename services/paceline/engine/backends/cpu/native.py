@@ -97,6 +97,7 @@ class DraftStepArguments(ctypes.Structure):
         ("sampled", ctypes.c_void_p), ("confidences", ctypes.c_void_p),
         ("states", ctypes.c_void_p), ("cos", ctypes.c_void_p), ("sin", ctypes.c_void_p),
         ("workspace", ctypes.c_void_p), ("logits", ctypes.c_void_p),
+        ("runners_up", ctypes.c_void_p), ("odds", ctypes.c_void_p),
     ]  # fmt: skip
 
 
@@ -137,6 +138,7 @@ class Kernels:
         self._sample = {key: _function(library, f"draw_{_NAMES[key]}", *[pointer] * 4, *[long] * 3) for key in _NAMES}
         self._matmul = _function(library, f"product_{name}", *[pointer] * 4, *[long] * 4)
         self.attend = _function(library, f"attend_{name}", pointer, pointer, pointer)
+        self.accept_leaf = _function(library, f"accept_leaf_{name}", pointer, pointer, long)
         self.layers = _function(library, f"layers_{name}", pointer, long, *[pointer] * 5, long)
         self.draft_step = _function(library, f"draft_step_{name}", pointer, pointer)
         self.draft_block = _function(library, f"draft_block_{name}", pointer, pointer, pointer)

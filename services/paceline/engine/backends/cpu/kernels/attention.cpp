@@ -104,6 +104,15 @@ template <class T> void write_tile(const Layer& l, const Step& s, const Inputs& 
     }
 }
 
+// Exchanges one head's K and V between two positions of a session.
+template <class T> void swap_positions(const Layer& l, const int64_t* pages, long a, long b, long head) {
+    T* keys_a = keys_of<T>(l, pages[a / PAGE], head) + a % PAGE * UNIT<T>;
+    T* keys_b = keys_of<T>(l, pages[b / PAGE], head) + b % PAGE * UNIT<T>;
+    for (long d = 0; d < l.key_dim * PAGE; d += UNIT<T> * PAGE) std::swap_ranges(keys_a + d, keys_a + d + UNIT<T>, keys_b + d);
+    T* values_a = values_of<T>(l, pages[a / PAGE], head) + a % PAGE * l.value_dim;
+    std::swap_ranges(values_a, values_a + l.value_dim, values_of<T>(l, pages[b / PAGE], head) + b % PAGE * l.value_dim);
+}
+
 // Overlaps the cache misses at the start of a decode tile: its rows, which other threads computed, the page that it
 // writes, and the first block that it reads.
 template <class T> void prefetch_tile(const Layer& l, const Step& s, const Inputs& in, const int64_t* tile, long head) {
@@ -358,6 +367,21 @@ template <class T> struct Tile {
     }
 };
 
+Step without_leaves(Step s) {
+    while (s.count && s.tiles[4 * s.count - 3] < 0) s.count--;
+    return s;
+}
+
+// A leaf occupies its position only while it attends, so it computes exactly what it would as the end of a chain.
+template <class T> void attend_leaf(const Layer& l, const Step& s, const Inputs& in, const int64_t* leaf, long head) {
+    const long row = leaf[0], spare = -leaf[1], position = leaf[2];
+    const int64_t* pages = s.pages + leaf[3];
+    write_row<T>(l, in, row, pages[spare / PAGE], spare % PAGE, head);
+    swap_positions<T>(l, pages, position, spare, head);
+    Tile<T>{l, in, row, 1, position, pages, head}.attend();
+    swap_positions<T>(l, pages, position, spare, head);
+}
+
 }  // namespace
 
 template <class T> void write_kv(Barrier& team, const Layer& l, const Step& s, const Inputs& in) {
@@ -367,7 +391,8 @@ template <class T> void write_kv(Barrier& team, const Layer& l, const Step& s, c
     team.wait();
 }
 
-template <class T> void attend(Barrier& team, const Layer& l, const Step& s, const Inputs& in) {
+template <class T> void attend(Barrier& team, const Layer& l, const Step& step, const Inputs& in) {
+    const Step s = without_leaves(step);
     const bool independent_tiles = one_tile_per_session(s);
     if (!independent_tiles) write_kv<T>(team, l, s, in);
 #pragma omp for schedule(dynamic) nowait
@@ -378,6 +403,11 @@ template <class T> void attend(Barrier& team, const Layer& l, const Step& s, con
         if (independent_tiles) write_tile<T>(l, s, in, tile, head);
         Tile<T>{l, in, tile[0], tile[1], tile[2], s.pages + tile[3], head}.attend();
     }
+    team.wait();
+    if (s.count == step.count) return;
+#pragma omp for schedule(static) nowait
+    for (long head = 0; head < l.kv_heads; head++)
+        for (long i = s.count; i < step.count; i++) attend_leaf<T>(l, s, in, s.tiles + 4 * i, head);
     team.wait();
 }
 
@@ -393,9 +423,18 @@ template <class T> void attend_on_team(const Layer& l, const Step& s, const Inpu
     run_on_team(s.threads, [&](Barrier& team) { attend<T>(team, l, s, in); });
 }
 
+template <class T> void accept_leaf(const Layer& l, const Step& s, long index) {
+    const int64_t* leaf = s.tiles + 4 * (without_leaves(s).count + index);
+    for (long head = 0; head < l.kv_heads; head++) swap_positions<T>(l, s.pages + leaf[3], leaf[2], -leaf[1], head);
+}
+
 }  // namespace
 
 extern "C" {
 void paceline_attend_float32(const Layer* l, const Step* s, const Inputs* in) { attend_on_team<float>(*l, *s, *in); }
 void paceline_attend_bfloat16(const Layer* l, const Step* s, const Inputs* in) { attend_on_team<bf16>(*l, *s, *in); }
+
+// Moves a leaf of a finished step to its position.
+void paceline_accept_leaf_float32(const Layer* l, const Step* s, long index) { accept_leaf<float>(*l, *s, index); }
+void paceline_accept_leaf_bfloat16(const Layer* l, const Step* s, long index) { accept_leaf<bf16>(*l, *s, index); }
 }

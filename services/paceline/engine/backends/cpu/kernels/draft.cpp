@@ -26,6 +26,8 @@ struct DraftStep {
     int64_t* sampled;                   // [sequences]
     double* confidences;                // [sequences]
     void *states, *cos, *sin, *workspace, *logits;
+    int64_t* runners_up;  // [sequences, RUNNERS_UP], or null
+    double* odds;         // of each runner-up
 };
 
 // The heads of a block drafter (DSpark, DFlash), whose Model scores a draft vocabulary.
@@ -61,8 +63,13 @@ template <class T> void draft_step(const Model& m, const DraftStep& s) {
         team.wait();
         matmul<T>(team, scratch, m.head, nullptr, logits, s.sequences, width, m.vocab);
 #pragma omp for schedule(static) nowait
-        for (long i = 0; i < s.sequences; i++)
-            s.sampled[i] = draw_draft(logits + i * m.vocab, m.vocab, s.noise_keys + 4 * i, s.options + 4 * i, s.confidences + i);
+        for (long i = 0; i < s.sequences; i++) {
+            const T* row = logits + i * m.vocab;
+            s.sampled[i] = draw_draft(row, m.vocab, s.noise_keys + 4 * i, s.options + 4 * i, s.confidences + i);
+            if (s.runners_up && s.sampled[i] >= 0)
+                runners_up(row, m.vocab, s.sampled[i], s.noise_keys + 4 * i, s.options + 4 * i,
+                           s.runners_up + RUNNERS_UP * i, s.odds + RUNNERS_UP * i);
+        }
     });
 }
 

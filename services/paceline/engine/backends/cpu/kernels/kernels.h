@@ -21,10 +21,11 @@ struct Layer {
 
 // The batch of one step. A tile is consecutive rows of one session: {first row, number of rows, first position, offset
 // of the session's page table in `pages`}. Page tables are padded with page 0 to whole attention blocks.
+// Leaves follow the tiles, as {row, minus the spare position for its keys and values, position, offset of the page table}.
 struct Step {
     const int64_t* tiles;
     const int64_t* pages;
-    long count;  // number of tiles
+    long count;  // number of tiles and leaves
     long threads;
 };
 
@@ -87,3 +88,8 @@ void rotary(const int64_t* positions, const float* frequencies, double scaling, 
 // Samples one draft token and, unless `confidence` is null, its confidence. noise_key, options: [4] each; see draw.cpp.
 template <class T>
 long draw_draft(const T* logits, long vocab, const int64_t* noise_key, const double* options, double* confidence);
+// The RUNNERS_UP tokens that came closest to `token`, best first, with their odds against it. Unused entries have odds 0.
+constexpr long RUNNERS_UP = 3;
+template <class T>
+void runners_up(const T* logits, long vocab, long token, const int64_t* noise_key, const double* options, int64_t* tokens,
+                double* odds);
