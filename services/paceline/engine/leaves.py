@@ -1,4 +1,4 @@
-"""Samples a step whose slices have leaves. Shared by all engines that verify tree drafts."""
+"""Sampling for tree drafts: if the target's token matches an alternative draft token (a leaf), sample one more."""
 
 from __future__ import annotations
 

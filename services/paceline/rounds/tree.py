@@ -25,7 +25,10 @@ class RankedTree(NamedTuple):
 
 
 def rank(confidence: Sequence[float], leaves: Sequence[Leaf]) -> RankedTree:
-    """A leaf never precedes the token that it replaces."""
+    """Sort a chain's tokens and its leaves by survival probability, highest first.
+
+    A leaf's confidence is capped at that of the draft token it replaces, so it never ranks above that token.
+    """
     survival = list(accumulate(confidence, mul, initial=1.0))
     nodes: list[tuple[float, Leaf | None]] = [(value, None) for value in survival[1:]]
     nodes += [(survival[leaf.position] * min(leaf.confidence, confidence[leaf.position]), leaf) for leaf in leaves]
