@@ -23,7 +23,7 @@ import psutil
 
 from paceline.runtime.command import EXIT_RETRY
 from paceline.runtime.ports import Reservation, host_of
-from paceline.runtime.process import ReadyLine, parse_address, parse_ready, parse_warning
+from paceline.runtime.process import ReadyLine, parse_address, parse_notice, parse_ready
 from paceline.types.errors import InvalidRequest, Unavailable
 
 POLL_S = 0.02
@@ -91,7 +91,7 @@ class ProcessSpec:
 
 
 Observer = Callable[[str, ChildState, str], None]
-"""Called with a child's name, its new state and an optional detail. While it is starting, the detail is a warning."""
+"""Called with a child's name, its new state and an optional detail. While starting, that is a warning or a note."""
 
 
 class Child:
@@ -228,7 +228,7 @@ class Child:
         return await self._launch()
 
     async def _await_ready(self, process: asyncio.subprocess.Process, log_offset: int) -> ReadyLine | None:
-        """Follow the log until the ready line, forwarding warnings. Return None if the child exits first."""
+        """Follow the log until the ready line, forwarding notices. Return None if the child exits first."""
         position = log_offset
         rest = b""
         while True:
@@ -248,8 +248,8 @@ class Child:
         if (address := parse_address(line)) is not None:
             self.address = address
             self._changed.set()
-        if (warning := parse_warning(line)) is not None:
-            self._observe(self.spec.name, ChildState.STARTING, warning)
+        if (notice := parse_notice(line)) is not None:
+            self._observe(self.spec.name, ChildState.STARTING, notice)
 
     def _failure(self, reason: str, log_offset: int, returncode: int | None) -> StartFailed:
         lines = (

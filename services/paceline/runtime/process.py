@@ -14,7 +14,8 @@ from dataclasses import asdict, dataclass
 
 READY_PREFIX = "PACELINE-READY "
 ADDRESS_PREFIX = "PACELINE-ADDRESS "
-WARNING = "warning: "  # marks log lines that the parent should show
+WARNING = "warning: "  # this and the next mark log lines that the parent should show
+NOTE = "note: "
 PARENT_POLL_S = 1.0
 _PR_SET_PDEATHSIG = 1
 
@@ -77,10 +78,12 @@ def parse_ready(line: str) -> ReadyLine | None:
         return None
 
 
-def parse_warning(line: str) -> str | None:
-    """Extract the warning from a worker's log line, which starts with its name; None for any other line."""
-    source, mark, message = line.partition(f": {WARNING}")
-    return message if mark and source.startswith("paceline ") else None
+def parse_notice(line: str) -> str | None:
+    """Extract a warning, or a note with its mark, from a log line that starts with a worker's name."""
+    source, _, message = line.partition(": ")
+    if not source.startswith("paceline ") or not message.startswith((WARNING, NOTE)):
+        return None
+    return message.removeprefix(WARNING)
 
 
 def _print(line: str) -> None:

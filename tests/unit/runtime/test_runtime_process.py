@@ -8,7 +8,7 @@ import sys
 
 import pytest
 from paceline.runtime.command import log_line
-from paceline.runtime.process import READY_PREFIX, WARNING, ReadyLine, announce, parse_ready, parse_warning
+from paceline.runtime.process import READY_PREFIX, WARNING, ReadyLine, announce, parse_notice, parse_ready
 
 from tests.waiting import FOREVER_S, until_exited
 
@@ -48,9 +48,10 @@ def test_any_other_line_is_none(line: str) -> None:
 
 def test_warning_lines_are_recognised_and_no_others(capsys: pytest.CaptureFixture[str]) -> None:
     log_line("verifier", f"{WARNING}no compiler: slow")
-    assert parse_warning(capsys.readouterr().err.rstrip()) == "no compiler: slow"
+    assert parse_notice(capsys.readouterr().err.rstrip()) == "no compiler: slow"
+    assert parse_notice("paceline verifier: note: packing weights: 40%") == "note: packing weights: 40%"
     others = ["", "warning: x", "python: warning: x", "paceline target: loading", READY.line()]
-    assert [parse_warning(line) for line in others] == [None] * len(others)
+    assert [parse_notice(line) for line in others] == [None] * len(others)
 
 
 CHILD = f"""
