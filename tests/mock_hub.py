@@ -17,6 +17,7 @@ _FILE = re.compile(r"/([^/]+/[^/]+)/(resolve)/([^/]+)/(.+)")
 @dataclass
 class Repository:
     gated: bool = False
+    gguf: dict | None = None  # what the hub reports about a GGUF file
     commits: dict = field(default_factory=dict)  # files by name, by commit
     branches: dict = field(default_factory=dict)
     claimed_sizes: dict = field(default_factory=dict)  # by file, in place of its real size
@@ -63,7 +64,7 @@ class _Handler(BaseHTTPRequestHandler):
             return self._send(200, json.dumps(listing).encode())
         siblings = [{"rfilename": name} for name in files]
         info = {"id": match[1], "sha": sha, "siblings": siblings, "cardData": {"license": "llama3.2"}}
-        return self._send(200, json.dumps(info).encode())
+        return self._send(200, json.dumps(info | {"gguf": repository.gguf}).encode())
 
     do_HEAD = do_GET  # noqa: N815
 

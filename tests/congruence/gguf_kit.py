@@ -39,6 +39,10 @@ def gguf_metadata(config: Any, architecture: str) -> dict[str, Any]:
         metadata["rope.scaling.original_context_length"] = rope["original_max_position_embeddings"]
     if architecture in ("gemma2", "gemma3", "phi3") and config.sliding_window:
         metadata["attention.sliding_window"] = config.sliding_window
+    if hasattr(config, "num_experts_per_tok"):
+        metadata |= {"expert_count": config.num_local_experts, "expert_used_count": config.num_experts_per_tok}
+    if architecture == "qwen3moe":
+        metadata["expert_feed_forward_length"] = config.moe_intermediate_size
     if architecture == "gemma2":
         caps = ("attn_logit_softcapping", "final_logit_softcapping")
         metadata |= {cap: float(getattr(config, cap)) for cap in caps}
@@ -53,6 +57,11 @@ def gguf_tensors(model: Any, architecture: str) -> Tensors:
     tensors: Tensors = {}
     for hf_name, tensor in model.state_dict().items():
         if hf_name == "lm_head.weight" and config.tie_word_embeddings:
+            continue
+        if ".experts." in hf_name:
+            parts = zip(("gate", "up"), tensor.chunk(2, 1), strict=True) if "gate_up" in hf_name else [("down", tensor)]
+            layer = hf_name.split(".")[2]
+            tensors |= {f"blk.{layer}.ffn_{kind}_exps.weight": part.contiguous().numpy() for kind, part in parts}
             continue
         gguf_name, data = names.get_name(hf_name, try_suffixes=(".weight", ".bias")), tensor.float().numpy()
         assert gguf_name is not None, hf_name
@@ -84,7 +93,7 @@ def write_gguf(
 
     Args:
         settings: metadata to add or override. A value of None omits the key.
-        change: modifies the tensors before they are written.
+        change: modifies the tensors before they are written. A quantised one is a pair of its bytes and its type.
         split: maximum number of tensors per file, or 0 for a single file.
     """
     writer = gguf.GGUFWriter(path, architecture, split_max_tensors=split)
@@ -104,7 +113,8 @@ def write_gguf(
     tensors = gguf_tensors(model, architecture)
     change(tensors)
     for key, data in tensors.items():
-        writer.add_tensor(key, data)
+        values, kind = data if isinstance(data, tuple) else (data, None)
+        writer.add_tensor(key, values, raw_dtype=kind)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()

@@ -11,7 +11,16 @@ import transformers
 from paceline.engine import architecture
 from paceline.types.errors import InvalidRequest
 
-from tests.congruence.engine_tiny import VOCAB, configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
+from tests.congruence.engine_tiny import (
+    COMMON,
+    VOCAB,
+    configs,
+    greedy_slice,
+    plan,
+    random_tokens,
+    tiny_engine,
+    tiny_model,
+)
 
 ARCHITECTURES = sorted(configs())
 
@@ -86,12 +95,12 @@ def test_greedy_output_matches_transformers_generate(arch: str, native: bool) ->
     ("config", "message"),
     [
         (
-            transformers.Qwen3MoeConfig(
+            transformers.OlmoeConfig(
                 vocab_size=VOCAB, hidden_size=32, num_hidden_layers=1, num_attention_heads=2, num_key_value_heads=2,
-                intermediate_size=32, moe_intermediate_size=16, num_experts=8, pad_token_id=0, eos_token_id=2,
+                intermediate_size=32, num_experts=8, pad_token_id=0, eos_token_id=2,
                 bos_token_id=1,
             ),
-            "Qwen3Moe",
+            "Olmoe",
         ),
         (
             transformers.BloomConfig(vocab_size=VOCAB, hidden_size=32, n_layer=2, n_head=2),
@@ -132,9 +141,7 @@ def test_supported_models_pass_the_check_without_weights(arch, tmp_path) -> None
 
 
 def test_only_the_layers_that_are_kept_are_checked(tmp_path) -> None:
-    config = configs()["deepseek"]
-    config.first_k_dense_replace = 1
-    config.save_pretrained(tmp_path)
+    transformers.Qwen2MoeConfig(**COMMON, num_experts=4, mlp_only_layers=[0]).save_pretrained(tmp_path)
     architecture.check(tmp_path, layers=1)
     with pytest.raises(InvalidRequest, match=r"layers\.1\."):
         architecture.check(tmp_path)

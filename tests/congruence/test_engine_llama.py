@@ -17,11 +17,16 @@ from paceline.engine.probe import ShapeProbe
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
 
-from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_model
+from tests.congruence.engine_tiny import COMMON, configs, greedy_slice, plan, random_tokens, tiny_model
 
+LLAMA3_ROPE = {
+    "rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0,
+    "original_max_position_embeddings": 256,
+}  # fmt: skip
 SHAPES = {
     **{name: configs()[name] for name in ("llama", "odd")},
     "tied": transformers.LlamaConfig(**{**configs()["llama"].to_diff_dict(), "tie_word_embeddings": True}),
+    "llama3": transformers.LlamaConfig(**COMMON, head_dim=64, rope_parameters={**LLAMA3_ROPE, "rope_theta": 5e5}),
 }
 
 
@@ -129,6 +134,21 @@ def test_the_legacy_config_format_is_equivalent(tmp_path: Path) -> None:
     older = {key: value for key, value in data.items() if key != "rope_parameters"}
     older |= {"rope_theta": data["rope_parameters"]["rope_theta"], "rope_scaling": None, "torch_dtype": "bfloat16"}
     assert llama.LlamaConfig.from_json(older) == llama.LlamaConfig.from_json(data) is not None
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"is_llama_config": True, "rope_interleaved": False, "transformers.js_config": {"dtype": "q4"}},  # SmolLM2
+        {"rope_parameters": None, "rope_theta": 5e5, "rope_scaling": LLAMA3_ROPE},  # Llama 3.1
+    ],
+)
+def test_published_configurations_need_no_transformers(settings: dict[str, Any], tmp_path: Path) -> None:
+    folder = save_model(SHAPES["llama3"], tmp_path)
+    data = json.loads((folder / "config.json").read_text()) | settings
+    (folder / "config.json").write_text(json.dumps({key: value for key, value in data.items() if value is not None}))
+    theirs = load_model(folder, dtype=torch.bfloat16)
+    assert torch.equal(load(folder).model.rotary_emb.inv_freq, theirs.model.rotary_emb.inv_freq)
 
 
 def test_an_lm_head_in_the_checkpoint_overrides_tied_embeddings(tmp_path: Path) -> None:

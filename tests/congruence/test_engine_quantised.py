@@ -10,18 +10,24 @@ import torch
 from paceline.config.common import EngineConfig
 from paceline.engine.backends.cpu import native
 from paceline.engine.backends.cpu.fused import FusedStack
-from paceline.engine.backends.cpu.linear import NativeLinear
+from paceline.engine.backends.cpu.linear import NativeLinear, check_quantised_matmul
 from paceline.engine.backends.cpu.native import Kernels
+from paceline.engine.backends.cpu.packing import PackedLayout
 from paceline.engine.fake.engine import fake_tokenizer_files
-from paceline.engine.layers.quantisation import quantise
+from paceline.engine.layers.block_formats import FORMATS
+from paceline.engine.layers.matrix import Matrix
+from paceline.engine.layers.quantisation import PER_OUTPUT_INT8, quantise, round_activations
 from paceline.engine.torch_engine import TorchEngine
+from paceline.types.errors import InvalidRequest
 from paceline_client import Speculation
 from torch import Tensor
 
 from bench.lib.small_cluster import small_cluster
+from tests.congruence.blocks_kit import random_blocks, stored
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine, tiny_model
 
 TOKENS = random_tokens(1, 90)
+QUANTISERS = {"int8": PER_OUTPUT_INT8, "w8a8": FORMATS["Q8_0"], "int4": FORMATS["Q4_1"]}
 
 
 def kernels_or_skip() -> Kernels:
@@ -35,30 +41,62 @@ def randn(*shape: int, seed: int = 0) -> Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed)).to(torch.bfloat16)
 
 
-@pytest.mark.parametrize("bits", [8, 4])
+@pytest.mark.parametrize("weight_format", QUANTISERS.values(), ids=QUANTISERS)
 @pytest.mark.parametrize(("outputs", "inputs"), [(70, 52), (32, 4), (1, 64), (301, 576), (96, 32)])
-def test_quantised_matmuls_are_correct_and_batch_invariant(bits: int, outputs: int, inputs: int) -> None:
+def test_quantised_matmuls_are_correct_and_batch_invariant(weight_format, outputs: int, inputs: int) -> None:
     kernels = kernels_or_skip()
-    weight, bias, rows = randn(outputs, inputs), randn(outputs, seed=1), randn(61, inputs, seed=2)
-    quantised = quantise(weight, bits)
-    linear = NativeLinear(quantised, bias, kernels=kernels)
+    weight, bias, rows = randn(outputs, inputs), randn(outputs, seed=1), randn(70, inputs, seed=2)
+    linear = NativeLinear(weight, bias, kernels=kernels, quantise_to=weight_format)
     out = linear(rows)
-    expected = rows.double() @ quantised.dequantised(torch.float32).double().T + bias.double()
+    rounded = rows if weight_format == PER_OUTPUT_INT8 else round_activations(rows, 32)
+    expected = rounded.double() @ quantise(weight, weight_format).dequantised(torch.float32).double().T + bias.double()
     torch.testing.assert_close(out.double(), expected, rtol=2**-8, atol=1e-5 * inputs)
-    for count in range(1, 61):
+    for count in range(1, 70):
         assert torch.equal(linear(rows[count:]), out[count:]), count
         assert torch.equal(linear(rows[:count]), out[:count]), count
-    residual = randn(61, outputs, seed=3)
+    residual = randn(70, outputs, seed=3)
     assert torch.equal(linear.forward_add(rows, residual), residual + out)
 
 
-@pytest.mark.parametrize("bits", [8, 4])
-def test_weight_packing_preserves_every_element(bits: int) -> None:
-    """One-hot input rows select individual weights."""
+@pytest.mark.parametrize("weight_format", QUANTISERS.values(), ids=QUANTISERS)
+def test_weight_packing_preserves_every_element(weight_format) -> None:
+    """One-hot input rows select individual weights, of a matrix that is packed in several chunks."""
+    weight = randn(8000, 72)
+    out = NativeLinear(weight, None, kernels=kernels_or_skip(), quantise_to=weight_format)(torch.eye(72).bfloat16())
+    expected = quantise(weight, weight_format).dequantised(torch.float32)
+    torch.testing.assert_close(out.T.float(), expected, rtol=2**-8, atol=1e-6)
+
+
+def test_a_layer_may_mix_formats() -> None:
     kernels = kernels_or_skip()
-    quantised = quantise(randn(45, 72), bits)
-    out = NativeLinear(quantised, None, kernels=kernels)(torch.eye(72).to(torch.bfloat16))
-    torch.testing.assert_close(out.T.float(), quantised.dequantised(torch.float32), rtol=2**-8, atol=1e-6)
+    parts = [
+        stored(name, random_blocks(name, 24, 256, seed), torch.bfloat16)
+        for seed, name in enumerate(("Q4_K", "Q4_K", "Q6_K"))
+    ]
+    parts.append(randn(40, 256))
+    bias, rows, residual = randn(112), randn(3, 256, seed=1), randn(3, 112, seed=2)
+    biases = bias.split([24, 24, 24, 40])
+    separate = [
+        NativeLinear(Matrix((part,)), own, kernels=kernels)(rows) for part, own in zip(parts, biases, strict=True)
+    ]
+    merged = NativeLinear(Matrix(tuple(parts)), bias, kernels=kernels)
+    assert torch.equal(merged.forward_add(rows, residual), torch.cat(separate, 1) + residual)
+
+
+@pytest.mark.parametrize("weight_format", QUANTISERS.values(), ids=QUANTISERS)
+def test_a_wrong_kernel_result_is_told_apart_from_quantisation_error(weight_format) -> None:
+    kernels, weight = kernels_or_skip(), randn(32, 256)
+    weight[:, ::32] = 1000  # the formats lose almost all other weights, which is no fault of the kernel
+    matrix, layout = (
+        Matrix((weight,), "q_proj"),
+        PackedLayout(32, 256, torch.bfloat16, weight_format, kernels.uses_bf16_dot),
+    )
+    packed = torch.empty(layout.num_bytes, dtype=torch.uint8)
+    layout.pack(matrix, packed)
+    check_quantised_matmul(kernels, matrix, layout, packed)
+    packed[128:192] ^= 0x55
+    with pytest.raises(InvalidRequest, match=r"kernel that agrees with torch for q_proj.*fault in Paceline"):
+        check_quantised_matmul(kernels, matrix, layout, packed)
 
 
 def prefill_logits(engine: TorchEngine) -> Tensor:
@@ -76,13 +114,13 @@ def test_the_torch_backend_runs_the_same_quantised_weights(arch: str, weights: s
     fallback = tiny_engine(configs()[arch], torch.bfloat16, weights=weights, native=False)
     baseline = prefill_logits(tiny_engine(configs()[arch], torch.bfloat16))
     cpu_logits, fallback_logits = prefill_logits(cpu), prefill_logits(fallback)
-    assert cpu.info.numerics["matmul"] == f"native {weights}"
+    assert cpu.info.numerics["matmul"] == ("native int8" if weights == "int8" else "native blocks 1")
     assert fallback.info.numerics["matmul"] in {"packed", "plain"}
     assert cpu.info.numerics["quantisation"] == fallback.info.numerics["quantisation"]
     assert cpu.info.numerics_class != fallback.info.numerics_class
     rounding_error = (cpu_logits - fallback_logits).std() / baseline.std()
     quantisation_error = (cpu_logits - baseline).std() / baseline.std()
-    assert rounding_error < (0.05 if weights == "w8a8" else 0.03)  # torch also rounds quantised activations to bfloat16
+    assert rounding_error < (0.03 if weights == "int8" else 0.05)  # torch does not quantise activations
     if weights == "int4":
         assert 0.03 < quantisation_error < 0.5  # shows that the quantised weights are really in use
 
@@ -95,7 +133,7 @@ def test_quantised_layers_run_as_a_fused_stack() -> None:
     assert type(stack) is FusedStack
     layer, head = stack._layers[0]._down_proj, engine._model.lm_head
     assert isinstance(layer, NativeLinear)
-    assert (layer.arguments.bits, head.arguments.bits) == (4, 8)
+    assert [list(FORMATS)[linear.arguments.block_format - 1] for linear in (layer, head)] == ["Q4_1", "Q8_0"]
     stacked = prefill_logits(engine)
     engine.prepared = replace(engine.prepared, fused_model=None)
     engine._model.model.layers = torch.nn.ModuleList(stack._layers)
@@ -110,7 +148,7 @@ def test_non_deterministic_mode_supports_quantised_weights() -> None:
     assert (deterministic - non_deterministic).std() < 0.03 * deterministic.std()
 
 
-@pytest.mark.parametrize(("verifier", "draft"), [("", "int4"), ("int8", ""), ("int8", "int4")])
+@pytest.mark.parametrize(("verifier", "draft"), [("", "int4"), ("int8", ""), ("w8a8", "int4")])
 async def test_quantising_the_draft_model_does_not_change_the_output(verifier: str, draft: str, tmp_path: Path) -> None:
     folder = tmp_path / "tiny-model"
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(folder)

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 import torch
 import transformers
-from paceline.engine.assembly import require_agreement
+from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.backends.cpu import native
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.loader import reference, resolver
+from paceline.engine.model_loading import compare
 from paceline.engine.prepare import TorchOptions
 from paceline.engine.torch_engine import TorchEngine
 from paceline.types.errors import InvalidRequest
@@ -42,12 +43,27 @@ def make_engine(model: Any, weights: str = "") -> TorchEngine:
     return TorchEngine(model, model_id="tiny", fingerprint="tiny", options=options)
 
 
-@pytest.mark.parametrize("weights", ["", "int4"])
 @pytest.mark.parametrize("family", sorted(FAMILIES))
-def test_engines_agree_with_transformers(family: str, weights: str) -> None:
-    model = tiny_model(FAMILIES[family], torch.bfloat16)
-    expected = reference.compute_logits(model)
-    require_agreement(make_engine(model, weights), expected, quantised=bool(weights))
+def test_engines_agree_with_transformers_and_quantisation_has_a_measured_cost(family: str) -> None:
+    expected = reference.compute(tiny_model(FAMILIES[family], torch.bfloat16))
+    engines = {name: make_engine(tiny_model(FAMILIES[family], torch.bfloat16), name) for name in ("", "w8a8", "int4")}
+    exact, fine, coarse = (compare(engine, expected, quantised=bool(name)) for name, engine in engines.items())
+    assert exact is None
+    assert 0 < 3 * fine.kl_divergence < coarse.kl_divergence < 0.2
+    assert fine.top_token_agreement > 0.8
+
+
+def test_the_divergence_is_that_of_the_full_distributions() -> None:
+    model = tiny_model(configs()["llama"], torch.float32)
+    expected = reference.compute(model)
+    with torch.no_grad():
+        logits = model(expected.tokens[None]).logits[0]
+    noisy = logits + 0.3 * torch.randn(logits.shape, generator=torch.Generator().manual_seed(0))
+    divergence = (logits.softmax(1) * (logits.log_softmax(1) - noisy.log_softmax(1))).sum(1).mean()
+    assert expected.quality(noisy).kl_divergence == pytest.approx(float(divergence), rel=0.05)
+    assert expected.quality(logits) == reference.Quality(0.0, 1.0, 64)
+    with pytest.raises(InvalidRequest, match="finite logits"):
+        expected.quality(logits * torch.inf)
 
 
 def _zeroed(model: Any) -> None:
@@ -62,16 +78,30 @@ def _flipped(model: Any) -> None:
     model.model.layers[0].self_attn.q_proj.weight.copy_(model.model.layers[0].self_attn.q_proj.weight.flip(0))
 
 
-@pytest.mark.parametrize(
-    ("change", "weights"), [(_zeroed, ""), (_randomised, ""), (_flipped, ""), (_randomised, "int4"), (_flipped, "int4")]
-)
-def test_one_wrong_tensor_is_detected(change: Callable[[Any], None], weights: str) -> None:
+@pytest.mark.parametrize("change", [_zeroed, _randomised, _flipped])
+def test_one_wrong_tensor_is_detected(change: Callable[[Any], None]) -> None:
     model = tiny_model(configs()["llama"], torch.bfloat16)
-    expected = reference.compute_logits(model)
+    expected = reference.compute(model)
     with torch.no_grad():
         change(model)
     with pytest.raises(InvalidRequest, match="expected the logits transformers computes"):
-        require_agreement(make_engine(model, weights), expected, quantised=bool(weights))
+        compare(make_engine(model), expected, quantised=False)
+
+
+@pytest.mark.parametrize("weights", ["", "int4"])
+def test_a_model_that_differs_from_its_reference_is_refused_even_if_quantised(weights, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv(native.KERNELS_ENV, "torch")
+    model, files = tiny_model(configs()["llama"], torch.bfloat16), []
+    for name in ("right", "wrong"):
+        model.save_pretrained(tmp_path / name)
+        reference.cached(tmp_path / name, dtype=torch.bfloat16, layers=None)
+        files += set((tmp_path / "home" / "references").iterdir()) - set(files)
+        with torch.no_grad():
+            _flipped(model)
+    files[0].replace(files[1])
+    with pytest.raises(InvalidRequest, match="expected the logits transformers computes"):
+        load_engine(EngineSpec(str(tmp_path / "wrong"), weights=weights, kv_tokens=64))
 
 
 def test_cached_reference_logits_avoid_importing_transformers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,7 +109,7 @@ def test_cached_reference_logits_avoid_importing_transformers(tmp_path: Path, mo
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(tmp_path)
     for name, content in fake_tokenizer_files().items():
         (tmp_path / name).write_bytes(content)
-    reference.cached_logits(tmp_path, dtype=torch.bfloat16, layers=1)
+    reference.cached(tmp_path, dtype=torch.bfloat16, layers=1)
     code = (
         "import sys\nfrom paceline.engine.assembly import EngineSpec, load_engine\n"
         "engine = load_engine(EngineSpec(sys.argv[1] + '@layers=1', kv_tokens=64)).engine\n"
@@ -96,12 +126,12 @@ def test_cached_reference_logits_avoid_importing_transformers(tmp_path: Path, mo
 def test_corrupt_reference_logits_are_recomputed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
     tiny_model(configs()["llama"], torch.bfloat16).save_pretrained(tmp_path)
-    expected = reference.cached_logits(tmp_path, dtype=torch.bfloat16, layers=None)
+    expected = reference.cached(tmp_path, dtype=torch.bfloat16, layers=None)
     (file,) = (tmp_path / "home" / "references").iterdir()
     original = file.read_bytes()
-    for content in (original, original[:-50], b"", b"not numpy's"):
+    for content in (original, original[:-50], b"", original[:-1] + bytes([original[-1] ^ 1])):
         file.write_bytes(content)
-        assert torch.equal(reference.cached_logits(tmp_path, dtype=torch.bfloat16, layers=None), expected)
+        assert torch.equal(reference.cached(tmp_path, dtype=torch.bfloat16, layers=None).logits, expected.logits)
         assert file.read_bytes() == original
 
 

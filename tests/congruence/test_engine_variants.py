@@ -14,13 +14,16 @@ from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import Kernels
 from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.engine.backends.cpu.variants import PORTABLE
-from paceline.engine.layers.quantisation import quantise, round_rows
+from paceline.engine.layers.block_formats import FORMATS
+from paceline.engine.layers.matrix import Matrix
+from paceline.engine.layers.quantisation import quantise, round_activations
 from paceline.engine.numerics import numerics_class
 from paceline.sampling.sampler import Row
 from paceline.types.errors import Unsupported
 from paceline.types.params import SamplingParams
 from torch import Tensor
 
+from tests.congruence.blocks_kit import gguf_values, random_blocks, stored
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_engine, variant_kernels
 
 CPU = torch.device("cpu")
@@ -52,53 +55,53 @@ def bitwise_equal(results: list[Tensor]) -> bool:
     return all(torch.equal(as_bytes(result), as_bytes(results[0])) for result in results[1:])
 
 
-@pytest.mark.parametrize("weights", [0, 8, 4])
+@pytest.mark.parametrize("weights", [None, "int8", "Q8_0", "Q4_1"])
 @pytest.mark.parametrize(("outputs", "inputs"), [(70, 52), (32, 4), (1, 64), (301, 576)])
-def test_matmuls(portable: list[Kernels], weights: int, outputs: int, inputs: int) -> None:
-    first = portable[0]
+def test_matmuls(portable: list[Kernels], weights: str | None, outputs: int, inputs: int) -> None:
+    first, weight_format = portable[0], FORMATS.get(weights, weights)
     weight, bias = randn(outputs, inputs, like=first), randn(outputs, like=first, seed=1)
-    stored = quantise(weight, weights) if weights else weight
-    linears = [NativeLinear(stored, bias, kernels=kernels) for kernels in portable]
+    effective = quantise(weight, weight_format).dequantised(torch.float32) if weights else weight
+    linears = [NativeLinear(weight, bias, kernels=kernels, quantise_to=weight_format) for kernels in portable]
     for rows in (1, 2, 3, 5, 6, 13, 64):
         activations, residual = randn(rows, inputs, like=first, seed=rows), randn(rows, outputs, like=first, seed=99)
         results = [linear.forward_add(activations, residual) for linear in linears]
         assert bitwise_equal(results), rows
-        effective = weight if isinstance(stored, Tensor) else stored.dequantised(torch.float32)
-        expected = activations.double() @ effective.double().T + bias.double() + residual.double()
+        rounded = round_activations(activations, 32) if weights in FORMATS else activations
+        expected = rounded.double() @ effective.double().T + bias.double() + residual.double()
         rtol, atol = (2**-7, 2e-2) if first.dtype == torch.bfloat16 else (1e-4, 1e-4)
         torch.testing.assert_close(results[0].double(), expected, rtol=rtol, atol=atol)
 
 
-@pytest.mark.parametrize("inputs", [4, 52, 576, 1536])
-def test_integer_matmuls_are_exact(portable: list[Kernels], inputs: int) -> None:
-    """Inputs are integers times a power of two, so only the result is rounded."""
-    generator = torch.Generator().manual_seed(inputs)
-    rows, weight = (torch.randint(-127, 128, (count, inputs), generator=generator).float() for count in (64, 70))
-    rows[:, 0] = weight[:, 0] = 127  # scales are powers of two
-    rows[1], weight[1] = -127, 127  # the largest possible sums
-    rows[1, 1::2], weight[2] = 127, -127
-    expected = (rows.double() @ weight.double().T).to(portable[0].dtype) / 2**5
-    rows, weight = rows.to(portable[0].dtype) / 2**3, weight / 2**2
-    for kernels in portable:
-        linear = NativeLinear(quantise(weight, 8), None, kernels=kernels, activation_bits=8)
-        for count in (1, 2, 3, 4, 5, 13, 64):
-            assert torch.equal(linear(rows[:count]), expected[:count]), (kernels.variant.name, count)
+@pytest.mark.parametrize("name", FORMATS)
+def test_gguf_blocks_are_multiplied_with_their_own_values_on_every_variant(portable: list[Kernels], name: str) -> None:
+    first = portable[0]
+    blocks, rows = random_blocks(name, 70, 512), randn(131, 512, like=first)
+    payload = slice(4, FORMATS[name].gguf_block_bytes - 2)
+    blocks[:2, payload] = 255
+    blocks[2:4, payload] = 128  # -128 in Q8_0
+    rows[0], rows[1] = 1, -1  # the largest integer sums
+    matrix = Matrix((stored(name, blocks, first.dtype),))
+    variants = [*portable, native.kernels(first.dtype, CPU)]  # the last uses VNNI, where the CPU has it
+    results = [NativeLinear(matrix, None, kernels=kernels)(rows) for kernels in variants]
+    assert bitwise_equal(results)
+    expected = round_activations(rows, FORMATS[name].group_size).double() @ gguf_values(name, blocks).double().T
+    torch.testing.assert_close(
+        results[0].double(), expected, rtol=2**-8 * (first.dtype.itemsize == 2) + 1e-5, atol=1e-4
+    )
 
 
-def test_activation_rounding_matches_torch(portable: list[Kernels]) -> None:
+def test_activation_rounding_handles_zeros_and_non_finite_values(portable: list[Kernels]) -> None:
     weight, rows = randn(70, 576, like=portable[0], spread=0.1), randn(9, 576, like=portable[0], seed=1)
+    rows[2, 40] = 3000  # an outlier must not erase the other groups
     rows[3] = 0
     rows[4] *= 1e-42 if rows.dtype == torch.float32 else 1e-39
     rows[5, 7], rows[6, 8] = math.nan, math.inf
-    stored = quantise(weight, 8)
-    results = [NativeLinear(stored, None, kernels=kernels, activation_bits=8)(rows) for kernels in portable]
-    assert bitwise_equal(results)
-    assert results[0][5].isnan().all()
-    assert results[0][6].isnan().all()
-    finite = [0, 1, 2, 3, 7, 8]
-    expected = round_rows(rows.float())[finite].double() @ stored.dequantised(torch.float32).double().T
-    rtol, atol = (2**-8, 1e-3) if rows.dtype == torch.bfloat16 else (1e-5, 1e-5)
-    torch.testing.assert_close(results[0][finite].double(), expected, rtol=rtol, atol=atol)
+    weight[:, 32:64] = 0
+    results = [NativeLinear(weight, None, kernels=kernels, quantise_to=FORMATS["Q8_0"])(rows) for kernels in portable]
+    assert results[0][5:7].isnan().all()
+    finite = [0, 1, 2, 3, 4, 7, 8]
+    assert bitwise_equal([result[finite] for result in results])
+    torch.testing.assert_close(results[0][finite].double(), rows[finite].double() @ weight.double().T, rtol=0, atol=0.1)
 
 
 @pytest.mark.parametrize("spread", [1e-41, 1e-20, 1.0, 30.0, 1e30])

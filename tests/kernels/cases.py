@@ -16,22 +16,25 @@ from paceline.engine.backends.cpu.native import (
     LinearArguments,
     StepArguments,
 )
-from paceline.engine.backends.cpu.packing import pack
+from paceline.engine.backends.cpu.packing import PackedLayout
 from paceline.engine.kv_cache.store import LayerShape
-from paceline.engine.layers.quantisation import quantise
+from paceline.engine.layers.block_formats import FORMATS
+from paceline.engine.layers.matrix import Matrix
+from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
 from torch import Tensor
 
+from tests.congruence.blocks_kit import random_blocks, stored
 from tests.kernels.calls import Case, Location
 
 PAGE = 16  # positions
-UNQUANTISED, INT8, INT4, W8A8 = (0, 0), (8, 0), (4, 0), (8, 8)  # (weight bits, activation bits); 0 is unquantised
+UNQUANTISED, INT8 = None, PER_OUTPUT_INT8
 EPS = 1e-5
 THREADS = 2
 _NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16"}
 
 
 def all_cases() -> list[Case]:
-    made = (matmuls, rows, rotations, layers, windows, injections, draws)
+    made = (matmuls, block_matmuls, rows, rotations, layers, windows, injections, draws)
     return [make(dtype) for dtype in _NAMES for make in made]
 
 
@@ -43,20 +46,43 @@ def noise(*shape: int, dtype: torch.dtype, seed: int, spread: float = 1.0) -> Te
 
 
 def matmuls(dtype: torch.dtype) -> Case:
-    """Matmul in every weight format, with row counts that reach every code path."""
+    """Matmul with floating-point and per-output int8 weights, with row counts that reach every code path."""
     case = Case(f"products {_NAMES[dtype]}")
     outputs, inputs = 37, 36
     bias = case.given(noise(outputs, dtype=dtype, seed=1))
     x = noise(13, inputs, dtype=dtype, seed=2)
     residual = noise(13, outputs, dtype=dtype, seed=3)
     x_at, residual_at = case.given(x), case.given(residual)
-    for kind in (UNQUANTISED, INT8, INT4, W8A8):
+    for kind in (UNQUANTISED, INT8):
         linear = _linear(case, noise(outputs, inputs, dtype=dtype, seed=4, spread=0.3), kind, bias)
         for count in (1, 3, 6, 13):
             added = residual_at if count % 2 else None
             out = case.made(count * outputs * dtype.itemsize)
             at = case.structure(linear)
             case.call(_name("product", dtype), x_at, at, added, out, count, inputs, outputs, THREADS)
+    return case
+
+
+def block_matmuls(dtype: torch.dtype) -> Case:
+    """Matmul in every block format, as one layer whose parts are chained, and with weights that we quantise."""
+    case = Case(f"block products {_NAMES[dtype]}")
+    outputs, inputs, count = 19, 256, 5
+    x = case.given(noise(count, inputs, dtype=dtype, seed=1))
+    following = None
+    for name in FORMATS:
+        part = _linear(
+            case, stored(name, random_blocks(name, outputs, inputs, spread=0.5 / 3), dtype), FORMATS[name], None
+        )
+        part.next = following and following.address
+        following = case.structure(part)
+    width = outputs * len(FORMATS)
+    out = case.made(count * width * dtype.itemsize)
+    case.call(_name("product", dtype), x, following, None, out, count, inputs, width, THREADS)
+    for name in ("Q8_0", "Q4_1"):
+        linear = case.structure(_linear(case, noise(37, 36, dtype=dtype, seed=2, spread=0.3), FORMATS[name], None))
+        case.call(
+            _name("product", dtype), x, linear, None, case.made(count * 37 * dtype.itemsize), count, 36, 37, THREADS
+        )
     return case
 
 
@@ -102,7 +128,7 @@ def layers(dtype: torch.dtype) -> Case:
     pages = _pages(case, dtype, 5, layers=2, kv_heads=kv_heads, dim=dim)
     queries, keys = heads * dim, kv_heads * dim
     decoders = []
-    for layer, kinds in enumerate(((UNQUANTISED, UNQUANTISED, INT8, UNQUANTISED), (INT4, W8A8, UNQUANTISED, INT4))):
+    for layer, kinds in enumerate(((UNQUANTISED, UNQUANTISED, INT8, UNQUANTISED), (INT8, INT8, UNQUANTISED, INT8))):
         shapes = ((queries + 2 * keys, width), (width, queries), (2 * inner, width), (width, inner))
         linears = [
             _linear(case, noise(*shape, dtype=dtype, seed=10 * layer + index, spread=0.3), kind, None)
@@ -183,14 +209,11 @@ def _name(function: str, dtype: torch.dtype) -> str:
     return f"paceline_{function}_{_NAMES[dtype]}"
 
 
-def _linear(case: Case, weight: Tensor, kind: tuple[int, int], bias: Location | None) -> LinearArguments:
-    bits, rounds = kind
-    packed = pack(quantise(weight, bits) if bits else weight, pairs=False, activation_bits=rounds)
-    out = packed.arguments(None)
-    out.weights = case.given(packed.weights).address
-    out.scales = None if packed.scales is None else case.given(packed.scales).address
-    out.bias = None if bias is None else bias.address
-    return out
+def _linear(case: Case, weight, weight_format, bias: Location | None) -> LinearArguments:
+    layout = PackedLayout(*weight.shape, weight.dtype, weight_format)
+    packed = torch.empty(layout.num_bytes, dtype=torch.uint8)
+    layout.pack(Matrix((weight,)), packed)
+    return layout.arguments(case.given(packed).address, bias and bias.address)
 
 
 def _step(case: Case, *, tiles: list[tuple[int, int, int, int]], pages: list[int]) -> Location:

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
-from paceline.engine.backends.cpu.variants import NUMERICS_REVISIONS, PORTABLE, SOURCES, Variant
+from paceline.engine.backends.cpu.variants import BLOCK_MATMUL_REVISION, NUMERICS_REVISIONS, PORTABLE, SOURCES, Variant
 from paceline.types.errors import Unavailable
 
 from tests.kernels import driving
@@ -51,9 +51,16 @@ def test_every_function_of_the_kernels_is_recorded() -> None:
     assert {name for name in declared if "_draft_" not in name and "_accept_leaf_" not in name} == called
 
 
-def test_new_recorded_results_need_a_new_numerics_revision() -> None:
-    recordings = {"14e5dc8ecbf6e07e": "1c270cb643c4802d"}  # add a pair; never change one
-    assert hashlib.sha256(driving.RECORDED.read_bytes()).hexdigest()[:16] == recordings[NUMERICS_REVISIONS[PORTABLE]]
+@runs_here
+def test_new_results_need_a_new_numerics_revision() -> None:
+    pinned = {"14e5dc8ecbf6e07e": "17cfdd1f3affcf72", "1": "9024384a0f1c2ba9"}  # add a pair; never change one
+    results = {NUMERICS_REVISIONS[PORTABLE]: b"", BLOCK_MATMUL_REVISION: b""}
+    for case in run(HERE[-1]):
+        revision = BLOCK_MATMUL_REVISION if case.name.startswith("block ") else NUMERICS_REVISIONS[PORTABLE]
+        results[revision] += b"".join(buffer.after for buffer in case.buffers if buffer.checked)
+    assert {
+        revision: hashlib.sha256(data).hexdigest()[:16] for revision, data in results.items()
+    }.items() <= pinned.items()
 
 
 @runs_here

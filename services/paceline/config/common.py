@@ -10,6 +10,7 @@ from paceline.config.base import StrictConfig
 
 WEIGHTS = ("int8", "int4", "w8a8")
 """Supported weight quantisation schemes."""
+WEIGHT_CACHE_BYTES = 64 << 30
 
 
 class Telemetry(StrictConfig):
@@ -52,9 +53,15 @@ class EngineConfig(StrictConfig):
     dtype: str = Field("bfloat16", pattern="^(float32|bfloat16|float16)$")
     """Data type of activations, the KV cache and unquantised weights."""
     weights: str = Field("", pattern=f"^({'|'.join(WEIGHTS)})?$")
-    """Quantise linear layers at load time: int8 and int4 are weight-only, w8a8 also quantises activations to int8. The
-    result counts as a different model and gets its own name. It saves memory and time only on a CPU; on a GPU use the
-    vLLM engine's `--quantization`."""
+    """Quantise linear layers at load time: int8 is weight-only; w8a8 and int4 also round activations to int8, in
+    groups of 32. The result counts as a different model and gets its own name. It saves memory and time only on a CPU;
+    on a GPU use the vLLM engine's `--quantization`."""
+    weight_cache_bytes: int = Field(WEIGHT_CACHE_BYTES, ge=0)
+    """Disk space for packed weights in `$PACELINE_HOME/packed`, which make later starts on a CPU fast. The least
+    recently used models are evicted. 0 disables the cache."""
+    context_length: int | None = Field(None, ge=16)
+    """Maximum tokens in a prompt and its response. By default the model's maximum, or the original context of a
+    LongRoPE model (Phi), beyond which all requests use its long-context frequencies."""
     device: str = "cpu"
     """cpu, cuda or cuda:N. On a GPU the native engine is a slow reference implementation."""
     threads: int | None = Field(None, ge=1, le=512)

@@ -67,6 +67,7 @@ class VllmConfig(StrictConfig):
 # The native engine's settings that vLLM cannot honour, with their replacements.
 _NATIVE_ONLY = {
     "weights": "--quantization",
+    "context_length": "--max-model-len",
     "kv_tokens": "--kv-cache-memory-bytes",
     "kv_memory_fraction": "--gpu-memory-utilization",
 }

@@ -15,7 +15,7 @@ import torch
 
 from paceline.engine import probe
 from paceline.engine.layers import attention
-from paceline.engine.layers.linear import require_linear_weights
+from paceline.engine.layers.experts import fused_experts
 from paceline.engine.loader import resolver
 from paceline.engine.loader.hugging_face import load_config, truncate
 from paceline.engine.loader.model_files import CONFIG, read_json
@@ -36,7 +36,8 @@ def check(folder: Path, layers: int | None = None) -> None:
     if config.get_text_config().num_hidden_layers <= _MAX_LAYERS:
         with as_invalid_request(folder):
             model = meta_model(config).eval()
-        require_linear_weights(model)
+        fused_experts(model)
+        probe.require_linear_weights(model)
         _check_attention(model)
 
 

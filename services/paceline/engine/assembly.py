@@ -2,34 +2,27 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor
 
+from paceline.config.common import WEIGHT_CACHE_BYTES
 from paceline.engine.fake import engine as fake
 from paceline.engine.interface import Engine
 from paceline.engine.kv_cache.capacity import MAX_TOKENS, KvBudget, format_bytes
 from paceline.engine.kv_cache.host_memory import available_bytes, release_free_memory
 from paceline.engine.layers.projection import Projector
 from paceline.engine.layers.quantisation import scheme_of
-from paceline.engine.loader import reference, resolver
+from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
-from paceline.engine.loader.hugging_face import load_model
-from paceline.engine.loader.identity import fingerprint
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.engine.loader.weights import as_invalid_request
-from paceline.engine.models import llama
-from paceline.runtime.process import WARNING
+from paceline.runtime.process import NOTE, WARNING
 from paceline.types.errors import InvalidRequest, Unsupported
 
-if TYPE_CHECKING:
-    from paceline.engine.torch_engine import TorchEngine
-
 _DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
+_NOTICEABLE_DIVERGENCE = 0.1  # ten times what 8 bits usually cost
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +42,8 @@ class EngineSpec:
     kv_memory_fraction: float | None = None  # this and the next two: see KvBudget
     kv_max_bytes: int | None = None
     host_reserved_bytes: int = 0
+    context_length: int | None = None  # None is the model's own
+    weight_cache_bytes: int = WEIGHT_CACHE_BYTES
     preferred_weights: str = ""  # used if ``weights`` is empty and the model tolerates it; the model id stays the same
 
 
@@ -99,51 +94,52 @@ def _fetch(spec: EngineSpec, report: resolver.Progress) -> resolver.LocalModel:
 def _load_preferred(
     spec: EngineSpec, local: resolver.LocalModel, report: resolver.Progress, projectors: Sequence[Projector]
 ) -> Engine:
-    if spec.preferred_weights and not spec.weights:
+    if spec.preferred_weights and not spec.weights and not local.is_block_quantised:
         quantised = replace(spec, weights=spec.preferred_weights, model_id=spec.model_id or local.model_id)
         try:
-            return _load_torch(quantised, local, report, projectors)
+            return _load_torch(quantised, local, report, projectors, max_divergence=_NOTICEABLE_DIVERGENCE)
         except InvalidRequest as error:
             report(f"loading again without {spec.preferred_weights} weights: {error}")
     return _load_torch(spec, local, report, projectors)
 
 
 def _load_torch(
-    spec: EngineSpec, local: resolver.LocalModel, report: resolver.Progress, projectors: Sequence[Projector]
+    spec: EngineSpec,
+    local: resolver.LocalModel,
+    report: resolver.Progress,
+    projectors: Sequence[Projector],
+    max_divergence: float = math.inf,
 ) -> Engine:
     # Slow imports that a fake engine does not need.
+    from paceline.engine.model_loading import ModelLoader  # noqa: PLC0415
     from paceline.engine.prepare import TorchOptions  # noqa: PLC0415
-    from paceline.engine.torch_engine import TorchEngine  # noqa: PLC0415
 
     if spec.threads:
         torch.set_num_threads(spec.threads)
     if spec.dtype not in _DTYPES:
         raise InvalidRequest("dtype", expected=" or ".join(_DTYPES), got=spec.dtype)
-    scheme = scheme_of(spec.weights)
-    suffix = "" if scheme is None else f"@{scheme.name}"
     for warning in _device_warnings(spec):  # before loading, which may run out of memory
         report(f"{WARNING}{warning}")
-    model_fingerprint = fingerprint(local.folder, local.layers, scheme)
-    model, expected = _load(local.folder, dtype=_DTYPES[spec.dtype], layers=local.layers)
-    report("checking batch invariance")
-    engine = TorchEngine(
-        model,
-        model_id=spec.model_id or local.model_id + suffix,
-        fingerprint=model_fingerprint,
-        options=TorchOptions(
-            kv_tokens=spec.kv_tokens or KvBudget(spec.kv_memory_fraction, spec.kv_max_bytes, spec.host_reserved_bytes),
-            row_tile=spec.row_tile,
-            device=spec.device,
-            deterministic=spec.deterministic,
-            weights=spec.weights,
-            numerics=spec.numerics,
-        ),
-        projectors=projectors,
+    options = TorchOptions(
+        kv_tokens=spec.kv_tokens or KvBudget(spec.kv_memory_fraction, spec.kv_max_bytes, spec.host_reserved_bytes),
+        row_tile=spec.row_tile,
+        device=spec.device,
+        deterministic=spec.deterministic,
+        weights=spec.weights,
+        numerics=spec.numerics,
+        context_length=spec.context_length,
     )
+    model_id = spec.model_id or local.model_id + (f"@{spec.weights}" if spec.weights else "")
+    loader = ModelLoader(local, model_id, _DTYPES[spec.dtype], options, spec.weight_cache_bytes, report)
+    engine, quality = loader.load(projectors)
     report(str(engine.prepared))
     if fallback := engine.prepared.choice.warning:
         report(f"{WARNING}{fallback}")
-    require_agreement(engine, expected, quantised=scheme is not None)
+    if quality is not None:
+        if quality.kl_divergence > max_divergence:
+            raise InvalidRequest("weights", expected=f"a KL divergence up to {max_divergence}", got=str(quality))
+        cause = f"{spec.weights} quantisation" if spec.weights else "int8 activations"
+        report(f"{NOTE}quality with {cause}, against the weights as stored: {quality}")
     curve = ", ".join(f"{rows} rows {1e3 * seconds:.0f} ms" for rows, seconds in engine.cost_curve())
     release_free_memory()
     info = engine.info
@@ -168,21 +164,3 @@ def _device_warnings(spec: EngineSpec) -> Iterator[str]:
             f"weights={spec.weights} saves no memory or time on {spec.device}: the weights are rounded but stay in "
             f"{spec.dtype}; leave it unset, or give a verifier --engine vllm and vLLM's --quantization"
         )
-
-
-def require_agreement(engine: TorchEngine, expected: Tensor, *, quantised: bool) -> None:
-    """Raise InvalidRequest unless the engine reproduces the reference logits."""
-    tokens = reference.prompt(engine.info.vocab_size)
-    scratch = engine.scratch(len(tokens))
-    reference.check_logits(engine.forward(scratch.prefill_plan(tokens), scratch), expected, quantised=quantised)
-
-
-def _load(folder: Path, *, dtype: torch.dtype, layers: int | None) -> tuple[Any, Tensor]:
-    """Return the model and its reference logits."""
-    config = llama.config_of(folder)
-    if config is None:
-        model = load_model(folder, dtype=dtype, layers=layers)
-        with as_invalid_request(folder):
-            return model, reference.compute_logits(model)
-    expected = reference.cached_logits(folder, dtype=dtype, layers=layers)  # first, as it may load another copy
-    return llama.load(folder, config, dtype=dtype, layers=layers), expected

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import math
+import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from paceline.engine import probe
 from paceline.engine.backends.interface import FusedModel
@@ -14,12 +18,26 @@ from paceline.engine.batch import KV_BLOCK, Layout
 from paceline.engine.kv_cache.capacity import KvBudget
 from paceline.engine.kv_cache.store import LayerShape
 from paceline.engine.layers import attention
-from paceline.engine.layers.linear import ROW_TILE, LinearOptions, Linears, inputs_divisible, replace_linears
+from paceline.engine.layers.experts import pack_experts, split_experts
+from paceline.engine.layers.linear import (
+    ROW_TILE,
+    Linear,
+    LinearOptions,
+    Linears,
+    MakeLinear,
+    PackedCache,
+    inputs_divisible,
+    replace_linears,
+    weight_matrices,
+)
+from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.quantisation import scheme_of
+from paceline.runtime.process import NOTE
 from paceline.types.errors import Unsupported
 
 _MAX_VECTOR_WIDTH = 64  # elements per iteration of torch's vectorised loops; a tensor's tail takes another code path
 _MAX_GATHER_BYTES = 48 << 20  # bounds the float32 copies of K and V that torch attention holds at once
+_PROGRESS_INTERVAL_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +49,20 @@ class TorchOptions:
     deterministic: bool = True  # False allows matmuls that are not batch-invariant
     weights: str = ""  # int8, int4 or w8a8; empty for no quantisation
     numerics: str = "auto"  # or portable or native
+    context_length: int | None = None  # None is the model's own; see ``models.context``
+
+
+@dataclass(frozen=True, slots=True)
+class WarmStart:
+    """What an earlier load of the same model, with the same options and backend, has left."""
+
+    weights: PackedCache | None = None
+    trace: probe.ModelTrace | None = None
+    checked_class: str = ""  # a numerics class that passed the batch-invariance check
+    cost_curve: tuple[tuple[int, float], ...] = ()  # if measured with as many threads; it is corrected while serving
+
+
+COLD_START = WarmStart()
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +74,7 @@ class Prepared:
     quantisation: str
     num_fused_layers: int
     fused_model: FusedModel | None
+    trace: probe.ModelTrace  # without its tensors
 
     @property
     def portable(self) -> bool:
@@ -67,7 +100,7 @@ class Prepared:
 
 
 @torch.inference_mode()
-def prepare(model: Any, options: TorchOptions) -> Prepared:
+def prepare(model: Any, options: TorchOptions, warm: WarmStart, progress: Callable[[str], None]) -> Prepared:
     """Select a backend for ``model``, and modify the model in place.
 
     Raises:
@@ -77,7 +110,9 @@ def prepare(model: Any, options: TorchOptions) -> Prepared:
     device, scheme = torch.device(options.device), scheme_of(options.weights)
     attention.register()
     model.set_attn_implementation(attention.NAME)
-    trace = probe.trace_model(model, device)
+    split_experts(model)
+    trace = warm.trace or probe.trace_model(model, device)
+    probe.require_linear_weights(model)
     key_dims = [shape.key_dim for shape in trace.shapes]
     choice = select_backend(model.dtype, device, options.numerics, head_dim=max(key_dims))
     backend = choice.backend
@@ -85,16 +120,29 @@ def prepare(model: Any, options: TorchOptions) -> Prepared:
     # has to be a multiple of a fixed tile.
     aligned = inputs_divisible(model, _MAX_VECTOR_WIDTH) and all(dim % _MAX_VECTOR_WIDTH == 0 for dim in key_dims)
     min_row_tile = options.row_tile or (1 if aligned else ROW_TILE)
-    linears = backend.linears(model, LinearOptions(options.row_tile, min_row_tile, options.deterministic, scheme))
+    linears = backend.linears(
+        model, LinearOptions(options.row_tile, min_row_tile, options.deterministic, scheme, warm.weights)
+    )
+    linears = _with_progress(linears, model, progress)
     block_bytes = KV_BLOCK * max(shape.width for shape in trace.shapes) * torch.float32.itemsize
     max_blocks = max(1, _MAX_GATHER_BYTES // block_bytes)
     layout = Layout(linears.row_tile, options.query_tile, max_blocks, device, ragged=backend.ragged)
     num_fused_layers = backend.fuse_layers(model, trace, linears, layout)
+    pack_experts(model, linears, backend.swiglu)
     replace_linears(model, linears)
     fused_model = backend.fuse_model(model, trace, layout)
     if fused_model is not None:
         layout = replace(layout, row_tile=options.row_tile or 1)
-    prepared = Prepared(choice, trace.shapes, layout, linears, str(scheme or "none"), num_fused_layers, fused_model)
+    prepared = Prepared(
+        choice,
+        trace.shapes,
+        layout,
+        linears,
+        str(scheme or "none"),
+        num_fused_layers,
+        fused_model,
+        replace(trace, layers={}),
+    )
     if options.numerics == "portable" and not prepared.portable:
         raise Unsupported(
             "numerics",
@@ -102,3 +150,23 @@ def prepare(model: Any, options: TorchOptions) -> Prepared:
             hint="portable numerics need a Llama-shaped model in deterministic mode; use numerics=auto",
         )
     return prepared
+
+
+def _with_progress(linears: Linears, model: Any, progress: Callable[[str], None]) -> Linears:
+    """Report the share of the model's weights that has been packed, every few seconds."""
+    total = sum(math.prod(weight.shape) for weight in weight_matrices(model))
+    done, reported_at = 0, time.monotonic()
+
+    def counting(make: MakeLinear) -> MakeLinear:
+        def make_and_count(matrix: Matrix, bias: Tensor | None) -> Linear:
+            nonlocal done, reported_at
+            linear = make(matrix, bias)
+            done += math.prod(matrix.shape)
+            if time.monotonic() - reported_at >= _PROGRESS_INTERVAL_S:
+                reported_at = time.monotonic()
+                progress(f"{NOTE}packing weights: {min(1, done / total):.0%}")
+            return linear
+
+        return make_and_count
+
+    return replace(linears, make_layer=counting(linears.make_layer), make_head=counting(linears.make_head))

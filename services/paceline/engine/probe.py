@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -14,9 +14,10 @@ from torch.nn import functional
 
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
-from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore, LayerShape
 from paceline.engine.layers.attention import use_attention
+from paceline.engine.layers.experts import EXPERTS, ROUTERS
+from paceline.engine.layers.linear import linear_weights
 from paceline.engine.loader.weights import as_invalid_request
 from paceline.engine.models.taps import decoder_layers
 from paceline.types.errors import InvalidRequest, Unsupported
@@ -30,7 +31,7 @@ Forward = Callable[[StepPlan, BlockTable, KVStore], Tensor]
 
 _COST_ROWS = 8  # per session in a timed step
 _COST_HISTORY = 120  # together with the rows, a whole index of pages
-_NOISE_TOKENS = 768  # scratch noise repeats with this period
+_NOISE_ELEMENTS = 1_000_003  # scratch noise repeats with this period, a prime, so that no two pages are equal
 _SHORT_HISTORY = 300
 _SPARE_TOKENS = 128  # for the neighbouring session and for partly filled pages
 LONG_SPAN = 2048  # torch's CUDA reductions switch kernels, and so their order of summation, beyond this length
@@ -107,6 +108,23 @@ class ModelTrace:
     shapes: list[LayerShape]
     attention_options: dict[int, dict[str, Any]]
     layers: dict[int, LayerTrace]  # omits layers that are not called as Llama's are
+    verdicts: dict[str, bool] = field(default_factory=dict)
+
+    def verify(self, name: str, check: Callable[[], bool]) -> bool:
+        """Run a check, unless its verdict is known."""
+        if name not in self.verdicts:
+            self.verdicts[name] = check()
+        return self.verdicts[name]
+
+    def to_json(self) -> dict[str, Any]:
+        """Omits the recorded tensors, which only checks without a verdict need."""
+        layers = [(astuple(shape), self.attention_options[index]) for index, shape in enumerate(self.shapes)]
+        return {"layers": layers, "verdicts": self.verdicts}
+
+    @classmethod
+    def from_json(cls, data: dict[str, Any]) -> Self:
+        shapes, options = zip(*data["layers"], strict=True)
+        return cls([LayerShape(*shape) for shape in shapes], dict(enumerate(options)), {}, data["verdicts"])
 
 
 def trace_model(model: Any, device: torch.device) -> ModelTrace:
@@ -134,14 +152,12 @@ def trace_model(model: Any, device: torch.device) -> ModelTrace:
 def check_config(config: Any) -> None:
     """Refuse configurations that the engine would compute differently from transformers.
 
-    This includes RoPE that rescales with the longest sequence in the batch, which is not batch-invariant.
+    This includes dynamic RoPE, which rescales with the longest sequence in the batch. For LongRoPE, see ``context``.
     """
     rope = getattr(config, "rope_parameters", None) or {}
     for entry in (rope, *(value for value in rope.values() if isinstance(value, dict))):
-        if entry.get("rope_type") in {"dynamic", "longrope"}:
-            raise Unsupported(
-                "model.rope_type", got=entry["rope_type"], hint="use a model whose rotary embedding is fixed"
-            )
+        if entry.get("rope_type") == "dynamic" or (entry is not rope and entry.get("rope_type") == "longrope"):
+            raise Unsupported("model.rope_type", got=entry["rope_type"], hint="its frequencies depend on the batch")
     if getattr(config, "is_causal", True) is False:
         raise Unsupported("model.is_causal", got=False, hint="use a causal language model")
     unknown = set(getattr(config, "layer_types", None) or ()) - {_FULL, _WINDOW}
@@ -153,6 +169,20 @@ def check_config(config: Any) -> None:
         raise InvalidRequest("model.max_position_embeddings", expected=expected, got=context)
 
 
+def require_linear_weights(model: nn.Module) -> None:
+    """Raise Unsupported if a weight matrix is used outside a linear layer or a known mixture of experts.
+
+    That would not be batch-invariant.
+    """
+    for path, module in model.named_modules():
+        kind = type(module).__name__
+        if isinstance(module, nn.Embedding) or linear_weights(module) is not None or kind in EXPERTS | ROUTERS:
+            continue
+        for name, parameter in module.named_parameters(recurse=False):
+            if parameter.dim() > 1:
+                raise Unsupported("model", got=f"{kind} at {path} with weights {name} {tuple(parameter.shape)}")
+
+
 class Scratch:
     """A small separate KV cache filled with noise, for steps that must not affect real sessions."""
 
@@ -160,11 +190,10 @@ class Scratch:
         self.context = context  # the model's context length
         self.table = BlockTable(tokens)
         self.store = KVStore(shapes, self.table, **store_options)
-        pages, period = self.store.pages, _NOISE_TOKENS // PAGE
-        noise = pages[:period]
+        noise, *repeats = torch.split(self.store.pages.view(-1), _NOISE_ELEMENTS)
         noise.copy_(torch.randn(noise.shape, generator=torch.Generator().manual_seed(1)))  # the same on any device
-        for start in range(period, len(pages), period):  # generating more would cost more than the steps
-            pages[start : start + period] = noise[: len(pages) - start]
+        for part in repeats:  # generating more would cost more than the steps
+            part.copy_(noise[: len(part)])
 
     def prefill_plan(self, tokens: tuple[int, ...]) -> StepPlan:
         """Add a session without history, and plan a step that returns the logits of all ``tokens``."""
@@ -192,7 +221,7 @@ def check_invariance(
 ) -> None:
     """Raise Unsupported unless the same tokens give identical logits as one chunk and in pieces beside others.
 
-    This runs at every load, because the kernels of torch and its libraries change between versions.
+    This runs on every machine, because the kernels of torch and its libraries differ by processor and version.
 
     Args:
         make_scratch: creates a KV cache with the given capacity.

@@ -1,4 +1,4 @@
-"""The engine for dense causal language models from Hugging Face. ``probe`` checks what a model must satisfy.
+"""The engine for causal language models from Hugging Face. ``probe`` checks what a model must satisfy.
 
 A step is one forward pass over the flattened rows of all its slices. In deterministic mode it is batch-invariant: a
 row's logits are bitwise independent of the batch, the verification length and the chunking of the prompt. The backend
@@ -36,10 +36,13 @@ from paceline.engine.kv_cache.prefix import make_salt
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.layers.attention import AttentionBackend, TreeAttention, use_attention
+from paceline.engine.layers.linear import Linear
+from paceline.engine.layers.matrix import Matrix
 from paceline.engine.layers.projection import Projection, Projector
 from paceline.engine.leaves import draw_with_leaves
+from paceline.engine.models.context import fix_context, longrope_boundary
 from paceline.engine.models.taps import StateRecorder, Taps
-from paceline.engine.prepare import TorchOptions, prepare
+from paceline.engine.prepare import COLD_START, TorchOptions, WarmStart, prepare
 from paceline.engine.resources import resources_of
 from paceline.sampling.sampler import Row, sample
 from paceline.types.capabilities import Capabilities
@@ -74,17 +77,19 @@ class TorchEngine:
         fingerprint: str,
         options: TorchOptions,
         projectors: Sequence[Projector] = (),
+        warm: WarmStart = COLD_START,
+        progress: Callable[[str], None] = lambda line: None,
     ) -> None:
         config = model.config.get_text_config()
         probe.check_config(config)
         self._device = torch.device(options.device)
         self._dtype: torch.dtype = model.dtype
         self._model = model.eval().requires_grad_(False).to(self._device)
-        self.prepared = prepared = prepare(self._model, options)
+        context = fix_context(self._model, options.context_length)
+        self.prepared = prepared = prepare(self._model, options, warm, progress)
         self._backend = backend = prepared.choice.backend
         self._layout = layout = prepared.layout
         self._feature_widths = {projector.fingerprint: projector.width for projector in projectors}
-        context = getattr(config, "max_position_embeddings", None)
         self._table = BlockTable(self._kv_capacity(options.kv_tokens, context))
         self._store_options: dict[str, Any] = {
             "dtype": self._dtype,
@@ -97,7 +102,7 @@ class TorchEngine:
             fingerprint=fingerprint,
             dtype=self._dtype,
             device=None if prepared.portable else self._device,
-            engine=prepared.facts(),
+            engine=prepared.facts() | _rope_facts(config, context),
         )
         self.info = EngineInfo(
             model_id=model_id,
@@ -121,12 +126,13 @@ class TorchEngine:
         self._taps = Taps(self._model, self.info.layers)
         self._projections = [self._projection(projector) for projector in projectors]
         self._feature_layers = {layer for projector in projectors for layer in projector.layers}
-        if options.deterministic:
+        if options.deterministic and warm.checked_class != self.info.numerics_class:
+            progress("checking batch invariance")
             # Span more than one matmul tile and, for torch attention, more than one query tile.
             tile = max(layout.row_tile, _PROBE_ROWS if layout.ragged else options.query_tile)
             span = None if layout.ragged else probe.LONG_SPAN  # only torch attention pads a row's span
             probe.check_invariance(self._forward, self.scratch, row_tile=tile, vocab_size=config.vocab_size, span=span)
-        self._cost_curve: tuple[tuple[int, float], ...] = ()
+        self._cost_curve = warm.cost_curve
 
     def _kv_capacity(self, wanted: int | KvBudget, context: int | None) -> int:
         if isinstance(wanted, int):
@@ -146,7 +152,11 @@ class TorchEngine:
         if projector.weight.shape[1] != inputs:
             expected = f"a projector with {inputs} inputs ({len(projector.layers)} layers of {self.info.hidden_size})"
             raise InvalidRequest("projectors", expected=expected, got=projector.weight.shape[1])
-        return Projection(projector, self.prepared.linears.make, self._store.pages, self._backend.rms_norm)
+
+        def make_linear(weight: Tensor, bias: Tensor | None) -> Linear:
+            return self.prepared.linears.make(Matrix((weight,)), bias)
+
+        return Projection(projector, make_linear, self._store.pages, self._backend.rms_norm)
 
     @property
     def kv_bytes(self) -> int:
@@ -246,7 +256,7 @@ class TorchEngine:
         self._synthetic_step(self.scratch(probe.cost_tokens(1)), 1)()
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
-        """Measured at the first call, which also warms the engine up."""
+        """Measured at the first call, unless an earlier start has."""
         if not self._cost_curve:
             tile = max(_PROBE_ROWS, self._layout.row_tile)
             # Kernels compute rows in blocks, so one row past a full block can cost as much as the whole next one.
@@ -311,6 +321,11 @@ class TorchEngine:
                 return logits
             self._model.get_decoder()(**inputs)  # a prefill chunk needs no LM head
         return torch.empty(0, self.info.vocab_size, dtype=self._dtype, device=self._device)
+
+
+def _rope_facts(config: Any, context: int | None) -> dict[str, str]:
+    boundary = longrope_boundary(config)
+    return {} if boundary is None or context is None else {"longrope": "long" if context > boundary else "short"}
 
 
 def _row_bytes(features: Tensor, slots: Sequence[int]) -> bytes:

@@ -14,9 +14,9 @@ from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
-from paceline.engine.layers.quantisation import scheme_of
+from paceline.engine.layers.quantisation import RETIRED_DESCRIPTIONS, scheme_of
 from paceline.engine.loader import resolver
-from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.identity import fingerprint, is_same_model
 from paceline.runtime.command import Progress
 from paceline.training.distributed import ProcessGroup
 from paceline.training.initialisation import config_for, init_drafter
@@ -115,10 +115,10 @@ def _check_caches(samples: SampleSet, drafter: HiddenDrafter, target: resolver.L
         expected = f"the drafter's input layers {needed[0]} with hidden size {needed[1]}"
         raise InvalidRequest("cache", expected=expected, got=captured)
     # The target may have been captured unquantised or in any of its quantised forms.
-    fingerprints = {fingerprint(target.folder, target.layers, scheme_of(weights)) for weights in ("", *WEIGHTS)}
+    schemes = (None, *map(scheme_of, WEIGHTS), *RETIRED_DESCRIPTIONS)
     for cache in samples.caches:
         source = cache.manifest.provenance.get("paceline_answers")  # absent from DeepSpec's caches
-        if source and source["fingerprint"] not in fingerprints:
+        if source and not is_same_model(target, source["fingerprint"], schemes):
             raise InvalidRequest(
                 "cache",
                 expected=f"hidden states captured from the target's weights ({target.model_id}, fingerprint "

@@ -64,7 +64,9 @@ class InvalidRequest(PacelineError):
 class Unsupported(InvalidRequest):
     """A field asks for something this version does not do."""
 
-    def __init__(self, field: str, *, got: object, hint: str = "leave it out") -> None:
+    DEFAULT_HINT = "leave it out"
+
+    def __init__(self, field: str, *, got: object, hint: str = DEFAULT_HINT) -> None:
         super().__init__(field, expected="it unset (not supported yet)", got=got, hint=hint)
 
 

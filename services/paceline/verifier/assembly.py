@@ -23,6 +23,7 @@ from paceline.engine.interface import EngineInfo
 from paceline.engine.kv_cache.block_cache import BlockCache
 from paceline.engine.layers.projection import Projector
 from paceline.engine.loader import resolver
+from paceline.engine.loader.identity import is_same_model
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.engine.round_engine import EngineFailed, RoundEngine
 from paceline.redis_client.client import RedisClient
@@ -67,7 +68,7 @@ def load(config: VerifierConfig, progress: Progress) -> LoadedTarget:
         loaded = load_engine(EngineSpec(**settings, host_reserved_bytes=config.host_cache_bytes), progress, projectors)
     if not config.engine.weights:  # a quantised target has another fingerprint, but is close enough for its drafters
         for folder, projector in zip(config.projectors, projectors, strict=True):
-            _check_projector_target(folder, projector, loaded.engine.info)
+            _check_projector_target(folder, projector, loaded.engine.info, config.engine.model)
     return loaded
 
 
@@ -75,7 +76,7 @@ def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[
     release.require_supported(release.installed_release())  # before the download
     if config.capture.folder:
         raise Unsupported("capture.folder", got=config.capture.folder, hint="only the native engine captures traffic")
-    model = resolver.resolve(config.engine.model, progress)
+    model = resolver.expanded(resolver.resolve(config.engine.model, progress), progress)
     if model.layers is not None:
         raise Unsupported("model", got=config.engine.model, hint="only the native engine can drop layers")
     progress(f"loading {model.model_id} from {model.folder} with vLLM")
@@ -89,8 +90,10 @@ def _load_vllm(config: VerifierConfig, progress: Progress, projectors: Sequence[
     return LoadedRoundEngine(engine, tokenizer_files(model.folder, model.sampling), engine.block_cache)
 
 
-def _check_projector_target(folder: str, projector: Projector, info: EngineInfo) -> None:
-    if projector.target not in {"", info.fingerprint}:
+def _check_projector_target(folder: str, projector: Projector, info: EngineInfo, model: str) -> None:
+    if projector.target in {"", info.fingerprint}:
+        return
+    if model.partition(":")[0] == "fake" or not is_same_model(resolver.resolve(model), projector.target):
         expected = f"drafters for {info.model_id} ({info.fingerprint[:12]})"
         got = f"{folder}, trained for another target ({projector.target[:12]})"
         raise InvalidRequest("projectors", expected=expected, got=got)

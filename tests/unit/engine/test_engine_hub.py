@@ -146,10 +146,10 @@ def test_a_quantisation_selects_one_gguf_model_with_all_its_shards(hub, run, tmp
 
 @pytest.mark.parametrize("statement", [LOAD, UP.format("")], ids=["worker", "up"])
 def test_an_unsupported_architecture_is_refused_before_its_weights(statement, hub, run):
-    config = transformers.MixtralConfig(**COMMON).to_json_string().encode()
+    config = transformers.OlmoeConfig(**COMMON).to_json_string().encode()
     hub.add("a/b", SINGLE | {"config.json": config})
     error = run("a/b", statement)
-    assert "not supported in this mixtral model" in error
+    assert "not supported in this olmoe model" in error
     assert "--engine vllm" in error
     assert hub.downloads == ["config.json"]
 
@@ -159,6 +159,14 @@ def test_a_model_larger_than_memory_is_refused_before_its_weights(statement, hub
     hub.add("a/b", SINGLE, claimed_sizes={"model.safetensors": 1 << 50})
     assert run("a/b", statement).startswith("memory: expected about")
     assert hub.downloads == ["config.json"]
+
+
+def test_a_gguf_model_that_cannot_load_is_refused_before_its_download(hub, run):
+    hub.add("a/other", {"m-Q4_0.gguf": b"1"}, gguf={"architecture": "mamba"})
+    hub.add("a/huge", {"m-Q4_0.gguf": b"1"}, gguf={"architecture": "llama"}, claimed_sizes={"m-Q4_0.gguf": 1 << 50})
+    assert "got 'mamba'" in run("a/other:Q4_0")
+    assert run("a/huge:Q4_0").startswith("memory: expected about")
+    assert hub.downloads == []
 
 
 def test_an_incompatible_draft_model_is_refused_before_any_weights(hub, run):

@@ -181,7 +181,7 @@ def test_loading_on_a_gpu_warns_and_names_the_vllm_engine(weights: str, folder: 
 
     def until_loaded(line: str) -> None:
         lines.append(line)
-        if line == "checking batch invariance":  # the next step needs the GPU
+        if "against transformers" in line:  # the next step needs the GPU
             raise InterruptedError
 
     with pytest.raises(InterruptedError):
@@ -215,7 +215,7 @@ def test_quantisation_changes_the_model_identity(folder: Path, home: Path) -> No
     assert len({info.fingerprint for info in infos}) == len({info.numerics_class for info in infos}) == 3
     assert infos[0].numerics["quantisation"] == "none"
     assert infos[1].numerics["quantisation"] == "int8 with a scale per output"
-    assert infos[2].numerics["quantisation"].endswith("per 32 inputs, head int8 with a scale per output")
+    assert infos[2].numerics["quantisation"] == "Q4_1 fitted by least squares, head Q8_0"
     named = EngineSpec(f"{folder}@layers=1", kv_tokens=512, weights="int8", model_id="mine")
     assert load_engine(named).engine.info.model_id == "mine"
     fingerprints = {identity.fingerprint(folder, layers, None) for layers in (None, 1)}
@@ -284,7 +284,7 @@ def _renamed(old: str, new: str) -> Damage:
             r"config.json describes, .*layers\.2\.",
         ),
         (lambda t: t.update({"model.norm.weight": torch.ones(40)}), r"norm\.weight of \[40\], not \[48\]"),
-        (lambda t: t.update({"norm.weight": torch.ones(48)}), r"model\.norm\.weight once, .*'norm\.weight'"),
+        (lambda t: t.update({"norm.weight": torch.ones(48)}), r"(weight once|describes), .*'norm\.weight'"),
         (lambda t: t["model.norm.weight"].fill_(torch.nan), "weights that give finite, varying logits"),
         (lambda t: t.update({"model.norm.weight": torch.ones(48).to(torch.int8)}), r"norm\.weight in I8"),
     ],

@@ -1,73 +1,82 @@
-"""Weight quantisation is accurate, deterministic and independent for each output."""
+"""Weight quantisation is accurate and independent for each output, and GGUF blocks are read exactly."""
 
-from __future__ import annotations
-
+import gguf
 import pytest
 import torch
-from paceline.engine.layers.quantisation import GROUP, quantise
-from torch import Tensor
+from paceline.engine.layers.block_formats import FORMATS
+from paceline.engine.layers.matrix import Matrix
+from paceline.engine.layers.quantisation import PER_OUTPUT_INT8, quantise
+from torch import nn
+
+from tests.congruence.blocks_kit import gguf_values, random_blocks, stored
+
+QUANTISERS = [PER_OUTPUT_INT8, FORMATS["Q8_0"], FORMATS["Q4_1"]]
 
 
-def weights(outputs: int, inputs: int, seed: int = 0) -> Tensor:
-    return torch.randn(outputs, inputs, generator=torch.Generator().manual_seed(seed))
+def randn(*shape):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(0))
 
 
-def test_int8_is_the_nearest_of_each_outputs_255_steps() -> None:
-    weight = weights(9, 70) * torch.logspace(-3, 2, 9)[:, None]
-    quantised = quantise(weight, 8)
-    assert (quantised.bits, quantised.scales.shape, int(quantised.integers.abs().max())) == (8, (9, 1), 127)
-    half = quantised.scales.float() / 2
+def test_int8_is_the_nearest_of_each_outputs_255_steps():
+    weight = randn(9, 100) * torch.logspace(-4, 4, 9)[:, None]
+    quantised = quantise(weight, PER_OUTPUT_INT8)
+    assert (quantised.scales.shape, int(quantised.integers.abs().max())) == ((9, 1), 127)
+    error = (quantised.dequantised(torch.float32) - weight).abs()
     edge = weight.abs().amax(1, keepdim=True) * 2**-8  # the largest weight is clipped to 127 rounded steps
-    assert ((quantised.dequantised(torch.float32) - weight).abs() <= half * 1.0001 + edge).all()
+    assert (error <= quantised.scales.float() * 0.5001 + edge).all()
 
 
-def test_int4_of_numbers_on_such_a_grid_is_exact() -> None:
-    generator = torch.Generator().manual_seed(1)
-    integers = torch.randint(0, 16, (5, 3, GROUP), generator=generator).float()
-    integers[:, :, 0], integers[:, :, 1] = 0, 15
-    scales = 2.0 ** torch.randint(-6, 0, (5, 3, 1), generator=generator)
-    weight = (integers * scales - 4 * scales).view(5, -1)
-    quantised = quantise(weight, 4)
+def test_int4_of_numbers_on_such_a_grid_is_exact():
+    integers = torch.arange(5 * 96).view(5, 96) % 16
+    weight = integers * 0.25 - 1.5
+    quantised = quantise(weight, FORMATS["Q4_1"])
     assert torch.equal(quantised.dequantised(torch.float32), weight)
-    assert torch.equal(quantised.integers.float(), integers.view(5, -1))
+    assert torch.equal(quantised.integers.long(), integers)
 
 
-@pytest.mark.parametrize("inputs", [4, 32, 52, 64])
-def test_int4_errs_by_little_more_than_half_a_step(inputs: int) -> None:
-    weight = weights(12, inputs)
-    quantised = quantise(weight, 4)
-    assert quantised.bits == 4
-    assert quantised.scales.shape == (12, -(-inputs // GROUP))
-    assert int(quantised.integers.min()) == 0
-    assert int(quantised.integers.max()) == 15
-    error = (quantised.dequantised(torch.float32) - weight).square().mean().sqrt()
-    step = quantised.scales.float().mean()
-    assert error < 0.5 * step
+@pytest.mark.parametrize(
+    ("ours", "theirs", "ratio"), [("Q4_1", "Q4_0", 0.8), ("Q4_1", "Q4_1", 0.92), ("Q8_0", "Q8_0", 1.01)]
+)
+def test_the_error_is_no_larger_than_that_of_llama_cpps_quantiser(ours, theirs, ratio):
+    weight = randn(64, 256)
+    blocks = torch.from_numpy(gguf.quantize(weight.numpy(), gguf.GGMLQuantizationType[theirs]))
+    error = (quantise(weight, FORMATS[ours]).dequantised(torch.float32) - weight).square().mean()
+    assert error < ratio * (gguf_values(theirs, blocks) - weight).square().mean()
 
 
-def test_searching_the_range_never_errs_more_than_the_range_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    weight = weights(64, 96) ** 3  # heavy-tailed
-    searched = (quantise(weight, 4).dequantised(torch.float32) - weight).square().view(64, 3, GROUP).sum(2)
-    monkeypatch.setattr("paceline.engine.layers.quantisation._SHRINKS", (1.0,))
-    plain = (quantise(weight, 4).dequantised(torch.float32) - weight).square().view(64, 3, GROUP).sum(2)
-    assert (searched <= plain * 1.0001).all()
-    assert searched.sum() < 0.97 * plain.sum()
+@pytest.mark.parametrize("weight_format", QUANTISERS)
+def test_outputs_are_quantised_independently(weight_format):
+    weight = randn(40, 100)
+    whole = quantise(weight, weight_format).dequantised(torch.float32)
+    assert whole.shape == weight.shape
+    for begin, end in ((0, 1), (3, 20), (39, 40)):
+        assert torch.equal(quantise(weight[begin:end], weight_format).dequantised(torch.float32), whole[begin:end])
 
 
-@pytest.mark.parametrize("bits", [8, 4])
-def test_outputs_are_quantised_independently(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    weight = weights(50, 96)
-    whole = quantise(weight, bits)
-    monkeypatch.setattr("paceline.engine.layers.quantisation._BLOCK", 7 * 96)
-    for begin, end in ((0, 50), (3, 11)):
-        part = quantise(weight[begin:end], bits)
-        assert torch.equal(part.integers, whole.integers[begin:end])
-        assert torch.equal(part.dequantised(torch.bfloat16), whole.dequantised(torch.bfloat16)[begin:end])
+@pytest.mark.parametrize("weight_format", QUANTISERS)
+def test_zero_constant_and_tiny_groups_stay_finite(weight_format):
+    weight = torch.tensor([0.0, 0.5, -3.0, 1e-30])[:, None].repeat(1, 64)
+    torch.testing.assert_close(quantise(weight, weight_format).dequantised(torch.float32), weight, rtol=0.01, atol=1e-6)
 
 
-@pytest.mark.parametrize("bits", [8, 4])
-def test_constant_weights(bits: int) -> None:
-    weight = torch.zeros(3, 40)
-    weight[1], weight[2] = 0.5, 1e-41  # the last is too small for any scale
-    out = quantise(weight, bits).dequantised(torch.float32)
-    torch.testing.assert_close(out, weight, rtol=2**-8, atol=1e-40)
+@pytest.mark.parametrize("name", FORMATS)
+def test_gguf_blocks_keep_their_values(name):
+    blocks = random_blocks(name, 7, 512)
+    assert gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType[name]] == (
+        FORMATS[name].block_size,
+        FORMATS[name].gguf_block_bytes,
+    )
+    expected = gguf_values(name, blocks)
+    matrix = Matrix((stored(name, blocks[:3], torch.float32), stored(name, blocks[3:], torch.float32)))
+    assert torch.equal(matrix.dense(), expected)
+    assert torch.equal(matrix.quantised(FORMATS[name], 2, 5).dequantised(torch.float32), expected[2:5])
+
+
+def test_a_stored_matrix_serves_as_the_weight_of_torch_modules():
+    blocks = random_blocks("Q6_K", 9, 256)
+    values, rows, ids = gguf_values("Q6_K", blocks), randn(2, 256), torch.tensor([[8, 0, 8]])
+    linear, embedding = nn.Linear(256, 9, bias=False), nn.Embedding(9, 256)
+    for module in (linear, embedding):
+        stored("Q6_K", blocks, torch.float32).install(module)
+    assert torch.equal(linear(rows), nn.functional.linear(rows, values))
+    assert torch.equal(embedding(ids), values[ids])

@@ -25,7 +25,7 @@ from paceline.drafters.hidden.network import HiddenDrafter
 from paceline.drafters.hidden.target_weights import EMBEDDING_TENSOR, TargetWeights
 from paceline.drafters.hidden.vocabulary import DraftVocabulary
 from paceline.engine.loader import model_files
-from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.identity import fingerprint, is_same_model
 from paceline.engine.loader.model_files import CONFIG, pickled_files
 from paceline.engine.loader.resolver import LocalModel
 from paceline.engine.loader.weights import Weights, as_invalid_request, load_pickled
@@ -129,8 +129,8 @@ def read_vocabulary(config: BaseDrafterConfig, tensors: dict[str, Tensor]) -> Dr
 def _check_fingerprint(config: BaseDrafterConfig, target: LocalModel) -> None:
     if not config.target_fingerprint:
         return
-    actual = fingerprint(target.folder, target.layers)
-    if actual != config.target_fingerprint:
+    if not is_same_model(target, config.target_fingerprint):
+        actual = fingerprint(target.folder, target.layers)
         raise InvalidRequest(
             "drafter",
             expected=f"a drafter of {target.model_id} with weights fingerprint {actual[:12]}",

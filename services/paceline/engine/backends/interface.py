@@ -51,6 +51,9 @@ class Backend(Protocol):
     def rms_norm(self, rows: Tensor, weight: Tensor, eps: float) -> Tensor:
         """Apply Llama's RMSNorm to contiguous rows [N, width]."""
 
+    def swiglu(self, gate_up: Tensor) -> Tensor:
+        """Compute silu(gate) · up from their concatenation, contiguous [N, 2 * width]."""
+
     def fuse_layers(self, model: Any, trace: ModelTrace, linears: Linears, layout: Layout) -> int:
         """Replace decoder layers by fused ones where possible, and return how many were replaced."""
 

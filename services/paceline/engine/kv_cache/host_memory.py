@@ -18,8 +18,9 @@ def available_bytes(root: Path = _ROOT) -> int:
     """Free and reclaimable memory. ``root`` contains proc/ and sys/."""
     host_kib = _counters(root / "proc/meminfo").get("MemAvailable")
     host = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") if host_kib is None else host_kib * 1024
-    # The kernel counts memory-mapped weights as reclaimable, but every step reads them.
-    mapped = _counters(root / "proc/self/status").get("RssFile", 0) * 1024
+    # The kernel counts memory-mapped weights as reclaimable unless they are locked, but every step reads them.
+    status = _counters(root / "proc/self/status")
+    mapped = max(0, status.get("RssFile", 0) - status.get("VmLck", 0)) * 1024
     return max(0, min([host, *_cgroup_headrooms(root)]) - mapped)
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
+import torch
 from torch import Tensor, nn
 
+from paceline.engine.layers.matrix import Matrix, Weight
 from paceline.engine.layers.quantisation import Scheme
-from paceline.types.errors import Unsupported
 
 ROW_TILE = 16  # the default on a CPU, where rows must be computed in tiles
 
@@ -28,7 +29,15 @@ class Linear(nn.Module):
         return out.add_(residual)
 
 
-MakeLinear = Callable[[Tensor, Tensor | None], Linear]  # from a weight [out, in] and a bias [out]
+MakeLinear = Callable[[Matrix, Tensor | None], Linear]  # from weights [out, in] and a bias [out]
+
+
+class PackedCache(Protocol):
+    """Keeps a model's packed weights between starts, as uint8 tensors."""
+
+    def get(self, name: str) -> Tensor | None: ...
+
+    def put(self, name: str, data: Tensor) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,18 +46,20 @@ class LinearOptions:
     min_row_tile: int  # as configured, or else the smallest that keeps the model's other operations batch-invariant
     deterministic: bool
     scheme: Scheme | None
+    cache: PackedCache | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Linears:
     name: str  # part of the numerics class
     row_tile: int  # the rows of a step are padded to a multiple of it
-    make: MakeLinear  # never quantises
+    make: MakeLinear  # never quantises or caches
     make_layer: MakeLinear  # for decoder layers
     make_head: MakeLinear  # for the LM head
+    quantises: bool = False  # whether the last two round differently from ``make``
 
 
-def linear_weights(module: nn.Module) -> tuple[Tensor, Tensor | None] | None:
+def linear_weights(module: nn.Module) -> tuple[Weight, Tensor | None] | None:
     """Return the weight [out, in] and bias of a torch or transformers linear layer, or None for other modules."""
     if type(module) is nn.Linear:
         return module.weight, module.bias
@@ -57,36 +68,32 @@ def linear_weights(module: nn.Module) -> tuple[Tensor, Tensor | None] | None:
     return None
 
 
+def weight_matrices(model: nn.Module) -> list[Weight]:
+    return [weight for weight, _ in filter(None, map(linear_weights, model.modules()))]
+
+
 def inputs_divisible(model: nn.Module, divisor: int) -> bool:
-    return all(weight.shape[1] % divisor == 0 for weight, _ in filter(None, map(linear_weights, model.modules())))
+    return all(weight.shape[1] % divisor == 0 for weight in weight_matrices(model))
+
+
+def has_block_weights(model: nn.Module) -> bool:
+    """Whether any of a model's weights are stored quantised."""
+    return any(Matrix((weight,)).block_format for weight in weight_matrices(model))
+
+
+def merge_linears(make: MakeLinear, name: str, *modules: Any) -> Linear:
+    """Make one layer that concatenates the outputs of ``nn.Linear`` modules with the same input."""
+    bias = next((module.bias for module in modules if module.bias is not None), None)
+    if bias is not None:
+        bias = torch.cat([bias.new_zeros(m.out_features) if m.bias is None else m.bias for m in modules])
+    return make(Matrix(tuple(module.weight for module in modules), name), bias)
 
 
 def replace_linears(model: Any, linears: Linears) -> None:
-    """Replace a model's linear layers one at a time, so that the weights are never in memory twice.
-
-    Raises as ``require_linear_weights``.
-    """
-    require_linear_weights(model)
+    """Replace a model's linear layers one at a time, so that the weights are never in memory twice."""
     head = model.get_output_embeddings()
-    for parent in list(model.modules()):
-        for name, child in list(parent.named_children()):
-            weights = linear_weights(child)
-            if weights is not None:
-                setattr(parent, name, (linears.make_head if child is head else linears.make_layer)(*weights))
-
-
-def require_linear_weights(model: nn.Module) -> None:
-    """Raise Unsupported if a weight matrix is used outside a linear layer, as in a mixture of experts or a convolution.
-
-    That would not be batch-invariant.
-    """
-    for path, module in model.named_modules():
-        if isinstance(module, nn.Embedding) or linear_weights(module) is not None:
-            continue
-        for name, parameter in module.named_parameters(recurse=False):
-            if parameter.dim() > 1:
-                raise Unsupported(
-                    "model",
-                    got=f"{type(module).__name__} at {path} with weights {name} {tuple(parameter.shape)}",
-                    hint="use a model whose weights are all in linear layers (no mixture of experts)",
-                )
+    for path in [path for path, module in model.named_modules(remove_duplicate=False) if linear_weights(module)]:
+        module = model.get_submodule(path)
+        if (weights := linear_weights(module)) is not None:  # a shared module may have been replaced already
+            make = linears.make_head if module is head else linears.make_layer
+            model.set_submodule(path, make(Matrix(weights[:1], path), weights[1]))

@@ -1,8 +1,8 @@
 """Round-to-nearest quantisation of linear layers. Embeddings and norms keep the model's dtype.
 
-int8 has one scale per output. int4 has a scale and an offset per 32 inputs; these are the groups of GGUF's 4-bit
-formats, so a model converted from one loses almost nothing. w8a8 also rounds each activation row to int8, which is
-faster for many rows and less accurate. The LM head always uses plain int8, since no later layer averages out its error.
+int8 has one scale per output, and leaves activations unchanged. w8a8 and int4 are block formats, whose matmuls round
+activations to int8 in groups of 32: a single scale for a row would let its outliers erase its other values. The LM head
+always has 8 bits, since no later layer averages out its error.
 
 The integers are the same on every machine, because only elementwise operations determine them.
 """
@@ -10,56 +10,61 @@ The integers are the same on every machine, because only elementwise operations 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final, Literal
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
+from paceline.engine.layers.block_formats import FORMATS, BlockFormat, BlockQuantised
 from paceline.types.errors import InvalidRequest
 
-GROUP = 32  # inputs that share a scale in int4
-# Fractions of a group's range to try. Clipping the extremes can reduce the total error.
-_SHRINKS = (1.0, 0.95, 0.9, 0.85, 0.8)
-_BLOCK = 1 << 22  # weights quantised at a time, which bounds the float32 temporaries
+PER_OUTPUT_INT8: Final = "int8"
+WeightFormat = BlockFormat | Literal["int8"]
+
+_Q8_0, _Q4_1 = FORMATS["Q8_0"], FORMATS["Q4_1"]
+_REFITS = 3  # of a 4-bit group's scale and offset
+_FLOAT16_MAX = torch.finfo(torch.float16).max
 
 
 @dataclass(frozen=True, slots=True)
-class Quantised:
-    """A weight matrix [out, in] as ``integers * scales + offsets``."""
+class RowQuantised:
+    """A weight matrix [out, in] with one scale per output."""
 
-    integers: Tensor  # int8 [out, in]; -127 to 127 for 8 bits, 0 to 15 for 4 bits
-    scales: Tensor  # bfloat16 [out, groups]
-    offsets: Tensor | None  # bfloat16 [out, groups], only for 4 bits
-    group: int  # inputs per group; the last group may be shorter
-
-    @property
-    def bits(self) -> int:
-        return 8 if self.offsets is None else 4
+    integers: Tensor  # int8 [out, in], -127 to 127
+    scales: Tensor  # bfloat16 [out, 1]
 
     def dequantised(self, dtype: torch.dtype) -> Tensor:
-        out = self.integers.float() * self._expand_groups(self.scales)
-        return (out if self.offsets is None else out + self._expand_groups(self.offsets)).to(dtype)
+        return (self.integers.float() * self.scales.float()).to(dtype)
 
-    def _expand_groups(self, per_group: Tensor) -> Tensor:
-        return per_group.float().repeat_interleave(self.group, 1)[:, : self.integers.shape[1]]
+
+Quantised = RowQuantised | BlockQuantised
 
 
 @dataclass(frozen=True, slots=True)
 class Scheme:
     name: str
-    bits: int  # of decoder layers
-    head_bits: int
-    activation_bits: int = 0  # 0 leaves activations unquantised
+    layer_format: WeightFormat
+    head_format: WeightFormat
+    description: str  # hashed into fingerprints and numerics classes, so it changes if and only if the weights do
 
     def __str__(self) -> str:
-        """This text is hashed into fingerprints and numerics classes, so it must not change."""
-        labels = {8: "int8 with a scale per output", 4: f"int4 with a scale and an offset per {GROUP} inputs"}
-        head = "" if self.bits == self.head_bits else f", head {labels[self.head_bits]}"
-        activations = f", rows int{self.activation_bits} but for the head's" if self.activation_bits else ""
-        return labels[self.bits] + head + activations
+        return self.description
 
 
-_SCHEMES = {"int8": Scheme("int8", 8, 8), "int4": Scheme("int4", 4, 8), "w8a8": Scheme("w8a8", 8, 8, 8)}
+_SCHEMES = {
+    scheme.name: scheme
+    for scheme in (
+        Scheme("int8", PER_OUTPUT_INT8, PER_OUTPUT_INT8, "int8 with a scale per output"),
+        Scheme("int4", _Q4_1, _Q8_0, "Q4_1 fitted by least squares, head Q8_0"),
+        Scheme("w8a8", _Q8_0, _Q8_0, "Q8_0"),
+    )
+}
+# Target caches that earlier releases captured record fingerprints with these.
+RETIRED_DESCRIPTIONS = (
+    "int4 with a scale and an offset per 32 inputs, head int8 with a scale per output",
+    "int8 with a scale per output, rows int8 but for the head's",
+)
 
 
 def scheme_of(name: str) -> Scheme | None:
@@ -69,59 +74,73 @@ def scheme_of(name: str) -> Scheme | None:
     return _SCHEMES.get(name)
 
 
-def quantise(weight: Tensor, bits: int) -> Quantised:
-    """Quantise a floating-point matrix [out, in] to 8 or 4 bits."""
-    rows = max(1, _BLOCK // weight.shape[1])
-    starts = range(0, len(weight), rows)
-    parts = [(_int8 if bits == 8 else _int4)(weight[start : start + rows].detach().float()) for start in starts]
-    tensors = [torch.cat(column) for column in zip(*parts, strict=True)]
-    if bits == 8:
-        return Quantised(tensors[0], tensors[1], None, weight.shape[1])
-    return Quantised(tensors[0], tensors[1], tensors[2], GROUP)
-
-
-def round_rows(rows: Tensor) -> Tensor:
-    """Round rows [N, in] as the w8a8 kernels do, to multiples of 1/127 of each row's largest magnitude."""
-    values = rows.float()
-    top = values.abs().amax(1, keepdim=True)
-    factor = torch.full_like(top, 127) / top  # 127 / top would round twice
-    finite = factor.isfinite()
-    rounded = (values * factor.where(finite, 0)).round_() * (top / 127)
-    return rounded.where(finite | ~top.isfinite(), 0).to(rows.dtype)
-
-
-def _int8(weight: Tensor) -> tuple[Tensor, ...]:
-    scales = _round_scales(weight.abs().amax(1, keepdim=True) / 127)
-    integers = (weight / scales.float()).round_().clamp_(-127, 127)
-    return integers.to(torch.int8), scales
-
-
-def _int4(weight: Tensor) -> tuple[Tensor, ...]:
+def quantise(weight: Tensor, target: WeightFormat) -> Quantised:
+    """Quantise a matrix [out, in] to per-output int8, Q8_0 or Q4_1. Temporaries are several times its size."""
+    weight = weight.detach().float()
+    if not isinstance(target, BlockFormat):
+        return _per_output_int8(weight)
     outputs, inputs = weight.shape
-    groups = functional.pad(weight, (0, -inputs % GROUP), mode="replicate").view(outputs, -1, GROUP)
-    low, high = groups.amin(2, keepdim=True), groups.amax(2, keepdim=True)
-    best = _int4_candidate(groups, low, high)
-    for shrink in _SHRINKS[1:]:
-        cut = (high - low) * (0.5 * (1 - shrink))
-        candidate = _int4_candidate(groups, low + cut, high - cut)
-        better = candidate[-1] < best[-1]
-        best = tuple(torch.where(better, new, old) for new, old in zip(candidate, best, strict=True))
-    integers, scales, offsets, _ = best
-    return integers.view(outputs, -1)[:, :inputs].to(torch.int8), scales.squeeze(2), offsets.squeeze(2)
+    if inputs % target.group_size:
+        weight = functional.pad(weight, (0, -inputs % target.group_size), mode="replicate")
+    integers, *factors = {_Q8_0: _symmetric_int8, _Q4_1: _fitted_int4}[target](weight.reshape(-1, target.group_size))
+    scales = torch.stack(factors, -1).to(torch.float16).view(outputs, -1, len(factors))
+    return BlockQuantised(target, integers.reshape(outputs, -1), scales, None, inputs)
 
 
-def _int4_candidate(groups: Tensor, low: Tensor, high: Tensor) -> tuple[Tensor, ...]:
-    """Return integers, scales, offsets and squared errors. The errors are summed in a machine-independent order."""
-    scales, offsets = _round_scales((high - low) / 15), low.to(torch.bfloat16)
-    integers = ((groups - offsets.float()) / scales.float()).round_().clamp_(0, 15)
-    errors = (integers * scales.float() + offsets.float() - groups).square_()
-    while errors.shape[2] > 1:
-        half = errors.shape[2] // 2
-        errors = errors[:, :, :half] + errors[:, :, half:]
-    return integers, scales, offsets, errors
+def round_activations(rows: Tensor, group_size: int) -> Tensor:
+    """Round finite rows [N, in] as block-quantised matmuls do, to float32 multiples of 1/127 of each group's peak."""
+    groups = functional.pad(rows.float(), (0, -rows.shape[1] % group_size)).view(len(rows), -1, group_size)
+    peaks = groups.abs().amax(2, keepdim=True)
+    factors = torch.full_like(peaks, 127) / peaks  # 127 / peaks would round twice
+    rounded = (groups * factors.nan_to_num(posinf=0)).round_() * (peaks / 127)
+    return rounded.flatten(1)[:, : rows.shape[1]]
 
 
-def _round_scales(scales: Tensor) -> Tensor:
-    """Round scales to bfloat16. A zero scale means constant weights, for which any scale works."""
-    rounded = scales.to(torch.bfloat16)
-    return torch.where(rounded == 0, torch.ones_like(rounded), rounded)
+def _per_output_int8(weight: Tensor) -> RowQuantised:
+    scales = (weight.abs().amax(1, keepdim=True) / 127).to(torch.bfloat16)
+    scales = torch.where(scales == 0, torch.ones_like(scales), scales)
+    return RowQuantised((weight / scales.float()).round_().clamp_(-127, 127).to(torch.int8), scales)
+
+
+def _symmetric_int8(groups: Tensor) -> tuple[Tensor, ...]:
+    scales = _to_float16(groups.abs().amax(1) / 127)
+    integers = (groups * _reciprocal(scales)[:, None]).round_().clamp_(-127, 127)
+    return integers.to(torch.int8).view(torch.uint8) ^ 0x80, scales
+
+
+def _fitted_int4(groups: Tensor) -> tuple[Tensor, ...]:
+    """Start from each group's range, then alternate between rounding and a linear regression on the integers."""
+    size = groups.shape[1]
+    values = groups.t().contiguous()  # so that operations on a group vectorise across groups
+
+    def nearest(scales: Tensor, offsets: Tensor) -> Tensor:
+        return (values - offsets).mul_(_reciprocal(scales)).round_().clamp_(0, 15)
+
+    offsets = values.amin(0)
+    scales = (values.amax(0) - offsets) / 15
+    mean = _ordered_sum(values) / size
+    centred = values - mean
+    for _ in range(_REFITS):
+        integers = nearest(scales, offsets)
+        total = integers.sum(0)  # sums of small integers are exact in any order
+        variance = (integers * integers).sum(0) - total * total / size
+        scales = _ordered_sum(integers.mul_(centred)) * _reciprocal(variance)
+        offsets = mean - scales * (total / size)
+    scales, offsets = _to_float16(scales), _to_float16(offsets)
+    return nearest(scales, offsets).to(torch.uint8).t(), scales, offsets
+
+
+def _ordered_sum(values: Tensor) -> Tensor:
+    """Sum over the first dimension, a power of two, in a machine-independent order."""
+    while len(values) > 1:
+        values = values[: len(values) // 2] + values[len(values) // 2 :]
+    return values[0]
+
+
+def _reciprocal(values: Tensor) -> Tensor:
+    """Return 0 for a zero scale, which belongs to a constant group."""
+    return values.reciprocal().nan_to_num_(posinf=0, neginf=0)
+
+
+def _to_float16(values: Tensor) -> Tensor:
+    return values.clamp(-_FLOAT16_MAX, _FLOAT16_MAX).to(torch.float16).float()

@@ -1,6 +1,6 @@
 """Format conversions. They run in a subprocess so that the caller need not import transformers.
 
-python -m paceline.engine.loader.convert gguf SOURCE.gguf TARGET_FOLDER
+python -m paceline.engine.loader.convert gguf-blocks|gguf SOURCE.gguf TARGET_FOLDER
 python -m paceline.engine.loader.convert pickled SOURCE_FOLDER TARGET_FOLDER
 python -m paceline.engine.loader.convert tokenizer SOURCE_FOLDER TARGET_FOLDER
 """
@@ -19,15 +19,22 @@ from transformers import AutoTokenizer
 
 from paceline.engine.loader import reference, resolver
 from paceline.engine.loader.gguf import read_gguf
+from paceline.engine.loader.gguf_blocks import convert_blocks
 from paceline.engine.loader.model_files import INDEX, PICKLED_INDEX, metadata_files, pickled_files
 from paceline.engine.loader.weights import load_pickled
 
 
 def convert_gguf(source: Path, target: Path) -> None:
-    """Convert a GGUF model to a folder with safetensors weights and tokenizer.json."""
+    """Convert a GGUF model to a folder with unquantised safetensors weights and tokenizer.json."""
     model, tokenizer = read_gguf(resolver.gguf_shards(source), target.parent)
     model.save_pretrained(target)
     tokenizer.save_pretrained(target)
+
+
+def convert_gguf_blocks(source: Path, target: Path) -> None:
+    """Like ``convert_gguf``, but keep quantised matrices as they are."""
+    if not convert_blocks(resolver.gguf_shards(source), target):
+        convert_gguf(source, target)
 
 
 def convert_pickled(source: Path, target: Path) -> None:
@@ -53,7 +60,12 @@ def convert_tokenizer(source: Path, target: Path) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    converters = {"gguf": convert_gguf, "pickled": convert_pickled, "tokenizer": convert_tokenizer}
+    converters = {
+        "gguf": convert_gguf,
+        "gguf-blocks": convert_gguf_blocks,
+        "pickled": convert_pickled,
+        "tokenizer": convert_tokenizer,
+    }
     if len(arguments) != 3 or arguments[0] not in converters:
         print(__doc__, file=sys.stderr)  # noqa: T201
         return 1
@@ -62,7 +74,7 @@ def main(arguments: list[str]) -> int:
     def run() -> None:
         converters[kind](source, target)
         if kind != "tokenizer":  # cache reference logits for the default dtype while transformers is imported
-            reference.cached_logits(target, dtype=torch.bfloat16, layers=None)
+            reference.cached(target, dtype=torch.bfloat16, layers=None)
 
     return resolver.exit_code(run)
 

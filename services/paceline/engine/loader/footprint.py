@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.engine.loader.model_files import CONFIG, read_json, weight_files
+from paceline.engine.loader.model_files import CONFIG, NUM_PARAMETERS, read_json, weight_files
 from paceline.engine.loader.resolver import LocalModel
 
-_QUANTISED_BYTES = {"int8": 1.1, "w8a8": 1.1, "int4": 0.65}  # per weight, with scales
+_QUANTISED_BYTES = {"int8": 1.1, "w8a8": 1.1, "int4": 0.67}  # per weight, with scales
+_PACKING_OVERHEAD = 1.03  # the kernels keep 6-bit multipliers in whole bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +32,10 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     """Estimate a language model or drafter checkpoint. Unrecognised dimensions default to those of an 8B model."""
     config = read_json(model.folder / CONFIG)
     parameters = file_bytes(model) / _item_bytes(config.get("dtype") or config.get("torch_dtype"))
+    weight_bytes = _QUANTISED_BYTES.get(quantisation, _item_bytes(dtype))
+    if NUM_PARAMETERS in config:  # a quantised GGUF file
+        parameters = _dimension(config, NUM_PARAMETERS, default=1)
+        weight_bytes = _QUANTISED_BYTES.get(quantisation, _PACKING_OVERHEAD * file_bytes(model) / parameters)
     nested = config.get("text_config") or config.get("transformer_layer_config")
     config = nested if isinstance(nested, dict) else config
     layers = _dimension(config, "num_hidden_layers", "n_layer", "num_layers", default=32)
@@ -38,11 +43,15 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     heads = _dimension(config, "num_attention_heads", "n_head", default=32)
     kv_heads = _dimension(config, "num_key_value_heads", default=heads)
     head_dim = _dimension(config, "head_dim", default=max(1, hidden // heads))
+    kv_width = 2 * kv_heads * head_dim
+    if "kv_lora_rank" in config:  # MLA, whose keys and values are cached in full
+        dims = ("qk_nope_head_dim", "qk_rope_head_dim", "v_head_dim")
+        kv_width = heads * sum(_dimension(config, name, default=128) for name in dims)
     num_layers = min(model.layers or layers, layers)
     item_bytes = _item_bytes(dtype)
     return Footprint(
-        weights=int(parameters * num_layers / layers * _QUANTISED_BYTES.get(quantisation, item_bytes)),
-        kv_per_token=2 * num_layers * kv_heads * head_dim * item_bytes,
+        weights=int(parameters * num_layers / layers * weight_bytes),
+        kv_per_token=num_layers * kv_width * item_bytes,
         features_per_token=hidden * item_bytes,
     )
 

@@ -1,4 +1,4 @@
-"""Reads GGUF files as transformers models. Every tensor and setting is either converted or rejected by name.
+"""Reads GGUF files as unquantised transformers models. Every tensor and setting is converted or rejected by name.
 
 transformers reads a single file and randomly initialises whatever is missing, so shards are joined first and the
 loading report is checked. It also prefers neighbouring files, and a file of the same name in the working directory, so
@@ -8,7 +8,7 @@ it gets an absolute path in an otherwise empty folder.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,7 @@ from paceline.types.errors import InvalidRequest, Unsupported
 
 _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}  # others are dequantised to bfloat16
 _HEAD = "output.weight"
-_FACTORS = "rope_freqs.weight"  # divisors of the rotary frequencies
+ROPE_FACTORS = "rope_freqs.weight"  # divisors of the rotary frequencies
 _LLAMA3 = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
 # Pre-tokenizers that split like GPT-2's, and those that also split off each digit.
 _AS_GPT2 = {"gpt-2", "mpt", "olmo", "jais"}
@@ -42,8 +42,7 @@ def read_gguf(files: Sequence[Path], workspace: Path) -> tuple[Any, Any]:
     Raises InvalidRequest or Unsupported, naming what cannot be converted.
     """
     with as_invalid_request(files[0]), tempfile.TemporaryDirectory(dir=workspace) as folder:
-        readers = [gguf.GGUFReader(path) for path in files]
-        _require_all_shards(readers, files[0])
+        readers = open_shards(files)
         joined = Path(folder).resolve() / "model.gguf"
         if len(files) == 1:
             joined.symlink_to(files[0].resolve())
@@ -53,8 +52,9 @@ def read_gguf(files: Sequence[Path], workspace: Path) -> tuple[Any, Any]:
         return _read(readers[0], joined)
 
 
-def _require_all_shards(readers: Sequence[Any], first: Path) -> None:
+def open_shards(files: Sequence[Path]) -> list[Any]:
     """Check that the shards are complete and in order, and that only the first one has settings."""
+    readers, first = [gguf.GGUFReader(path) for path in files], files[0]
     for index, reader in enumerate(readers):
         count, number = (
             field.contents() if (field := reader.fields.get(name)) else default
@@ -66,6 +66,7 @@ def _require_all_shards(readers: Sequence[Any], first: Path) -> None:
         for name in sorted(reader.fields.keys() - readers[0].fields.keys()):
             hint = "settings are read only from the first shard"
             raise Unsupported(name, got=reader.fields[name].contents(), hint=hint)
+    return readers
 
 
 def _join(readers: Sequence[Any], target: Path) -> None:
@@ -87,26 +88,39 @@ def _join(readers: Sequence[Any], target: Path) -> None:
     writer.close()
 
 
-def _read(reader: Any, path: Path) -> tuple[Any, Any]:
-    metadata = {name: field.contents() for name, field in reader.fields.items()}
-    tensors = {tensor.name: tensor for tensor in reader.tensors}
+def read_metadata(reader: Any) -> dict[str, Any]:
+    return {name: field.contents() for name, field in reader.fields.items()}
+
+
+def read_config(metadata: Mapping[str, Any], tensors: Mapping[str, Any]) -> Any:
     arguments = build_config(metadata, tied=_HEAD not in tensors)
     require_tokenizer(metadata, pre_tokenizers={*_AS_GPT2, *_SPLIT_DIGITS, *GGUF_PRE_TOKENIZER_SPLITS})
     config: Any = AutoConfig.for_model(**arguments)
-    if _FACTORS in tensors:
-        config.rope_parameters = _scaled_rope(config, torch.tensor(tensors[_FACTORS].data))
+    if ROPE_FACTORS in tensors:
+        config.rope_parameters = _scaled_rope(config, torch.tensor(tensors[ROPE_FACTORS].data))
+    return config
+
+
+def _read(reader: Any, path: Path) -> tuple[Any, Any]:
+    metadata, tensors = read_metadata(reader), {tensor.name: tensor for tensor in reader.tensors}
+    config = read_config(metadata, tensors)
+    if has_experts(config):
+        raise Unsupported("model", got="expanding a mixture of experts from GGUF", hint="use its safetensors version")
     empty_model(config, [int(tensor.n_elements) for tensor in reader.tensors])
     auto: Any = AutoModelForCausalLM
     model, report = auto.from_pretrained(
         str(path.parent), gguf_file=str(path), config=config, output_loading_info=True, ignore_mismatched_sizes=True,
         dtype=_dtype(reader), quantization_config=GgufConfig(dequantize=True),
     )  # fmt: skip
-    known = {_FACTORS, *_names(model, metadata["general.architecture"])}
+    known = {
+        ROPE_FACTORS,
+        *gguf_names(model.state_dict(), metadata["general.architecture"], config.num_hidden_layers).values(),
+    }
     require_exact_weights(
         missing=report["missing_keys"], mismatched=report["mismatched_keys"], unexpected=tensors.keys() - known
     )
     model.generation_config.eos_token_id = gguf_eos_token_ids(metadata) or None
-    return model, _tokenizer(metadata, path)
+    return model, read_tokenizer(metadata, path)
 
 
 def _dtype(reader: Any) -> torch.dtype:
@@ -117,13 +131,15 @@ def _dtype(reader: Any) -> torch.dtype:
     return _FLOATS[kinds.pop()] if len(kinds) == 1 else torch.float32
 
 
-def _names(model: Any, architecture: str) -> Iterator[str]:
+def has_experts(config: Any) -> bool:
+    return config.model_type in {"mixtral", "qwen3_moe"}
+
+
+def gguf_names(names: Iterable[str], architecture: str, layers: int) -> dict[str, str]:
+    """Map transformers' tensor names to those in a GGUF file, where they have one."""
     kinds = {name: kind for kind, name in gguf.MODEL_ARCH_NAMES.items()}
-    names = gguf.get_tensor_name_map(kinds[architecture], model.config.num_hidden_layers)
-    for name in model.state_dict():
-        found = names.get_name(name, try_suffixes=(".weight", ".bias"))
-        if found is not None:
-            yield found
+    mapping = gguf.get_tensor_name_map(kinds[architecture], layers)
+    return {name: found for name in names if (found := mapping.get_name(name, try_suffixes=(".weight", ".bias")))}
 
 
 def _scaled_rope(config: Any, factors: torch.Tensor) -> dict[str, Any]:
@@ -136,11 +152,14 @@ def _scaled_rope(config: Any, factors: torch.Tensor) -> dict[str, Any]:
     expected = plain["rope_theta"] ** -steps / frequencies
     known = factors.shape == expected.shape and torch.allclose(factors, expected, rtol=1e-3)
     if plain["rope_type"] != "default" or not known:
-        raise Unsupported(_FACTORS, got="factors that are not Llama 3's", hint="use the model's safetensors version")
+        raise Unsupported(
+            ROPE_FACTORS, got="factors that are not Llama 3's", hint="use the model's safetensors version"
+        )
     return scaled
 
 
-def _tokenizer(metadata: Mapping[str, Any], path: Path) -> Any:
+def read_tokenizer(metadata: Mapping[str, Any], path: Path) -> Any:
+    """``path`` is absolute, in an otherwise empty folder."""
     kind = metadata.get("tokenizer.ggml.pre")
     ignore_merges = metadata["tokenizer.ggml.model"] == "gpt2" and kind in _IGNORE_MERGES
     options = {"add_bos_token": True} if ignore_merges and "tokenizer.ggml.add_bos_token" not in metadata else {}

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from paceline.engine.loader.model_files import GGUF_ARCHITECTURES
 from paceline.types.errors import InvalidRequest, Unsupported
 
 _IGNORED = {"rope.scaling.finetuned", "tensor_data_layout"}
@@ -108,6 +109,32 @@ def gguf_eos_token_ids(metadata: Mapping[str, Any]) -> list[int]:
 
 
 def _llama(settings: Settings) -> dict[str, Any]:
+    settings.expect("expert_count", 0)
+    settings.expect("expert_used_count", 0)
+    return _decoder(settings)
+
+
+def _llama_or_mixtral(settings: Settings) -> dict[str, Any]:
+    if not settings.number("expert_count", 0):
+        return _llama(settings)
+    return {**_decoder(settings), **_experts(settings), "model_type": "mixtral"}
+
+
+def _qwen3_moe(settings: Settings) -> dict[str, Any]:
+    inner = settings.number("expert_feed_forward_length")
+    experts = {**_experts(settings), "moe_intermediate_size": inner, "norm_topk_prob": True}
+    return {**_decoder(settings), **experts, "model_type": "qwen3_moe"}
+
+
+def _experts(settings: Settings) -> dict[str, Any]:
+    settings.expect("expert_shared_feed_forward_length", 0)
+    count, used = settings.number("expert_count"), settings.number("expert_used_count", 0)
+    if not 0 < used <= count:
+        raise InvalidRequest(f"{settings.prefix}expert_count", expected="1 <= expert_used_count <= it", got=count)
+    return {"num_local_experts": count, "num_experts_per_tok": used}
+
+
+def _decoder(settings: Settings) -> dict[str, Any]:
     """Read the settings common to all architectures with rotary embeddings and RMSNorm."""
     heads = settings.number("attention.head_count")
     width = settings.number("embedding_length")
@@ -115,8 +142,6 @@ def _llama(settings: Settings) -> dict[str, Any]:
     for name in ("rope.dimension_count", "attention.value_length"):
         settings.expect(name, head_dim)
     settings.expect("attention.causal", value=True)
-    settings.expect("expert_count", 0)
-    settings.expect("expert_used_count", 0)
     context = settings.number("context_length")
     return {
         "model_type": "llama",
@@ -187,11 +212,13 @@ def _gpt2(settings: Settings) -> dict[str, Any]:
 
 
 _ARCHITECTURES: dict[str, Callable[[Settings], dict[str, Any]]] = {
-    "llama": _llama,
+    "llama": _llama_or_mixtral,
     "qwen2": _qwen("qwen2"),
     "qwen3": _qwen("qwen3"),
+    "qwen3moe": _qwen3_moe,
     "phi3": _phi3,
     "gemma2": _gemma2,
     "gemma3": _gemma3,
     "gpt2": _gpt2,
 }
+assert set(_ARCHITECTURES) == set(GGUF_ARCHITECTURES)

@@ -18,6 +18,7 @@ from pathlib import Path
 import huggingface_hub as hf  # imports its submodules on first use
 
 from paceline.engine.kv_cache.capacity import format_bytes
+from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import model_files
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
@@ -50,6 +51,7 @@ class _Commit:
     files: frozenset[str]
     licence: str
     local_dir: Path | None  # None is the Hugging Face cache
+    gguf_architecture: str  # as the hub read it from a GGUF file; empty if unknown
 
     def download(self, names: Sequence[str]) -> Path:
         with self._explained():
@@ -157,9 +159,24 @@ def fetch_gguf(hub_id: HubId, progress: Progress) -> Path:
         raise _no_model(hub_id, commit.files, f"a {hub_id.quantisation} GGUF file")
     folder = _cached_folder(hub_id.repository, commit.sha)
     if folder is None or not _has_files(folder, names):
-        folder = PendingWeights(commit, commit.sizes(names)).download(progress)
+        weights = PendingWeights(commit, commit.sizes(names))
+        _check_gguf(weights)
+        folder = weights.download(progress)
     commit.remember_revision(names[0])
     return folder / names[0]
+
+
+def _check_gguf(weights: PendingWeights) -> None:
+    """Raise InvalidRequest if the hub's description of a GGUF model shows that it could not be loaded."""
+    architecture, repository = weights.commit.gguf_architecture, weights.commit.hub_id.repository
+    if architecture and architecture not in (*model_files.GGUF_ARCHITECTURES, "clip"):  # it read a vision encoder
+        expected = f"a GGUF architecture among {', '.join(model_files.GGUF_ARCHITECTURES)}"
+        hint = "use the model's safetensors version, on a GPU with --engine vllm"
+        raise InvalidRequest("model", expected=expected, got=architecture, hint=hint)
+    if weights.num_bytes > (available := available_bytes()):
+        expected = f"about {format_bytes(weights.num_bytes)} for the weights of {repository}"
+        got = f"{format_bytes(available)} available"
+        raise InvalidRequest("memory", expected=expected, got=got, hint="use a smaller model or quantisation")
 
 
 def _look_up(hub_id: HubId, progress: Progress, local_dir: Path | None = None) -> _Commit:
@@ -173,7 +190,9 @@ def _look_up(hub_id: HubId, progress: Progress, local_dir: Path | None = None) -
     card = info.card_data
     licence = card and (card.get("license_name") or card.get("license"))
     files = frozenset(sibling.rfilename for sibling in info.siblings or ())
-    return _Commit(hub_id, info.sha, files, str(licence or ""), local_dir)
+    return _Commit(
+        hub_id, info.sha, files, str(licence or ""), local_dir, str((info.gguf or {}).get("architecture") or "")
+    )
 
 
 def _cached_folder(repository: str, revision: str | None) -> Path | None:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import math
+import re
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor, nn
 
+from paceline.engine.layers.experts import expert_shapes, fused_experts, split_experts
+from paceline.engine.loader import families
 from paceline.engine.loader.model_files import CONFIG, read_eos_token_ids, read_json
 from paceline.engine.loader.weights import (
     Weights,
@@ -18,39 +23,110 @@ from paceline.engine.loader.weights import (
 )
 from paceline.types.errors import InvalidRequest, Unsupported
 
+_EXPERT = re.compile(r"\.experts\.\d+\.")
 _REDIRECTING_KEYS = ("configuration_files", "transformers_weights")  # they name files that would escape our checks
 
 
-def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None) -> Any:
+def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None, lazy: bool = False) -> Any:
     """Load a causal language model on the CPU, truncated to its first ``layers`` layers if given.
 
+    With ``lazy``, its matrices are ``StoredMatrix`` objects where possible.
+
     Raises:
-        Unsupported: the weights are quantised, or transformers has no causal language model for them.
+        Unsupported: the weights are in an unknown format, or transformers has no causal language model for them.
         InvalidRequest: the weights do not match the configuration.
     """
     config, weights = load_config(folder), Weights(folder)
     total_layers = config.get_text_config().num_hidden_layers
     truncate(config, layers)
+    all_names = families.tensor_names(read_json(folder / CONFIG).get("model_type"), weights.shapes)
+    names = {
+        name: stored
+        for name, stored in all_names.items()
+        if not is_dropped_layer(name, layers or total_layers, total_layers)
+    }
     with as_invalid_request(folder):
-        empty = empty_model(config, [math.prod(shape) for shape in weights.shapes.values()])
+        empty = empty_model(config, [math.prod(weights.shapes[stored]) for stored in names.values()])
+        matrices, experts = _own_matrices(empty, weights, names), _separate_experts(empty, weights, names)
+        # transformers would copy these to convert or stack them, so it gets stand-ins of one element each.
+        shapes = {name: weights.shapes[names[name]] for name in matrices} | _stacked_shapes(empty, experts)
+        stand_ins = {name: torch.tensor(i % 256, dtype=dtype).expand(shapes[name]) for i, name in enumerate(shapes)}
+        others = {name: weights.tensor(names[name]) for name in names.keys() - matrices - experts}
         model, report = type(empty).from_pretrained(
             None,  # given the folder, transformers might find other weights in it
             config=empty.config,
-            state_dict={name: weights.tensor(name) for name in weights.shapes},
+            state_dict=others | stand_ins,
             dtype=dtype,
             output_loading_info=True,
             ignore_mismatched_sizes=True,
         )
     require_exact_weights(  # transformers would initialise missing tensors randomly, and ignore extra ones
-        missing=report["missing_keys"],
-        mismatched=report["mismatched_keys"],
-        unexpected=[
-            key for key in report["unexpected_keys"] if not is_dropped_layer(key, layers or total_layers, total_layers)
-        ],
+        missing=report["missing_keys"], mismatched=report["mismatched_keys"], unexpected=report["unexpected_keys"]
     )
-    _check_tensors(model, weights)
+    _check_tensors(model, weights, names)
+    split_experts(model)
+    for name, module in _replaced_modules(model, {name: stand_ins[name] for name in matrices}, experts):
+        weights.install(module, names[name], dtype, lazy=lazy)
     model.generation_config.eos_token_id = read_eos_token_ids(folder)
     return model
+
+
+def _matrix_modules(model: nn.Module) -> dict[str, nn.Linear | nn.Embedding]:
+    """Return the linear layers and embeddings by the name of their weight."""
+    return {
+        f"{path}.weight": module
+        for path, module in model.named_modules()
+        if isinstance(module, nn.Embedding) or type(module) is nn.Linear
+    }
+
+
+def _own_matrices(empty: nn.Module, weights: Weights, names: Mapping[str, str]) -> set[str]:
+    """Return the weights of linear layers and embeddings that the checkpoint has under the model's own names."""
+    return {
+        name
+        for name, module in _matrix_modules(empty).items()
+        if name in names and names[name] in weights and weights.shapes[names[name]] == module.weight.shape
+    }
+
+
+def _separate_experts(empty: nn.Module, weights: Weights, names: Mapping[str, str]) -> set[str]:
+    """Return the tensors of the experts that are stored one by one. Raises InvalidRequest if a layer lacks some."""
+    shapes = {
+        name: shape
+        for path, module in fused_experts(empty).items()
+        if f"{path}.gate_up_proj" not in names
+        for name, shape in expert_shapes(path, module).items()
+    }
+    found = {name: weights.shapes[names[name]] for name in shapes if name in names and names[name] in weights}
+    require_exact_weights(
+        missing=shapes.keys() - found.keys(),
+        mismatched=[(name, shape, shapes[name]) for name, shape in found.items() if shape != shapes[name]],
+        unexpected=[name for name in names if shapes and _EXPERT.search(name) and name not in shapes],
+    )
+    return set(shapes)
+
+
+def _stacked_shapes(empty: nn.Module, experts: Collection[str]) -> dict[str, tuple[int, ...]]:
+    return {
+        f"{path}.{name}": tuple(parameter.shape)
+        for path, module in fused_experts(empty).items()
+        if f"{path}.0.down_proj.weight" in experts
+        for name, parameter in module.named_parameters()
+    }
+
+
+def _replaced_modules(
+    model: nn.Module, stand_ins: Mapping[str, Tensor], experts: Collection[str]
+) -> list[tuple[str, nn.Module]]:
+    """Pair each module that holds a stand-in with the name of its real weight. Tied modules share one."""
+    by_address = {tensor.data_ptr(): name for name, tensor in stand_ins.items()}
+    pairs: list[tuple[str, nn.Module]] = []
+    for name, module in _matrix_modules(model).items():
+        if source := (name if name in stand_ins or name in experts else by_address.get(module.weight.data_ptr())):
+            if name in stand_ins and module.weight.data_ptr() not in by_address:
+                raise Unsupported("model", got=f"a conversion of {name} while loading")
+            pairs.append((source, module))
+    return pairs
 
 
 def truncate(config: Any, layers: int | None) -> None:
@@ -77,28 +153,29 @@ def load_config(folder: Path) -> Any:
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     settings = read_json(folder / CONFIG)
     if settings.get("quantization_config") is not None:
-        hint = "use a bfloat16 or float32 model, which engine.weights quantises on a CPU; on a GPU use --engine vllm"
+        hint = "use a GGUF file, or the bfloat16 version with engine.weights; on a GPU use --engine vllm"
         raise Unsupported("model", got="quantised weights", hint=hint)
     for key in _REDIRECTING_KEYS:
         if settings.get(key) is not None:
             raise Unsupported(f"model.{key}", got=settings[key])
     with as_invalid_request(folder):
-        config: Any = transformers.AutoConfig.from_pretrained(str(folder), trust_remote_code=False)
+        stored: Any = transformers.AutoConfig.from_pretrained(str(folder), trust_remote_code=False)
+        config = families.text_config(stored)
     if type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         raise Unsupported("model", got=config.model_type, hint="use a causal language model")
-    for name in config.architectures or ():
+    for name in stored.architectures or ():
         if not hasattr(transformers, name):
             raise Unsupported("model.architectures", got=name, hint="it needs remote code, which is never run")
     return config
 
 
-def _check_tensors(model: Any, weights: Weights) -> None:
+def _check_tensors(model: Any, weights: Weights, names: Mapping[str, str]) -> None:
     """Refuse what transformers accepts silently: integer weights, and a name with and without the model's prefix."""
     prefix = f"{model.base_model_prefix}."
     for name, tensor in model.state_dict().items():
-        stored_names = {name, name.removeprefix(prefix), prefix + name} & weights.shapes.keys()
+        stored_names = {name, name.removeprefix(prefix), prefix + name} & names.keys()
         if len(stored_names) > 1:
             raise InvalidRequest("model", expected=f"{name} once", got=sorted(stored_names))
         for stored in stored_names:
-            if tensor.is_floating_point() and stored not in weights:
+            if tensor.is_floating_point() and names[stored] not in weights:
                 raise Unsupported("model", got=f"integers for {stored}")

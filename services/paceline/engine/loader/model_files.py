@@ -22,6 +22,10 @@ SAFETENSORS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 PICKLED = "pytorch_model.bin"
 PICKLED_INDEX = "pytorch_model.bin.index.json"
+# Keys of config.json in a folder converted from a quantised GGUF file, whose uint8 tensors hold the file's blocks.
+BLOCK_FORMATS = "_block_formats"  # by tensor
+NUM_PARAMETERS = "_num_parameters"
+GGUF_ARCHITECTURES = ("llama", "qwen2", "qwen3", "qwen3moe", "phi3", "gemma2", "gemma3", "gpt2")
 GGUF_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")  # stem, number, count
 # Everything but the weights: configuration, tokenizer and chat templates.
 METADATA_PATTERNS = ("*.json", "*.jinja", "*.model", "*.txt", "additional_chat_templates/*.jinja")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
+import json
 import os
 import re
 import shutil
@@ -16,12 +17,19 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from paceline.engine.loader import hub
-from paceline.engine.loader.model_files import GGUF_SHARD, metadata_files, pickled_files
+from paceline.engine.loader.model_files import (
+    BLOCK_FORMATS,
+    CONFIG,
+    GGUF_SHARD,
+    metadata_files,
+    pickled_files,
+    read_json,
+)
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
 Progress = Callable[[str], None]
@@ -72,6 +80,11 @@ class LocalModel:
     layers: int | None = None
     sampling: Mapping[str, float] = field(default_factory=dict)  # defaults, used if the folder recommends none
     pending: hub.PendingWeights | None = None  # set if the weights have yet to be downloaded
+    gguf: Path | None = None  # the file that the folder was converted from
+
+    @property
+    def is_block_quantised(self) -> bool:
+        return bool(read_json(self.folder / CONFIG).get(BLOCK_FORMATS))
 
 
 def parse(name: str) -> ModelName:
@@ -108,7 +121,11 @@ def locate(name: str, progress: Progress | None = None) -> LocalModel:
     """Like ``resolve``, but leave the weights of a Hugging Face model pending, so that it can be checked first."""
     parsed = parse(name)
     sampling = DEMO_SAMPLING if parsed.base == DEMO else {}
-    folder, pending = _folder_of(parsed.base, progress or _ignore)
+    progress = progress or _ignore
+    if (gguf := _gguf_file(parsed.base, progress)) is not None:
+        folder = _converted("gguf-blocks", gguf, gguf_shards(gguf), progress)
+        return LocalModel(folder, parsed.model_id, parsed.layers, gguf=gguf)
+    folder, pending = _folder_of(parsed.base, progress)
     return LocalModel(folder, parsed.model_id, parsed.layers, sampling, pending)
 
 
@@ -118,6 +135,13 @@ def fetch_weights(model: LocalModel, progress: Progress | None = None) -> LocalM
         return model
     progress = progress or _ignore
     return replace(model, folder=_with_safetensors(model.pending.download(progress), progress), pending=None)
+
+
+def expanded(model: LocalModel, progress: Progress | None = None) -> LocalModel:
+    """Return a quantised GGUF model in bfloat16, for engines that cannot read its blocks, and any other unchanged."""
+    if model.gguf is None or not model.is_block_quantised:
+        return model
+    return replace(model, folder=_converted("gguf", model.gguf, gguf_shards(model.gguf), progress or _ignore))
 
 
 def fetch(name: str, progress: Progress | None = None) -> Path:
@@ -141,14 +165,10 @@ def _folder_of(base: str, progress: Progress) -> tuple[Path, hub.PendingWeights 
         return ensure_built(demo_folder(), lambda staging: _fetch_demo(staging, progress), progress), None
     if base and os.path.isdir(path):  # an empty name must not mean the working directory
         return _with_safetensors(path, progress), None
-    if os.path.isfile(path):
-        return _fetch_gguf(path, progress), None
     hub_id = hub.HubId.parse(base)
     if hub_id is None:
         expected = "`demo`, a model folder, a .gguf file or a Hugging Face id (owner/name[:quantisation][@revision])"
         raise InvalidRequest("model", expected=expected, got=base)
-    if hub_id.quantisation:
-        return _fetch_gguf(hub.fetch_gguf(hub_id, progress), progress), None
     folder, pending = hub.fetch_metadata(hub_id, progress)
     return folder if pending else _with_safetensors(folder, progress), pending
 
@@ -233,10 +253,17 @@ def _fetch_demo(staging: Path, progress: Progress) -> Path:
     return folder
 
 
-def _fetch_gguf(path: Path, progress: Progress) -> Path:
-    if path.suffix != ".gguf":
-        raise InvalidRequest("model", expected="a .gguf file or a folder", got=str(path))
-    return _converted("gguf", path, gguf_shards(path), progress)
+def _gguf_file(base: str, progress: Progress) -> Path | None:
+    """Return the GGUF file that a name refers to, downloading it if necessary, or None for other kinds of name."""
+    path = _path(base)
+    if base == DEMO or os.path.isdir(path):
+        return None
+    if os.path.isfile(path):
+        if path.suffix != ".gguf":
+            raise InvalidRequest("model", expected="a .gguf file or a folder", got=str(path))
+        return path
+    hub_id = hub.HubId.parse(base)
+    return hub.fetch_gguf(hub_id, progress) if hub_id and hub_id.quantisation else None
 
 
 def gguf_shards(path: Path) -> list[Path]:
@@ -264,18 +291,40 @@ def _with_safetensors(folder: Path, progress: Progress) -> Path:
 
 def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -> Path:
     """Convert to safetensors. The result is cached under a hash of ``files``, which must be all the inputs."""
-    progress(f"hashing {source.name}")
-    digest = hashlib.sha256(_CONVERSION.encode())
-    for file in files:
-        with file.open("rb") as stream:
-            digest.update(os.fsencode(file.name) + f" {hashlib.file_digest(stream, 'sha256').hexdigest()}".encode())
+
+    def hash_files() -> str:
+        progress(f"hashing {source.name}")
+        digest = hashlib.sha256(_CONVERSION.encode())
+        for file in files:
+            with file.open("rb") as stream:
+                digest.update(os.fsencode(file.name) + f" {hashlib.file_digest(stream, 'sha256').hexdigest()}".encode())
+        return digest.hexdigest()
 
     def build(staging: Path) -> Path:
-        progress(f"converting {source.name} to safetensors (half a minute for a small model)")
+        progress(f"converting {source.name} to safetensors, once (half a minute for a small model)")
         convert(kind, source, staging / "model")
         return staging / "model"
 
-    return ensure_built(cache_root() / "models" / f"{kind}-{digest.hexdigest()[:32]}", build, progress)
+    digest = cached_digest(files, f"conversion {_CONVERSION} {[file.name for file in files]}", hash_files)
+    return ensure_built(cache_root() / "models" / f"{kind}-{digest[:32]}", build, progress)
+
+
+def cached_digest(files: Sequence[Path], context: str, compute: Callable[[], str]) -> str:
+    """Return the SHA-256 that ``compute`` gives, which is cached until the files or ``context`` change."""
+    key = hashlib.sha256(json.dumps([[_file_state(path) for path in files], context]).encode()).hexdigest()
+    cached = cache_root() / "fingerprints" / key
+    with contextlib.suppress(OSError, ValueError):
+        if re.fullmatch(r"[0-9a-f]{64}", digest := cached.read_text()):
+            return digest
+    digest = compute()
+    write_cache_file(cached, digest.encode())
+    return digest
+
+
+def _file_state(path: Path) -> tuple[str, int, int, int]:
+    """Includes the ctime, because an unpacked or copied file can have any mtime."""
+    status = path.stat()
+    return str(path.resolve()), status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def convert(kind: str, source: Path, target: Path) -> None:

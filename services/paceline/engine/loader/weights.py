@@ -1,7 +1,6 @@
 """Memory-maps a model's tensors and checks them against its configuration.
 
-Each tensor has its own mapping, which is released with its last reference. A model that is packed layer by layer is
-therefore never in memory twice.
+Each tensor has its own mapping, which is released with its last reference.
 """
 
 from __future__ import annotations
@@ -12,15 +11,17 @@ import mmap
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
-from torch import Tensor
+from torch import Tensor, nn
 
-from paceline.engine.loader.model_files import weight_files
+from paceline.engine.layers.block_formats import FORMATS, BlockFormat
+from paceline.engine.layers.matrix import StoredMatrix
+from paceline.engine.loader.model_files import BLOCK_FORMATS, CONFIG, read_json, weight_files
 from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
 
 _FLOATS = {"BF16": torch.bfloat16, "F16": torch.float16, "F32": torch.float32, "F64": torch.float64}
@@ -124,13 +125,24 @@ class _TensorLocation:
     shape: tuple[int, ...]
     dtype: torch.dtype
 
-    @property
-    def numel(self) -> int:
-        return math.prod(self.shape)
+    def map(self) -> Tensor:
+        """Map the tensor lazily and copy-on-write, so that writing to it leaves the file unchanged."""
+        count = math.prod(self.shape)
+        if not count:
+            return torch.empty(self.shape, dtype=self.dtype)
+        begin = self.start % mmap.ALLOCATIONGRANULARITY
+        with self.path.open("rb") as file:
+            length = begin + count * self.dtype.itemsize
+            memory = mmap.mmap(file.fileno(), length, access=mmap.ACCESS_COPY, offset=self.start - begin)
+        return torch.frombuffer(memory, dtype=self.dtype, count=count, offset=begin).view(self.shape)
+
+    def map_rows(self, start: int, stop: int) -> Tensor:
+        width = self.shape[1]
+        return replace(self, start=self.start + start * width * self.dtype.itemsize, shape=(stop - start, width)).map()
 
 
 class Weights:
-    """The tensors of a safetensors folder, by name. ``in`` is true only for floating-point tensors."""
+    """The tensors of a safetensors folder, by name. ``in`` is true only for tensors with floating-point values."""
 
     def __init__(self, folder: Path, *, quantised: bool = False) -> None:
         """Read only the headers. ``quantised`` permits integer weights, which otherwise raise Unsupported.
@@ -140,31 +152,55 @@ class Weights:
         self._locations: dict[str, _TensorLocation] = {}
         files: dict[str, Path] = {}
         for path in weight_files(folder):
-            for name, location in _read_header(path, quantised=quantised).items():
+            for name, location in _read_header(path).items():
                 _register_once(files, name, path)
                 self._locations[name] = location
+        self._block_formats = _read_block_formats(folder, self._locations)
+        self.shapes: dict[str, tuple[int, ...]] = {name: location.shape for name, location in self._locations.items()}
+        for name, block_format in self._block_formats.items():
+            outputs, row_bytes = self.shapes[name]
+            self.shapes[name] = outputs, row_bytes // block_format.gguf_block_bytes * block_format.block_size
+        for name, location in self._locations.items():
+            if not quantised and name.endswith(".weight") and name not in self:
+                raise _quantised_weights(name, next(key for key, dtype in _OTHERS.items() if dtype == location.dtype))
 
     def __contains__(self, name: str) -> bool:
-        return name in self._locations and self._locations[name].dtype.is_floating_point
-
-    @property
-    def shapes(self) -> Mapping[str, tuple[int, ...]]:
-        return {name: location.shape for name, location in self._locations.items()}
+        return name in self._block_formats or (name in self.shapes and self._locations[name].dtype.is_floating_point)
 
     def tensor(self, name: str) -> Tensor:
-        """Map a tensor lazily and copy-on-write, so that writing to it leaves the file unchanged."""
-        location = self._locations[name]
-        if not location.numel:
-            return torch.empty(location.shape, dtype=location.dtype)
-        begin = location.start % mmap.ALLOCATIONGRANULARITY
-        length = begin + location.numel * location.dtype.itemsize
-        with location.path.open("rb") as file:
-            memory = mmap.mmap(file.fileno(), length, access=mmap.ACCESS_COPY, offset=location.start - begin)
-        flat = torch.frombuffer(memory, dtype=location.dtype, count=location.numel, offset=begin)
-        return flat.view(location.shape)  # keeps the mapping alive
+        """Map a tensor. A block-quantised one is expanded to bfloat16."""
+        return self.matrix(name, torch.bfloat16).dense() if name in self._block_formats else self._locations[name].map()
+
+    def matrix(self, name: str, dtype: torch.dtype) -> StoredMatrix:
+        return StoredMatrix(self.shapes[name], dtype, self._locations[name].map_rows, self._block_formats.get(name))
+
+    def install(self, module: nn.Module, name: str, dtype: torch.dtype, *, lazy: bool) -> None:
+        """Make a matrix the weight of a linear layer or embedding. If ``lazy``, it is never held in another form."""
+        matrix = self.matrix(name, dtype)
+        if not lazy or (isinstance(module, nn.Embedding) and self._locations[name].dtype == dtype):
+            module.weight = nn.Parameter(matrix.dense(), requires_grad=False)
+        else:
+            matrix.install(module)
 
 
-def _read_header(path: Path, *, quantised: bool) -> dict[str, _TensorLocation]:
+def _read_block_formats(folder: Path, locations: Mapping[str, _TensorLocation]) -> dict[str, BlockFormat]:
+    names = read_json(folder / CONFIG).get(BLOCK_FORMATS, {}) if (folder / CONFIG).is_file() else {}
+    formats = {}
+    for name, format_name in names.items() if isinstance(names, dict) else [(BLOCK_FORMATS, names)]:
+        found, location = FORMATS.get(str(format_name)), locations.get(name)
+        is_bytes = location is not None and location.dtype == torch.uint8 and len(location.shape) == 2
+        if found is None or location is None or not is_bytes or location.shape[1] % found.gguf_block_bytes:
+            raise InvalidRequest("model", expected=f"whole {format_name} blocks in {name}", got=str(folder))
+        formats[name] = found
+    return formats
+
+
+def _quantised_weights(name: str, dtype: str) -> Unsupported:
+    hint = "use a GGUF file, or the bfloat16 version with engine.weights; on a GPU use --engine vllm"
+    return Unsupported("model", got=f"quantised weights: {name} in {dtype}", hint=hint)
+
+
+def _read_header(path: Path) -> dict[str, _TensorLocation]:
     try:
         with safe_open(path, framework="pt"):  # validates offsets and shapes against the file size
             pass
@@ -178,9 +214,8 @@ def _read_header(path: Path, *, quantised: bool) -> dict[str, _TensorLocation]:
         if name == "__metadata__":
             continue
         dtype = _FLOATS.get(entry["dtype"]) or _OTHERS.get(entry["dtype"])
-        if dtype is None or (not quantised and not dtype.is_floating_point and name.endswith(".weight")):
-            hint = "use the bfloat16 or float32 version; engine.weights can quantise it"
-            raise Unsupported("model", got=f"quantised weights: {name} in {entry['dtype']}", hint=hint)
+        if dtype is None:
+            raise _quantised_weights(name, entry["dtype"])
         locations[name] = _TensorLocation(
             path, _LENGTH_BYTES + length + entry["data_offsets"][0], tuple(entry["shape"]), dtype
         )

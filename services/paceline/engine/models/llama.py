@@ -6,6 +6,7 @@ Configurations with any unknown setting are left to transformers.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -16,28 +17,33 @@ from torch import Tensor, nn
 from paceline.engine.layers.attention import attention_function
 from paceline.engine.loader.hugging_face import check_truncation
 from paceline.engine.loader.model_files import CONFIG, read_eos_token_ids, read_json
-from paceline.engine.loader.weights import Weights, is_dropped_layer, require_exact_weights
+from paceline.engine.loader.weights import Weights, as_invalid_request, is_dropped_layer, require_exact_weights
+from paceline.types.errors import InvalidRequest
 
 _SUPPORTED_VALUES = {  # the first value is the default
     "hidden_act": ("silu",),
     "attention_bias": (False,),
     "mlp_bias": (False,),
     "pretraining_tp": (None, 1),
-    "rope_scaling": (None,),
+    "rope_interleaved": (False,),
     "tie_word_embeddings": (False, True),
 }
 _KNOWN = {
     "architectures", "bos_token_id", "eos_token_id", "head_dim", "hidden_size", "intermediate_size",
     "max_position_embeddings", "model_type", "num_attention_heads", "num_hidden_layers", "num_key_value_heads",
-    "rms_norm_eps", "rope_parameters", "rope_theta", "vocab_size",
+    "rms_norm_eps", "rope_parameters", "rope_scaling", "rope_theta", "vocab_size",
     # These do not affect inference.
-    "attention_dropout", "dtype", "initializer_range", "pad_token_id", "torch_dtype", "transformers_version",
-    "unk_token_id", "use_cache",
+    "attention_dropout", "dtype", "initializer_range", "is_llama_config", "pad_token_id", "torch_dtype",
+    "transformers.js_config", "transformers_version", "unk_token_id", "use_cache",
 }  # fmt: skip
 _SIZES = (
     "vocab_size", "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads",
     "head_dim", "max_position_embeddings",
 )  # fmt: skip
+_ROPE_SETTINGS = {
+    "default": {"rope_theta"},
+    "llama3": {"rope_theta", "factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings"},
+}
 _DEFAULT_THETA = 10000.0
 _EMBEDDING = "model.embed_tokens.weight"
 _HEAD = "lm_head.weight"
@@ -55,7 +61,7 @@ class LlamaConfig:
     head_dim: int
     max_position_embeddings: int
     rms_norm_eps: float
-    rope_theta: float
+    rope: dict[str, float]  # the settings of one type in _ROPE_SETTINGS
     tie_word_embeddings: bool
 
     @classmethod
@@ -65,10 +71,9 @@ class LlamaConfig:
             return None
         if any(data.get(key, allowed[0]) not in allowed for key, allowed in _SUPPORTED_VALUES.items()):
             return None
-        rope = data.get("rope_parameters") or {"rope_theta": data.get("rope_theta", _DEFAULT_THETA)}
+        rope = _rope_settings(data)
         keys = {key for key in data if not key.startswith("_")}  # skip transformers' metadata
-        plain = {"rope_type": "default", "rope_theta": rope.get("rope_theta")}
-        if keys - _SUPPORTED_VALUES.keys() - _KNOWN or {"rope_type": "default", **rope} != plain:
+        if keys - _SUPPORTED_VALUES.keys() - _KNOWN or rope is None:
             return None
         sizes: dict[str, Any] = {name: data.get(name) for name in _SIZES}
         heads, width = sizes["num_attention_heads"], sizes["hidden_size"]
@@ -77,14 +82,22 @@ class LlamaConfig:
         sizes["num_key_value_heads"] = sizes["num_key_value_heads"] or heads
         sizes["head_dim"] = sizes["head_dim"] or width // heads
         eps: Any = data.get("rms_norm_eps")
-        theta: Any = plain["rope_theta"]
-        if not _positive(*sizes.values()) or not _positive(eps, theta, kinds=(int, float)):
+        if not _positive(*sizes.values()) or not _positive(eps, *rope.values(), kinds=(int, float)):
             return None
         tied = data.get("tie_word_embeddings", False)
-        return cls(**sizes, rms_norm_eps=eps, rope_theta=theta, tie_word_embeddings=tied)
+        return cls(**sizes, rms_norm_eps=eps, rope=rope, tie_word_embeddings=tied)
 
     def get_text_config(self) -> Self:
         return self
+
+
+def _rope_settings(data: dict[str, Any]) -> dict[str, Any] | None:
+    current, legacy = data.get("rope_parameters"), data.get("rope_scaling")
+    if (current and legacy) or not isinstance(current or legacy or {}, dict):
+        return None
+    settings = dict(current or {"rope_theta": data.get("rope_theta", _DEFAULT_THETA), **(legacy or {})})
+    expected = _ROPE_SETTINGS.get(str(settings.pop("rope_type", "default")))
+    return settings if settings.keys() == expected else None
 
 
 class _GenerationConfig(NamedTuple):
@@ -111,7 +124,10 @@ class Rotary(nn.Module):
     def __init__(self, config: LlamaConfig) -> None:
         super().__init__()
         steps = torch.arange(0, config.head_dim, 2, dtype=torch.float, device="cpu") / config.head_dim
-        self.register_buffer("inv_freq", 1.0 / (config.rope_theta**steps), persistent=False)
+        frequencies = 1.0 / (config.rope["rope_theta"] ** steps)
+        if "factor" in config.rope:
+            frequencies = _llama3_frequencies(frequencies, config.rope)
+        self.register_buffer("inv_freq", frequencies, persistent=False)
         self.inv_freq: Tensor
 
     def forward(self, like: Tensor, position_ids: Tensor) -> tuple[Tensor, Tensor]:
@@ -119,6 +135,16 @@ class Rotary(nn.Module):
         angles = position_ids[..., None].float() * self.inv_freq
         both = torch.cat((angles, angles), dim=-1)
         return both.cos().to(like.dtype), both.sin().to(like.dtype)
+
+
+def _llama3_frequencies(frequencies: Tensor, rope: dict[str, float]) -> Tensor:
+    """Slow down the rotations that complete few turns within the original context, and blend those in between."""
+    low, high, context = (
+        rope[key] for key in ("low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
+    )
+    turns = context / (2 * math.pi / frequencies)
+    kept = ((turns - low) / (high - low)).clamp(0, 1)
+    return (1 - kept) * frequencies / rope["factor"] + kept * frequencies
 
 
 class Attention(nn.Module):
@@ -245,8 +271,10 @@ def config_of(folder: Path) -> LlamaConfig | None:
     return LlamaConfig.from_json(read_json(folder / CONFIG))
 
 
-def load(folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int | None = None) -> Llama:
-    """Load a model on the CPU, truncated to its first ``layers`` layers if given.
+def load(
+    folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int | None = None, lazy: bool = False
+) -> Llama:
+    """Load a model as ``hugging_face.load_model`` does.
 
     Raises InvalidRequest if it has fewer layers, or if the weights do not match the configuration.
     """
@@ -254,12 +282,14 @@ def load(folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int |
     if layers is not None:
         check_truncation(total_layers, layers)
         config = replace(config, num_hidden_layers=layers)
-    with torch.device("meta"):  # weights come from the files
-        model = Llama(config, _GenerationConfig(read_eos_token_ids(folder)))
     weights = Weights(folder)
+    if config.num_hidden_layers > len(weights.shapes):  # building them could take forever
+        expected = f"weights for {config.num_hidden_layers} layers"
+        raise InvalidRequest("model", expected=expected, got=f"{len(weights.shapes)} tensors")
+    with as_invalid_request(folder), torch.device("meta"):  # weights come from the files
+        model = Llama(config, _GenerationConfig(read_eos_token_ids(folder)))
     names = {name: name for name in model.state_dict()}
     if config.tie_word_embeddings and _HEAD not in weights:
-        # Map a tied head separately, so that packing it releases the mapping; few embedding rows are ever read.
         names[_HEAD] = _EMBEDDING
     shapes = {names[name]: tuple(tensor.shape) for name, tensor in model.state_dict().items()}
     found = weights.shapes
@@ -272,7 +302,12 @@ def load(folder: Path, config: LlamaConfig, *, dtype: torch.dtype, layers: int |
             if not name.endswith(_COMPUTED) and not is_dropped_layer(name, config.num_hidden_layers, total_layers)
         ],
     )
-    model.load_state_dict({name: weights.tensor(stored).to(dtype) for name, stored in names.items()}, assign=True)
+    for name, stored in names.items():
+        module = model.get_submodule(name.removesuffix(".weight"))
+        if isinstance(module, RMSNorm):
+            module.weight = nn.Parameter(weights.tensor(stored).to(dtype))
+        else:
+            weights.install(module, stored, dtype, lazy=lazy)
     return model
 
 

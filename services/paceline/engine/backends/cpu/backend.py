@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,13 +15,14 @@ from paceline.engine.backends.cpu.attention import NativeAttention
 from paceline.engine.backends.cpu.block_model import NativeBlockModel
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.sampler import NativeSampler
+from paceline.engine.backends.cpu.variants import BLOCK_MATMUL_REVISION
 from paceline.engine.backends.interface import Backend, BlockWeights, DrafterKernels, FallbackReason, FusedModel
 from paceline.engine.backends.torch.linear import simulate_quantisation, torch_linears
 from paceline.engine.batch import Batch, Layout
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
-from paceline.engine.layers.linear import LinearOptions, Linears, MakeLinear, inputs_divisible
-from paceline.engine.layers.quantisation import quantise
+from paceline.engine.layers.linear import LinearOptions, Linears, has_block_weights, inputs_divisible
+from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
 from paceline.engine.probe import ModelTrace
 from paceline.sampling.sampler import FastSampler
 
@@ -46,19 +48,19 @@ class CpuBackend:
     def linears(self, model: Any, options: LinearOptions) -> Linears:
         # The kernels read four quantised inputs at a time, or two bfloat16 ones.
         scheme = options.scheme
-        if scheme is not None and inputs_divisible(model, 4):
-            make_layer = self._quantising(scheme.bits, scheme.activation_bits)
-            make_head = self._quantising(scheme.head_bits)
-            return Linears(f"native {scheme.name}", options.min_row_tile, self.linear, make_layer, make_head)
+        make = partial(NativeLinear, kernels=self._kernels, temporary=True)
+        cached = partial(NativeLinear, kernels=self._kernels, cache=options.cache)
+        if (scheme is not None or has_block_weights(model)) and inputs_divisible(model, 4):
+            formats = (None, None) if scheme is None else (scheme.layer_format, scheme.head_format)
+            make_layer, make_head = (partial(cached, quantise_to=weight_format) for weight_format in formats)
+            name = "native int8" if formats[0] == PER_OUTPUT_INT8 else f"native blocks {BLOCK_MATMUL_REVISION}"
+            return Linears(name, options.min_row_tile, make, make_layer, make_head, quantises=True)
         if options.deterministic and self._kernels.preferred_for_matmul and inputs_divisible(model, 2):
-            linears = Linears("native", options.min_row_tile, self.linear, self.linear, self.linear)
-            return simulate_quantisation(linears, scheme)
+            return simulate_quantisation(Linears("native", options.min_row_tile, make, cached, cached), scheme)
         return torch_linears(self._kernels.dtype, torch.device("cpu"), options)
 
-    def _quantising(self, bits: int, activation_bits: int = 0) -> MakeLinear:
-        return lambda weight, bias: NativeLinear(
-            quantise(weight, bits), bias, kernels=self._kernels, activation_bits=activation_bits
-        )
+    def swiglu(self, gate_up: Tensor) -> Tensor:
+        return self._kernels.gate(gate_up)
 
     def attention(self, batch: Batch, store: KVStore) -> NativeAttention:
         return NativeAttention(self._kernels, batch, store)

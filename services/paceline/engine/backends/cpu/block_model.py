@@ -21,7 +21,7 @@ from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore, LayerShape
 from paceline.engine.layers.linear import Linear
-from paceline.engine.layers.quantisation import quantise
+from paceline.engine.layers.quantisation import PER_OUTPUT_INT8
 
 _CONTEXT_TILE = 8  # context rows of a session that one thread writes
 _MAX_SERIAL_ROWS = 12  # one thread writes this many context rows before a second has woken up
@@ -161,7 +161,7 @@ class NativeBlockModel:
 
     def _pack(self, weight: Tensor) -> NativeLinear:
         int8 = self._int8 and weight.shape[1] % 4 == 0
-        linear = NativeLinear(quantise(weight, 8) if int8 else weight, None, kernels=self._kernels)
+        linear = NativeLinear(weight, None, kernels=self._kernels, quantise_to=PER_OUTPUT_INT8 if int8 else None)
         self._keep_alive.append(linear)
         return linear
 

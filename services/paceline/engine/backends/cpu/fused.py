@@ -18,7 +18,7 @@ from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.native import DecoderArguments, Kernels, LayerArguments
 from paceline.engine.kv_cache.store import KVStore
 from paceline.engine.layers.attention import current_attention
-from paceline.engine.layers.linear import Linear, MakeLinear
+from paceline.engine.layers.linear import MakeLinear, merge_linears
 from paceline.engine.models.taps import LayerStack
 
 
@@ -34,10 +34,11 @@ class FusedLayer(nn.Module):
         self._kernels = kernels
         self._input_norm = _weight_and_eps(layer.input_layernorm)
         self._mlp_norm = _weight_and_eps(layer.post_attention_layernorm)
-        self._qkv_proj = _merge(make, attention.q_proj, attention.k_proj, attention.v_proj)
-        self._o_proj = make(attention.o_proj.weight, attention.o_proj.bias)
-        self._gate_up_proj = _merge(make, mlp.gate_proj, mlp.up_proj)
-        self._down_proj = make(mlp.down_proj.weight, mlp.down_proj.bias)
+        name = f"layer {self.index}"
+        self._qkv_proj = merge_linears(make, f"{name} qkv", attention.q_proj, attention.k_proj, attention.v_proj)
+        self._o_proj = merge_linears(make, f"{name} output", attention.o_proj)
+        self._gate_up_proj = merge_linears(make, f"{name} gate_up", mlp.gate_proj, mlp.up_proj)
+        self._down_proj = merge_linears(make, f"{name} down", mlp.down_proj)
 
     def forward(self, hidden_states: Tensor, *, position_embeddings: tuple[Tensor, Tensor], **_: Any) -> Tensor:
         """``hidden_states`` is [1, N, H]; ``position_embeddings`` are cosines and sines, [1, N, head_dim]."""
@@ -148,14 +149,6 @@ def workspace_width(decoder: DecoderArguments) -> int:
     """Return the number of temporary elements per row that layers.cpp needs."""
     shape = decoder.attention
     return int(decoder.width + (3 * shape.heads + 2 * shape.kv_heads) * shape.key_dim + 3 * decoder.inner)
-
-
-def _merge(make: MakeLinear, *linears: Any) -> Linear:
-    """Concatenate the outputs of linear layers that share an input."""
-    bias = None
-    if any(part.bias is not None for part in linears):
-        bias = torch.cat([p.weight.new_zeros(len(p.weight)) if p.bias is None else p.bias for p in linears])
-    return make(torch.cat([part.weight for part in linears]), bias)
 
 
 def _weight_and_eps(norm: Any) -> tuple[Tensor, float]:

@@ -11,6 +11,7 @@ import ctypes
 import hashlib
 import struct
 from collections.abc import Callable
+from functools import cache
 from typing import Any, TypeVar
 
 import torch
@@ -25,7 +26,8 @@ from paceline.engine.batch import Layout
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore, LayerShape
 from paceline.engine.layers.attention import use_attention
-from paceline.engine.layers.linear import Linears
+from paceline.engine.layers.linear import Linears, MakeLinear
+from paceline.engine.layers.matrix import Matrix
 from paceline.engine.models import llama
 from paceline.engine.models.taps import decoder_layers
 
@@ -43,6 +45,7 @@ class NativeModel:
         self.portable = kernels.portable
         self._kernels = kernels
         self._embedding = model.get_input_embeddings()
+        self._embedding_table: Tensor | None = None  # expanded, for draft steps
         self._rotary: FusedRotary = decoder.rotary_emb
         self._stack: FusedStack = decoder.layers[0]
         self._norm: FusedNorm = decoder.norm
@@ -65,13 +68,15 @@ class NativeModel:
         return logits
 
     def draft_stepper(self, table: BlockTable, store: KVStore, max_rows: int) -> NativeDraftStepper | None:
-        if type(self._embedding) is not nn.Embedding or not self._embedding.weight.is_contiguous():
+        if type(self._embedding) is not nn.Embedding:
             return None  # the kernels implement only a plain table lookup
+        if self._embedding_table is None:
+            self._embedding_table = Matrix((self._embedding.weight,)).dense().contiguous()
         norm, eps = self._norm.weight_and_eps
         model = ModelArguments(
             decoders=ctypes.addressof(self._stack.decoders),
             layers=len(self._stack.decoders),
-            embedding=self._embedding.weight.data_ptr(),
+            embedding=self._embedding_table.data_ptr(),
             norm=norm.data_ptr(),
             eps=eps,
             head=self._head.arguments,
@@ -83,28 +88,40 @@ class NativeModel:
 
 
 def fuse_layers(kernels: Kernels, model: Any, trace: probe.ModelTrace, linears: Linears, layout: Layout) -> int:
-    attention, num_rows = _scratch_attention(kernels, trace, layout)
     layers = decoder_layers(model)
     num_fused = 0
-    for index, recorded in trace.layers.items():
-        layer: Any = layers[index]
-        shape, options = trace.shapes[index], trace.attention_options[index]
-        if not _is_llama(layer, shape, options, recorded):
-            continue
+    for index in range(min(len(layers), len(trace.shapes))):
+        fused = _fuse_layer(kernels, layers[index], index, trace, linears=linears, layout=layout)
+        if fused is not None:
+            layers[index] = fused
+            num_fused += 1
+    return num_fused
+
+
+def _fuse_layer(
+    kernels: Kernels, layer: Any, index: int, trace: probe.ModelTrace, *, linears: Linears, layout: Layout
+) -> FusedLayer | None:
+    shape, options, recorded = trace.shapes[index], trace.attention_options[index], trace.layers.get(index)
+
+    @cache
+    def fuse(make: MakeLinear) -> FusedLayer:
         arguments = layer_arguments(shape, layer.self_attn.q_proj.out_features // shape.key_dim, options)
-        fused = FusedLayer(layer, arguments, kernels, linears.make)
+        return FusedLayer(layer, arguments, kernels, make)
+
+    def reproduces_the_layer() -> bool:
+        if recorded is None or not _is_llama(layer, shape, options, recorded):
+            return False
+        attention, num_rows = _scratch_attention(kernels, trace, layout)
         inputs, cos, sin = (
             nn.functional.pad(rows, (0, 0, 0, num_rows - probe.TRACE_ROWS))
             for rows in (recorded.inputs, *recorded.position_embeddings)
         )
+        unquantised = fuse(linears.make if linears.quantises else linears.make_layer)  # or its error could hide a fault
         with use_attention(attention):
-            output = fused(inputs, position_embeddings=(cos, sin))
-        if _within_rounding(output[:, : probe.TRACE_ROWS], recorded):
-            # The check used unquantised weights, since quantisation error would hide a wrong formula.
-            quantised = linears.make_layer != linears.make
-            layers[index] = FusedLayer(layer, arguments, kernels, linears.make_layer) if quantised else fused
-            num_fused += 1
-    return num_fused
+            output = unquantised(inputs, position_embeddings=(cos, sin))
+        return _within_rounding(output[:, : probe.TRACE_ROWS], recorded)
+
+    return fuse(linears.make_layer) if trace.verify(f"layer {index}", reproduces_the_layer) else None
 
 
 def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: Layout) -> NativeModel | None:
@@ -115,20 +132,23 @@ def fuse_model(kernels: Kernels, model: Any, trace: probe.ModelTrace, layout: La
         return None
     decoder = model.get_decoder()
     decoder.layers = nn.ModuleList([FusedStack(layers, decoders, kernels)])
-    rotary = _fused_rotary(decoder, trace.layers[0], kernels)
+    rotary = _fused_rotary(decoder, trace, kernels)
     if rotary is None or type(getattr(decoder, "norm", None)) is not layers[0].norm_type:
         return None
     decoder.rotary_emb = rotary
     decoder.norm = FusedNorm(decoder.norm, kernels)
     fused = NativeModel(model, kernels)
-    # The model's own forward method may do more, such as scaling embeddings or logits.
-    attention, num_rows = _scratch_attention(kernels, trace, layout)
-    positions = torch.arange(num_rows)[None]
-    tokens = (5 + 17 * positions) % model.config.get_text_config().vocab_size
-    with use_attention(attention):
-        expected = model(input_ids=tokens, position_ids=positions, use_cache=False).logits[0]
-        actual = fused.logits(fused.hidden_states(tokens, positions), positions[0])
-    return fused if torch.equal(expected, actual) else None
+
+    def reproduces_the_model() -> bool:
+        """The model's own forward method may do more, such as scaling embeddings or logits."""
+        attention, num_rows = _scratch_attention(kernels, trace, layout)
+        positions = torch.arange(num_rows)[None]
+        tokens = (5 + 17 * positions) % model.config.get_text_config().vocab_size
+        with use_attention(attention):
+            expected = model(input_ids=tokens, position_ids=positions, use_cache=False).logits[0]
+            return torch.equal(expected, fused.logits(fused.hidden_states(tokens, positions), positions[0]))
+
+    return fused if trace.verify("model", reproduces_the_model) else None
 
 
 def _scratch_attention(kernels: Kernels, trace: probe.ModelTrace, layout: Layout) -> tuple[NativeAttention, int]:
@@ -148,6 +168,8 @@ def _is_llama(layer: Any, shape: LayerShape, options: dict[str, Any], recorded: 
         return False
     if not shape.key_dim == shape.value_dim == rotary_dim:
         return False
+    if type(layer) is llama.Layer:  # its forward method is the formula
+        return True
     with use_attention(probe.ShapeProbe()):  # the attention that the trace was recorded with
         output = llama.layer_output(layer, recorded.inputs, recorded.position_embeddings, **options)
     return torch.equal(output, recorded.output)
@@ -180,7 +202,7 @@ def _within_rounding(output: Tensor, recorded: probe.LayerTrace) -> bool:
     return bool(((output.float() - expected).abs() <= allowed).all())
 
 
-def _fused_rotary(decoder: nn.Module, recorded: probe.LayerTrace, kernels: Kernels) -> FusedRotary | None:
+def _fused_rotary(decoder: nn.Module, trace: probe.ModelTrace, kernels: Kernels) -> FusedRotary | None:
     """Return a replacement for the decoder's rotary embedding, or None if it would give other values."""
     original = getattr(decoder, "rotary_emb", None)
     frequencies = getattr(original, "inv_freq", None)
@@ -189,6 +211,10 @@ def _fused_rotary(decoder: nn.Module, recorded: probe.LayerTrace, kernels: Kerne
         return None
     rotary = FusedRotary(frequencies, float(scaling), kernels)
     tolerance = 2**-7 if kernels.dtype == torch.bfloat16 else 1e-5
-    pairs = zip(rotary(recorded.inputs, recorded.positions), recorded.position_embeddings, strict=True)
-    matches = all(a.shape == b.shape and torch.allclose(a.float(), b.float(), 0, tolerance) for a, b in pairs)
-    return rotary if matches else None
+
+    def matches() -> bool:
+        recorded = trace.layers[0]
+        pairs = zip(rotary(recorded.inputs, recorded.positions), recorded.position_embeddings, strict=True)
+        return all(a.shape == b.shape and torch.allclose(a.float(), b.float(), 0, tolerance) for a, b in pairs)
+
+    return rotary if trace.verify("rotary", matches) else None

@@ -46,7 +46,7 @@ class LinearArguments(ctypes.Structure):
 
     _fields_ = [
         ("weights", ctypes.c_void_p), ("scales", ctypes.c_void_p), ("bias", ctypes.c_void_p),
-        ("bits", ctypes.c_long), ("group", ctypes.c_long), ("inputs", ctypes.c_long),
+        ("block_format", ctypes.c_long), ("outputs", ctypes.c_long), ("next", ctypes.c_void_p),
     ]  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""Reorders a linear layer's weights into the layout that the kernels read; see kernels/weights.h."""
+"""Reorders weights into the layouts that the kernels read; see kernels/weights.h and kernels/quantised.cpp."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from torch import Tensor
 
 from paceline.engine.backends.cpu.native import LinearArguments
 from paceline.engine.hardware import map_huge_pages
-from paceline.engine.layers.quantisation import Quantised
+from paceline.engine.layers.block_formats import FORMATS, BlockFormat, BlockQuantised
+from paceline.engine.layers.matrix import Matrix, row_chunks
+from paceline.engine.layers.quantisation import PER_OUTPUT_INT8, WeightFormat
 
-_PANEL = 32  # outputs read together
+PANEL = 32  # outputs read together
 _CHUNK_BYTES = 64 << 20
 _CACHE_LINE_BYTES = 64
+_LOW_NIBBLES = 0x0F0F0F0F
 
 
 class _Arena:
@@ -23,96 +26,82 @@ class _Arena:
         self._chunk = map_huge_pages(_CHUNK_BYTES)
         self._used_bytes = 0
 
-    def copy(self, tensor: Tensor) -> Tensor:
-        if self._used_bytes + tensor.nbytes > len(self._chunk):
-            self._chunk = map_huge_pages(max(_CHUNK_BYTES, tensor.nbytes))
+    def allocate(self, num_bytes: int) -> Tensor:
+        if self._used_bytes + num_bytes > len(self._chunk):
+            self._chunk = map_huge_pages(max(_CHUNK_BYTES, num_bytes))
             self._used_bytes = 0
-        flat = torch.frombuffer(self._chunk, dtype=tensor.dtype, offset=self._used_bytes, count=tensor.numel())
-        self._used_bytes += -(-tensor.nbytes // _CACHE_LINE_BYTES) * _CACHE_LINE_BYTES
-        return flat.view(tensor.shape).copy_(tensor)
+        out = torch.frombuffer(self._chunk, dtype=torch.uint8, offset=self._used_bytes, count=num_bytes)
+        self._used_bytes += -(-num_bytes // _CACHE_LINE_BYTES) * _CACHE_LINE_BYTES
+        return out
 
 
-_arena = _Arena()
+arena = _Arena()
 
 
 @dataclass(frozen=True, slots=True)
-class Packed:
-    """Packed weights [outputs, inputs]."""
+class PackedLayout:
+    """The bytes of a matrix [outputs, inputs]: its panels, and then the scales of per-output int8."""
 
-    weights: Tensor
-    scales: Tensor | None  # bfloat16 [panels, groups, 1 or 2, 32]
     outputs: int
-    inputs: int
-    bits: int
-    group: int
-    activation_bits: int = 0
+    inputs: int  # even for bfloat16, and a multiple of 4 for per-output int8
+    dtype: torch.dtype
+    format: WeightFormat | None = None  # None keeps the weights in ``dtype``
+    pairs: bool = False  # order per-output int8 for bfloat16 dot-product instructions
 
-    def arguments(self, bias: Tensor | None) -> LinearArguments:
-        """Return the kernel's struct. The caller must keep this object and the bias alive."""
-        scales, bias_address = (None if tensor is None else tensor.data_ptr() for tensor in (self.scales, bias))
-        return LinearArguments(
-            self.weights.data_ptr(), scales, bias_address, self.bits, self.group, self.activation_bits
-        )
+    @property
+    def num_bytes(self) -> int:
+        return self._num_panels * (self._panel_bytes + (2 * PANEL if self.format == PER_OUTPUT_INT8 else 0))
 
+    @property
+    def _num_panels(self) -> int:
+        return -(-self.outputs // PANEL)
 
-def pack(weight: Tensor | Quantised, *, pairs: bool, activation_bits: int = 0) -> Packed:
-    """Pack weights [out, in]. The input width must be even for bfloat16, and a multiple of 4 if quantised.
+    @property
+    def _panel_bytes(self) -> int:
+        if not isinstance(self.format, BlockFormat):
+            return PANEL * self.inputs * (1 if self.format else self.dtype.itemsize)
+        groups = self.format.groups_per_block
+        header_bytes = (1 + self.format.has_offset) * (2 + (groups if groups > 1 else 0))
+        num_blocks = -(-self.inputs // self.format.block_size)
+        return PANEL * num_blocks * (header_bytes + self.format.block_size * self.format.bits // 8)
 
-    Args:
-        pairs: order integers for bfloat16 dot-product instructions (``Kernels.uses_bf16_dot``).
-        activation_bits: 8 to quantise activations too, which needs int8 weights; otherwise 0.
-    """
-    if isinstance(weight, Quantised):
-        return _pack_quantised(weight, pairs=pairs, activation_bits=activation_bits)
-    outputs, inputs = weight.shape
-    panels = _panels(weight.detach()).view(-1, _PANEL, inputs)
-    if weight.dtype == torch.float32:
-        return Packed(_arena.copy(panels.transpose(1, 2)), None, outputs, inputs, 32, inputs)
-    assert inputs % 2 == 0, weight.shape
-    packed = panels.view(-1, _PANEL, inputs // 2, 2).transpose(1, 2)
-    return Packed(_arena.copy(packed), None, outputs, inputs, 16, inputs)
+    def arguments(self, address: int, bias_address: int | None = None) -> LinearArguments:
+        """Return the kernels' struct for packed bytes at ``address``, which the caller must keep alive."""
+        scales = address + self._num_panels * self._panel_bytes if self.format == PER_OUTPUT_INT8 else None
+        number = 1 + list(FORMATS).index(self.format.name) if isinstance(self.format, BlockFormat) else 0
+        return LinearArguments(address, scales, bias_address, number, self.outputs, None)
 
-
-def _pack_quantised(quantised: Quantised, *, pairs: bool, activation_bits: int) -> Packed:
-    outputs, inputs = quantised.integers.shape
-    assert inputs % 4 == 0, quantised.integers.shape
-    panels = _panels(quantised.integers)
-    if quantised.bits == 4:
-        weights = _pack_int4_pairs(panels) if pairs else _pack_int4(panels)
-    elif activation_bits:
-        weights = _pack_w8a8(panels)
-    else:
-        weights = _pack_int8_pairs(panels) if pairs else _pack_int8(panels)
-    parts = [tensor for tensor in (quantised.scales, quantised.offsets) if tensor is not None]
-    scales = torch.stack([_panels(tensor).view(-1, _PANEL, tensor.shape[1]).transpose(1, 2) for tensor in parts], 2)
-    weights, scales = _arena.copy(weights), _arena.copy(scales)
-    return Packed(weights, scales, outputs, inputs, quantised.bits, quantised.group, activation_bits)
+    def pack(self, matrix: Matrix, out: Tensor) -> None:
+        """Fill ``out``, uint8 [num_bytes], a few panels at a time."""
+        panels = out[: self._num_panels * self._panel_bytes].view(self._num_panels, -1)
+        scales = out[panels.numel() :].view(torch.bfloat16)
+        for start, stop in row_chunks(self.outputs, self.inputs, PANEL):
+            target = panels[start // PANEL : -(-stop // PANEL)]
+            if self.format is None:
+                _pack_floats(matrix.dense(start, stop), target)
+            elif isinstance(quantised := matrix.quantised(self.format, start, stop), BlockQuantised):
+                _pack_blocks(quantised, target)
+            else:
+                integers = _panels(quantised.integers)
+                packed = _pack_int8_pairs(integers) if self.pairs else integers.view(torch.uint8).transpose(1, 2)
+                target.view(packed.shape).copy_(packed)
+                scales[start : start + PANEL * len(target)] = _panels(quantised.scales).flatten()
 
 
-def _panels(weight: Tensor) -> Tensor:
-    """Pad the outputs with zeros to whole panels."""
-    if len(weight) % _PANEL == 0:
-        return weight.contiguous()
-    padded = weight.new_zeros(-(-len(weight) // _PANEL) * _PANEL, weight.shape[1])
-    padded[: len(weight)] = weight
-    return padded
+def _panels(rows: Tensor) -> Tensor:
+    """Reshape [out, ...] to [panels, 32, ...], padding the outputs with zeros."""
+    if len(rows) % PANEL:
+        rows = torch.cat([rows, rows.new_zeros(-len(rows) % PANEL, *rows.shape[1:])])
+    return rows.contiguous().view(-1, PANEL, *rows.shape[1:])
 
 
-def _pack_int8(panels: Tensor) -> Tensor:
-    """[panels, in, 32]."""
-    return panels.view(-1, _PANEL, panels.shape[1]).transpose(1, 2).contiguous()
-
-
-def _pack_w8a8(panels: Tensor) -> Tensor:
-    """[panels, in / 4, 32, 4]."""
-    return panels.view(-1, _PANEL, panels.shape[1] // 4, 4).transpose(1, 2).contiguous()
-
-
-def _pack_int4(panels: Tensor) -> Tensor:
-    """Two weights per byte, the even input in the low half: [panels, in / 4, 32, 2]."""
-    pairs = panels.to(torch.uint8).view(-1, _PANEL, panels.shape[1] // 4, 2, 2)
-    even, odd = pairs.unbind(4)
-    return (even | odd << 4).transpose(1, 2).contiguous()
+def _pack_floats(rows: Tensor, out: Tensor) -> None:
+    """[panels, in, 32] for float32, and [panels, in / 2, 32, 2] for bfloat16: both transpose 32-bit words."""
+    panels = _panels(rows)
+    if panels.storage_offset() * panels.element_size() % 4:
+        panels = panels.clone()
+    words = panels.view(torch.int32).transpose(1, 2)
+    out.view(torch.int32).view(words.shape).copy_(words)
 
 
 def _pack_int8_pairs(panels: Tensor) -> Tensor:
@@ -120,13 +109,30 @@ def _pack_int8_pairs(panels: Tensor) -> Tensor:
 
     Bytes are interleaved within 16-byte lanes, so the 32 words of outputs 0 to 15 come from the lanes' first halves.
     """
-    signed = panels.abs().to(torch.uint8) | ((panels < 0).to(torch.uint8) << 7)
-    words = signed.view(-1, 2, 16, panels.shape[1] // 2, 2).permute(0, 3, 1, 2, 4)  # panel, pair, half, output, input
-    return words.reshape(len(panels) // _PANEL, -1, 2, 4, 8).transpose(2, 3).contiguous()
+    signed = panels.abs().view(torch.uint8) | panels.view(torch.uint8) & 0x80
+    pairs = signed.view(torch.int16).view(len(panels), 2, 4, 4, -1)  # panel, half, lane, output, pair of inputs
+    return pairs.permute(0, 4, 2, 1, 3).contiguous().view(torch.uint8)
 
 
-def _pack_int4_pairs(panels: Tensor) -> Tensor:
-    """[panels, in / 4, output % 16, input % 2, pair % 2]. Each byte holds two outputs that are 16 apart."""
-    halves = panels.to(torch.uint8).view(-1, 2, 16, panels.shape[1] // 4, 2, 2)
-    low, high = halves.unbind(1)  # panel, output, step, pair, input
-    return (low | high << 4).permute(0, 2, 1, 4, 3).contiguous()
+def _pack_blocks(weights: BlockQuantised, out: Tensor) -> None:
+    block_format, num_blocks = weights.format, weights.scales.shape[1]
+    shape = (len(out), PANEL, num_blocks, block_format.groups_per_block, -1)
+    quads = _panels(weights.integers).view(torch.int32).view(shape).movedim(1, -1).contiguous()
+    fields = [_panels(part).movedim(1, -1) for part in (weights.scales, weights.multipliers) if part is not None]
+    fields.append(_bit_planes(quads, block_format.bits))
+    parts = [field.contiguous().view(torch.uint8).flatten(2) for field in fields]
+    torch.cat(parts, 2, out=out.view(len(out), num_blocks, -1))
+
+
+def _bit_planes(quads: Tensor, bits: int) -> Tensor:
+    """Compress int32 [..., quads, 32], which has one weight per byte, to [..., planes, 32]."""
+    if bits == 8:
+        return quads
+    low = quads & _LOW_NIBBLES
+    planes = low[..., 0::2, :] | low[..., 1::2, :] << 4
+    if bits == 4:
+        return planes
+    high = torch.zeros_like(quads[..., 0, :])
+    for index, quad in enumerate((quads >> 4 & _LOW_NIBBLES).unbind(-2)):
+        high |= quad << index * (bits - 4)
+    return torch.cat([planes, high.unsqueeze(-2)], -2)

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from paceline.engine.backends.cpu.native import Kernels
-from paceline.engine.backends.cpu.packing import Packed
+from paceline.engine.backends.cpu.packing import PackedLayout
 
 ROW_COUNTS = (1, 64)
 # The weight shapes [out, in] of one forward pass of the demo model.
@@ -70,8 +70,8 @@ def measure(
     sizes = [outputs * inputs for outputs, inputs in shapes]
     weights = torch.full((sum(sizes),), 0.01, dtype=kernels.dtype)
     layers = [
-        Packed(part, None, outputs, inputs, 8 * kernels.dtype.itemsize, inputs)
-        for part, (outputs, inputs) in zip(torch.split(weights, sizes), shapes, strict=True)
+        (PackedLayout(*shape, kernels.dtype), part.data_ptr())
+        for part, shape in zip(torch.split(weights, sizes), shapes, strict=True)
     ]
     peak = PeakRates(kernels.library, torch.get_num_threads())
     read_rate = operation_rate = 0.0
@@ -93,10 +93,10 @@ def measure(
     return Rates(read_rate, operation_rate, timings)
 
 
-def _time_matmuls(kernels: Kernels, layers: Sequence[Packed], rows: int) -> float:
-    inputs = {layer.inputs: torch.ones(rows, layer.inputs, dtype=kernels.dtype) for layer in layers}
-    outputs = {layer.outputs: torch.empty(rows, layer.outputs, dtype=kernels.dtype) for layer in layers}
+def _time_matmuls(kernels: Kernels, layers: Sequence[tuple[PackedLayout, int]], rows: int) -> float:
+    inputs = {layer.inputs: torch.ones(rows, layer.inputs, dtype=kernels.dtype) for layer, _ in layers}
+    outputs = {layer.outputs: torch.empty(rows, layer.outputs, dtype=kernels.dtype) for layer, _ in layers}
     started = time.perf_counter()
-    for layer in layers:
-        kernels.matmul(inputs[layer.inputs], layer.arguments(None), None, outputs[layer.outputs])
+    for layer, address in layers:
+        kernels.matmul(inputs[layer.inputs], layer.arguments(address), None, outputs[layer.outputs])
     return time.perf_counter() - started

@@ -9,8 +9,10 @@ Wheels bundle the variants of their platform. Otherwise a variant is compiled on
 from __future__ import annotations
 
 import hashlib
+import os
 import platform
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,9 +23,11 @@ SOURCES = Path(__file__).parent / "kernels"
 # Part of the numerics class, and so of every stored prefix's key. Change them when a kernel's results change, and only
 # then: a faster kernel must not invalidate caches. tests/kernels ties them to the recorded results.
 NUMERICS_REVISIONS = {PORTABLE: "14e5dc8ecbf6e07e", NATIVE: "3443c4d69767b2ac"}
+BLOCK_MATMUL_REVISION = "1"  # likewise, for models with block-quantised weights
 
 # Contraction and reassociation are off, so that arithmetic runs exactly as written.
 _FLAGS = ("-std=c++17", "-O3", "-ffp-contract=off", "-fopenmp", "-fPIC")
+_MAX_COMPILERS = 4  # each takes up to half a gigabyte
 _V3 = frozenset({"avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe"})
 _V4 = _V3 | {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"}
 _DOTS = _V4 | {"avx512_bf16", "avx512vbmi", "avx512_vnni"}
@@ -60,10 +64,13 @@ class Variant:
 
         The library links no OpenMP runtime, so that it uses the one torch has loaded, under whatever name.
         """
-        objects = []
-        for source in sorted(SOURCES.glob("*.cpp")):
-            objects.append(str(target.with_name(f"{source.stem}.o")))
-            run([compiler, *_FLAGS, *self.flags, "-c", str(source), "-o", objects[-1]])
+        sources = sorted(SOURCES.glob("*.cpp"))
+        objects = [str(target.with_name(f"{source.stem}.o")) for source in sources]
+        commands = [
+            [compiler, *_FLAGS, *self.flags, "-c", str(s), "-o", o] for s, o in zip(sources, objects, strict=True)
+        ]
+        with ThreadPoolExecutor(min(_MAX_COMPILERS, os.cpu_count() or 1)) as pool:
+            list(pool.map(run, commands))
         run([compiler, "-shared", *objects, "-o", str(target)])
 
 

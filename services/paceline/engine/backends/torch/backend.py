@@ -6,6 +6,8 @@ import math
 from typing import Any
 
 import torch
+from torch import Tensor
+from torch.nn import functional
 
 from paceline.engine.backends.interface import DrafterKernels, FusedModel
 from paceline.engine.backends.torch.attention import TorchAttention
@@ -32,6 +34,10 @@ class TorchBackend:
 
     def linears(self, _model: Any, options: LinearOptions) -> Linears:
         return torch_linears(self._dtype, self._device, options)
+
+    def swiglu(self, gate_up: Tensor) -> Tensor:
+        gate, up = gate_up.chunk(2, 1)
+        return functional.silu(gate) * up
 
     def attention(self, batch: Batch, store: KVStore) -> AttentionBackend:
         return TorchAttention(batch, store)

@@ -6,6 +6,7 @@ and neighbours; this is checked at every load. On a CPU the weights are also pac
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -13,8 +14,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from paceline.engine.layers.linear import ROW_TILE, Linear, LinearOptions, Linears, MakeLinear
-from paceline.engine.layers.quantisation import Scheme, quantise, round_rows
+from paceline.engine.layers.linear import ROW_TILE, Linear, LinearOptions, Linears
+from paceline.engine.layers.matrix import Matrix, row_chunks
+from paceline.engine.layers.quantisation import Scheme, WeightFormat
 
 _CACHE_LINE_BYTES = 64
 _GPU_ROW_TILE = 64
@@ -55,32 +57,22 @@ class TiledLinear(TorchLinear):
         return out.view(*rows.shape[:-1], self.out_features)
 
 
-class RoundingLinear(Linear):
-    """Simulates int8 activations by rounding the input of another layer."""
-
-    def __init__(self, inner: Linear) -> None:
-        super().__init__(inner.out_features, inner.in_features)
-        self._inner = inner
-
-    def forward(self, rows: Tensor) -> Tensor:
-        out: Tensor = self._inner(round_rows(rows.reshape(-1, self.in_features)))
-        return out.view(*rows.shape[:-1], -1)
-
-
 def torch_linears(dtype: torch.dtype, device: torch.device, options: LinearOptions) -> Linears:
     on_cpu = device.type == "cpu"
-    make: MakeLinear
+    layer: Callable[[Tensor, Tensor | None], Linear]
     if options.deterministic:
         row_tile = options.row_tile or (ROW_TILE if on_cpu else _GPU_ROW_TILE)
         packed = on_cpu and packing_works(dtype, row_tile)
         if on_cpu and not packed and dtype.itemsize < 4:
             row_tile = options.min_row_tile  # torch multiplies such rows one by one, so padding would not be free
-        make = partial(TiledLinear, row_tile=row_tile, packed=packed)
-        linears = Linears("packed" if packed else "plain", row_tile, make, make, make)
+        name, layer = "packed" if packed else "plain", partial(TiledLinear, row_tile=row_tile, packed=packed)
     else:
-        make = partial(TorchLinear, packed=on_cpu and packing_works(dtype, ROW_TILE))
-        linears = Linears("free", 1, make, make, make)
-    return simulate_quantisation(linears, options.scheme)
+        name, row_tile, layer = "free", 1, partial(TorchLinear, packed=on_cpu and packing_works(dtype, ROW_TILE))
+
+    def make(matrix: Matrix, bias: Tensor | None) -> Linear:
+        return layer(matrix.dense(), bias)
+
+    return simulate_quantisation(Linears(name, row_tile, make, make, make), options.scheme)
 
 
 def simulate_quantisation(linears: Linears, scheme: Scheme | None) -> Linears:
@@ -88,14 +80,13 @@ def simulate_quantisation(linears: Linears, scheme: Scheme | None) -> Linears:
     if scheme is None:
         return linears
 
-    def dequantised(weight: Tensor, bias: Tensor | None, bits: int) -> Linear:
-        return linears.make(quantise(weight, bits).dequantised(weight.dtype), bias)
+    def make(weight_format: WeightFormat, matrix: Matrix, bias: Tensor | None) -> Linear:
+        dtype = matrix.parts[0].dtype
+        chunks = [matrix.quantised(weight_format, *rows).dequantised(dtype) for rows in row_chunks(*matrix.shape)]
+        return linears.make(Matrix((torch.cat(chunks),)), bias)
 
-    def make_layer(weight: Tensor, bias: Tensor | None) -> Linear:
-        linear = dequantised(weight, bias, scheme.bits)
-        return RoundingLinear(linear) if scheme.activation_bits else linear
-
-    return replace(linears, make_layer=make_layer, make_head=partial(dequantised, bits=scheme.head_bits))
+    make_layer, make_head = partial(make, scheme.layer_format), partial(make, scheme.head_format)
+    return replace(linears, make_layer=make_layer, make_head=make_head, quantises=True)
 
 
 def packing_works(dtype: torch.dtype, row_tile: int) -> bool:

@@ -1,4 +1,4 @@
-// Cache-blocked matmul for weights with at most one scale per output.
+// Cache-blocked matmul with fused multiply-adds, for weights with at most one scale per output.
 //
 // A verify step has 2 to 12 rows: about as much arithmetic as memory traffic, so the two must overlap. A panel is cut
 // along its inputs into chunks that fit the L1 cache. Every register tile passes over a chunk before the next one is
@@ -127,8 +127,8 @@ INLINE void accumulate_rows(long rows, const float* x, Chunk& chunk, float* sums
 // Every thread converts all input rows for itself.
 template <class W, class T> class Matmul {
   public:
-    Matmul(const T* x, const Linear& linear, const T* residual, T* out, long rows, long k, long n)
-        : linear_(linear), out_{(const T*)linear.bias, residual, out, n}, rows_(rows), k_(k),
+    Matmul(const T* x, const Linear& linear, const Out<T>& out, long rows, long k)
+        : linear_(linear), out_(out), rows_(rows), k_(k),
           tiles_(std::max(1L, (rows + MAX_TILE_ROWS - 1) / MAX_TILE_ROWS)), tile_rows_(rows / tiles_),
           taller_tiles_(rows % tiles_),
           passes_(taller_tiles_ * passes_of(tile_rows_ + 1) + (tiles_ - taller_tiles_) * passes_of(tile_rows_)) {

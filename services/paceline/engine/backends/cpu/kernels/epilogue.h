@@ -9,7 +9,7 @@ template <class T> struct Out {
     const T* bias;      // [n], or null
     const T* residual;  // shaped like out, or null; added to the rounded result, which is then rounded again
     T* out;
-    long n;
+    long n, stride;  // outputs to write, and elements per row
 };
 
 INLINE Reg load_partial(const float* at, long count) {
@@ -36,7 +36,7 @@ template <class T> INLINE void finish(const Out<T>& o, long row, long column, Re
     const long count = o.n - column < REGISTER ? o.n - column : REGISTER;
     if (count <= 0) return;
     if (o.bias) sum += load_partial(o.bias + column, count);
-    const long at = row * o.n + column;
+    const long at = row * o.stride + column;
     if (o.residual) sum = load_partial(o.residual + at, count) + as_stored(o.out, sum);
     if (count == REGISTER)
         store_reg(o.out + at, sum, REGISTER);

@@ -29,14 +29,14 @@ struct Step {
     long threads;
 };
 
-// A linear layer, packed as described in weights.h.
+// A linear layer, packed as described in weights.h or quantised.cpp.
 struct Linear {
     const void* weights;
-    const bf16* scales;  // [panels, groups, 1 or 2, 32], or null if the weights are not quantised
+    const bf16* scales;  // [panels * 32] for int8 weights with a scale per output, or null
     const void* bias;    // [outputs] in the activations' dtype, or null
-    long bits;           // per weight: 32 is float, 16 bfloat16; 8 and 4 are integers
-    long group;          // inputs per scale group; the last group may be smaller
-    long inputs;         // 8 quantises the activations to int8; 0 does not
+    long block_format;   // its number in quantised.cpp, from 1; 0 if the weights are not block-quantised
+    long outputs;
+    const Linear* next;  // further outputs of the same layer, in another format; or null
 };
 
 struct Decoder {
@@ -57,8 +57,8 @@ struct Inputs {
 };
 }
 
-// Makes this thread prefetch the next matmul's weights at its next barrier. With `is_gated`, n is the intermediate size.
-void set_lookahead(const Linear& l, long k, long n, bool is_gated = false);
+// Makes this thread prefetch the next matmul's weights at its next barrier.
+template <class T> void set_lookahead(const Linear& l, long k, bool is_gated = false);
 
 // Every thread of the team must call these with the same arguments, except that inputs may be per-thread copies. Each
 // ends with a barrier. T is float or bf16.

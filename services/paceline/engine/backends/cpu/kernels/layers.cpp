@@ -58,17 +58,17 @@ void run_layers(Barrier& team, const Decoder* decoders, long count, const Step& 
         matmul<T>(team, first, d.qkv_proj, nullptr, qkv, rows, d.width, packed);
         const Inputs inputs{qkv, qkv + queries, qkv + queries + keys, packed, a.key_dim, packed, a.key_dim,
                             packed, a.key_dim, cos, sin, rotated, attended};
-        set_lookahead(d.o_proj, queries, d.width);
+        set_lookahead<T>(d.o_proj, queries);
         attend<T>(team, a, step, inputs);
         prefetch(d.norms[1], d.width * sizeof(T));
-        set_lookahead(d.gate_up_proj, d.width, d.inner, true);
+        set_lookahead<T>(d.gate_up_proj, d.width, true);
         matmul<T>(team, attended, d.o_proj, x, x, rows, queries, d.width);
         const T* second = normed(team, x, d.norms[1], d.eps[1], scratch, rows, d.width);
-        set_lookahead(d.down_proj, d.inner, d.width);
+        set_lookahead<T>(d.down_proj, d.inner);
         gated_matmul<T>(team, second, d.gate_up_proj, gate_up, inner, rows, d.width, d.inner);
         if (i + 1 < count) {
             prefetch(decoders[i + 1].norms[0], d.width * sizeof(T));
-            set_lookahead(decoders[i + 1].qkv_proj, d.width, packed);
+            set_lookahead<T>(decoders[i + 1].qkv_proj, d.width);
         }
         matmul<T>(team, inner, d.down_proj, x, x, rows, d.inner, d.width);
     }

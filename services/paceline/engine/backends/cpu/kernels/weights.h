@@ -1,4 +1,4 @@
-// The packed weight formats, as written by packing.py.
+// The packed formats of floating-point and per-output int8 weights, as written by packing.py.
 //
 // A panel holds 32 outputs and is read sequentially. Each group of BYTES bytes holds the weights for STEPS input
 // elements. An element is one float input, or a pair of bfloat16 inputs for the dot-product instructions. Both types
@@ -74,16 +74,6 @@ struct Int8Weights : FmaArithmetic {
     }
 };
 
-// uint4: [in / 4][32 outputs][2 bytes], with the even input in the low nibble.
-struct Int4Weights : FmaArithmetic {
-    static constexpr int STEPS = 4, BYTES = 64, SCALES = 2;  // a scale and an offset per group
-
-    Weight unpack(const uint8_t* at, int step, int column) const {
-        const Words four = __builtin_convertvector(read<Halves>((const uint16_t*)at + column * REGISTER), Words);
-        return __builtin_convertvector((Ints)(four >> (4 * step) & 15), Reg);
-    }
-};
-
 #ifdef PACELINE_DOTS
 // Arithmetic with one bfloat16 dot product per pair of inputs.
 struct DotArithmetic {
@@ -127,28 +117,6 @@ struct Int8Dots : DotArithmetic {
         const __m512i magnitudes = _mm512_permutex2var_epi8(high[0], bytes, high[1]);
         const __m512i highs = _mm512_ternarylogic_epi32(magnitudes, bytes, _mm512_set1_epi8(-128), 0xF8);  // a | (b & c)
         return (__m512bh)(column == 0 ? _mm512_unpacklo_epi8(lows, highs) : _mm512_unpackhi_epi8(lows, highs));
-    }
-};
-
-// uint4: [in / 4][32] 16-bit words. A word's four weights cover two pairs of inputs, for outputs 0-15 and 16-31.
-struct Int4Dots : DotArithmetic {
-    static constexpr int STEPS = 2, BYTES = 64, SCALES = 2;
-    __m512i table;  // 0 to 15 twice, so that the fifth index bit, which belongs to the next weight, has no effect
-
-    Int4Dots() {
-        alignas(64) uint16_t words[32];
-        for (int i = 0; i < 32; i++) {
-            const float number = float(i % 16);
-            uint32_t bits;
-            std::memcpy(&bits, &number, sizeof bits);
-            words[i] = uint16_t(bits >> 16);
-        }
-        table = _mm512_load_si512(words);
-    }
-
-    Weight unpack(const uint8_t* at, int step, int column) const {
-        const __m512i words = _mm512_loadu_si512(at);
-        return (__m512bh)_mm512_permutexvar_epi16(_mm512_srli_epi16(words, 8 * step + 4 * column), table);
     }
 };
 #endif

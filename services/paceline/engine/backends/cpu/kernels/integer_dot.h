@@ -1,0 +1,113 @@
+// Dot products of quantised weights with int8 activations, on each instruction set.
+//
+// A lane holds one output, and a quad is four consecutive inputs. Integer sums are exact, so every implementation gives
+// the same result. Weights are stored unsigned, with a zero point.
+#pragma once
+
+#include "vectors.h"
+
+// Every implementation has these members:
+//   SUBTRACTS_ZERO_POINT  whether Weights centres the values; otherwise the caller starts the sum with a correction
+//   Weights::set(quad)    one quad of weights per lane, prepared once for all rows
+//   Inputs(quad)          one row's quad in every lane
+//   add(quad, w, x)       accumulates the quads of a group, in ascending order
+template <int BITS, int ZERO_POINT> struct IntegerDot;
+
+#if PACELINE_LANES == 16 && defined(__AVX512VNNI__)
+
+template <int BITS, int ZERO_POINT> struct IntegerDot {
+    static constexpr bool SUBTRACTS_ZERO_POINT = false;
+    struct Weights {
+        __m512i values;
+        void set(Words quad) { values = (__m512i)quad; }
+    };
+    struct Inputs {
+        __m512i values;
+        explicit Inputs(int32_t quad) : values(_mm512_set1_epi32(quad)) {}
+    };
+    Ints sum;
+
+    void add(int, const Weights& w, const Inputs& x) { sum = (Ints)_mm512_dpbusd_epi32((__m512i)sum, w.values, x.values); }
+};
+
+#elif PACELINE_LANES >= 8
+
+#if PACELINE_LANES == 16
+using Packed = __m512i;
+#define SIMD(name) _mm512_##name
+INLINE Packed copy_sign(Packed x, Packed signs) {
+    return _mm512_mask_sub_epi8(x, _mm512_movepi8_mask(signs), _mm512_setzero_si512(), x);
+}
+#else
+using Packed = __m256i;
+#define SIMD(name) _mm256_##name
+INLINE Packed copy_sign(Packed x, Packed signs) { return _mm256_sign_epi8(x, signs); }
+#endif
+
+// maddubs adds two products in 16 bits. With narrow weights, several of its results can be added before they overflow.
+// Unsigned 8-bit weights would overflow at once, so their signs move to the activations.
+template <int BITS, int ZERO_POINT> struct IntegerDot {
+    static constexpr bool SUBTRACTS_ZERO_POINT = BITS == 8;
+    static constexpr int QUADS_PER_WIDENING = BITS == 8 ? 1 : 128 >> BITS;
+    struct Weights {
+        Packed magnitudes, signs;
+        void set(Words quad) {
+            signs = (Packed)(quad ^ 0x80808080u);
+            magnitudes = BITS == 8 ? SIMD(abs_epi8)(signs) : (Packed)quad;
+        }
+    };
+    struct Inputs {
+        Packed values;
+        explicit Inputs(int32_t quad) : values(SIMD(set1_epi32)(quad)) {}
+    };
+    Ints sum;
+    Packed partial;
+
+    void add(int quad, const Weights& w, const Inputs& x) {
+        const Packed pairs = SIMD(maddubs_epi16)(w.magnitudes, BITS == 8 ? copy_sign(x.values, w.signs) : x.values);
+        partial = quad % QUADS_PER_WIDENING ? SIMD(add_epi16)(partial, pairs) : pairs;
+        if ((quad + 1) % QUADS_PER_WIDENING == 0) sum += (Ints)SIMD(madd_epi16)(partial, SIMD(set1_epi16)(1));
+        asm("" : "+v"(partial), "+v"(sum));  // otherwise GCC computes all products first, and spills them
+    }
+};
+
+#elif PACELINE_LANES == 4
+
+template <int BITS, int ZERO_POINT> struct IntegerDot {
+    static constexpr bool SUBTRACTS_ZERO_POINT = true;
+    struct Weights {
+        int8x16_t values;
+        void set(Words quad) { values = (int8x16_t)vsubq_u8((uint8x16_t)quad, vdupq_n_u8(ZERO_POINT)); }
+    };
+    struct Inputs {
+        int8x16_t values;
+        explicit Inputs(int32_t quad) : values((int8x16_t)vdupq_n_s32(quad)) {}
+    };
+    Ints sum;
+
+    void add(int, const Weights& w, const Inputs& x) {
+        const int16x8_t low = vmull_s8(vget_low_s8(w.values), vget_low_s8(x.values));
+        sum = (Ints)vpadalq_s16((int32x4_t)sum, vpaddq_s16(low, vmull_high_s8(w.values, x.values)));
+    }
+};
+
+#else
+
+template <int BITS, int ZERO_POINT> struct IntegerDot {
+    static constexpr bool SUBTRACTS_ZERO_POINT = false;
+    struct Weights {
+        uint8_t values[4];
+        void set(Words quad) { std::memcpy(values, &quad, sizeof values); }
+    };
+    struct Inputs {
+        int8_t values[4];
+        explicit Inputs(int32_t quad) { std::memcpy(values, &quad, sizeof values); }
+    };
+    Ints sum;
+
+    void add(int, const Weights& w, const Inputs& x) {
+        for (int i = 0; i < 4; i++) sum[0] += w.values[i] * x.values[i];
+    }
+};
+
+#endif

@@ -1,0 +1,62 @@
+// Matmul with block-quantised weights and activations; see quantised.cpp.
+#pragma once
+
+#include <algorithm>
+
+#include "epilogue.h"
+#include "weights.h"
+
+namespace quantised {
+
+constexpr long MAX_ROWS = 64;  // per pass over a panel, so that their float32 sums stay in the L1 cache
+
+// The functions for one weight format.
+struct Kernel {
+    long (*panel_bytes)(long k);
+    // Quantise rows [rows, k] into a thread-local buffer.
+    const void* (*quantise_float32)(const float* x, long rows, long k);
+    const void* (*quantise_bfloat16)(const bf16* x, long rows, long k);
+    // Computes sums [2][MAX_ROWS][PANEL] of the rows from `first_row`, a multiple of MAX_ROWS. `second` may be null.
+    void (*multiply)(const void* inputs, long first_row, long rows, long k, const uint8_t* first, const uint8_t* second,
+                     float* sums);
+
+    const void* quantise(const float* x, long rows, long k) const { return quantise_float32(x, rows, k); }
+    const void* quantise(const bf16* x, long rows, long k) const { return quantise_bfloat16(x, rows, k); }
+};
+
+const Kernel& kernel_of(const Linear& linear);
+
+// Every thread quantises all input rows for itself.
+template <class T> class Matmul {
+  public:
+    Matmul(const T* x, const Linear& linear, const Out<T>& out, long rows, long k)
+        : kernel_(kernel_of(linear)), weights_((const uint8_t*)linear.weights), out_(out), rows_(rows), k_(k),
+          panel_bytes_(kernel_.panel_bytes(k)), inputs_(kernel_.quantise(x, rows, k)) {}
+
+    // Computes two panels, or one if the numbers are equal.
+    void panels(long first, long second) const {
+        alignas(64) float sums[2][MAX_ROWS * PANEL];
+        const uint8_t* other = second == first ? nullptr : weights_ + second * panel_bytes_;
+        for (long row = 0; row < rows_; row += MAX_ROWS) {
+            const long count = std::min(MAX_ROWS, rows_ - row);
+            kernel_.multiply(inputs_, row, count, k_, weights_ + first * panel_bytes_, other, sums[0]);
+            write_out(first, row, count, sums[0]);
+            if (other) write_out(second, row, count, sums[1]);
+        }
+    }
+
+  private:
+    void write_out(long panel, long row, long count, const float* sums) const {
+        for (long r = 0; r < count; r++)
+            for (long output = 0; output < PANEL; output += REGISTER)
+                finish(out_, row + r, panel * PANEL + output, load_reg(sums + r * PANEL + output));
+    }
+
+    const Kernel& kernel_;
+    const uint8_t* weights_;
+    Out<T> out_;
+    long rows_, k_, panel_bytes_;
+    const void* inputs_;
+};
+
+}  // namespace quantised

@@ -1,0 +1,127 @@
+"""Mixtures of experts whose routing and output do not depend on the batch.
+
+transformers stores a layer's experts in 3-D tensors. Here each expert has its own linear layers, so that it is packed
+and quantised like any other, and read only when a token is routed to it. Routers remain transformers' own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from paceline.engine.layers.linear import Linears, merge_linears
+from paceline.types.errors import Unsupported
+
+# By the names of their classes in transformers. Other families differ in biases, activations or tensor layout.
+EXPERTS = frozenset({"MixtralExperts", "Qwen3MoeExperts", "DeepseekV2Experts", "DeepseekV3Experts"})
+ROUTERS = frozenset({"MixtralTopKRouter", "Qwen3MoeTopKRouter", "DeepseekV2TopkRouter", "DeepseekV3TopkRouter"})
+_ROUTER_TILE = 16  # rows; with an even number of experts, their scores fill whole iterations of torch's vector loops
+
+
+class Expert(nn.Module):
+    def __init__(self, gate_up: Tensor, down: Tensor) -> None:
+        super().__init__()
+        gate, up = gate_up.chunk(2)
+        self.gate_proj = _linear(gate)
+        self.up_proj = _linear(up)
+        self.down_proj = _linear(down)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        out: Tensor = self.down_proj(functional.silu(self.gate_proj(rows)) * self.up_proj(rows))
+        return out
+
+
+class Experts(nn.ModuleList):
+    """Has the interface of the modules in ``EXPERTS``."""
+
+    def forward(self, rows: Tensor, selected: Tensor, weights: Tensor) -> Tensor:
+        """Mix the outputs for ``rows`` [N, H] of the ``selected`` experts [N, k], in ascending order of expert."""
+        experts, order = selected.flatten().sort(stable=True)
+        active, counts = (values.tolist() for values in torch.unique_consecutive(experts, return_counts=True))
+        tokens = torch.split(order // selected.shape[1], counts)
+        factors = torch.split(weights.flatten()[order, None], counts)
+        out = torch.zeros_like(rows)
+        for expert, own_tokens, own_factors in zip(active, tokens, factors, strict=True):
+            out.index_add_(0, own_tokens, (self[expert](rows.index_select(0, own_tokens)) * own_factors).to(out.dtype))
+        return out
+
+
+class _PackedExpert(nn.Module):
+    """An expert on a backend's layers."""
+
+    def __init__(self, expert: Expert, name: str, linears: Linears, swiglu: Callable[[Tensor], Tensor]) -> None:
+        super().__init__()
+        self._gate_up = merge_linears(linears.make_layer, f"{name}.gate_up", expert.gate_proj, expert.up_proj)
+        self._down = merge_linears(linears.make_layer, f"{name}.down", expert.down_proj)
+        self._swiglu = swiglu
+        self._row_tile = linears.row_tile
+
+    def forward(self, rows: Tensor) -> Tensor:
+        if self._row_tile == 1:
+            return self._compute(rows)
+        return torch.cat([self._compute(tile) for tile in _tiles(rows, self._row_tile)])[: len(rows)]
+
+    def _compute(self, rows: Tensor) -> Tensor:
+        out: Tensor = self._down(self._swiglu(self._gate_up(rows)))
+        return out
+
+
+class _TiledRouter(nn.Module):
+    """Runs a router on a fixed number of rows at a time, since torch's kernels depend on the shape."""
+
+    def __init__(self, router: Any) -> None:
+        super().__init__()
+        self.router = router
+        self._tile = _ROUTER_TILE * (1 + router.num_experts % 2)
+
+    def forward(self, states: Tensor) -> tuple[Tensor, ...]:
+        rows = states.reshape(-1, states.shape[-1])
+        results = [self.router(tile) for tile in _tiles(rows, self._tile)]
+        return tuple(torch.cat(parts)[: len(rows)] for parts in zip(*results, strict=True))
+
+
+def fused_experts(model: nn.Module) -> dict[str, Any]:
+    """Return transformers' expert modules by path. Raises Unsupported unless their activation is SiLU."""
+    found: dict[str, Any] = {path: child for path, child in model.named_modules() if type(child).__name__ in EXPERTS}
+    for module in found.values():
+        if (activation := type(module.act_fn).__name__) not in {"SiLU", "SiLUActivation"}:
+            raise Unsupported("model", got=f"experts with the activation {activation}")
+    return found
+
+
+def expert_shapes(path: str, module: Any) -> dict[str, tuple[int, ...]]:
+    """Return the weights that ``split_experts`` makes of one of those modules, by name."""
+    count, hidden, inner = module.down_proj.shape
+    shapes = {"gate_proj": (inner, hidden), "up_proj": (inner, hidden), "down_proj": (hidden, inner)}
+    return {f"{path}.{index}.{name}.weight": shape for index in range(count) for name, shape in shapes.items()}
+
+
+def split_experts(model: nn.Module) -> None:
+    """Replace transformers' expert modules by ``Experts``, without copying weights."""
+    for path, module in fused_experts(model).items():
+        weights = zip(module.gate_up_proj.detach(), module.down_proj.detach(), strict=True)
+        model.set_submodule(path, Experts(Expert(gate_up, down) for gate_up, down in weights))
+
+
+def pack_experts(model: nn.Module, linears: Linears, swiglu: Callable[[Tensor], Tensor]) -> None:
+    """Make the experts and routers of a model batch-invariant, after ``split_experts``."""
+    paths = [path for path, m in model.named_modules() if isinstance(m, Expert) or type(m).__name__ in ROUTERS]
+    for path in paths:
+        module = model.get_submodule(path)
+        packed = _PackedExpert(module, path, linears, swiglu) if isinstance(module, Expert) else _TiledRouter(module)
+        model.set_submodule(path, packed)
+
+
+def _linear(weight: Tensor) -> nn.Linear:
+    linear = nn.Linear(weight.shape[1], weight.shape[0], bias=False, device="meta")
+    linear.weight = nn.Parameter(weight, requires_grad=False)
+    return linear
+
+
+def _tiles(rows: Tensor, size: int) -> list[Tensor]:
+    """Copy rows into zero-padded tiles, which all have the same alignment."""
+    return [functional.pad(tile, (0, 0, 0, size - len(tile))) for tile in torch.split(rows, size)]

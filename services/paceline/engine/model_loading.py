@@ -1,0 +1,157 @@
+"""Builds the torch engine for a local model: from the weight cache, or else by packing and checking it."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.engine import probe
+from paceline.engine.backends.registry import select_backend
+from paceline.engine.hardware import processor
+from paceline.engine.layers.attention import use_attention
+from paceline.engine.layers.linear import has_block_weights
+from paceline.engine.layers.projection import Projector
+from paceline.engine.layers.quantisation import scheme_of
+from paceline.engine.loader import reference, resolver
+from paceline.engine.loader.footprint import footprint
+from paceline.engine.loader.hugging_face import load_model
+from paceline.engine.loader.identity import fingerprint
+from paceline.engine.loader.reference import Quality, Reference
+from paceline.engine.loader.weight_cache import WeightCache
+from paceline.engine.loader.weights import as_invalid_request
+from paceline.engine.models import llama
+from paceline.engine.models.context import fix_context, longrope_boundary
+from paceline.engine.prepare import TorchOptions, WarmStart
+from paceline.engine.torch_engine import TorchEngine
+from paceline.runtime.process import NOTE
+from paceline.types.errors import Unsupported
+
+
+@dataclass(frozen=True, slots=True)
+class ModelLoader:
+    local: resolver.LocalModel
+    model_id: str
+    dtype: torch.dtype
+    options: TorchOptions
+    weight_cache_bytes: int
+    progress: resolver.Progress
+
+    def load(self, projectors: Sequence[Projector]) -> tuple[TorchEngine, Quality | None]:
+        """Return the engine and, if it is quantised, what that costs. Raises as ``assembly.load_engine``."""
+        model_fingerprint = fingerprint(self.local.folder, self.local.layers, scheme_of(self.options.weights))
+        with _pointing_to_vllm(), contextlib.closing(self._open_cache(model_fingerprint)) as cache:
+            known = cache.results
+            model = self._load_model()
+            if known is None:
+                quantised = bool(self.options.weights) or has_block_weights(model)
+                expected, warm = self._reference(model, check_model=quantised), WarmStart(cache)
+            else:
+                self.progress("using cached packed weights")
+                curve = tuple(map(tuple, known["cost_curve"])) if known["threads"] == torch.get_num_threads() else ()
+                warm = WarmStart(cache, probe.ModelTrace.from_json(known["trace"]), known["numerics_class"], curve)
+            engine = TorchEngine(
+                model,
+                model_id=self.model_id,
+                fingerprint=model_fingerprint,
+                options=self.options,
+                projectors=projectors,
+                warm=warm,
+                progress=self.progress,
+            )
+            if known is not None:
+                engine.check()  # warms it up
+                return engine, known["quality"] and Quality(**known["quality"])
+            quality = compare(engine, expected, quantised=quantised)
+            cache.commit(
+                {
+                    "trace": engine.prepared.trace.to_json(),
+                    "numerics_class": engine.info.numerics_class,
+                    "threads": torch.get_num_threads(),
+                    "cost_curve": engine.cost_curve(),
+                    "quality": quality and asdict(quality),
+                }
+            )
+            return engine, quality
+
+    @property
+    def _on_cpu(self) -> bool:
+        return torch.device(self.options.device).type == "cpu"
+
+    def _open_cache(self, model_fingerprint: str) -> WeightCache:
+        options = replace(self.options, kv_tokens=0)  # the KV cache affects neither the packing nor the checks
+        backend = select_backend(self.dtype, torch.device("cpu"), options.numerics).backend.name if self._on_cpu else ""
+        key = (model_fingerprint, self.dtype, options, backend, sorted(processor().flags))
+        return WeightCache(
+            resolver.cache_root() / "packed",
+            hashlib.sha256(repr(key).encode()).hexdigest()[:32],
+            _code_version(),
+            expected_bytes=footprint(self.local, str(self.dtype).removeprefix("torch."), options.weights).weights,
+            max_bytes=self.weight_cache_bytes if self._on_cpu else 0,
+            log=lambda line: self.progress(NOTE + line),
+        )
+
+    def _load_model(self) -> Any:
+        folder, layers = self.local.folder, self.local.layers
+        if (config := llama.config_of(folder)) is not None:
+            return llama.load(folder, config, dtype=self.dtype, layers=layers, lazy=self._on_cpu)
+        model = load_model(folder, dtype=self.dtype, layers=layers, lazy=self._on_cpu)
+        with as_invalid_request(folder):
+            probe.check_config(model.config.get_text_config())
+            context = fix_context(model, self.options.context_length)
+        if longrope_boundary(model.config) and not self.options.context_length:
+            maximum = model.config.max_position_embeddings
+            self.progress(f"{NOTE}the context is {context} tokens; engine.context_length allows {maximum}")
+        return model
+
+    def _reference(self, model: Any, *, check_model: bool) -> Reference:
+        """``check_model`` also tests our own model definition, for which quantised logits are too inexact."""
+        self.progress(f"{NOTE}checking the model against transformers, on its first load only")
+        folder = self.local.folder
+        if not isinstance(model, llama.Llama):
+            with as_invalid_request(folder):
+                return reference.compute(model, folder).first(self.options.context_length)
+        expected = reference.cached(folder, dtype=self.dtype, layers=self.local.layers)
+        if check_model:
+            tokens = expected.tokens[None]
+            with torch.inference_mode(), use_attention(probe.ShapeProbe()):
+                expected.check(model(tokens, torch.arange(tokens.shape[1])[None]).logits[0])
+        return expected.first(self.options.context_length)
+
+
+def compare(engine: TorchEngine, expected: Reference, *, quantised: bool) -> Quality | None:
+    """Measure a quantised engine's quality. Any other raises InvalidRequest unless it reproduces the reference."""
+    tokens = tuple(expected.tokens.tolist())
+    scratch = engine.scratch(len(tokens))
+    logits: Tensor = engine.forward(scratch.prefill_plan(tokens), scratch)
+    if quantised:
+        return expected.quality(logits)
+    expected.check(logits)
+    return None
+
+
+def _code_version() -> str:
+    """Hash everything that packs or checks weights."""
+    digest = hashlib.sha256(f"{torch.__version__} {version('transformers')}".encode())
+    for path in sorted(Path(__file__).parent.rglob("*")):
+        if path.suffix in {".py", ".cpp", ".h"}:
+            digest.update(path.read_bytes())
+    return digest.hexdigest()[:16]
+
+
+@contextlib.contextmanager
+def _pointing_to_vllm() -> Iterator[None]:
+    try:
+        yield
+    except Unsupported as error:
+        if not error.field.startswith("model") or "vllm" in error.hint:
+            raise
+        reason = "the native engine cannot run this" if error.hint == Unsupported.DEFAULT_HINT else error.hint
+        raise Unsupported(error.field, got=error.got, hint=f"{reason}; on a GPU, try --engine vllm") from error
