@@ -27,7 +27,7 @@ from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
 from paceline.router.auth import load_keys
 from paceline.runtime.command import exit_now
-from paceline.runtime.process import handled_signals
+from paceline.runtime.process import NOTE, handled_signals
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable
 
@@ -56,7 +56,10 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     show_default=True,
     help="Engine of the verifiers: `native` for CPUs, or `vllm` for GPUs, which needs the `vllm` extra.",
 )
-@click.option("--draft-model", help="Draft model to run in addition to the other drafters. [default: none]")
+@click.option(
+    "--draft-model",
+    help="Draft model to run beside the other drafters, or `self` for a 4-bit copy of the target. [default: none]",
+)
 @click.option(
     "--drafter-checkpoint",
     metavar="FOLDER",
@@ -214,7 +217,10 @@ class _Progress:
 
     def __call__(self, name: str, state: ChildState, detail: str) -> None:
         if state is ChildState.STARTING and detail:
-            self._warn(detail)
+            if detail.startswith(NOTE):
+                self.note(f"{time.monotonic() - self._began:6.1f} s  {name}: {detail.removeprefix(NOTE)}")
+            else:
+                self._warn(detail)
             return
         now = time.monotonic()
         since = self._loading.pop(name, None)

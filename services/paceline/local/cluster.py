@@ -28,7 +28,7 @@ from paceline.local import vllm_launch
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.memory import MemoryPlan, plan_memory
-from paceline.local.preflight import check_draft_model, fetch_weights, locate_models
+from paceline.local.preflight import check_draft_model, fetch_weights, locate_models, warn_about_large_draft
 from paceline.local.spec import ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
 from paceline.runtime import trust
@@ -97,6 +97,8 @@ class LocalWorkers:
         engines = self._configurations.engines()
         if "draft" in engines:
             check_draft_model(engines["draft"].model, engines["verifier"].model, located)
+            if not self._configurations.uses_vllm:
+                warn_about_large_draft(engines["draft"], engines["verifier"], located, progress)
         self._memory = plan_memory(self.spec, located, available_bytes())
         if self._configurations.uses_vllm:
             del engines["verifier"]

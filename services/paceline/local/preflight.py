@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+from paceline.config.common import EngineConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
+from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.codec import fingerprint, token_table
 from paceline.types.errors import InvalidRequest
 from paceline.types.vocabulary import VocabularyDigest
+
+_MAX_USEFUL_DRAFT_SHARE = 0.5
 
 
 def locate_models(names: Iterable[str], progress: resolver.Progress) -> dict[str, resolver.LocalModel]:
@@ -49,3 +53,15 @@ def check_draft_model(draft: str, target: str, fetched: Mapping[str, resolver.Lo
         reason += f" (id {first} is {draft_tokens[first]!r} in the draft model"
         reason += f" and {target_tokens[first]!r} in the target)"
     raise InvalidRequest("draft_model", expected=f"a model with the vocabulary of {target}", got=draft, hint=reason)
+
+
+def warn_about_large_draft(
+    draft: EngineConfig, target: EngineConfig, located: Mapping[str, resolver.LocalModel], progress: resolver.Progress
+) -> None:
+    """Warn if a quantised copy of the target would draft for it, but is hardly smaller."""
+    if draft.model != target.model or draft.model not in located or not draft.weights:
+        return
+    sizes = [footprint(located[engine.model], engine.dtype, engine.weights).weights for engine in (draft, target)]
+    if sizes[0] > _MAX_USEFUL_DRAFT_SHARE * sizes[1]:
+        share = f"{sizes[0] / sizes[1]:.0%} of the target's size"
+        progress(f"warning: the {draft.weights} draft model is {share}, so it will gain little; use a smaller model")

@@ -33,6 +33,8 @@ KINDS: dict[str, type[StrictConfig]] = {
 }
 SECTIONS: dict[str, type[StrictConfig]] = {**KINDS, "cache": CacheSection}
 NO_MODEL = NO_CACHE = "none"
+SELF = "self"
+"""As the draft model: a 4-bit copy of the target."""
 ROUTER_DRAIN_TIMEOUT_S = 2.0
 """Short, because the user has pressed Ctrl-C and is waiting."""
 
@@ -50,7 +52,8 @@ class ClusterSpec:
     """Router processes, which share one HTTP port and one gRPC port."""
     model: str = "demo"
     draft_model: str | None = None
-    """Draft model offered in addition to the other drafters. None or `none` runs without one."""
+    """Draft model offered in addition to the other drafters. None or `none` runs without one, and `self` uses a
+    4-bit copy of the target."""
     drafter_checkpoint: str | Path | None = None
     """Checkpoint folder of a hidden-state drafter. Defaults to the one bundled for the model; `none` disables it."""
     dtype: str | None = None
@@ -144,7 +147,7 @@ class Configurations:
             raise InvalidRequest(name, expected=error.expected, got=error.got, hint=error.hint) from error
         if isinstance(config, VerifierConfig):
             return self._with_engine_args(config)
-        return self._prefer_draft_model(config) if isinstance(config, DraftConfig) else config
+        return self._prefer_draft_model(self._resolve_self(config)) if isinstance(config, DraftConfig) else config
 
     @property
     def verifier(self) -> VerifierConfig:
@@ -260,6 +263,19 @@ class Configurations:
         dtype = (f"--dtype={engine.dtype}",) if spec.dtype else ()
         vllm = engine.vllm.model_copy(update={"args": (*dtype, *engine.vllm.args, *spec.engine_args)})
         return config.model_copy(update={"engine": engine.model_copy(update={"vllm": vllm})})
+
+    def _resolve_self(self, config: DraftConfig) -> DraftConfig:
+        """Replace the draft model `self`, unless a folder has that name."""
+        engine = config.engine
+        if engine is None or engine.model != SELF or os.path.isdir(SELF):
+            return config
+        target = self.verifier.engine
+        if self.uses_vllm or {engine.device, target.device} != {"cpu"}:
+            hint = "a 4-bit copy of the target is faster only with the native engine on a CPU"
+            raise InvalidRequest("draft_model", expected="a smaller model", got=SELF, hint=hint)
+        context_length = engine.context_length or target.context_length
+        copy = {"model": target.model, "weights": engine.weights or "int4", "context_length": context_length}
+        return config.model_copy(update={"engine": engine.model_copy(update=copy)})
 
     def _prefer_draft_model(self, config: DraftConfig) -> DraftConfig:
         """A draft model that the user asked for takes precedence over a shipped drafter that they did not ask for."""

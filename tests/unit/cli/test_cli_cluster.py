@@ -256,3 +256,28 @@ def test_wrong_fields_are_named(fields: dict[str, Any], words: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         Configurations(ClusterSpec(**fields)).check()
     assert str(caught.value).startswith(words)
+
+
+def test_self_drafts_with_a_quantised_copy_of_the_target(tmp_path, monkeypatch):
+    def draft_engine(**fields):
+        engine = Configurations(ClusterSpec(model="a/b", **fields)).draft.loaded_engine
+        return engine.model, engine.weights
+
+    assert draft_engine(draft_model="self") == ("a/b", "int4")
+    assert draft_engine(draft_model="self", draft_weights="w8a8") == ("a/b", "w8a8")
+    assert draft_engine(settings=("draft.engine.model=self", "verifier.engine.model=c/d")) == ("c/d", "int4")
+    assert Configurations(ClusterSpec(draft_model="self")).draft.auto_model == "model"  # not the bundled drafter
+    for fields in ({"engine": "vllm"}, {"settings": ("draft.engine.device=cuda",)}):
+        with pytest.raises(InvalidRequest, match=r"draft_model: expected a smaller model.*on a CPU"):
+            draft_engine(draft_model="self", **fields)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "self").mkdir()
+    assert draft_engine(draft_model="self") == ("self", "")
+
+
+@pytest.mark.model
+@pytest.mark.parametrize(("weights", "warns"), [(None, False), ("int4", True)])
+def test_self_drafting_for_a_4_bit_target_gets_a_warning(weights, warns):
+    lines = []
+    LocalWorkers(ClusterSpec(draft_model="self", weights=weights, drafter_checkpoint="none")).prepare(lines.append)
+    assert any("will gain little" in line for line in lines) == warns
