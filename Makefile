@@ -17,6 +17,7 @@ TOOLS_helm := kubernetes-helm=4.2
 TOOLS_fleet := kubernetes-server=1.34 kubernetes-client=1.34 etcd docker-compose
 TOOLS_buildx := docker-buildx=0.34
 TOOLS_jaeger := jaeger-all-in-one=1.31
+TOOLS_llama := llama.cpp
 PROTOS := $(wildcard proto/paceline/v1/*.proto)
 # Descriptor images of the releases, made by `buf build --exclude-source-info -o`. 6cae906's worker protocol was
 # replaced, so its image has only generation.proto and its imports (--path), compared at wire level.
@@ -24,7 +25,7 @@ RELEASES := tests/compat/surface
 WIRE_ONLY := '{"version": "v2", "breaking": {"use": ["WIRE"]}}'
 
 .DEFAULT_GOAL := help
-.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair bench-ahead wheel wheel-test arm interchange vllm vllm-quick vllm-bench gpu clean
+.PHONY: help run run-large install proto pages docs check page test unit sim lowest e2e tools fleet kubernetes images traces chaos clients bench bench-pair bench-ahead bench-quantised wheel wheel-test arm interchange vllm vllm-quick vllm-bench gpu clean
 
 help: ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -132,6 +133,10 @@ bench-pair: install ## Measure the speedup of the 1.7B and 135M pair
 bench-ahead: install ## Measure drafting ahead, and speculation under load, on the same pair
 	$(BIN)/python -m bench ahead --check --report
 	$(BIN)/python -m bench load --check --report
+
+bench-quantised: install .tools/llama ## Measure quantised models beside llama.cpp (needs micromamba or llama-quantize)
+	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'
+	$(BIN)/python -m bench quantised --check --report
 
 bench: install ## Run all self-contained benchmarks and store their reports (hours); QUICK=1 uses fewer samples and stores none
 	$(BIN)/python -m pip install --progress-bar off -q -c constraints.txt -e '.[bench]'

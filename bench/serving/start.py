@@ -6,7 +6,8 @@ resident set after one request; the router's includes Ray's processes. With --ag
 
 Bars:
   - An idle verifier of the demo model holds at most 900 MB.
-  - With --against, the time to ready is at most 1.05 times the baseline's.
+  - With --against, the time to ready is at most 1.05 times the baseline's, or --max-time-ratio. For SmolLM2-1.7B
+    against 82cfeeb, which cached no packed weights, that bar is 0.35.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def measure(checkouts: Mapping[str, Path], options: Sequence[str], repeats: int)
     return starts
 
 
-def report(starts: Mapping[str, Sequence[Start]]) -> bool:
+def report(starts: Mapping[str, Sequence[Start]], max_time_ratio: float, *, is_demo: bool) -> bool:
     ready_s = {name: [start.ready_s for start in samples] for name, samples in starts.items()}
     cpu_s = {name: [start.cpu_s for start in samples] for name, samples in starts.items()}
     for name, (*_, last) in starts.items():
@@ -85,7 +86,9 @@ def report(starts: Mapping[str, Sequence[Start]]) -> bool:
     if BASELINE in starts:
         print(f"CPU time to ready, this / baseline: {stats.ratio(cpu_s[THIS], cpu_s[BASELINE])}")
         time_ratio = stats.ratio(ready_s[THIS], ready_s[BASELINE])
-        met = stats.at_most("time to ready, this / baseline", time_ratio, MAX_TIME_RATIO)
+        met = stats.at_most("time to ready, this / baseline", time_ratio, max_time_ratio)
+    if not is_demo:
+        return met
     verifier_mb = max(start.memory["verifier"].resident for start in starts[THIS])
     return stats.at_most("resident MB of an idle verifier", verifier_mb, MAX_VERIFIER_MB) and met
 
@@ -93,6 +96,8 @@ def report(starts: Mapping[str, Sequence[Start]]) -> bool:
 def main() -> int:
     options = parser(__doc__)
     add_against_option(options)
+    options.add_argument("--draft-model", help="draft model (default: none)")
+    options.add_argument("--max-time-ratio", type=float, default=MAX_TIME_RATIO, help="(default: %(default)s)")
     options.add_argument(
         "--repeats",
         type=int,
@@ -104,7 +109,9 @@ def main() -> int:
             options.error("--repeats must be at least 1")
         repeats = max(arguments.repeats, stats.MIN_REPEATS) if arguments.against else arguments.repeats
         up_options = ["--model", arguments.model, "--threads", str(arguments.threads)]
-        met = report(measure(checkouts_to_compare(arguments.against), up_options, repeats))
+        up_options += ["--draft-model", arguments.draft_model] if arguments.draft_model else []
+        starts = measure(checkouts_to_compare(arguments.against), up_options, repeats)
+        met = report(starts, arguments.max_time_ratio, is_demo=arguments.model == "demo")
     return 0 if met or not arguments.check else 1
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
+import shutil
 import sys
 from functools import partial
 from pathlib import Path
@@ -11,20 +11,33 @@ from typing import Any
 
 import gguf
 from paceline.engine.loader import resolver
+from paceline.engine.loader.identity import fingerprint
+from paceline.types.errors import Unavailable
 from safetensors.torch import load_file
 
+from bench.lib.machine import ROOT
+
 _FILE = "model.gguf"
+_TOOLS = ROOT / ".tools" / "llama" / "bin"
 
 
 def converted(model: str, quantisation: str) -> str:
-    """Return the path of a model in ``F16`` or ``Q8_0``, converting it on first use."""
+    """Return the path of a model in one of llama.cpp's types, converting it on first use."""
     folder = resolver.fetch(model)
-    sources = [(str(path.resolve()), path.stat().st_mtime_ns) for path in sorted(folder.glob("*.safetensors"))]
-    digest = hashlib.sha256(repr(sources).encode()).hexdigest()[:16]
-    target = resolver.cache_root() / "models" / f"llama-cpp-{quantisation.lower()}-{digest}"
-    return str(
-        resolver.ensure_built(target, partial(_convert, folder, quantisation), partial(print, file=sys.stderr)) / _FILE
-    )
+    target = resolver.cache_root() / "models" / f"llama-cpp-{quantisation.lower()}-{fingerprint(folder)[:16]}"
+    in_python = quantisation in {"F16", "Q8_0"}
+    build = partial(_convert, folder, quantisation) if in_python else partial(_quantise, model, quantisation)
+    return str(resolver.ensure_built(target, build, partial(print, file=sys.stderr)) / _FILE)
+
+
+def _quantise(model: str, quantisation: str, staging: Path) -> Path:
+    program = shutil.which("llama-quantize", path=_TOOLS) or shutil.which("llama-quantize")
+    if program is None:
+        raise Unavailable(f"{quantisation} needs llama-quantize; `make .tools/llama` installs it")
+    target = staging / "model"
+    target.mkdir()
+    resolver.run_tool([program, converted(model, "F16"), str(target / _FILE), quantisation], "llama-quantize failed")
+    return target
 
 
 def _convert(folder: Path, quantisation: str, staging: Path) -> Path:
@@ -37,6 +50,9 @@ def _convert(folder: Path, quantisation: str, staging: Path) -> Path:
     writer.add_file_type(gguf.LlamaFileType[f"MOSTLY_{quantisation}"])
     _add_architecture(writer, config)
     _add_tokenizer(writer, config, json.loads((folder / "tokenizer.json").read_text(encoding="utf-8")))
+    writer.add_chat_template(
+        json.loads((folder / "tokenizer_config.json").read_text(encoding="utf-8"))["chat_template"]
+    )
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
     rotated = {"q_proj": config["num_attention_heads"], "k_proj": config["num_key_value_heads"]}
     for file in sorted(folder.glob("*.safetensors")):
@@ -73,7 +89,7 @@ def _add_tokenizer(writer: gguf.GGUFWriter, config: dict[str, Any], tokenizer: d
     ids = tokenizer["model"]["vocab"] | added
     tokens = sorted(ids, key=ids.get)
     writer.add_tokenizer_model("gpt2")
-    writer.add_tokenizer_pre("smollm")  # required but unused: prompts are sent as token ids
+    writer.add_tokenizer_pre("smollm")
     writer.add_token_list(tokens)
     writer.add_token_types([gguf.TokenType.CONTROL if token in added else gguf.TokenType.NORMAL for token in tokens])
     merges = tokenizer["model"]["merges"]

@@ -43,7 +43,7 @@ _QUICK_CURVE = CostCurvePlan(ks=(0, 5, 7), num_rounds=2, num_passes=1)  # 5 and 
 
 
 class Testbed:
-    """One running cluster. ``target`` is ``bf16``, ``int8`` or ``demo``."""
+    """One running cluster. ``target`` is ``bf16``, ``int8``, ``gguf`` or ``demo``."""
 
     def __init__(self, target: str, cluster: LocalCluster, client: Client, arguments: Namespace) -> None:
         self.target = target

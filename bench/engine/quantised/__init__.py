@@ -1,0 +1,1 @@
+"""Quantised models: their quality, speed beside llama.cpp, and memory."""
