@@ -77,7 +77,7 @@ def load_engine(
 
 def _fetch(spec: EngineSpec, report: resolver.Progress) -> resolver.LocalModel:
     """Resolve the model, but download no weights that could not be loaded."""
-    local = resolver.locate(spec.model, report)
+    local = resolver.locate(spec.model, report, memory_bytes=available_bytes() if spec.device == "cpu" else None)
     if local.pending is not None:
         resolver.check_architecture(local, report)
         needed, available = footprint(local, spec.dtype, spec.weights).weights, available_bytes()

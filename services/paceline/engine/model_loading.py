@@ -86,7 +86,7 @@ class ModelLoader:
         return torch.device(self.options.device).type == "cpu"
 
     def _open_cache(self, model_fingerprint: str) -> WeightCache:
-        options = replace(self.options, kv_tokens=0)  # the KV cache affects neither the packing nor the checks
+        options = replace(self.options, kv_tokens=0, context_length=None)  # they affect neither packing nor fusion
         backend = select_backend(self.dtype, torch.device("cpu"), options.numerics).backend.name if self._on_cpu else ""
         key = (model_fingerprint, self.dtype, options, backend, sorted(processor().flags))
         return WeightCache(

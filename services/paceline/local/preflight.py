@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 from paceline.config.common import EngineConfig
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
@@ -18,7 +19,8 @@ _MAX_USEFUL_DRAFT_SHARE = 0.5
 
 def locate_models(names: Iterable[str], progress: resolver.Progress) -> dict[str, resolver.LocalModel]:
     """The models by name, whose weights may be pending. Fake models have no files and are left out."""
-    return {name: resolver.locate(name, progress) for name in names if name.partition(":")[0] != "fake"}
+    real = [name for name in names if name.partition(":")[0] != "fake"]
+    return {name: resolver.locate(name, progress, memory_bytes=available_bytes()) for name in real}
 
 
 def fetch_weights(

@@ -165,7 +165,7 @@ def test_a_gguf_model_that_cannot_load_is_refused_before_its_download(hub, run):
     hub.add("a/other", {"m-Q4_0.gguf": b"1"}, gguf={"architecture": "mamba"})
     hub.add("a/huge", {"m-Q4_0.gguf": b"1"}, gguf={"architecture": "llama"}, claimed_sizes={"m-Q4_0.gguf": 1 << 50})
     assert "got 'mamba'" in run("a/other:Q4_0")
-    assert run("a/huge:Q4_0").startswith("memory: expected about")
+    assert run("a/huge:Q4_0", LOAD).startswith("memory: expected about")
     assert hub.downloads == []
 
 

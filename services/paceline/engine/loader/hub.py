@@ -18,7 +18,6 @@ from pathlib import Path
 import huggingface_hub as hf  # imports its submodules on first use
 
 from paceline.engine.kv_cache.capacity import format_bytes
-from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import model_files
 from paceline.types.errors import InvalidRequest, PacelineError, Unavailable
 
@@ -144,8 +143,11 @@ def fetch_metadata(
     return folder, None
 
 
-def fetch_gguf(hub_id: HubId, progress: Progress) -> Path:
-    """Download the GGUF model with the id's quantisation, and return its first file. Raises as ``fetch_metadata``."""
+def fetch_gguf(hub_id: HubId, progress: Progress, memory_bytes: int | None = None) -> Path:
+    """Download the GGUF model with the id's quantisation, and return its first file.
+
+    Raises as ``fetch_metadata``, and InvalidRequest rather than download more than ``memory_bytes``.
+    """
     try:
         commit = _look_up(hub_id, progress)
     except Unavailable:
@@ -160,22 +162,22 @@ def fetch_gguf(hub_id: HubId, progress: Progress) -> Path:
     folder = _cached_folder(hub_id.repository, commit.sha)
     if folder is None or not _has_files(folder, names):
         weights = PendingWeights(commit, commit.sizes(names))
-        _check_gguf(weights)
+        _check_gguf(weights, memory_bytes)
         folder = weights.download(progress)
     commit.remember_revision(names[0])
     return folder / names[0]
 
 
-def _check_gguf(weights: PendingWeights) -> None:
+def _check_gguf(weights: PendingWeights, memory_bytes: int | None) -> None:
     """Raise InvalidRequest if the hub's description of a GGUF model shows that it could not be loaded."""
     architecture, repository = weights.commit.gguf_architecture, weights.commit.hub_id.repository
     if architecture and architecture not in (*model_files.GGUF_ARCHITECTURES, "clip"):  # it read a vision encoder
         expected = f"a GGUF architecture among {', '.join(model_files.GGUF_ARCHITECTURES)}"
         hint = "use the model's safetensors version, on a GPU with --engine vllm"
         raise InvalidRequest("model", expected=expected, got=architecture, hint=hint)
-    if weights.num_bytes > (available := available_bytes()):
+    if memory_bytes is not None and weights.num_bytes > memory_bytes:
         expected = f"about {format_bytes(weights.num_bytes)} for the weights of {repository}"
-        got = f"{format_bytes(available)} available"
+        got = f"{format_bytes(memory_bytes)} available"
         raise InvalidRequest("memory", expected=expected, got=got, hint="use a smaller model or quantisation")
 
 

@@ -117,12 +117,15 @@ def resolve(name: str, progress: Progress | None = None) -> LocalModel:
     return fetch_weights(locate(name, progress), progress)
 
 
-def locate(name: str, progress: Progress | None = None) -> LocalModel:
-    """Like ``resolve``, but leave the weights of a Hugging Face model pending, so that it can be checked first."""
+def locate(name: str, progress: Progress | None = None, *, memory_bytes: int | None = None) -> LocalModel:
+    """Like ``resolve``, but leave the weights of a Hugging Face model pending, so that it can be checked first.
+
+    A GGUF file has no separate configuration, so it is downloaded now, unless it is larger than ``memory_bytes``.
+    """
     parsed = parse(name)
     sampling = DEMO_SAMPLING if parsed.base == DEMO else {}
     progress = progress or _ignore
-    if (gguf := _gguf_file(parsed.base, progress)) is not None:
+    if (gguf := _gguf_file(parsed.base, progress, memory_bytes)) is not None:
         folder = _converted("gguf-blocks", gguf, gguf_shards(gguf), progress)
         return LocalModel(folder, parsed.model_id, parsed.layers, gguf=gguf)
     folder, pending = _folder_of(parsed.base, progress)
@@ -139,8 +142,10 @@ def fetch_weights(model: LocalModel, progress: Progress | None = None) -> LocalM
 
 def expanded(model: LocalModel, progress: Progress | None = None) -> LocalModel:
     """Return a quantised GGUF model in bfloat16, for engines that cannot read its blocks, and any other unchanged."""
-    if model.gguf is None or not model.is_block_quantised:
+    if not model.is_block_quantised:
         return model
+    if model.gguf is None:
+        raise InvalidRequest("model", expected="the GGUF file that this folder was made from", got=str(model.folder))
     return replace(model, folder=_converted("gguf", model.gguf, gguf_shards(model.gguf), progress or _ignore))
 
 
@@ -253,7 +258,7 @@ def _fetch_demo(staging: Path, progress: Progress) -> Path:
     return folder
 
 
-def _gguf_file(base: str, progress: Progress) -> Path | None:
+def _gguf_file(base: str, progress: Progress, memory_bytes: int | None) -> Path | None:
     """Return the GGUF file that a name refers to, downloading it if necessary, or None for other kinds of name."""
     path = _path(base)
     if base == DEMO or os.path.isdir(path):
@@ -263,7 +268,7 @@ def _gguf_file(base: str, progress: Progress) -> Path | None:
             raise InvalidRequest("model", expected="a .gguf file or a folder", got=str(path))
         return path
     hub_id = hub.HubId.parse(base)
-    return hub.fetch_gguf(hub_id, progress) if hub_id and hub_id.quantisation else None
+    return hub.fetch_gguf(hub_id, progress, memory_bytes) if hub_id and hub_id.quantisation else None
 
 
 def gguf_shards(path: Path) -> list[Path]:
