@@ -148,3 +148,15 @@ def test_the_first_load_rejects_a_corrupt_model_with_a_one_line_error(
             "loader.reference", tmp_path, [str(tmp_path), "bfloat16", "all", str(tmp_path / "logits.npy")]
         )
     assert "\n" not in str(raised.value)
+
+
+@pytest.mark.parametrize("family", ["llama", "qwen3"])
+def test_the_reference_text_is_cut_to_a_short_context(family, tmp_path, monkeypatch):
+    monkeypatch.setenv(native.KERNELS_ENV, "torch")
+    tiny_model(configs()[family], torch.bfloat16).save_pretrained(tmp_path)
+    for name, content in fake_tokenizer_files().items():
+        (tmp_path / name).write_bytes(content)
+    lines = []
+    spec = EngineSpec(str(tmp_path), weights="int8", kv_tokens=64, context_length=21, weight_cache_bytes=0)
+    assert load_engine(spec, lines.append).engine.info.context_length == 21
+    assert any(line.endswith("of 21 positions") for line in lines)

@@ -14,6 +14,7 @@ from torch.nn import functional
 
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.kv_cache.pages import BlockTable
+from paceline.engine.kv_cache.sizes import PAGE
 from paceline.engine.kv_cache.store import KVStore, LayerShape
 from paceline.engine.layers.attention import use_attention
 from paceline.engine.layers.experts import EXPERTS, ROUTERS
@@ -188,7 +189,7 @@ class Scratch:
 
     def __init__(self, tokens: int, shapes: list[LayerShape], *, context: int, **store_options: Any) -> None:
         self.context = context  # the model's context length
-        self.table = BlockTable(tokens)
+        self.table = BlockTable(-(-tokens // PAGE) * PAGE)
         self.store = KVStore(shapes, self.table, **store_options)
         noise, *repeats = torch.split(self.store.pages.view(-1), _NOISE_ELEMENTS)
         noise.copy_(torch.randn(noise.shape, generator=torch.Generator().manual_seed(1)))  # the same on any device

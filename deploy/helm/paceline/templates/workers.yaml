@@ -3,7 +3,7 @@
 {{- $device := empty .values.device | ternary "cpu" "cuda" -}}
 {{- $drafter := .values.drafter -}}
 {{- /* A pod's own volume does not outlive it, so packed weights there would only fill the node's disk. */ -}}
-{{- $cachesWeights := and .values.models.claim .values.models.fetch -}}
+{{- $skipsWeightCache := and (eq $device "cpu") (not (and .values.models.claim .values.models.fetch)) -}}
 {{ include "paceline.config" . }}
 host: ${POD_IP}
 port: 9000
@@ -15,7 +15,7 @@ engine:
   {{- if not .vllm }}
   device: {{ $device }}
   threads: ${CPUS}
-  {{- if not $cachesWeights }}
+  {{- if $skipsWeightCache }}
   weight_cache_bytes: 0
   {{- end }}
   {{- end }}
@@ -28,7 +28,7 @@ cache:
   {{- end }}
 {{- else }}
 {{- $models := list (empty .values.config.engine | ternary "" "model") (empty $drafter.checkpoint | ternary "" $drafter.kind) | compact }}
-engine: {{ if .values.config.engine }}{device: {{ $device }}, threads: "${CPUS}"{{ if not $cachesWeights }}, weight_cache_bytes: 0{{ end }}}{{ else }}null{{ end }}
+engine: {{ if .values.config.engine }}{device: {{ $device }}, threads: "${CPUS}"{{ if $skipsWeightCache }}, weight_cache_bytes: 0{{ end }}}{{ else }}null{{ end }}
 {{- if not (.values.config.hidden).checkpoint }}
 drafters: {{ concat (list "ngram" "continuation") $models (list "auto") | toJson }}
 {{- end }}
