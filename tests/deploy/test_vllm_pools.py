@@ -65,3 +65,11 @@ def test_the_memory_limit_may_have_any_unit(memory: object) -> None:
 def test_a_pool_that_cannot_start_is_rejected(pool: Object, message: str) -> None:
     with pytest.raises(ToolError, match=message):
         rendered({"verifiers": {"main": pool}})
+
+
+@pytest.mark.parametrize(
+    ("models", "limit"), [({}, 0), ({"claim": "models", "fetch": False}, 0), ({"claim": "models"}, None)]
+)
+def test_a_cpu_pool_caches_packed_weights_only_on_a_writable_claim(models, limit):
+    _, config = pod_and_config(rendered({"verifiers": {"main": {"models": models}}}), "verifier-main")
+    assert config["engine"].get("weight_cache_bytes") == limit

@@ -105,10 +105,11 @@ async def _streams(bed: Testbed, server: LlamaCpp) -> bool:
         batch = [with_background(prompt, 0) for prompt in islice(prompts, NUM_STREAMS)]
         started = time.perf_counter()
         responses: Sequence[Response] = await asyncio.gather(
-            *(bed.client.complete(prompt, DEFAULT, bed.max_tokens, ignore_eos=True) for prompt in batch)
+            *(bed.client.complete(prompt, DEFAULT, bed.short_tokens, ignore_eos=True) for prompt in batch)
         )
         ours.append(sum(len(response.tokens) for response in responses) / (time.perf_counter() - started))
         assert not any(response.cached_tokens for response in responses)
-        theirs.append(await server.speed([response.prompt_tokens for response in responses], bed.max_tokens))
-    print(f"{NUM_STREAMS} streams, prefill included: {stats.spread(ours)}, llama.cpp {stats.spread(theirs)} tokens/s")
+        theirs.append(await server.speed([response.prompt_tokens for response in responses], bed.short_tokens))
+    rates = f"{stats.spread(ours)}, llama.cpp {stats.spread(theirs)} tokens/s"
+    print(f"{NUM_STREAMS} streams x {bed.short_tokens} tokens, prefill included: {rates}")
     return stats.at_least(f"{NUM_STREAMS} streams over llama.cpp", stats.ratio(ours, theirs), 2)

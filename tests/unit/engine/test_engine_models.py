@@ -215,7 +215,7 @@ def test_quantisation_changes_the_model_identity(folder: Path, home: Path) -> No
     assert len({info.fingerprint for info in infos}) == len({info.numerics_class for info in infos}) == 3
     assert infos[0].numerics["quantisation"] == "none"
     assert infos[1].numerics["quantisation"] == "int8 with a scale per output"
-    assert infos[2].numerics["quantisation"] == "Q4_1 fitted by least squares, head Q8_0"
+    assert infos[2].numerics["quantisation"] == "Q4_1 through zero and the peak, head Q8_0"
     named = EngineSpec(f"{folder}@layers=1", kv_tokens=512, weights="int8", model_id="mine")
     assert load_engine(named).engine.info.model_id == "mine"
     fingerprints = {identity.fingerprint(folder, layers, None) for layers in (None, 1)}

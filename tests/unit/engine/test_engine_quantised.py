@@ -34,14 +34,20 @@ def test_int4_of_numbers_on_such_a_grid_is_exact():
     assert torch.equal(quantised.integers.long(), integers)
 
 
-@pytest.mark.parametrize(
-    ("ours", "theirs", "ratio"), [("Q4_1", "Q4_0", 0.8), ("Q4_1", "Q4_1", 0.92), ("Q8_0", "Q8_0", 1.01)]
-)
+@pytest.mark.parametrize(("ours", "theirs", "ratio"), [("Q4_1", "Q4_0", 0.9), ("Q8_0", "Q8_0", 1.01)])
 def test_the_error_is_no_larger_than_that_of_llama_cpps_quantiser(ours, theirs, ratio):
     weight = randn(64, 256)
     blocks = torch.from_numpy(gguf.quantize(weight.numpy(), gguf.GGMLQuantizationType[theirs]))
     error = (quantise(weight, FORMATS[ours]).dequantised(torch.float32) - weight).square().mean()
     assert error < ratio * (gguf_values(theirs, blocks) - weight).square().mean()
+
+
+def test_int4_keeps_zeros_and_the_largest_weight_of_each_group():
+    weight = randn(200, 32)
+    weight[:, 5] = 0
+    out, peaks = quantise(weight, FORMATS["Q4_1"]).dequantised(torch.float32), weight.abs().argmax(1, keepdim=True)
+    torch.testing.assert_close(out.gather(1, peaks), weight.gather(1, peaks), rtol=2e-3, atol=0)
+    assert out[:, 5].abs().max() < 2e-3
 
 
 @pytest.mark.parametrize("weight_format", QUANTISERS)

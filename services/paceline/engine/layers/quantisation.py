@@ -10,6 +10,7 @@ The integers are the same on every machine, because only elementwise operations 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Literal
 
 import torch
@@ -23,7 +24,6 @@ PER_OUTPUT_INT8: Final = "int8"
 WeightFormat = BlockFormat | Literal["int8"]
 
 _Q8_0, _Q4_1 = FORMATS["Q8_0"], FORMATS["Q4_1"]
-_REFITS = 3  # of a 4-bit group's scale and offset
 _FLOAT16_MAX = torch.finfo(torch.float16).max
 
 
@@ -56,7 +56,7 @@ _SCHEMES = {
     scheme.name: scheme
     for scheme in (
         Scheme("int8", PER_OUTPUT_INT8, PER_OUTPUT_INT8, "int8 with a scale per output"),
-        Scheme("int4", _Q4_1, _Q8_0, "Q4_1 fitted by least squares, head Q8_0"),
+        Scheme("int4", _Q4_1, _Q8_0, "Q4_1 through zero and the peak, head Q8_0"),
         Scheme("w8a8", _Q8_0, _Q8_0, "Q8_0"),
     )
 }
@@ -82,7 +82,7 @@ def quantise(weight: Tensor, target: WeightFormat) -> Quantised:
     outputs, inputs = weight.shape
     if inputs % target.group_size:
         weight = functional.pad(weight, (0, -inputs % target.group_size), mode="replicate")
-    integers, *factors = {_Q8_0: _symmetric_int8, _Q4_1: _fitted_int4}[target](weight.reshape(-1, target.group_size))
+    integers, *factors = {_Q8_0: _symmetric_int8, _Q4_1: _anchored_int4}[target](weight.reshape(-1, target.group_size))
     scales = torch.stack(factors, -1).to(torch.float16).view(outputs, -1, len(factors))
     return BlockQuantised(target, integers.reshape(outputs, -1), scales, None, inputs)
 
@@ -108,26 +108,26 @@ def _symmetric_int8(groups: Tensor) -> tuple[Tensor, ...]:
     return integers.to(torch.int8).view(torch.uint8) ^ 0x80, scales
 
 
-def _fitted_int4(groups: Tensor) -> tuple[Tensor, ...]:
-    """Start from each group's range, then alternate between rounding and a linear regression on the integers."""
-    size = groups.shape[1]
+def _anchored_int4(groups: Tensor) -> tuple[Tensor, ...]:
+    """Choose for each group the best grid that contains both zero and the weight of the largest magnitude.
+
+    The weights that meet a model's massive activations are near zero, and those that produce them are outliers. A free
+    least-squares fit has a smaller error in the weights, but a larger one in the logits.
+    """
     values = groups.t().contiguous()  # so that operations on a group vectorise across groups
-
-    def nearest(scales: Tensor, offsets: Tensor) -> Tensor:
-        return (values - offsets).mul_(_reciprocal(scales)).round_().clamp_(0, 15)
-
-    offsets = values.amin(0)
-    scales = (values.amax(0) - offsets) / 15
-    mean = _ordered_sum(values) / size
-    centred = values - mean
-    for _ in range(_REFITS):
-        integers = nearest(scales, offsets)
-        total = integers.sum(0)  # sums of small integers are exact in any order
-        variance = (integers * integers).sum(0) - total * total / size
-        scales = _ordered_sum(integers.mul_(centred)) * _reciprocal(variance)
-        offsets = mean - scales * (total / size)
-    scales, offsets = _to_float16(scales), _to_float16(offsets)
-    return nearest(scales, offsets).to(torch.uint8).t(), scales, offsets
+    low, high = values.amin(0).clamp_(max=0), values.amax(0).clamp_(min=0)
+    peaks = torch.where(high >= -low, high, low)
+    proportional = (15 * peaks.abs() * _reciprocal(high - low)).round_()
+    best: tuple[Tensor, ...] = ()
+    for change in (0, -1, 1):
+        steps = (proportional + change).clamp_(7, 15)  # from zero to the peak
+        scales = _to_float16(peaks / steps)
+        integers = (values * _reciprocal(scales)).round_().clamp_(min=steps - 15, max=steps)
+        candidate = _ordered_sum(integers.mul_(scales).sub_(values).square_()), scales, 15 - steps
+        best = tuple(map(partial(torch.where, candidate[0] < best[0]), candidate, best)) if best else candidate
+    _, scales, zero_points = best
+    integers = (values * _reciprocal(scales)).round_().add_(zero_points).clamp_(0, 15)
+    return integers.to(torch.uint8).t(), scales, _to_float16(-zero_points * scales)
 
 
 def _ordered_sum(values: Tensor) -> Tensor:
