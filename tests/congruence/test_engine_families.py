@@ -171,6 +171,16 @@ def test_a_missing_or_extra_expert_is_named(family, tmp_path):
         load(tmp_path)
 
 
+def test_deepseeks_multi_token_prediction_layer_is_left_out(tmp_path):
+    model = save_model("deepseek_v3", tmp_path)
+    tensors = load_file(tmp_path / "model.safetensors")
+    extra = {name.replace("layers.2.", "layers.3."): tensors[name].clone() for name in tensors if "layers.2." in name}
+    save_file(tensors | extra | {"model.layers.3.eh_proj.weight": torch.ones(48, 96)}, tmp_path / "model.safetensors")
+    config = json.loads((tmp_path / "config.json").read_text())
+    (tmp_path / "config.json").write_text(json.dumps(config | {"num_nextn_predict_layers": 1}))
+    assert_matches(load(tmp_path), model, TOKENS)
+
+
 def test_longrope_uses_its_long_frequencies_only_when_configured_for_a_long_context(tmp_path):
     model = save_model("phi3", tmp_path)
     short, long = load(tmp_path), load(tmp_path, context_length=200)
@@ -201,7 +211,6 @@ def test_what_cannot_run_is_refused_by_name_and_points_to_vllm(config, cause, tm
 
 def test_an_unknown_tensor_beside_the_vision_tower_is_refused(tmp_path):
     save_model("gemma3", tmp_path)
-    assert json.loads((tmp_path / "config.json").read_text())["model_type"] == "gemma3"
     tensors = load_file(tmp_path / "model.safetensors")
     save_file(tensors | {"audio_tower.weight": torch.ones(3)}, tmp_path / "model.safetensors")
     with pytest.raises(InvalidRequest, match="audio_tower"):

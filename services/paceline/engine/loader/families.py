@@ -30,6 +30,12 @@ def text_config(config: Any) -> Any:
     return text
 
 
+def num_prediction_layers(config: Any) -> int:
+    """Count the multi-token prediction layers that follow a checkpoint's decoder layers, and are not loaded."""
+    count = getattr(config, "num_nextn_predict_layers", 0)
+    return count if isinstance(count, int) else 0
+
+
 def tensor_names(model_type: object, stored_names: Iterable[str]) -> dict[str, str]:
     """Map the language model's names for its tensors to those in the checkpoint. Vision tensors are left out.
 

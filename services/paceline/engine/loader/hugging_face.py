@@ -40,10 +40,11 @@ def load_model(folder: Path, *, dtype: torch.dtype, layers: int | None = None, l
     total_layers = config.get_text_config().num_hidden_layers
     truncate(config, layers)
     all_names = families.tensor_names(read_json(folder / CONFIG).get("model_type"), weights.shapes)
+    stored_layers = total_layers + families.num_prediction_layers(config)
     names = {
         name: stored
         for name, stored in all_names.items()
-        if not is_dropped_layer(name, layers or total_layers, total_layers)
+        if not is_dropped_layer(name, layers or total_layers, stored_layers)
     }
     with as_invalid_request(folder):
         empty = empty_model(config, [math.prod(weights.shapes[stored]) for stored in names.values()])

@@ -306,7 +306,7 @@ def _converted(kind: str, source: Path, files: list[Path], progress: Progress) -
         return digest.hexdigest()
 
     def build(staging: Path) -> Path:
-        progress(f"converting {source.name} to safetensors, once (half a minute for a small model)")
+        progress(f"converting {source.name} to safetensors, on its first load only")
         convert(kind, source, staging / "model")
         return staging / "model"
 
