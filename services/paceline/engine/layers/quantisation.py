@@ -10,7 +10,6 @@ The integers are the same on every machine, because only elementwise operations 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from typing import Final, Literal
 
 import torch
@@ -124,7 +123,9 @@ def _anchored_int4(groups: Tensor) -> tuple[Tensor, ...]:
         scales = _to_float16(peaks / steps)
         integers = (values * _reciprocal(scales)).round_().clamp_(min=steps - 15, max=steps)
         candidate = _ordered_sum(integers.mul_(scales).sub_(values).square_()), scales, 15 - steps
-        best = tuple(map(partial(torch.where, candidate[0] < best[0]), candidate, best)) if best else candidate
+        best = best or candidate
+        better = candidate[0] < best[0]
+        best = tuple(torch.where(better, new, old) for new, old in zip(candidate, best, strict=True))
     _, scales, zero_points = best
     integers = (values * _reciprocal(scales)).round_().add_(zero_points).clamp_(0, 15)
     return integers.to(torch.uint8).t(), scales, _to_float16(-zero_points * scales)
