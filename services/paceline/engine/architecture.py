@@ -36,7 +36,7 @@ def check(folder: Path, layers: int | None = None) -> None:
     if config.get_text_config().num_hidden_layers <= _MAX_LAYERS:
         with as_invalid_request(folder):
             model = meta_model(config).eval()
-        fused_experts(model)
+        fused_experts(model)  # raises for an unsupported activation
         probe.require_linear_weights(model)
         _check_attention(model)
 

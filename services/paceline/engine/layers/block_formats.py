@@ -74,7 +74,7 @@ def _as(data: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def _bit_fields(data: Tensor, bits: int) -> Tensor:
-    """Split bytes [..., n] into their fields [..., 8 / bits, n], the lowest first."""
+    """Unpack the ``bits``-wide integers in bytes [..., n] to [..., 8 / bits, n], least significant first."""
     words = _as(data, torch.int32)  # four bytes per operation
     mask = 0x01010101 * ((1 << bits) - 1)
     return torch.stack([words >> shift & mask for shift in range(0, 8, bits)], -2).view(torch.uint8)
@@ -98,7 +98,7 @@ def _parse_5_bit(blocks: Tensor) -> _Fields:
 
 
 def _parse_k_quant(blocks: Tensor) -> _Fields:
-    """Q4_K and Q5_K. Eight 6-bit multipliers of each kind share 12 bytes, and the offset is stored negated."""
+    """Parse Q4_K or Q5_K blocks: 12 bytes pack eight 6-bit scales and eight 6-bit mins, which are subtracted."""
     scales = _as(blocks[:, :4], torch.float16)
     scales[:, 1].neg_()
     first_half = blocks[:, 4:12].reshape(-1, 2, 4)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from paceline.engine.layers.linear import Linears, merge_linears
+from paceline.engine.layers.linear import Linears, is_silu, merge_linears
 from paceline.types.errors import Unsupported
 
 # By the names of their classes in transformers. Other families differ in biases, activations or tensor layout.
@@ -88,8 +88,8 @@ def fused_experts(model: nn.Module) -> dict[str, Any]:
     """Return transformers' expert modules by path. Raises Unsupported unless their activation is SiLU."""
     found: dict[str, Any] = {path: child for path, child in model.named_modules() if type(child).__name__ in EXPERTS}
     for module in found.values():
-        if (activation := type(module.act_fn).__name__) not in {"SiLU", "SiLUActivation"}:
-            raise Unsupported("model", got=f"experts with the activation {activation}")
+        if not is_silu(module.act_fn):
+            raise Unsupported("model", got=f"experts with the activation {type(module.act_fn).__name__}")
     return found
 
 

@@ -68,6 +68,11 @@ def linear_weights(module: nn.Module) -> tuple[Weight, Tensor | None] | None:
     return None
 
 
+def is_silu(activation: nn.Module) -> bool:
+    """Whether a module is torch's or transformers' SiLU."""
+    return type(activation).__name__ in {"SiLU", "SiLUActivation"}
+
+
 def weight_matrices(model: nn.Module) -> list[Weight]:
     return [weight for weight, _ in filter(None, map(linear_weights, model.modules()))]
 
@@ -82,7 +87,7 @@ def has_block_weights(model: nn.Module) -> bool:
 
 
 def merge_linears(make: MakeLinear, name: str, *modules: Any) -> Linear:
-    """Make one layer that concatenates the outputs of ``nn.Linear`` modules with the same input."""
+    """Fuse ``nn.Linear`` modules that share an input, such as the Q, K and V projections, into one layer."""
     bias = next((module.bias for module in modules if module.bias is not None), None)
     if bias is not None:
         bias = torch.cat([bias.new_zeros(m.out_features) if m.bias is None else m.bias for m in modules])

@@ -141,7 +141,7 @@ def fetch_weights(model: LocalModel, progress: Progress | None = None) -> LocalM
 
 
 def expanded(model: LocalModel, progress: Progress | None = None) -> LocalModel:
-    """Return a quantised GGUF model in bfloat16, for engines that cannot read its blocks, and any other unchanged."""
+    """Return a bfloat16 copy of a quantised GGUF model, as vLLM needs. Other models are returned as they are."""
     if not model.is_block_quantised:
         return model
     if model.gguf is None:

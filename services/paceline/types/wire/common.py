@@ -147,7 +147,7 @@ def to_leaves(leaves: Sequence[Leaf]) -> list[common_pb2.DraftLeaf]:
 
 
 def from_leaves(messages: Sequence[common_pb2.DraftLeaf], confidence: Sequence[float]) -> tuple[Leaf, ...]:
-    """Convert leaves, each of which must replace a token that has a confidence."""
+    """Decode a tree draft's leaves. Raises InvalidRequest if a position or confidence is out of range."""
     if not messages:
         return ()
     leaves = tuple(Leaf(message.position, message.token, message.confidence) for message in messages)

@@ -26,7 +26,7 @@ from paceline.engine.batch import Layout
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore, LayerShape
 from paceline.engine.layers.attention import use_attention
-from paceline.engine.layers.linear import Linears, MakeLinear
+from paceline.engine.layers.linear import Linears, MakeLinear, is_silu
 from paceline.engine.layers.matrix import Matrix
 from paceline.engine.models import llama
 from paceline.engine.models.taps import decoder_layers
@@ -186,7 +186,7 @@ def _has_llama_modules(layer: Any) -> bool:
         children(layer) == _NORMS | {"self_attn", "mlp"}
         and children(layer.self_attn) == _ATTENTION
         and children(layer.mlp) == _MLP | {"act_fn"}
-        and type(layer.mlp.act_fn).__name__ in {"SiLU", "SiLUActivation"}
+        and is_silu(layer.mlp.act_fn)
         and all(type(getattr(layer.self_attn, name)) is nn.Linear for name in _ATTENTION)
         and all(type(getattr(layer.mlp, name)) is nn.Linear for name in _MLP)
         and all(is_rms_norm(getattr(layer, name)) for name in _NORMS)
