@@ -1,7 +1,8 @@
 """What clients of every API see while the audit log cannot be written."""
 
 import json
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from itertools import count
 
 import httpx
 import pytest
@@ -27,8 +28,11 @@ def http(env):
 @contextmanager
 def unwritable(folder):
     """Put a file in the folder's place, which also stops root."""
-    folder.rename(folder.with_name("moved"))
-    folder.touch()
+    for attempt in count():  # The writer may recreate the folder between the two steps.
+        folder.rename(folder.with_name(f"moved-{attempt}"))
+        with suppress(FileExistsError):
+            folder.touch(exist_ok=False)
+            break
     yield
     folder.unlink()
 
