@@ -17,7 +17,12 @@ OUTPUT = SOURCE.with_name("_sync_client.py")
 HEADER = (
     '"""The blocking client. Do not edit: ``python -m tools.unasync_client`` generates it from ``_async_client``."""'
 )
-NAMES = {"AsyncClient": "Client", "AsyncStream": "Stream", "_async_transport": "_sync_transport"}
+NAMES = {
+    "AsyncChatStream": "ChatStream",
+    "AsyncClient": "Client",
+    "AsyncStream": "Stream",
+    "_async_transport": "_sync_transport",
+}
 # unasync does not rewrite text inside docstrings.
 PHRASES = {
     "An asyncio Paceline client. Create, use and close it on one event loop.": (

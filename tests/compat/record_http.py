@@ -107,7 +107,9 @@ async def record() -> dict[str, KeyTree]:
     trees = {}
     for name, (path, body, status) in CASES.items():
         router = kit.ScriptedRouter(fail=RuntimeError("scripted failure") if name.startswith("failed") else None)
-        if name.endswith("tools"):
+        if name.endswith("tools") and hasattr(kit, "FixedTextRouter"):  # the router parses calls; frontends used to
+            router = kit.FixedTextRouter(output=TOOL_CALL)
+        elif name.endswith("tools"):
             router.rounds = (kit.Round(TOOL_CALL),)
         response = await _send(router, path, body, require_key=status == 401)
         if response.status_code == status:

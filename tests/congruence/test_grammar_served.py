@@ -152,7 +152,7 @@ async def test_an_invalid_grammar_is_rejected_on_both_frontends_and_later_reques
         bad = {"type": "json_schema", "json_schema": {"name": "n", "schema": {"type": "nope"}}}
         response = await clients.chat(response_format=bad)
         error = response.json()["error"]
-        assert (response.status_code, error["param"]) == (400, "grammar.json_schema")
+        assert (response.status_code, error["param"]) == (400, "response_format")
         assert "Invalid type: nope" in error["message"]
         with pytest.raises(InvalidRequestError, match=r"grammar\.regex: expected a grammar that compiles.*unclosed"):
             await clients.sdk.generate("who?", regex="(")

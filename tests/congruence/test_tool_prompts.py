@@ -13,7 +13,7 @@ import pytest
 from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
-from paceline.types.requests import Toolbox, ToolCall, ToolCalls, ToolResult
+from paceline.types.requests import MessageBody, Toolbox, ToolCall, ToolResult
 from transformers import PreTrainedTokenizerFast
 
 from tests.congruence.test_chat_templates import TOKENS, write_model_folder
@@ -92,7 +92,7 @@ WEATHER: dict[str, Any] = {"type": "function", "function": {
 CALL = ToolCall("call_1f", "get_weather", '{"city": "Tromsø", "n": [1]}')
 USER_MESSAGE = ("user", "What's it like?")
 TOOL_MESSAGE = ("tool", ToolResult("5 °C", "call_1f"))
-CHAT = (USER_MESSAGE, ("assistant", ToolCalls("", (CALL,))), TOOL_MESSAGE)
+CHAT = (USER_MESSAGE, ("assistant", MessageBody("", (CALL,))), TOOL_MESSAGE)
 
 
 def make_codec(folder: Path, template: str) -> TextCodec:
@@ -103,7 +103,7 @@ def make_codec(folder: Path, template: str) -> TextCodec:
 
 def render(codec: TextCodec, chat: Any, functions: Any = (WEATHER,), tool_format: str | None = None) -> str:
     """Render a chat with tools as the server does, by default in the template's own tool format."""
-    toolbox = Toolbox(json.dumps(functions, ensure_ascii=False), tool_format or codec.tool_format)
+    toolbox = Toolbox(json.dumps(functions, ensure_ascii=False), tool_format or codec.chat_format.tool_format)
     return codec.render_chat([to_template_message(*message) for message in chat], toolbox)
 
 
@@ -115,7 +115,7 @@ def test_a_template_with_tool_support_matches_transformers(
     template: str, family: str, call_id: str, tmp_path: Path
 ) -> None:
     codec = make_codec(tmp_path, template)
-    assert codec.tool_format == family
+    assert codec.chat_format.tool_format == family
     tokenizer: Any = PreTrainedTokenizerFast.from_pretrained(tmp_path)
     tool_call = {
         "id": call_id,
@@ -128,7 +128,7 @@ def test_a_template_with_tool_support_matches_transformers(
         {"role": "tool", "tool_call_id": call_id, "name": CALL.name, "content": "5 °C"},
     ]
     call = ToolCall(call_id, CALL.name, CALL.arguments)
-    chat = (USER_MESSAGE, ("assistant", ToolCalls("", (call,))), ("tool", ToolResult("5 °C", call_id)))
+    chat = (USER_MESSAGE, ("assistant", MessageBody("", (call,))), ("tool", ToolResult("5 °C", call_id)))
     for length in (1, 3):
         for tools in ([WEATHER], None):
             expected = tokenizer.apply_chat_template(hf_chat[:length], tools=tools, tokenize=False)
@@ -154,14 +154,14 @@ def test_a_template_that_omits_tool_definitions_gets_a_section_in_its_own_format
 
 
 def test_parallel_calls_are_rendered_as_text_if_the_template_allows_only_one(tmp_path: Path) -> None:
-    both = ("assistant", ToolCalls("", (CALL, ToolCall("call_2", "get_weather", ""))))
+    both = ("assistant", MessageBody("", (CALL, ToolCall("call_2", "get_weather", ""))))
     text = render(make_codec(tmp_path, LLAMA), (USER_MESSAGE, both, TOOL_MESSAGE))
     assert '{"name": "get_weather", "parameters": {"city": "Tromsø", "n": [1]}}; {"name"' in text
 
 
 def test_a_template_without_tool_support_gets_the_fallback_text(tmp_path: Path) -> None:
     codec = make_codec(tmp_path, PLAIN)
-    assert codec.tool_format == "json"
+    assert codec.chat_format.tool_format == "json"
     chat = (*CHAT, ("tool", ToolResult(("a", "b"), "x", "other")), ("user", "Well?"))
     text = render(codec, chat)
     assert text.startswith("<s>system\nYou can call functions.")
@@ -187,7 +187,7 @@ def test_the_tool_use_template_is_selected_for_chats_with_tools(tmp_path: Path) 
     codec = TextCodec(
         tokenizer_files(write_model_folder(tmp_path, {"tokenizer_config.json": {**TOKENS, "chat_template": named}}))
     )
-    assert codec.tool_format == "hermes"
+    assert codec.chat_format.tool_format == "hermes"
     assert '"name": "get_weather"' in render(codec, (USER_MESSAGE,))
     assert codec.render_chat([to_template_message(*USER_MESSAGE)]) == f"<s>user\n{USER_MESSAGE[1]}</s>"
 
@@ -196,5 +196,5 @@ def test_invalid_json_arguments_are_rendered_verbatim(tmp_path: Path) -> None:
     """Another model may have generated them earlier in the conversation."""
     broken = ToolCall("call_1f", "get_weather", '{"city": ')
     assert '{\\"city\\": ' in render(
-        make_codec(tmp_path, HERMES), (USER_MESSAGE, ("assistant", ToolCalls("", (broken,))), TOOL_MESSAGE)
+        make_codec(tmp_path, HERMES), (USER_MESSAGE, ("assistant", MessageBody("", (broken,))), TOOL_MESSAGE)
     )

@@ -119,7 +119,7 @@ BAD_BODIES: dict[str, tuple[dict[str, Any], int, str | None]] = {
     "seed negative": (COMPLETION | {"seed": -2}, 400, "seed"),
     "unknown field": (COMPLETION | {"temprature": 0}, 400, "temprature"),
     "unsupported field": (COMPLETION | {"suffix": "end"}, 400, "suffix"),
-    "bad schema": (COMPLETION | {"guided_json": {"type": "nope"}}, 400, "grammar.json_schema"),
+    "bad schema": (COMPLETION | {"guided_json": {"type": "nope"}}, 400, "guided_json"),
     "too many choices": (COMPLETION | {"n": 129}, 400, "n"),
     "no messages": (CHAT | {"messages": []}, 400, "messages"),
     "unknown role": (CHAT | {"messages": [{"role": "oracle", "content": "x"}]}, 400, "messages.0.role"),

@@ -6,22 +6,24 @@ with Client("127.0.0.1:9000") as client, client.stream("Once upon", max_tokens=6
 print(stream.speculation.accepted_length)
 """
 
-from paceline_client._async_client import AsyncClient, AsyncStream
+from paceline_client._async_client import AsyncChatStream, AsyncClient, AsyncStream
+from paceline_client._chat import ChatResponse, Message, Tool, ToolCall
 from paceline_client._errors import (
     AuthenticationError,
     ConnectionLostError,
     DeadlineExceededError,
     InvalidRequestError,
     NotFoundError,
+    OutputParseError,
     OverloadedError,
     PacelineError,
     ServerError,
     StreamClosedError,
     UnavailableError,
 )
-from paceline_client._options import GenerateOptions, Speculation
+from paceline_client._options import ChatOptions, GenerateOptions, RequestOptions, Speculation
 from paceline_client._retry import RetryPolicy
-from paceline_client._sync_client import Client, Stream
+from paceline_client._sync_client import ChatStream, Client, Stream
 from paceline_client._types import (
     Chunk,
     Finish,
@@ -34,13 +36,18 @@ from paceline_client._types import (
     Token,
     TokenLogprobs,
     TokenSource,
+    ToolCallDelta,
     Usage,
 )
 
 __all__ = [
+    "AsyncChatStream",
     "AsyncClient",
     "AsyncStream",
     "AuthenticationError",
+    "ChatOptions",
+    "ChatResponse",
+    "ChatStream",
     "Chunk",
     "Client",
     "ConnectionLostError",
@@ -50,11 +57,14 @@ __all__ = [
     "GenerateOptions",
     "Generation",
     "InvalidRequestError",
+    "Message",
     "Model",
     "NotFoundError",
+    "OutputParseError",
     "OverloadedError",
     "PacelineError",
     "Partial",
+    "RequestOptions",
     "RetryPolicy",
     "ServerError",
     "Speculation",
@@ -65,6 +75,9 @@ __all__ = [
     "Token",
     "TokenLogprobs",
     "TokenSource",
+    "Tool",
+    "ToolCall",
+    "ToolCallDelta",
     "UnavailableError",
     "Usage",
 ]

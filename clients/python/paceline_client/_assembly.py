@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from paceline.v1 import generation_pb2
 
+from paceline_client._chat_assembly import MessageAssembler
 from paceline_client._errors import ServerError
 from paceline_client._types import Chunk, Finish, SpeculationMetrics, Started, Token, TokenLogprobs, TokenSource, Usage
 from paceline_client._wire import parse_finish, parse_logprobs, parse_metrics, parse_source, parse_started, parse_usage
@@ -25,6 +26,7 @@ class OutputAssembler:
         self.unaudited = False
         self.tokens: list[Token] = []
         self.prompt_logprobs: tuple[TokenLogprobs, ...] = ()
+        self.message = MessageAssembler()
         self.finish: Finish | None = None
         self.usage: Usage | None = None
         self.metrics: SpeculationMetrics | None = None
@@ -81,6 +83,8 @@ class OutputAssembler:
             return None
         text = message.text
         if num_repeated:
+            if message.deltas:
+                raise self._protocol_error("deltas: expected those of new tokens only, got a partly repeated round")
             self._check_repeat(message, num_repeated)
             text = self._new_text(message)
         tokens = self._parse_tokens(message, num_repeated)
@@ -107,6 +111,7 @@ class OutputAssembler:
             unaudited=message.unaudited,
             prompt_logprobs=prompt_logprobs,
             confidence=tuple(message.confidence),
+            **(self.message.add(message.deltas) if message.deltas else {}),
         )
 
     def complete(self, message: generation_pb2.Completed) -> None:
@@ -115,6 +120,7 @@ class OutputAssembler:
         self.finish = parse_finish(message.finish)
         self.usage = parse_usage(message.usage)
         self.lossy |= message.lossy
+        self.message.call_truncated = message.tool_call_truncated
         self.metrics = parse_metrics(message.speculation, self._earlier_metrics)
 
     def _parse_tokens(self, message: generation_pb2.Tokens, skip: int) -> tuple[Token, ...]:

@@ -6,22 +6,25 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from random import SystemRandom
-from typing import Any, Self, Unpack
+from typing import Any, Generic, Self, TypeVar, Unpack
 
 import grpc
 from paceline.v1.generation_pb2 import ListModelsRequest, ListModelsResponse
 
 from paceline_client import _async_transport as transport
 from paceline_client._base_stream import BaseStream
+from paceline_client._chat import ChatResponse
+from paceline_client._chat_requests import MessageLike
 from paceline_client._config import BATCHED_ROUNDS, DEFAULT_TIMEOUT_S, MODELS_TIMEOUT_S, Config, Metadata
 from paceline_client._errors import TRUNCATED, PacelineError, RpcFailure, StreamClosedError
 from paceline_client._failover import Connection, Failover
-from paceline_client._options import GenerateOptions, check_timeout
+from paceline_client._options import ChatOptions, GenerateOptions, build_chat_request, build_request, check_timeout
 from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy, RetryState
 from paceline_client._types import Chunk, Generation, Model
 from paceline_client._wire import parse_models
 
+T = TypeVar("T")
 _SYSTEM_RANDOM = SystemRandom()
 
 
@@ -114,6 +117,18 @@ class AsyncStream(BaseStream, AsyncIterator[Chunk]):
         return None
 
 
+class AsyncChatStream(AsyncStream, Generic[T]):
+    """A streaming chat response, whose chunks have ``reasoning``, ``content`` and ``tool_calls``."""
+
+    response_type: type[T] | None = None
+
+    async def response(self) -> ChatResponse[T]:
+        """Read to the end and return the parsed response, including chunks already read. Raises ``PacelineError``."""
+        generation = await self.result()
+        message, truncated_call = self._state.output.message.result()
+        return ChatResponse(message, generation, truncated_call, self.response_type)
+
+
 class AsyncClient:
     """An asyncio Paceline client. Create, use and close it on one event loop.
 
@@ -182,6 +197,25 @@ class AsyncClient:
         """
         return self._stream(prompt, options, ())
 
+    async def chat(
+        self, messages: Sequence[MessageLike], *, response_type: type[T] | None = None, **options: Unpack[ChatOptions]
+    ) -> ChatResponse[T]:
+        """Return the assistant's next message, with its reasoning and tool calls. Raises ``PacelineError``.
+
+        Args:
+            messages: The conversation, as ``Message`` objects or as mappings in OpenAI's format.
+            response_type: A type that Pydantic can validate. The content then matches it; see ``ChatResponse.parsed``.
+            options: See ``ChatOptions``.
+        """
+        async with self._chat_stream(messages, response_type, options, BATCHED_ROUNDS) as stream:
+            return await stream.response()
+
+    def chat_stream(
+        self, messages: Sequence[MessageLike], *, response_type: type[T] | None = None, **options: Unpack[ChatOptions]
+    ) -> AsyncChatStream[T]:
+        """Stream the assistant's next message. Takes the arguments of ``chat``; see also ``stream``."""
+        return self._chat_stream(messages, response_type, options, ())
+
     async def models(self, *, timeout: float = MODELS_TIMEOUT_S) -> tuple[Model, ...]:
         """List the served models. ``timeout`` is in seconds and includes retries. Raises ``PacelineError``."""
         return parse_models(await self._list_models(timeout))
@@ -192,8 +226,18 @@ class AsyncClient:
         return response.http_port
 
     def _stream(self, prompt: str | Sequence[int] | None, options: GenerateOptions, extra: Metadata) -> AsyncStream:
-        state, metadata = self._config.prepare_request(prompt, options, self._clock(), self._random)
+        request = build_request(prompt, options)
+        state, metadata = self._config.prepare_request(request, options, self._clock(), self._random)
         return AsyncStream(state, self._servers, metadata + extra, self._sleep, self._clock)
+
+    def _chat_stream(
+        self, messages: Sequence[MessageLike], response_type: type[T] | None, options: ChatOptions, extra: Metadata
+    ) -> AsyncChatStream[T]:
+        request = build_chat_request(messages, response_type, options)
+        state, metadata = self._config.prepare_request(request, options, self._clock(), self._random)
+        stream = AsyncChatStream[T](state, self._servers, metadata + extra, self._sleep, self._clock)
+        stream.response_type = response_type
+        return stream
 
     async def _list_models(self, timeout_s: float) -> ListModelsResponse:
         deadline = self._clock() + check_timeout(timeout_s)

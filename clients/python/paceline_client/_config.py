@@ -8,9 +8,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from paceline.v1.generation_pb2 import GenerateRequest
+
 from paceline_client import _checks as checks
 from paceline_client._errors import InvalidRequestError
-from paceline_client._options import GenerateOptions, baggage_metadata, build_request, check_timeout, check_traceparent
+from paceline_client._options import RequestOptions, baggage_metadata, check_timeout, check_traceparent
 from paceline_client._resume import RequestState
 from paceline_client._retry import RetryPolicy
 
@@ -97,10 +99,9 @@ class Config:
         return pairs
 
     def prepare_request(
-        self, prompt: str | Sequence[int] | None, options: GenerateOptions, now: float, random: Callable[[], float]
+        self, request: GenerateRequest, options: RequestOptions, now: float, random: Callable[[], float]
     ) -> tuple[RequestState, Metadata]:
-        """Validate a request and return its initial state and its gRPC metadata."""
-        request = build_request(prompt, options)
+        """Return a request's initial state and its gRPC metadata."""
         timeout = options.get("timeout")
         timeout_s = self.timeout_s if timeout is None else check_timeout(timeout)
         state = RequestState(request, policy=self.retry, timeout_s=timeout_s, now=now, random=random)

@@ -9,6 +9,7 @@ PacelineError
 ├── StreamClosedError       the caller closed the stream or the client
 ├── UnavailableError        no server accepted the request, despite retries
 ├── ConnectionLostError     the response broke off and could not be resumed
+├── OutputParseError        the output does not match the requested type
 └── ServerError             the server had an internal error or violated the protocol
 """
 
@@ -120,6 +121,10 @@ class UnavailableError(PacelineError):
 
 class ConnectionLostError(PacelineError):
     """The response broke off and could not be resumed within the limits of the retry policy."""
+
+
+class OutputParseError(PacelineError):
+    """The content or a call's arguments do not match the requested type."""
 
 
 class ServerError(PacelineError):

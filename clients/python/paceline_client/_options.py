@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypedDict
 from urllib.parse import quote
@@ -15,8 +15,11 @@ from urllib.parse import quote
 from paceline.v1 import generation_pb2
 
 from paceline_client import _checks as checks
+from paceline_client._chat import Tool
+from paceline_client._chat_requests import MessageLike, build_chat_options, build_message
 from paceline_client._errors import InvalidRequestError
 from paceline_client._sampling import build_sampling
+from paceline_client._schemas import dump_schema
 
 _TRACEPARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(?:-[!-~]*)?")
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._:-]{0,128}")
@@ -58,11 +61,9 @@ class Speculation:
             raise checks.invalid("speculation.continuations", expected="True or False", got=self.continuations)
 
 
-class GenerateOptions(TypedDict, total=False):
-    """The keyword arguments of ``generate`` and ``stream``. Omitted or None options use the server's defaults."""
+class RequestOptions(TypedDict, total=False):
+    """The keyword arguments of every request. Omitted or None options use the server's defaults."""
 
-    messages: Sequence[Mapping[str, str]] | None
-    """Replaces ``prompt``. Each message has ``content`` and a ``role``: system, developer, user or assistant."""
     model: str
     """A model id from ``models()``. It may be empty if the server has only one model."""
     temperature: float | None
@@ -126,19 +127,65 @@ class GenerateOptions(TypedDict, total=False):
     """W3C baggage, for traces. Guardrails read ``paceline.domain``; the audit log keeps ``paceline.prompt_version``."""
 
 
+class GenerateOptions(RequestOptions, total=False):
+    """The keyword arguments of ``generate`` and ``stream``, besides those of ``RequestOptions``."""
+
+    messages: Sequence[MessageLike] | None
+    """Replaces ``prompt``. Each has ``content`` and a ``role``. The output is not parsed; ``chat`` does that."""
+
+
+class ChatOptions(RequestOptions, total=False):
+    """The keyword arguments of ``chat`` and ``chat_stream``, besides those of ``RequestOptions``."""
+
+    tools: Sequence[Tool | Mapping[str, Any]] | None
+    """The functions that the model may call, as ``Tool`` objects or in OpenAI's format."""
+    tool_choice: Literal["auto", "none", "required"] | Tool | None
+    """Whether the model calls tools. A ``Tool`` requires one call of that tool."""
+    parallel_tool_calls: bool | None
+    """Whether the response may have several calls. It may by default."""
+    reasoning_effort: Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"] | None
+    """How much a reasoning model thinks. "none" turns reasoning off."""
+    thinking_token_budget: int | None
+    """The maximum number of reasoning tokens, after which the model must answer."""
+    chat_template_kwargs: Mapping[str, Any] | None
+    """Extra variables of the model's chat template."""
+
+
 def build_request(prompt: str | Sequence[int] | None, options: GenerateOptions) -> generation_pb2.GenerateRequest:
     """Build the protobuf request. Raises InvalidRequestError for a bad value and TypeError for an unknown option."""
-    unknown = options.keys() - GenerateOptions.__annotations__.keys()
-    if unknown:
-        known = ", ".join(sorted(GenerateOptions.__annotations__))
-        raise TypeError(f"options: expected some of {known}; got {', '.join(sorted(unknown))}")
+    _require_known(options, GenerateOptions.__annotations__)
+    request = _build_common(options)
+    _set_input(request, prompt, options.get("messages"))
+    return request
+
+
+def build_chat_request(
+    messages: Sequence[MessageLike], response_type: type | None, options: ChatOptions
+) -> generation_pb2.GenerateRequest:
+    """Like ``build_request``, for a chat whose output is parsed."""
+    _require_known(options, ChatOptions.__annotations__)
+    request = _build_common(options)
+    _set_input(request, None, messages)
+    request.chat_options.CopyFrom(build_chat_options(options))
+    if response_type is not None:
+        if request.sampling.HasField("grammar"):
+            raise checks.invalid("response_type", expected="it without json_schema, regex and grammar", got="both")
+        request.sampling.grammar.json_schema = dump_schema("response_type", response_type)
+    return request
+
+
+def _require_known(options: RequestOptions, known: Collection[str]) -> None:
+    if unknown := options.keys() - set(known):
+        raise TypeError(f"options: expected some of {', '.join(sorted(known))}; got {', '.join(sorted(unknown))}")
+
+
+def _build_common(options: RequestOptions) -> generation_pb2.GenerateRequest:
     request = generation_pb2.GenerateRequest(
         model=checks.text("model", options.get("model", "")),
         sampling=build_sampling(options),
         request_id=_check_request_id(options.get("request_id", "")),
         choice=checks.integer("choice", options.get("choice", 0), 0, 127, "a whole number from 0 to 127"),
     )
-    _set_input(request, prompt, options.get("messages"))
     speculation = options.get("speculation")
     if speculation is not None:
         if not isinstance(speculation, Speculation):
@@ -158,7 +205,7 @@ def check_timeout(value: float) -> float:
     return checks.real("timeout", value, checks.MIN_POSITIVE, sys.float_info.max, "seconds above 0")
 
 
-def baggage_metadata(options: GenerateOptions) -> tuple[tuple[str, str], ...]:
+def baggage_metadata(options: RequestOptions) -> tuple[tuple[str, str], ...]:
     baggage = options.get("baggage", {})
     if not isinstance(baggage, Mapping):
         raise checks.invalid("baggage", expected="a mapping of strings to strings", got=baggage)
@@ -177,13 +224,13 @@ def check_traceparent(value: str) -> str:
 def _set_input(
     request: generation_pb2.GenerateRequest,
     prompt: str | Sequence[int] | None,
-    messages: Sequence[Mapping[str, str]] | None,
+    messages: Sequence[MessageLike] | None,
 ) -> None:
     if (prompt is None) == (messages is None):
         got = "neither" if prompt is None else "both"
         raise InvalidRequestError(f"prompt: expected either prompt or messages, got {got}; pass one of them")
     if messages is not None:
-        request.chat.messages.extend(_build_message(message) for message in messages)
+        request.chat.messages.extend(map(build_message, messages))
         if not request.chat.messages:
             raise checks.invalid("messages", expected="at least one message", got=messages)
     elif isinstance(prompt, str):
@@ -196,14 +243,6 @@ def _set_input(
         request.tokens.ids.extend(checks.token_ids("prompt", () if prompt is None else prompt))
         if not request.tokens.ids:
             raise checks.invalid("prompt", expected="at least one token id", got=prompt)
-
-
-def _build_message(message: Mapping[str, str]) -> generation_pb2.ChatMessage:
-    if not isinstance(message, Mapping) or message.keys() != {"role", "content"}:
-        raise checks.invalid("messages", expected="mappings with role and content", got=message)
-    return generation_pb2.ChatMessage(
-        role=checks.text("messages.role", message["role"]), content=checks.text("messages.content", message["content"])
-    )
 
 
 def _check_request_id(value: str) -> str:

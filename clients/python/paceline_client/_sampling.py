@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paceline.v1 import common_pb2
 
 from paceline_client import _checks as checks
+from paceline_client._schemas import dump_json
 
 _MODES = {
     "agreement": common_pb2.VERIFICATION_MODE_AGREEMENT,
@@ -77,10 +77,7 @@ def _grammar(options: Mapping[str, Any]) -> common_pb2.Grammar | None:
 def _schema(value: str | Mapping[str, Any]) -> str:
     if not isinstance(value, Mapping):
         return checks.text("json_schema", value)
-    try:
-        return json.dumps(value)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise checks.invalid("json_schema", expected="a JSON-serialisable value", got=str(error)) from None
+    return dump_json("json_schema", value)
 
 
 def _logit_bias(biases: Mapping[int, float] | None) -> dict[int, float]:

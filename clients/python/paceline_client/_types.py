@@ -70,6 +70,19 @@ class Token:
 
 
 @dataclass(frozen=True, slots=True)
+class ToolCallDelta:
+    """A fragment of a tool call. Run a call only once the complete response lists it."""
+
+    index: int
+    """The call's position among those of the message."""
+    id: str = ""
+    """Set only in the first fragment, as is ``name``."""
+    name: str = ""
+    arguments: str = ""
+    """The next characters of the arguments."""
+
+
+@dataclass(frozen=True, slots=True)
 class Chunk:
     """The output of one round."""
 
@@ -97,6 +110,12 @@ class Chunk:
     confidence: tuple[float, ...] = ()
     """The drafter's estimated acceptance probability for each draft token, given that the earlier ones are accepted.
     It is empty if the drafter gives no estimates."""
+    reasoning: str = ""
+    """In a ``chat_stream``: the next characters of the reasoning."""
+    content: str = ""
+    """In a ``chat_stream``: the next characters of the answer, which unlike ``text`` has no reasoning or calls."""
+    tool_calls: tuple[ToolCallDelta, ...] = ()
+    """In a ``chat_stream``: fragments of tool calls."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +159,8 @@ class Usage:
     completion_tokens: int
     cached_tokens: int = 0
     """The prompt tokens that were served from your prefix cache."""
+    reasoning_tokens: int = 0
+    """In a chat: the completion tokens that were reasoning."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -143,8 +143,8 @@ class SessionRecords:
             record |= {"error": type(outcome).__name__, "message": message, "fault": self._fact.failed}
         else:
             record["finish"] = outcome.finish.reason.name.lower() if isinstance(outcome, Completed) else "cancelled"
-        if self._fact.calls:
-            record["calls"] = [asdict(call) if keeps_text else {"name": call.name} for call in self._fact.calls]
+        if isinstance(outcome, Completed) and outcome.calls:
+            record["calls"] = [asdict(call) if keeps_text else {"name": call.name} for call in outcome.calls]
         return record | {"answer_hash": self._output_hash.hexdigest()}
 
 

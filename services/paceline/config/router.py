@@ -96,6 +96,12 @@ class RouterConfig(ServiceConfig):
     """The drafter for requests that name none. Empty uses the draft worker's default."""
     tool_format: Literal["", "deepseek", "hermes", "json", "llama", "mistral"] = ""
     """Tool call format. Empty detects it from the chat template. `json` is Paceline's grammar-constrained format."""
+    reasoning_parser: Literal["", "kimi", "mistral", "none", "seed", "think"] = ""
+    """Markers that enclose a model's reasoning; `think` is `<think>` and `</think>`. Empty detects them from the chat
+    template and the tokenizer."""
+    reasoning_format: Literal["separate", "raw"] = "separate"
+    """Whether OpenAI-compatible responses have reasoning in its own field, or leave it in the text (`raw`). A request's
+    `reasoning_format` overrides this."""
     draft_deadline_ms: float | None = Field(None, gt=0)
     """Maximum time a round waits for its draft. By default three measured verify steps plus 50 ms."""
     max_draft_leaves: int = Field(8, ge=0, le=32)

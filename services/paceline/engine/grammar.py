@@ -10,6 +10,7 @@ A mask depends only on the grammar and the committed tokens, so neither drafts n
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -23,10 +24,13 @@ from torch import Tensor
 
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.codec import TOKENIZER_FILE
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.text.lark import FLEXIBLE_SPACING, JSON_SPACE
+from paceline.text.tools.schemas import relaxations
+from paceline.types.errors import InvalidRequest, Preformatted, Unsupported
 from paceline.types.params import Grammar, GrammarKind
 
 _MAX_MESSAGE_CHARS = 250
+_LARK_CONTEXT = re.compile(r"\Aat \d+\(\d+\): (failed to compile JSON schema: )?|\n +\d+ \| .*", re.DOTALL)
 _UNSATISFIABLE = "no output satisfies it"
 
 
@@ -62,17 +66,11 @@ class GrammarLimits:
 
 
 LIMITS = GrammarLimits()
-# JSON may be compact or indented. Given unrestricted whitespace, small models generate nothing else.
-_SPACE = r" |\n[ \t]{0,40}"
-# llguidance 1.7, which vLLM pins, repeats a whitespace pattern without limit, so there it is part of the separators.
+# Given unrestricted whitespace, small models generate nothing else. llguidance 1.7, which vLLM pins, cannot bound it.
 BOUNDS_WHITESPACE = not version("llguidance").startswith("1.7.")
-_SPACING: Any = (
-    {"whitespace_pattern": _SPACE}
-    if BOUNDS_WHITESPACE
-    else {"whitespace_flexible": False, "item_separator": f",({_SPACE})?", "key_separator": f":({_SPACE})?"}
-)
+_SPACING: Any = {"whitespace_pattern": JSON_SPACE} if BOUNDS_WHITESPACE else FLEXIBLE_SPACING
 # Masks and limits affect the output, so they belong to the numerics class.
-VERSION = f"llguidance {version('llguidance')}, {LIMITS}, {_SPACE!r}"
+VERSION = f"llguidance {version('llguidance')}, {LIMITS}, {JSON_SPACE!r}"
 
 
 def _json_grammar(schema: str) -> str:
@@ -258,18 +256,31 @@ class Grammars:
             source = _SOURCES[grammar.kind](grammar.source)
         except ValueError as error:
             raise _compile_error(grammar, str(error)) from error
-        state = MatcherState(
-            lambda: LLMatcher(tokenizer, source, log_level=0, limits=self._limits),
-            eos=self._eos,
-            tokenizer_size=tokenizer.vocab_size,
-            vocab_size=self._vocab_size,
-        )
+        state = self._compile(tokenizer, source)
+        if state.failure and grammar.kind is GrammarKind.LARK:
+            for relaxed in relaxations(grammar.source, self._lark_error):
+                state = self._compile(tokenizer, LLMatcher.grammar_from_lark(relaxed))
+                if not state.failure:
+                    break
         if state.failure:
             raise _compile_error(grammar, state.failure)
         state.commit(committed)
         if state.failure:
             raise InvalidRequest("tokens", expected="output that the grammar allows", got=state.failure)
         return state
+
+    def _compile(self, tokenizer: LLTokenizer, source: str) -> MatcherState:
+        return MatcherState(
+            lambda: LLMatcher(tokenizer, source, log_level=0, limits=self._limits),
+            eos=self._eos,
+            tokenizer_size=tokenizer.vocab_size,
+            vocab_size=self._vocab_size,
+        )
+
+    def _lark_error(self, source: str) -> str:
+        """Return why a grammar does not compile, without the position and excerpt, or an empty string."""
+        message = LLMatcher.validate_grammar(LLMatcher.grammar_from_lark(source), self._tokenizer, limits=self._limits)
+        return _shorten(_LARK_CONTEXT.sub("", message))
 
     def _read_tokenizer(self, grammar: Grammar) -> LLTokenizer:
         if not self._eos:
@@ -291,9 +302,9 @@ def _field(grammar: Grammar) -> str:
 
 
 def _compile_error(grammar: Grammar, reason: str) -> InvalidRequest:
-    return InvalidRequest(
-        _field(grammar), expected="a grammar that compiles", got=grammar.source, hint=_shorten(reason)
-    )
+    """The source is not quoted, because the router may have generated it."""
+    got = Preformatted(f"an error: {_shorten(reason)}")
+    return InvalidRequest(_field(grammar), expected="a grammar that compiles", got=got)
 
 
 def _shorten(message: str) -> str:

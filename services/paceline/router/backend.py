@@ -9,25 +9,17 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from typing import Any, Protocol
 
 from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
+from paceline.text.output_processor import TokenReader
 from paceline.types.errors import PacelineError, Unavailable
-from paceline.types.requests import Event, Model, Request, ToolCall
+from paceline.types.requests import Event, Model, Request
 
 log = logging.getLogger(__name__)
 
 _INITIAL_BACKOFF_S = 0.25
 _MAX_BACKOFF_S = 2.0
 _NOT_CONNECTED = "the router is not connected to a verifier yet"
-
-
-class TokenReader(Protocol):
-    """An incremental detokenizer that spells out special tokens."""
-
-    def read(self, token: int) -> str:
-        """Return the text that the token would add next, without consuming it. Empty if it ends mid-character."""
-
-    def feed(self, token: int) -> str:
-        """Consume a token and return the text that it completes."""
 
 
 class Backend(Protocol):
@@ -42,11 +34,8 @@ class Backend(Protocol):
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
         """Return the model's tokenizer, if any, and its context length. Raises NotFound."""
 
-    def tool_format(self, model: str) -> str:
-        """Return the model's tool call format (``text.tools.formats``). Raises NotFound."""
-
-    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        """Add the tool calls of a request that has just completed to its trace and audit record."""
+    def chat_format(self, model: str) -> ChatFormat:
+        """Return how the model marks reasoning and tool calls. Raises NotFound."""
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         """Add a request that a frontend rejected as invalid to the audit log."""
@@ -115,11 +104,8 @@ class LazyBackend:
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
         return self._connected().codec(model)
 
-    def tool_format(self, model: str) -> str:
-        return self._connected().tool_format(model)
-
-    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        self._connected().record_tool_calls(session_id, calls)
+    def chat_format(self, model: str) -> ChatFormat:
+        return self._connected().chat_format(model)
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         if self._router is not None:

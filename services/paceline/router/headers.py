@@ -29,7 +29,7 @@ def bearer_key(headers: Mapping[str, str]) -> str:
     """Return the API key, or "" if there is no header. Raises Unauthenticated for a malformed or repeated one."""
     header = headers.get("authorization", "")
     if not header:
-        return ""
+        return headers.get("x-api-key", "")  # Anthropic's header; a repeated one is no known key
     scheme, *key = header.split()
     if scheme.lower() != "bearer" or len(key) != 1:
         raise Unauthenticated("there must be one authorization header, and it must read 'Bearer KEY'")

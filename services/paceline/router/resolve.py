@@ -10,6 +10,7 @@ from typing import Any
 from paceline.config.router import RouterConfig
 from paceline.rounds.session import SessionSpec
 from paceline.rounds.workers import Workers
+from paceline.router.chat.turn import ChatTurn
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits
 from paceline.text.output_processor import resume as replay_output
@@ -27,8 +28,9 @@ MAX_LEASE_EPOCH = 2**62  # leaves room for many more opens below the wire format
 _ACCEPTANCE_FIELDS = ("verification_mode", "relaxed_acceptance", "temperature")  # greedy decoding never rejects
 
 
-def texts_to_encode(request: Request, codec: TextCodec | None) -> RequestTexts:
+def texts_to_encode(turn: ChatTurn, codec: TextCodec | None) -> RequestTexts:
     """Return the texts to tokenise. Raises InvalidRequest unless there is exactly one input that the model can take."""
+    request = turn.request
     given = [name for name in ("text", "messages", "tokens") if getattr(request, name) is not None]
     if len(given) != (request.resume is None):
         expected = "no other input with resume" if request.resume else "exactly one of text, messages and tokens"
@@ -39,7 +41,9 @@ def texts_to_encode(request: Request, codec: TextCodec | None) -> RequestTexts:
         raise Unsupported("bad_words" if words else given[0], got="text", hint=hint)
     # A bad word is banned both with and without a leading space.
     forms = tuple(form for word in words for form in (word.lstrip(), " " + word.lstrip()))
-    return RequestTexts(request.text, request.messages, forms, request.tools, request.template_kwargs)
+    return RequestTexts(
+        request.text, request.messages, forms, request.tools, request.template_kwargs, turn.close_reasoning
+    )
 
 
 def engine_options(request: Request, codec: TextCodec | None, config: RouterConfig) -> dict[str, object]:

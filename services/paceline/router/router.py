@@ -26,21 +26,30 @@ from paceline.rounds.workers import Workers
 from paceline.router.admission import Admission, ConcurrencySlots, Ticket, Work, estimate_max_work
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
-from paceline.router.backend import TokenReader
+from paceline.router.chat.turn import ChatTurn
 from paceline.router.driver import Driver
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.monitors import Monitors
 from paceline.router.resolve import engine_options, resolve, texts_to_encode
 from paceline.router.spans import NoSpans, RouterSpans
 from paceline.runtime.trust import Trust
+from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import NO_TEXTS, EncodedTexts, RequestTexts, require_text_fits
+from paceline.text.output_processor import TokenReader
 from paceline.text.pool import TextPool
-from paceline.text.tools.formats import JSON
-from paceline.types.errors import DeadlineExceeded, Leaving, NotFound, PacelineError, StaleLease, Unavailable
+from paceline.types.errors import (
+    DeadlineExceeded,
+    InvalidRequest,
+    Leaving,
+    NotFound,
+    PacelineError,
+    StaleLease,
+    Unavailable,
+)
 from paceline.types.facts import RequestFact
 from paceline.types.messages import Finish
-from paceline.types.requests import Committed, Completed, Event, Model, Request, Started, ToolCall
+from paceline.types.requests import Committed, Completed, Event, Model, Request, Started
 from paceline.types.workers import Side, VerifierInfo
 
 CONNECT_TIMEOUT_S = 10.0
@@ -234,7 +243,7 @@ class Router:
         fact = RequestFact(request=request, trace=span.trace())
         outcome: Completed | BaseException | None = None
         try:
-            model, codec, texts = self._precheck(request)
+            model, codec, turn, texts = self._precheck(request)
             fact.model = model.model_id
             max_work = estimate_max_work(request, texts, self.config.max_tokens_limit or model.context_length)
             ticket = Ticket(request.tenant, request.quota, max_work)
@@ -243,7 +252,7 @@ class Router:
             spec = queue = None
             actual_work = Work(max_work.prompt_tokens)
             try:
-                spec, finish = await self._resolve(request, model, codec, texts, deadline)
+                spec, finish = await self._resolve(turn, model, codec, texts, deadline)
                 spec = replace(spec, deadline=deadline, trace=span.trace(), arrived_at=arrived_at)
                 fact.prompt_tokens = len(spec.prompt)
                 request.charge(len(spec.prompt))
@@ -251,11 +260,13 @@ class Router:
                 self._spans.bind_session(span, spec.session_id, spec.sampling)
                 queue = self._submit(spec, model, finish)
                 while outcome is None:
-                    event = await queue.get()
+                    event = turn.parse(await queue.get())
                     if auditor is not None:
                         event = await auditor.wait_recorded(spec.session_id, event, deadline - self._clock())
                     outcome = event if isinstance(event, Completed) else None
                     yield event
+            except InvalidRequest as error:
+                raise turn.name_field(error) from None
             finally:
                 if spec is not None and queue is not None:
                     self._end_session(spec.session_id, queue)
@@ -284,14 +295,8 @@ class Router:
         info = self._workers.resolve(model)
         return self._driver.codecs.get(info.codec_fingerprint), info.context_length
 
-    def tool_format(self, model: str) -> str:
-        codec, _ = self.codec(model)
-        return self.config.tool_format or (codec.tool_format if codec else JSON)
-
-    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        if session_id in self._facts:
-            self._facts[session_id].calls = tuple(calls)
-        self._spans.record_tool_calls(session_id, calls)
+    def chat_format(self, model: str) -> ChatFormat:
+        return self._chat_format(self.codec(model)[0])
 
     def record_rejection(self, request: Request, error: PacelineError) -> None:
         if self._monitors.auditor is not None:
@@ -322,8 +327,8 @@ class Router:
             calibration_errors=self._rounds.calibration_errors(),
         )
 
-    def _precheck(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, RequestTexts]:
-        """Run the cheap checks, which need no slot. Return the model, its codec and the texts to tokenise."""
+    def _precheck(self, request: Request) -> tuple[VerifierInfo, TextCodec | None, ChatTurn, RequestTexts]:
+        """Run the cheap checks, which need no slot. Return the model, its codec, the turn and its texts to encode."""
         if self._closed:
             raise Leaving(_SHUTTING_DOWN)
         model = self._workers.resolve(request.model)
@@ -332,10 +337,19 @@ class Router:
             model = self._workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
         if codec is not None and request.text is not None:
             require_text_fits(codec, request.text, model.context_length)
-        return model, codec, texts_to_encode(request, codec)
+        turn = ChatTurn(request, self._chat_format(codec), self.config.reasoning_format)
+        return model, codec, turn, texts_to_encode(turn, codec)
+
+    def _chat_format(self, codec: TextCodec | None) -> ChatFormat:
+        """Return the detected format, with the configured overrides."""
+        if codec is None:
+            return ChatFormat()
+        overrides = {"tool_format": self.config.tool_format, "reasoning_parser": self.config.reasoning_parser}
+        given: dict[str, Any] = {name: value for name, value in overrides.items() if value}
+        return replace(codec.chat_format, **given) if given else codec.chat_format
 
     async def _resolve(
-        self, request: Request, model: VerifierInfo, codec: TextCodec | None, texts: RequestTexts, deadline: float
+        self, turn: ChatTurn, model: VerifierInfo, codec: TextCodec | None, texts: RequestTexts, deadline: float
     ) -> tuple[SessionSpec, Finish | None]:
         encoded = EncodedTexts()
         if codec is not None and texts != NO_TEXTS:
@@ -344,7 +358,12 @@ class Router:
                     encoded = await self._texts.encode(codec, texts, model.context_length)
             except TimeoutError:
                 raise DeadlineExceeded("the deadline passed while the prompt was being tokenised") from None
-        spec, finish = resolve(request, encoded, model, codec, config=self.config, workers=self._workers, rng=self._rng)
+        spec, finish = resolve(
+            turn.request, encoded, model, codec, config=self.config, workers=self._workers, rng=self._rng
+        )
+        if codec is not None:
+            make_reader = partial(codec.detokenizer, special=True)
+            spec = replace(spec, sampling=await turn.start(spec, make_reader, model.eos_token_ids))
         if self._affinity is not None and len(self._workers.verifiers) > 1:
             spec = replace(spec, cached_tokens=await self._affinity.lookup(spec.tenant, spec.prompt))
         return spec, finish

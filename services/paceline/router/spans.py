@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from paceline.rounds.actions import RoundObserver
 from paceline.types.messages import Trace
 from paceline.types.params import SamplingParams
-from paceline.types.requests import Completed, Request, ToolCall
+from paceline.types.requests import Completed, Request
 
 
 class RequestSpan(Protocol):
@@ -35,9 +35,6 @@ class RouterSpans(Protocol):
     def bind_session(self, span: Any, session_id: str, sampling: SamplingParams, /) -> None:
         """Record the request's session and its resolved sampling parameters, including the seed."""
 
-    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall], /) -> None:
-        """Called before the session's request ends."""
-
     def end_request(self, span: Any, outcome: Completed | BaseException, /, *, drifted: bool = False) -> None: ...
 
 
@@ -58,4 +55,4 @@ class NoSpans:
 
     def _ignore(self, *args: object, **kwargs: object) -> None: ...
 
-    record_decision = bind_session = record_tool_calls = end_request = _ignore
+    record_decision = bind_session = end_request = _ignore

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import MAX_BAD_WORDS, MAX_LOGIT_BIASES, MAX_STOP_STRINGS, MAX_STOP_TOKEN_IDS
@@ -11,6 +11,7 @@ from paceline.types.requests import Model
 
 MAX_ITEMS = {
     "messages": 4096,
+    "input": 4096,
     "tools": 128,
     "tool_calls": 128,
     "stop": MAX_STOP_STRINGS,
@@ -21,7 +22,9 @@ MAX_ITEMS = {
 DEFAULT_MAX_ITEMS = 1024  # such as the fields of an object or the parts of a message
 DEFAULT_CONTEXT_LENGTH = 2**17  # assumed until a verifier is connected
 MAX_RESPONSE_LOGPROBS = 2**17  # serialising this many blocks the event loop for half a second
-_ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
+MAX_NESTING_DEPTH = 32  # for JSON values that are passed on uninterpreted
+UNKNOWN_PARAMETER = "unknown_parameter"  # OpenAI's error code
+_ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool"}
 _ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
 
@@ -48,11 +51,11 @@ def longest_context(models: Iterable[Model]) -> int:
     return max((model.context_length for model in models), default=DEFAULT_CONTEXT_LENGTH)
 
 
-def normalise_role(role: str, field: str) -> str:
-    """Map a message's role to the name that chat templates use. Tool roles raise Unsupported."""
-    if role in {"tool", "function"}:
-        raise Unsupported(field, got=role)
-    if role not in _ROLES:
+def normalise_role(role: object, field: str) -> str:
+    """Map a message's role to the name that chat templates use."""
+    if role == "function":
+        raise Unsupported(field, got=role, hint="use the role tool")
+    if not isinstance(role, str) or role not in _ROLES:
         raise InvalidRequest(field, expected="one of " + ", ".join(_ROLES), got=role)
     return _ROLES[role]
 
@@ -62,3 +65,33 @@ def validate_id(value: str, field: str) -> str:
     if value and not _ID.fullmatch(value):
         raise InvalidRequest(field, expected="at most 128 of A-Z a-z 0-9 . _ : -", got=value)
     return value
+
+
+def missing(field: str) -> InvalidRequest:
+    return InvalidRequest(field, expected="a value", got="nothing", code="missing_required_parameter")
+
+
+def parse_text(value: object, field: str) -> str:
+    """Require a string that can be encoded as UTF-8. JSON also allows lone surrogates, which cannot."""
+    if not isinstance(value, str):
+        raise InvalidRequest(field, expected="a string", got=value)
+    try:
+        value.encode("utf-8")
+    except UnicodeEncodeError:
+        raise InvalidRequest(field, expected="valid Unicode text", got="a lone surrogate") from None
+    return value
+
+
+def require_shallow(value: object, field: str) -> None:
+    level: Sequence[object] = [value]
+    for _ in range(MAX_NESTING_DEPTH):
+        level = [child for node in level for child in _children(node)]
+        if not level:
+            return
+    raise InvalidRequest(field, expected=f"at most {MAX_NESTING_DEPTH} levels of nesting", got="more")
+
+
+def _children(value: object) -> Sequence[object]:
+    if isinstance(value, dict):
+        return list(value.values())
+    return value if isinstance(value, list) else ()

@@ -35,16 +35,6 @@ def status_of(error: Exception) -> Status:
     return next((status for kind, status in _STATUS if isinstance(error, kind)), _INTERNAL)
 
 
-class Preformatted:
-    """A value that another process has already formatted; its repr is that text."""
-
-    def __init__(self, text: str) -> None:
-        self._text = text
-
-    def __repr__(self) -> str:
-        return self._text
-
-
 def error_from(code: grpc.StatusCode, details: str) -> errors.PacelineError:
     """Rebuild the error behind a gRPC status, with the same text. Unknown codes become Unavailable."""
     if code is grpc.StatusCode.INVALID_ARGUMENT:
@@ -63,5 +53,5 @@ def _invalid(details: str) -> errors.InvalidRequest:
     field, found, rest = details.partition(": expected ")
     expected, found_got, got = rest.partition(", got ")
     if not (found and found_got):
-        return errors.InvalidRequest("request", expected="a valid one", got=Preformatted(details))
-    return errors.InvalidRequest(field, expected=expected, got=Preformatted(got))
+        return errors.InvalidRequest("request", expected="a valid one", got=errors.Preformatted(details))
+    return errors.InvalidRequest(field, expected=expected, got=errors.Preformatted(got))

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from paceline.types.requests import Content, Text, ToolCalls, ToolResult
+from paceline.types.requests import Content, MessageBody, Text, ToolResult
 
 MAX_PARTS = 16
 MAX_MESSAGE_CHARS = 2048  # over all parts, at up to six bytes each: a trace store may reject a span with a long value
@@ -33,9 +33,11 @@ def _parts(content: Content) -> Iterator[tuple[dict[str, str], str, str]]:
     if isinstance(content, ToolResult):
         yield {"type": "tool_call_response", "id": content.call_id[:64]}, "response", _join(content.text)
         return
-    if text := _join(content.text if isinstance(content, ToolCalls) else content):
+    if isinstance(content, MessageBody) and content.reasoning:
+        yield {"type": "reasoning"}, "content", content.reasoning
+    if text := _join(content.text if isinstance(content, MessageBody) else content):
         yield {"type": "text"}, "content", text
-    for call in content.calls if isinstance(content, ToolCalls) else ():
+    for call in content.calls if isinstance(content, MessageBody) else ():
         yield {"type": "tool_call", "id": call.call_id[:64], "name": call.name[:64]}, "arguments", call.arguments
 
 

@@ -28,7 +28,7 @@ from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
 from paceline.types.messages import NO_TRACE, TokenSource, Trace
 from paceline.types.params import SamplingParams
-from paceline.types.requests import Committed, Completed, Request, SamplingRequest, ToolCall, ToolCalls
+from paceline.types.requests import Committed, Completed, MessageBody, Request, SamplingRequest
 
 INT64_LIMIT = 2**63  # OTLP integers are signed, and a larger value would fail the whole batch
 TAIL_ROUNDS = 256  # buffered per unsampled request
@@ -56,7 +56,6 @@ class OtelRequestSpan:
     model: str = ""  # the target model of the last round
     verifier_incarnation: str = ""
     output_text: str = ""  # the start of the output, if the content policy allows text
-    calls: Sequence[ToolCall] = ()
     flags: set[str] = field(default_factory=set)  # a subset of _TAIL_FLAGS
     truncated: Counter[str] = field(default_factory=Counter)
 
@@ -150,10 +149,6 @@ class OtelRouterSpans:
                     span.set_attribute(names.COMMITTED_IDS, fact.committed.verdict.tokens)
             span.end(end_ns)
 
-    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        if session_id in self._handles:
-            self._handles[session_id].calls = calls
-
     def record_decision(self, session_id: str, message: str, guardrails: str) -> None:
         if not self._tracing.enabled:
             return
@@ -222,10 +217,11 @@ def _content_attributes(handle: OtelRequestSpan, outcome: Completed | BaseExcept
     if include_text and (request.messages or request.text):
         chat = request.messages or [("user", request.text or "")]
         attributes[names.INPUT_MESSAGES] = encode_messages(chat, truncated)
-    if handle.calls or handle.output_text:
-        calls = tuple(call if include_text else replace(call, arguments="") for call in handle.calls)
+    calls = outcome.calls if isinstance(outcome, Completed) else ()
+    if calls or handle.output_text:
+        calls = tuple(call if include_text else replace(call, arguments="") for call in calls)
         finish_reason = outcome.finish.reason.name.lower() if isinstance(outcome, Completed) else "error"
-        output = ToolCalls("" if calls else handle.output_text, calls)
+        output = MessageBody("" if calls else handle.output_text, calls)
         attributes[names.OUTPUT_MESSAGES] = encode_messages(
             [("assistant", output)], truncated, finish_reason="tool_call" if calls else finish_reason
         )

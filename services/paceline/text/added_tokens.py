@@ -7,6 +7,7 @@ from typing import Any
 
 from tokenizers import AddedToken, Tokenizer
 
+from paceline.text.tokenizer_classes import default_special_tokens
 from paceline.text.tokenizer_config import (
     ADDED_TOKENS_FILE,
     CONFIG_FILE,
@@ -53,7 +54,8 @@ def add_configured_tokens(tokenizer: Tokenizer, files: Mapping[str, bytes]) -> d
 
 
 def _named_special_tokens(config: Entries, legacy: Entries, tokenizer: Tokenizer) -> dict[str, AddedToken]:
-    standard = {"pad_token": (tokenizer.padding or {}).get("pad_token"), **config, **legacy}
+    padding = {"pad_token": tokenizer.padding["pad_token"]} if tokenizer.padding else {}
+    standard = {**padding, **default_special_tokens(config, tokenizer), **config, **legacy}
     others = {name: value for name, value in {**legacy, **config}.items() if name.endswith("_token")}
     named = {name: standard.get(name) for name in _STANDARD_NAMES} | {
         name: others[name] for name in others if name not in _STANDARD_NAMES

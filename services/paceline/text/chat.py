@@ -8,12 +8,13 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
+from paceline.text.system_messages import SystemMessages
 from paceline.text.templates import CompiledTemplate
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE, TOOL_TEMPLATE, chat_templates, short_message
 from paceline.text.tools.formats import JSON, detect_format
 from paceline.text.tools.prompts import ToolPrompt
 from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.requests import Content, Text, Toolbox, ToolCalls, ToolResult
+from paceline.types.requests import Content, MessageBody, Text, Toolbox, ToolResult
 
 log = logging.getLogger(__name__)
 
@@ -28,12 +29,14 @@ _REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")  # synonymous k
 
 
 def to_template_message(role: str, content: Content) -> Message:
-    if isinstance(content, ToolCalls):
+    if isinstance(content, MessageBody):
         calls = [
             {"id": call.call_id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
             for call in content.calls
         ]
-        return {"role": role, "content": _template_content(content.text), "tool_calls": calls}
+        extras = {"tool_calls": calls, "reasoning_content": content.reasoning, "name": content.name}
+        given = {name: value for name, value in extras.items() if value}
+        return {"role": role, "content": _template_content(content.text), **given}
     if isinstance(content, ToolResult):
         fields = {"tool_call_id": content.call_id, "name": content.name or None}
         return {"role": role, "content": _template_content(content.text), **fields}
@@ -94,13 +97,24 @@ class ChatTemplate:
                 "messages", expected="input that the chat template accepts", got=short_message(error)
             ) from error
 
+    def merge_system_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Merge system messages that the template would reject or drop. ``render`` itself does as transformers does."""
+        return self._system_messages.merge(messages)
+
+    @cached_property
+    def _system_messages(self) -> SystemMessages:
+        return SystemMessages(self._try_render)
+
+    def _try_render(self, messages: Sequence[Message]) -> str:
+        try:
+            return self._render(messages)
+        except Exception:  # noqa: BLE001 - a probe can make an untrusted template raise anything
+            return ""
+
     @cached_property
     def _supports_parts(self) -> bool:
         """Whether the template renders a list of content parts, rather than its repr or nothing."""
-        try:
-            text = self._render([to_template_message("user", _PROBE_PARTS)])
-        except Exception:  # noqa: BLE001 - most templates concatenate content with a string
-            return False
+        text = self._try_render([to_template_message("user", _PROBE_PARTS)])
         return all(part in text and repr(part) not in text and json.dumps(part) not in text for part in _PROBE_PARTS)
 
     @cached_property

@@ -15,10 +15,12 @@ from tokenizers import Tokenizer
 from paceline.runtime.failure_isolation import panics_as_errors
 from paceline.text.added_tokens import add_configured_tokens
 from paceline.text.chat import NO_KWARGS, ChatTemplate, Message
+from paceline.text.chat_format import ChatFormat, detect_chat_format
 from paceline.text.generation_config import GENERATION_FILE, sampling_defaults
 from paceline.text.output_processor import Detokenizer, TokenBytes
 from paceline.text.token_length import characters_per_token
-from paceline.text.tokenizer_config import malformed_file_error, read_object
+from paceline.text.tokenizer_classes import apply_prefix_space
+from paceline.text.tokenizer_config import CONFIG_FILE, malformed_file_error, read_object
 from paceline.types.errors import InvalidRequest
 from paceline.types.requests import Toolbox
 from paceline.types.vocabulary import VocabularyDigest
@@ -41,6 +43,7 @@ class TextCodec:
             raise InvalidRequest("tokenizer", expected=f"a {TOKENIZER_FILE}", got=sorted(files))
         self._tokenizer = _load(files[TOKENIZER_FILE])
         self.special_tokens = add_configured_tokens(self._tokenizer, files)  # token text by name, such as eos_token
+        apply_prefix_space(read_object(files, CONFIG_FILE), self._tokenizer)
         self._chat = ChatTemplate(files, self.special_tokens)
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
@@ -83,10 +86,13 @@ class TextCodec:
     ) -> str:
         return self._chat.render(messages, tools, kwargs)
 
-    @property
-    def tool_format(self) -> str:
-        """The model's tool-call format, a key of ``tools.formats.FORMATS``."""
-        return self._chat.tool_format
+    def merge_system_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
+        return self._chat.merge_system_messages(messages)
+
+    @cached_property
+    def chat_format(self) -> ChatFormat:
+        added = {token.content: token_id for token_id, token in self._tokenizer.get_added_tokens_decoder().items()}
+        return detect_chat_format(self._chat.source or "", self._chat.tool_format, added)
 
     def detokenizer(self, prompt: Sequence[int] = (), *, special: bool = False) -> Detokenizer:
         """Create a detokenizer for the output after ``prompt``. ``special`` keeps special tokens."""

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 
 from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
-from paceline.types.errors import InvalidRequest
-from paceline.types.requests import Content, Toolbox, ToolCalls, ToolResult
+from paceline.text.reasoning import ReasoningMarkers
+from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
+from paceline.types.requests import Content, MessageBody, Toolbox, ToolResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +20,7 @@ class RequestTexts:
     words: tuple[str, ...] = ()  # each is encoded separately, without special tokens
     tools: Toolbox | None = None  # only with messages
     template_kwargs: str = ""  # a JSON object; only with messages
+    close_reasoning: ReasoningMarkers | None = None  # end the prompt with an empty reasoning block
 
     @property
     def characters(self) -> int:
@@ -32,9 +34,10 @@ class RequestTexts:
 
 
 def _texts_in(content: Content) -> Iterator[str]:
-    if isinstance(content, ToolCalls):
+    if isinstance(content, MessageBody):
         yield from (call.name + call.arguments for call in content.calls)
-    text = content.text if isinstance(content, ToolCalls | ToolResult) else content
+        yield content.reasoning + content.name
+    text = content.text if isinstance(content, MessageBody | ToolResult) else content
     yield from (text,) if isinstance(text, str) else text
 
 
@@ -59,27 +62,34 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> Encode
         require_text_fits(codec, texts.prompt, context_length)
         prompt = codec.encode(texts.prompt)
     elif texts.messages is not None:
-        messages = [to_template_message(role, content) for role, content in texts.messages]
+        messages = codec.merge_system_messages([to_template_message(role, body) for role, body in texts.messages])
         text = codec.render_chat(messages, texts.tools, json.loads(texts.template_kwargs or "{}"))
-        require_text_fits(codec, text, context_length)
+        if texts.close_reasoning is not None:
+            text = texts.close_reasoning.close(text)
+        require_text_fits(codec, text, context_length, "messages")
         prompt = codec.encode(text, special=False)  # the template writes special tokens itself
     if texts.prompt is not None or texts.messages is not None:
-        require_prompt_fits(len(prompt), context_length)  # fail before passing on an oversized token list
+        # Fail before passing on an oversized token list.
+        require_prompt_fits(len(prompt), context_length, "prompt" if texts.messages is None else "messages")
     return EncodedTexts(tuple(prompt), tuple(tuple(codec.encode(word, special=False)) for word in texts.words))
 
 
-def require_text_fits(codec: TextCodec, text: str, context_length: int) -> None:
+def require_text_fits(codec: TextCodec, text: str, context_length: int, field: str = "prompt") -> None:
     """Raise InvalidRequest, without tokenizing, if the text is too long to fit under any tokenization."""
     max_token_chars = codec.characters_per_token
     if max_token_chars is not None and len(text) > max_token_chars * context_length:
-        raise _length_error(f"a text of {len(text)} characters", context_length)
+        raise _length_error(field, f"a text of {len(text)} characters", context_length)
 
 
-def require_prompt_fits(num_tokens: int, context_length: int) -> None:
+def require_prompt_fits(num_tokens: int, context_length: int, field: str = "prompt") -> None:
     if not 0 < num_tokens < context_length:
-        raise _length_error(num_tokens, context_length)
+        raise _length_error(field, num_tokens, context_length)
 
 
-def _length_error(got: object, context_length: int) -> InvalidRequest:
+def _length_error(field: str, got: int | str, context_length: int) -> InvalidRequest:
     expected = f"1 to {context_length - 1} tokens (the model's context length is {context_length})"
-    return InvalidRequest("prompt", expected=expected, got=got, hint="" if got else "send a non-empty prompt")
+    if not got:
+        return InvalidRequest(field, expected=expected, got=got, hint="send a non-empty prompt")
+    # Frameworks recognise the error by Anthropic's wording and by OpenAI's, and then shorten the history.
+    hint = f"the prompt is too long. This model's maximum context length is {context_length} tokens"
+    return InvalidRequest(field, expected=expected, got=got, hint=hint, code=CONTEXT_LENGTH_EXCEEDED)

@@ -10,6 +10,7 @@ import re
 from codecs import utf_8_decode
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
+from typing import Protocol
 
 from tokenizers import Tokenizer, decoders, pre_tokenizers
 
@@ -81,6 +82,22 @@ class TokenBytes:
     @staticmethod
     def _is_plain(text: str) -> bool:
         return bool(text.strip()) and REPLACEMENT not in text
+
+
+class TokenReader(Protocol):
+    """An incremental detokenizer that spells out special tokens, such as a ``Detokenizer``."""
+
+    def is_text(self, token: int) -> bool:
+        """Return whether the token is in the vocabulary and not special."""
+
+    def read(self, token: int) -> str:
+        """Return the text that the token would add next, without consuming it. Empty if it ends mid-character."""
+
+    def feed(self, token: int) -> str:
+        """Consume a token and return the text that it completes."""
+
+    def flush(self) -> str:
+        """Return the text that is held back at the end of the output."""
 
 
 class Detokenizer:

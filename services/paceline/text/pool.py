@@ -19,10 +19,9 @@ from dataclasses import asdict, dataclass
 from functools import lru_cache
 from typing import Any
 
-from paceline.runtime.status import Preformatted
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Preformatted, Unavailable, Unsupported
 
 PROCESSES = 2
 MAX_JOBS = 256  # queued or running
@@ -202,7 +201,7 @@ def _encode_at_second(_second: int, codec: TextCodec, texts: RequestTexts, conte
 def _unwrap(ok: bool, result: Any) -> Any:
     if ok:
         return result
-    unsupported, field, expected, got, hint = result
+    unsupported, field, expected, got, hint, code = result
     if unsupported:
         raise Unsupported(field, got=Preformatted(got), hint=hint)
-    raise InvalidRequest(field, expected=expected, got=Preformatted(got), hint=hint)
+    raise InvalidRequest(field, expected=expected, got=Preformatted(got), hint=hint, code=code)

@@ -16,8 +16,9 @@ from paceline.runtime.process import follow_parent
 from paceline.runtime.strict_json import parse_json
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode
+from paceline.text.reasoning import ReasoningMarkers
 from paceline.types.errors import InvalidRequest, Unsupported, quoted
-from paceline.types.requests import Content, Toolbox, ToolCall, ToolCalls, ToolResult
+from paceline.types.requests import Content, MessageBody, Toolbox, ToolCall, ToolResult
 
 NICENESS = 5  # decoding rounds take priority
 CONTAINER_VALUES = 8
@@ -34,7 +35,9 @@ class Jobs:
     def encode(self, codec_id: int, texts: Mapping[str, Any], context_length: int) -> list[Any]:
         messages = texts["messages"] and tuple((role, _content(content)) for role, content in texts["messages"])
         tools = texts["tools"] and Toolbox(**texts["tools"])
-        request_texts = RequestTexts(texts["prompt"], messages, tuple(texts["words"]), tools, texts["template_kwargs"])
+        markers = texts["close_reasoning"] and ReasoningMarkers(**texts["close_reasoning"])
+        words = tuple(texts["words"])
+        request_texts = RequestTexts(texts["prompt"], messages, words, tools, texts["template_kwargs"], markers)
         encoded = encode(self._codecs[codec_id], request_texts, context_length)
         return [encoded.prompt, encoded.words]
 
@@ -58,7 +61,7 @@ def _content(value: Any) -> Content:
         return tuple(value)
     text = value["text"] if isinstance(value["text"], str) else tuple(value["text"])
     if "calls" in value:
-        return ToolCalls(text, tuple(ToolCall(**call) for call in value["calls"]))
+        return MessageBody(text, tuple(ToolCall(**call) for call in value["calls"]), value["reasoning"], value["name"])
     return ToolResult(text, value["call_id"], value["name"])
 
 
@@ -75,7 +78,7 @@ def main() -> None:
             try:
                 response = [True, getattr(jobs, name)(*arguments)]
             except InvalidRequest as error:
-                details = [error.field, error.expected, quoted(error.got), error.hint]
+                details = [error.field, error.expected, quoted(error.got), error.hint, error.code]
                 response = [False, [isinstance(error, Unsupported), *details]]
             connection.send_bytes(json.dumps(response).encode())
 

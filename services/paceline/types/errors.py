@@ -21,6 +21,18 @@ from collections.abc import Collection
 
 QUOTED_CHARS = 160
 QUOTED_ITEMS = 8
+PREFORMATTED_CHARS = 640
+CONTEXT_LENGTH_EXCEEDED = "context_length_exceeded"
+
+
+class Preformatted:
+    """A value that is already formatted and bounded, such as by another process. Error messages show it whole."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __repr__(self) -> str:
+        return self._text
 
 
 class _Quote(reprlib.Repr):
@@ -37,6 +49,8 @@ _QUOTE.maxlist = _QUOTE.maxtuple = _QUOTE.maxdict = _QUOTE.maxset = _QUOTE.maxfr
 
 def quoted(value: object) -> str:
     """Format a value for an error message, abbreviated so that large inputs are not echoed back."""
+    if isinstance(value, Preformatted):
+        return repr(value)[:PREFORMATTED_CHARS]
     if isinstance(value, Collection) and not isinstance(value, str | bytes) and len(value) > QUOTED_ITEMS:
         return f"a {type(value).__name__} of {len(value)}"
     return _QUOTE.repr(value)
@@ -50,15 +64,20 @@ class PacelineError(Exception):
 
 
 class InvalidRequest(PacelineError):
-    """A field of the request is wrong."""
+    """A field of the request is wrong. ``code`` is OpenAI's error code, if it has a specific one for the cause."""
 
-    def __init__(self, field: str, *, expected: str, got: object, hint: str = "") -> None:
+    def __init__(self, field: str, *, expected: str, got: object, hint: str = "", code: str = "") -> None:
+        self.code = code
         self.field = field if len(field) <= QUOTED_CHARS else field[:QUOTED_CHARS] + "…"
         self.expected = expected
         self.got = got
         self.hint = hint
         message = f"{self.field}: expected {expected}, got {quoted(got)}"
         super().__init__(f"{message}; {hint}" if hint else message)
+
+    def renamed(self, field: str) -> InvalidRequest:
+        """Return the same error for another field, such as the one from which an internal field was derived."""
+        return InvalidRequest(field, expected=self.expected, got=self.got, hint=self.hint, code=self.code)
 
 
 class Unsupported(InvalidRequest):
@@ -68,6 +87,9 @@ class Unsupported(InvalidRequest):
 
     def __init__(self, field: str, *, got: object, hint: str = DEFAULT_HINT) -> None:
         super().__init__(field, expected="it unset (not supported yet)", got=got, hint=hint)
+
+    def renamed(self, field: str) -> InvalidRequest:
+        return Unsupported(field, got=self.got, hint=self.hint)
 
 
 class Unauthenticated(PacelineError):

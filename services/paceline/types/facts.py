@@ -11,7 +11,7 @@ from enum import StrEnum
 from paceline.types.errors import InvalidRequest, Leaving, NotFound, Overloaded, StaleLease
 from paceline.types.messages import NO_TRACE, StepReport, Trace
 from paceline.types.params import SamplingParams
-from paceline.types.requests import NO_WAITS, Committed, Completed, Request, ToolCall, Waits
+from paceline.types.requests import NO_WAITS, Committed, Completed, Request, Waits
 from paceline.types.static_frozen import static_frozen_dataclass
 
 
@@ -30,7 +30,6 @@ class RequestFact:
     session_id: str = ""
     prompt: tuple[int, ...] = ()
     sampling: SamplingParams | None = None
-    calls: tuple[ToolCall, ...] = ()
     drifted: bool = False  # used a drafter on which a guardrail had fired
 
     @property

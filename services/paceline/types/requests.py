@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from paceline.types.capabilities import NATIVE
+from paceline.types.chat import ChatOptions, Delta, ParsedText
 from paceline.types.messages import NO_TRACE, Finish, RoundStats, Trace, Verdict
 from paceline.types.params import Grammar, SamplingParams, SpeculationParams, VerificationMode
 from paceline.types.static_frozen import static_frozen_dataclass
@@ -28,11 +29,13 @@ class ToolCall:
 
 
 @dataclass(frozen=True, slots=True)
-class ToolCalls:
-    """An assistant message with tool calls."""
+class MessageBody:
+    """The content of a message that has more than text."""
 
     text: Text
-    calls: tuple[ToolCall, ...]
+    calls: tuple[ToolCall, ...] = ()
+    reasoning: str = ""
+    name: str = ""  # of the participant
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +45,7 @@ class ToolResult:
     name: str = ""
 
 
-Content = Text | ToolCalls | ToolResult  # of a chat message
+Content = Text | MessageBody | ToolResult  # of a chat message
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ class Toolbox:
     """The tool definitions of a chat request."""
 
     functions: str  # JSON list of tools, in the form that transformers passes to chat templates
-    form: str  # tool call format: a key of ``text.tools.formats.FORMATS``
+    form: str = ""  # tool call format, a key of ``text.tools.formats.FORMATS``; the router chooses it
 
 
 SEED_BITS = 53  # exact in a JSON number, so that any client can send a reported seed back
@@ -116,8 +119,10 @@ class Request:
     messages: tuple[tuple[str, Content], ...] | None = None  # (role, content)
     tools: Toolbox | None = None  # set with messages if tools are offered or were called
     template_kwargs: str = ""  # JSON object of extra chat template variables
+    chat: ChatOptions | None = None  # None leaves the output unparsed
     tokens: tuple[int, ...] | None = None
     sampling: SamplingRequest = SamplingRequest()
+    grammar_field: str = ""  # the client's name for the option that set the grammar, for error messages
     speculation: SpeculationParams = field(default_factory=SpeculationParams)
     choice: int = 0  # index among completions of the same request and seed
     resume: Resume | None = None
@@ -168,6 +173,14 @@ class Committed:
     proposer_model_id: str = ""  # the drafter's model
     confidence: tuple[float, ...] = ()  # estimated conditional acceptance of each draft token, if there is one
     unaudited: bool = False  # this or an earlier round was sent before the audit log recorded it
+    parsed: tuple[Delta, ...] | None = None  # None if the output is plain text
+
+    @property
+    def deltas(self) -> tuple[Delta, ...]:
+        """What this round adds to a chat message."""
+        if self.parsed is not None:
+            return self.parsed
+        return (ParsedText(self.verdict.text),) if self.verdict.text else ()
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -193,6 +206,9 @@ class Completed:
     stats: RoundStats = field(default_factory=RoundStats)
     waits: Waits = NO_WAITS
     unaudited: bool = False  # true if any round was unaudited
+    reasoning_tokens: int = 0  # part of ``completion_tokens``
+    calls: tuple[ToolCall, ...] = ()  # the complete tool calls
+    call_truncated: bool = False  # the output ended within the arguments of one more call
 
 
 Event = Started | Committed | Completed

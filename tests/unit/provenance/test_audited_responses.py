@@ -18,7 +18,7 @@ from paceline.router.audit import redacted_config
 from paceline.types import wire
 from paceline.types.errors import NotFound
 from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
-from paceline.types.requests import Committed, Resume, Started, ToolCall
+from paceline.types.requests import Committed, Resume, Started
 from paceline_client import Client, InvalidRequestError, Speculation
 from paceline_client._options import build_request
 
@@ -70,11 +70,8 @@ async def test_log_and_traces_keep_no_more_than_the_tenants_policy_allows(tmp_pa
         await env.client.generate("PROMPT", max_tokens=8, request_id="r", stop=["STOP"])
         with pytest.raises(InvalidRequestError):
             await env.client.generate("PROMPT", speculation=Speculation(drafter="QUOTED"))
-        async for event in env.router.generate(ask(2, tenant="default")):
-            if isinstance(event, Started):
-                env.router.record_tool_calls(event.session_id, [ToolCall("c", "TOOL", "ARGUMENTS")])
         replayed = await run(f"replay r --folder {tmp_path} --address {env.address}")
-    allowed = {"hashes": "TOOL", "ids": "TOOL QUOTED", "text": "TOOL QUOTED PROMPT ARGUMENTS"}
+    allowed = {"hashes": "", "ids": "QUOTED", "text": "QUOTED PROMPT"}
     log = b"".join(line for path in list_log_files(tmp_path).values() for line in read_log_lines(path)).decode()
     traces = "".join(str(received.span) for received in env.collector.spans)
     for output in (log, traces):

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
-from paceline.router.backend import TokenReader
+from paceline.rounds.session import SessionSpec
+from paceline.router.chat.turn import ChatTurn
+from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec
+from paceline.text.output_processor import TokenReader
 from paceline.types.messages import Finish, FinishReason, RoundStats, TokenLogprobs, TokenSource, Verdict
+from paceline.types.params import SamplingParams
 from paceline.types.requests import (
     Committed,
     Completed,
@@ -19,7 +24,6 @@ from paceline.types.requests import (
     Request,
     SamplingRequest,
     Started,
-    ToolCall,
     Waits,
 )
 
@@ -71,8 +75,6 @@ class ScriptedRouter:
     closed: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when a generator is closed before completion."""
     shut: bool = False
-    tools_as: str = "hermes"
-    noted: list[tuple[str, tuple[ToolCall, ...]]] = field(default_factory=list)
 
     async def generate(self, request: Request) -> AsyncGenerator[Event, None]:
         self.requests.append(request)
@@ -116,11 +118,8 @@ class ScriptedRouter:
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
         return TextCodec(fake_tokenizer_files()), MODEL.context_length
 
-    def tool_format(self, model: str) -> str:
-        return self.tools_as
-
-    def record_tool_calls(self, session_id: str, calls: Sequence[ToolCall]) -> None:
-        self.noted.append((session_id, tuple(calls)))
+    def chat_format(self, model: str) -> ChatFormat:
+        return ChatFormat()
 
     def record_rejection(self, request: Request, error: Exception) -> None:
         pass
@@ -168,3 +167,44 @@ def _committed(scripted: Round, verdict: Verdict, index: int, number: int) -> Co
         drafter="ngram" if scripted.drafted else "",
         proposer_model_id="ngram" if scripted.accepted else "",
     )
+
+
+MARKERS = re.compile(r"<\|python_tag\|>|\[TOOL_CALLS\]|.", re.DOTALL)  # special tokens, or one character per token
+SPECIAL = {"<|python_tag|>": 0x110000, "[TOOL_CALLS]": 0x110001}
+
+
+@dataclass(slots=True)
+class FixedTextRouter(ScriptedRouter):
+    """Generates a fixed text, ``per_round`` tokens at a time. Like a verifier, it omits special tokens from text."""
+
+    output: str = ""
+    per_round: int = 3
+    tools_as: str = "hermes"
+
+    async def _events(self, request: Request) -> AsyncGenerator[Event, None]:
+        turn = ChatTurn(request, ChatFormat(self.tools_as))
+        self.requests[-1] = turn.request
+        session = SessionSpec("s-1", (1, 2, 3), SamplingParams(), request.speculation)
+        await turn.start(session, lambda _: _Characters(), ())
+        yield Started(request.request_id, "s-1", "fake", MODEL.fingerprint, MODEL.numerics_class, (1, 2, 3), 7, 1)
+        tokens = MARKERS.findall(self.output)
+        for index in range(0, len(tokens), self.per_round):
+            chunk = tokens[index : index + self.per_round]
+            spelled = "".join(token for token in chunk if token not in SPECIAL)
+            numbers = tuple(SPECIAL.get(token) or ord(token) for token in chunk)
+            sources = (TokenSource.ACCEPTED,) * (len(chunk) - 1) + (TokenSource.CORRECTED,)
+            finish = Finish(self.finish.reason) if index + self.per_round >= len(tokens) else None
+            verdict = Verdict(numbers, sources, len(chunk), len(chunk) - 1, spelled, finish, verifier_model_id="fake")
+            yield turn.parse(Committed(index, verdict, index, 1))
+        yield turn.parse(Completed(self.finish, 3, len(tokens), RoundStats()))
+
+
+class _Characters:
+    def is_text(self, token):
+        return token not in SPECIAL.values()
+
+    def feed(self, token):
+        return {number: text for text, number in SPECIAL.items()}.get(token) or chr(token)
+
+    def flush(self):
+        return ""

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from paceline.router.http import responses
+from paceline.router.http.anthropic import request as anthropic
 from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, parse_chat, parse_completion
+from paceline.router.http.responses import request as responses
 from paceline.types.errors import InvalidRequest
 
 TABLES = Path(__file__).parents[3] / "docs" / "api.md"
@@ -33,6 +34,11 @@ ENDPOINTS = {
     "`POST /v1/responses`": Endpoint(
         responses.parse_response, {"input": "x"}, frozenset(responses.FIELDS - set(responses.CHAT_PASSTHROUGH))
     ),
+    "`POST /v1/messages`": Endpoint(
+        anthropic.parse_message_request,
+        {"messages": [{"role": "user", "content": "x"}], "max_tokens": 9},
+        frozenset(anthropic.FIELDS - anthropic.CHAT_PASSTHROUGH),
+    ),
 }
 COMMON = "All generation endpoints"
 
@@ -52,7 +58,7 @@ def rows() -> Iterator[tuple[str, str, str, str]]:
 def test_row_matches_the_parser(heading: str, field: str, example: str, status: str) -> None:
     given = json.loads("{" + example + "}")
     assert field in given
-    first, second, _ = ENDPOINTS.values()
+    first, second, *_ = ENDPOINTS.values()
     for endpoint in (first, second) if heading == COMMON else (ENDPOINTS[heading],):
         if status == "accepted":
             endpoint.parse(endpoint.body | given)
@@ -67,5 +73,5 @@ def test_every_field_is_in_its_table() -> None:
     for heading, field, _, _ in rows():
         documented.setdefault(heading, set()).add(field)
     for heading, endpoint in ENDPOINTS.items():
-        known = documented[heading] if heading == "`POST /v1/responses`" else documented[heading] | documented[COMMON]
+        known = documented[heading] | (documented[COMMON] if "completions" in heading else set())
         assert known == endpoint.fields, heading

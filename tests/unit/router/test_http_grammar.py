@@ -73,8 +73,8 @@ REFUSED: list[tuple[dict[str, Any], type[InvalidRequest], str]] = [
     ({"structured_outputs": {"regex": "a", "json": {}}}, InvalidRequest, "structured_outputs.json"),
     ({"guided_regex": "a", "response_format": {"type": "json_object"}}, InvalidRequest, "guided_regex"),
     ({"guided_regex": "\ud800"}, InvalidRequest, "guided_regex"),
-    ({"guided_regex": "a" * (MAX_GRAMMAR_CHARS + 1)}, InvalidRequest, "grammar.regex"),
-    ({"guided_grammar": ""}, InvalidRequest, "grammar.lark"),
+    ({"guided_regex": "a" * (MAX_GRAMMAR_CHARS + 1)}, InvalidRequest, "guided_regex"),
+    ({"guided_grammar": ""}, InvalidRequest, "guided_grammar"),
 ]
 
 

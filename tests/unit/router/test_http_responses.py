@@ -9,7 +9,8 @@ import pytest
 from openai.types.responses import ResponseStreamEvent
 from paceline.router.http.completions import CompletionBuilder
 from paceline.router.http.requests import parse_chat
-from paceline.router.http.responses import ResponseBuilder, parse_response
+from paceline.router.http.responses.builder import ResponseBuilder
+from paceline.router.http.responses.request import parse_response
 from paceline.types import errors
 from paceline.types.messages import Finish, FinishReason
 from paceline.types.params import Grammar, GrammarKind
@@ -106,6 +107,7 @@ def test_chat_tool_calls_become_output_items() -> None:
         "completion_tokens": 2,
         "total_tokens": 3,
         "prompt_tokens_details": {"cached_tokens": 0},
+        "completion_tokens_details": {"reasoning_tokens": 0},
     }
     last = chunk() | {"choices": [], "usage": usage, "metrics": {}, "paceline": {}}
     chunks = [

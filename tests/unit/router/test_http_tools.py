@@ -3,32 +3,24 @@
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import AsyncGenerator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import Any
 
 import openai
 import pytest
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
-from paceline.router.backend import TokenReader
 from paceline.router.http.requests import parse_chat
 from paceline.types.errors import InvalidRequest, Unsupported
-from paceline.types.messages import Finish, FinishReason, RoundStats, TokenSource, Verdict
+from paceline.types.messages import Finish, FinishReason
 from paceline.types.params import MAX_GRAMMAR_CHARS, GrammarKind
 from paceline.types.requests import (
-    Committed,
-    Completed,
-    Event,
-    Request,
-    Started,
+    MessageBody,
     Toolbox,
     ToolCall,
-    ToolCalls,
     ToolResult,
 )
 
-from tests.unit.router.scripted_router import MODEL, ScriptedRouter
+from tests.unit.router.scripted_router import MARKERS, FixedTextRouter, ScriptedRouter
 from tests.unit.router.test_http_api import client_of
 
 MESSAGES: list[Any] = [{"role": "user", "content": "How is it in Oslo?"}]
@@ -38,38 +30,6 @@ TOOLS: list[Any] = [
     {"type": "function", "function": {"name": "stop", "strict": True}},
 ]
 OSLO = '{"city": "Oslo"}'
-MARKERS = re.compile(r"<\|python_tag\|>|\[TOOL_CALLS\]|.", re.DOTALL)  # special tokens, or one character per token
-SPECIAL = {"<|python_tag|>": 0x110000, "[TOOL_CALLS]": 0x110001}
-
-
-@dataclass(slots=True)
-class FixedTextRouter(ScriptedRouter):
-    """Generates a fixed text, ``per_round`` tokens at a time. Like a verifier, it omits special tokens from text."""
-
-    output: str = ""
-    per_round: int = 3
-
-    async def _events(self, request: Request) -> AsyncGenerator[Event, None]:
-        ids = (request.request_id, "s-1", "fake", MODEL.fingerprint, MODEL.numerics_class)
-        yield Started(*ids, (1, 2, 3), 7, 1)
-        tokens = MARKERS.findall(self.output)
-        for index in range(0, len(tokens), self.per_round):
-            chunk = tokens[index : index + self.per_round]
-            spelled = "".join(token for token in chunk if token not in SPECIAL)
-            numbers = tuple(SPECIAL.get(token) or ord(token) for token in chunk)
-            sources = (TokenSource.ACCEPTED,) * (len(chunk) - 1) + (TokenSource.CORRECTED,)
-            yield Committed(index, Verdict(numbers, sources, len(chunk), len(chunk) - 1, spelled), index, 1)
-        yield Completed(self.finish, 3, len(tokens), RoundStats())
-
-    def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader:
-        return _Characters()
-
-
-class _Characters:
-    def read(self, token: int) -> str:
-        return {number: text for text, number in SPECIAL.items()}.get(token) or chr(token)
-
-    feed = read
 
 
 async def run_both_ways(router: ScriptedRouter, **options: Any) -> tuple[ChatCompletion, list[ChatCompletionChunk]]:
@@ -135,9 +95,6 @@ async def test_tool_call_with_and_without_streaming(family: str, output: str, te
     assert chunks[-1].usage == unstreamed.usage
     assert unstreamed.usage is not None
     assert unstreamed.usage.completion_tokens == len(MARKERS.findall(output))
-    ((session, noted), (_, again)) = router.noted
-    assert (session, noted[0].name, noted[0].arguments) == ("s-1", "get_weather", OSLO)
-    assert (noted[0].call_id, again[0].call_id) == (call.id, calls[0][0])
 
 
 async def test_openai_stream_helper_assembles_the_calls() -> None:
@@ -201,7 +158,7 @@ async def test_tools_and_grammar_passed_to_the_router() -> None:
     for choice in ("auto", "required", {"type": "function", "function": {"name": "stop"}}, "none"):
         await run_both_ways(router, messages=history, tool_choice=choice)
     auto, required, named, none = router.requests[::2]
-    calls = ToolCalls("", (ToolCall("call_1", "get_weather", OSLO),))
+    calls = MessageBody("", (ToolCall("call_1", "get_weather", OSLO),))
     assert auto.messages == (
         ("user", MESSAGES[0]["content"]),
         ("assistant", calls),
@@ -214,8 +171,8 @@ async def test_tools_and_grammar_passed_to_the_router() -> None:
     assert auto.tools == required.tools == Toolbox(json.dumps(shown), "hermes")
     assert named.tools == Toolbox(json.dumps(shown[1:]), "hermes")
     assert none.tools == Toolbox("[]", "hermes")
-    assert auto.sampling.grammar is none.sampling.grammar is None
-    for request in (required, named):
+    assert none.sampling.grammar is None
+    for request in (auto, required, named):  # one of the tools is strict
         assert request.sampling.grammar is not None
         assert request.sampling.grammar.kind is GrammarKind.LARK
 
@@ -271,6 +228,7 @@ REFUSED: list[tuple[dict[str, Any], type[InvalidRequest], str]] = [
     (_tool(name="a b"), InvalidRequest, "tools.0.function.name"),
     (_tool(name="x" * 65), InvalidRequest, "tools.0.function.name"),
     (_tool(wizardry=True), InvalidRequest, "tools.0"),
+    (_tool(strict="yes"), InvalidRequest, "tools.0.function.strict"),
     (_tool(description=5), InvalidRequest, "tools.0.function.description"),
     (_tool(description="x" * 2**20), InvalidRequest, "tools"),
     (_tool(parameters=[1]), InvalidRequest, "tools.0.function.parameters"),
@@ -303,11 +261,12 @@ def test_invalid_options_are_rejected_by_name(fields: dict[str, Any], error: typ
 
 
 async def test_tools_that_no_grammar_can_express_are_rejected() -> None:
-    long = _tool(parameters={"type": "object", "description": "x" * MAX_GRAMMAR_CHARS})
+    documented = _tool(parameters={"type": "object", "description": "x" * MAX_GRAMMAR_CHARS}, strict=True)
+    long = _tool(parameters={"properties": {"a": {"const": "x" * MAX_GRAMMAR_CHARS}}}, strict=True)
     async with client_of(FixedTextRouter(output="ok")) as client:
         ask: Any = client.chat.completions.create
-        assert (await ask(model="fake", messages=MESSAGES, **long)).choices
-        with pytest.raises(openai.BadRequestError, match="tools: expected schemas that fit in a grammar"):
-            await ask(model="fake", messages=MESSAGES, tool_choice="required", **long)
+        assert (await ask(model="fake", messages=MESSAGES, **documented)).choices
+        with pytest.raises(openai.BadRequestError, match="tools: expected strict schemas that fit in a grammar"):
+            await ask(model="fake", messages=MESSAGES, **long)
         with pytest.raises(openai.BadRequestError, match="tools combined with a regex grammar"):
             await ask(model="fake", messages=MESSAGES, tools=TOOLS, extra_body={"guided_regex": "a"})

@@ -21,7 +21,7 @@ from paceline.text.pool import INLINE_CHARACTERS, MAX_JOBS, TextPool
 from paceline.text.token_length import characters_per_token
 from paceline.text.tokenizer_config import TEMPLATE_FILE
 from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Unavailable, Unsupported
-from paceline.types.requests import Toolbox, ToolCall, ToolCalls, ToolResult
+from paceline.types.requests import MessageBody, Toolbox, ToolCall, ToolResult
 from tokenizers import AddedToken, Regex, Tokenizer, models, normalizers, pre_tokenizers
 
 from tests.waiting import bounded, until
@@ -51,7 +51,7 @@ def workers() -> list[psutil.Process]:
         RequestTexts(
             messages=(
                 ("user", LONG),
-                ("assistant", ToolCalls("", (ToolCall("c", "f", "{}"),))),
+                ("assistant", MessageBody("", (ToolCall("c", "f", "{}"),))),
                 ("tool", ToolResult(("a", "b"), "c")),
             ),
             tools=Toolbox('[{"type": "function", "function": {"name": "f"}}]', "json"),

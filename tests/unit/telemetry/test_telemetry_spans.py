@@ -219,9 +219,8 @@ async def test_tools_their_calls_and_results_are_in_the_trace() -> None:
         cluster = Cluster(collector)
         messages = (("tool", ToolResult("earlier", "c-0")), ("user", "hi"), result, result)
         handle = cluster.begin(dataclasses.replace(REQUEST, messages=messages, tools=tools, content="text"))
-        cluster.router.record_tool_calls("s", [ToolCall("c-2", "f", '{"a": "é"}')] * 20)
-        cluster.router.end_request(handle, completed())
-        cluster.router.record_tool_calls("s", [])
+        calls = (ToolCall("c-2", "f", '{"a": "é"}'),) * 20
+        cluster.router.end_request(handle, dataclasses.replace(completed(), calls=calls))
         await cluster.flush()
     attributes = {
         name: json.loads(str(value))

@@ -9,7 +9,8 @@ from typing import get_args
 import pytest
 from paceline.config.router import RouterConfig
 from paceline.text.tools.formats import FORMATS, ToolCallParser, detect_format
-from paceline.text.tools.scanner import MAX_TEXT_CHARS, Delta, ParsedArguments, ParsedCall, ParsedText
+from paceline.text.tools.scanner import MAX_TEXT_CHARS
+from paceline.types.chat import Delta, ParsedArguments, ParsedCall, ParsedText
 
 from tests.unit.text.tool_outputs import COUNT, NAMES, Output, outputs
 

@@ -11,6 +11,7 @@ from paceline_client._config import ROUNDS_KEY
 
 from paceline.router.auth import Keys
 from paceline.router.backend import Backend
+from paceline.router.grpc.chat import client_error
 from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response, to_rounds
 from paceline.router.headers import merge_headers, parse_baggage, parse_trace_context
 from paceline.router.validation import longest_context
@@ -48,11 +49,11 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
                 writing(context, self._slow_reader_s) as write,  # a stalled reader must not hold a session for ever
                 aclosing(self._backend.generate(request)) as events,
             ):
-                await _send(events, write, rounds_per_message)
+                await _send(events, write, rounds_per_message, with_deltas=request.chat is not None)
         except TimeoutError:
             await abort(context, DeadlineExceeded(f"the client read nothing for {self._slow_reader_s:g} s"))
         except Exception as error:  # noqa: BLE001  # becomes the call's status; abort logs internal errors
-            await abort(context, error)
+            await abort(context, client_error(error))
 
     async def ListModels(  # noqa: N802
         self, message: generation.ListModelsRequest, context: Context
@@ -117,7 +118,7 @@ def _rounds_per_message(headers: Mapping[str, str]) -> int:
     return int(value)
 
 
-async def _send(events: AsyncIterator[Event], write: Write, rounds_per_message: int) -> None:
+async def _send(events: AsyncIterator[Event], write: Write, rounds_per_message: int, *, with_deltas: bool) -> None:
     """Write the events in order, batching rounds.
 
     The first round is sent alone: it shows the client progress, and prompt log probabilities can make it large.
@@ -132,6 +133,8 @@ async def _send(events: AsyncIterator[Event], write: Write, rounds_per_message: 
 
     try:
         async for event in events:
+            if with_deltas and isinstance(event, Committed) and event.parsed is None:
+                event = replace(event, parsed=event.deltas)  # noqa: PLW2901
             if batching and isinstance(event, Committed):
                 batch.append(event)
                 if len(batch) == rounds_per_message:

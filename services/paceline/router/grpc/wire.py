@@ -8,7 +8,8 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from paceline.router.auth import Caller
-from paceline.router.validation import check_count, normalise_role, validate_id
+from paceline.router.grpc.chat import check_chat_counts, from_chat, to_delta, with_chat_options
+from paceline.router.validation import check_count, validate_id
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import TokenSource as Source
 from paceline.types.messages import Trace
@@ -60,7 +61,7 @@ def _unknown_field_error(where: str, got: str) -> InvalidRequest:
 def _check_counts(message: generation.GenerateRequest, max_input_tokens: int) -> None:
     """Count items before parsing any, because a small message can hold millions."""
     sampling, resume = message.sampling, message.resume
-    check_count("messages", len(message.chat.messages))
+    check_chat_counts(message)
     for name in ("stop", "stop_token_ids", "logit_bias", "bad_words"):
         check_count(name, len(getattr(sampling, name)))
     for word in sampling.bad_words:
@@ -80,11 +81,11 @@ def from_generate(
         raise InvalidRequest("input", expected="one of text, chat and tokens", got="none of them")
     if kind is not None and resume is not None:
         raise InvalidRequest("resume", expected=f"no {kind} with it", got="both", hint="resume contains the prompt")
-    return Request(
+    request = Request(
         request_id=validate_id(message.request_id, "request_id"),
         model=message.model,
         text=message.text if kind == "text" else None,
-        messages=_chat(message.chat) if kind == "chat" else None,
+        messages=from_chat(message.chat) if kind == "chat" else None,
         tokens=_tokens(message.tokens) if kind == "tokens" else None,
         sampling=_sampling(message.sampling),
         speculation=_speculation(message.speculation),
@@ -96,21 +97,13 @@ def from_generate(
         timeout_s=timeout_s,
         trace=trace,
     )
+    return with_chat_options(request, message.chat_options) if message.HasField("chat_options") else request
 
 
 def _tokens(message: generation.TokenIds) -> tuple[int, ...]:
     if not message.ids:
         raise InvalidRequest("tokens.ids", expected="at least one token id", got=[])
     return tuple(message.ids)
-
-
-def _chat(message: generation.Chat) -> tuple[tuple[str, str], ...]:
-    if not message.messages:
-        raise InvalidRequest("chat.messages", expected="at least one message", got=[])
-    return tuple(
-        (normalise_role(turn.role, f"chat.messages.{index}.role"), turn.content)
-        for index, turn in enumerate(message.messages)
-    )
 
 
 def _sampling(message: common.SamplingOptions) -> SamplingRequest:
@@ -211,6 +204,8 @@ def _fill_tokens(event: Committed, tokens: generation.Tokens) -> None:
     tokens.lossy = verdict.lossy
     if event.unaudited:
         tokens.unaudited = True
+    if event.parsed:
+        tokens.deltas.extend(map(to_delta, event.parsed))
     if event.confidence:
         tokens.confidence.extend(event.confidence)
     if verdict.logprobs or verdict.prompt_logprobs:
@@ -223,7 +218,10 @@ def _completed(event: Completed) -> generation.Completed:
     return generation.Completed(
         finish=to_finish(event.finish),
         usage=generation.Usage(
-            prompt_tokens=event.prompt_tokens, completion_tokens=event.completion_tokens, cached_tokens=stats.cached
+            prompt_tokens=event.prompt_tokens,
+            completion_tokens=event.completion_tokens,
+            cached_tokens=stats.cached,
+            reasoning_tokens=event.reasoning_tokens,
         ),
         speculation=generation.SpeculationMetrics(
             rounds=stats.rounds,
@@ -243,6 +241,7 @@ def _completed(event: Completed) -> generation.Completed:
             network_us=waits.network_us,
         ),
         lossy=stats.lossy,
+        tool_call_truncated=event.call_truncated,
     )
 
 

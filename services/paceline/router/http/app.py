@@ -1,4 +1,4 @@
-"""The routes of the OpenAI-compatible HTTP frontend."""
+"""The routes of the HTTP frontend."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 import os
 import time
 import uuid
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Set
 from dataclasses import replace
 from functools import partial
 from importlib import metadata
@@ -21,16 +21,18 @@ from starlette.types import ASGIApp
 
 from paceline.router.auth import AllowedHosts, Caller, Keys
 from paceline.router.backend import Backend
+from paceline.router.chat.messages import drop_unknown_message_fields
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
-from paceline.router.http import responses
 from paceline.router.http.aliases import MODEL_KEYS, ROUND_COUNTER_KEYS, with_aliases
+from paceline.router.http.anthropic.request import parse_count_request
 from paceline.router.http.body import BodyReader
 from paceline.router.http.choices import expand_choices
 from paceline.router.http.completions import CompletionBuilder
+from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETIONS, RESPONSES, Endpoint
 from paceline.router.http.openapi import DOCS_CSP, docs_html, openapi_document
 from paceline.router.http.page.serving import Page
-from paceline.router.http.requests import CHAT_FIELDS, COMPLETION_FIELDS, ParsedRequest, parse_chat, parse_completion
-from paceline.router.http.stream import GenerationResponse, OutputBuilder
+from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.stream import GenerationResponse
 from paceline.router.http.tokenizer import TokenizerEndpoints
 from paceline.router.rate_limit import HEADERS as RATE_LIMIT_HEADERS
 from paceline.router.validation import (
@@ -41,12 +43,12 @@ from paceline.router.validation import (
     validate_id,
 )
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
-from paceline.runtime.http.errors import Json, error_response
+from paceline.runtime.http.errors import Json
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
-from paceline.types.errors import InvalidRequest, NotFound, Unauthenticated, quoted
-from paceline.types.requests import Model, Request, Toolbox
+from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unauthenticated, quoted
+from paceline.types.requests import Model, Request
 
 log = logging.getLogger(__name__)
 
@@ -77,9 +79,11 @@ def http_app(
     api = _Api(backend, keys, names, text_pool, max_tokens, ignore_unknown_fields=ignore_unknown_fields)
     page = Page(names)
     app = application(
-        ("POST", "/v1/completions", partial(api.generate, parse_completion, COMPLETION_FIELDS)),
-        ("POST", "/v1/chat/completions", partial(api.generate, parse_chat, CHAT_FIELDS)),
-        ("POST", "/v1/responses", partial(api.generate, responses.parse_response, responses.FIELDS)),
+        ("POST", "/v1/completions", partial(api.generate, COMPLETIONS)),
+        ("POST", "/v1/chat/completions", partial(api.generate, CHAT_COMPLETIONS)),
+        ("POST", "/v1/responses", partial(api.generate, RESPONSES)),
+        ("POST", "/v1/messages", partial(api.generate, ANTHROPIC)),
+        ("POST", "/v1/messages/count_tokens", api.count_tokens),
         ("POST", "/v1/embeddings", api.embeddings),
         ("GET", "/v1/models", api.models),
         ("GET", "/v1/models/{model:path}", api.model),
@@ -132,42 +136,52 @@ class _Api:
         self._warn_unknown = RateLimitedLogger(log) if ignore_unknown_fields else None
         self._created = int(time.time())
 
-    async def generate(
-        self, parse: Callable[[Mapping[str, Any]], ParsedRequest], known_fields: Set[str], request: HttpRequest
-    ) -> ASGIApp:
-        caller = self._authenticate(request)  # first, so that unauthenticated bodies are never read
+    async def generate(self, endpoint: Endpoint, request: HttpRequest) -> ASGIApp:
         headers = merge_headers(request.headers.items())
-        header_id = validate_id(headers.get(REQUEST_ID_HEADER, ""), REQUEST_ID_HEADER)
+        try:
+            caller = self._authenticate(request)  # first, so that unauthenticated bodies are never read
+            header_id = validate_id(headers.get(REQUEST_ID_HEADER, ""), REQUEST_ID_HEADER)
+        except PacelineError as error:
+            return endpoint.error_response(error, {})
         request_id = header_id or uuid.uuid4().hex  # generated here, so that error responses carry one too
         try:
             caller.rate.admit()
-            body = self._drop_unknown_fields(await self._read_body(request), known_fields)
-            parsed, toolbox = self._resolve_tools(self._limit_logprobs(parse(body)))
+            body = self._drop_unknown_fields(await self._read_body(request), endpoint.fields)
+            parsed = self._limit_logprobs(endpoint.parse(body))
         except ClientDisconnect:
             raise
         except Exception as error:  # noqa: BLE001 - like the application's handler, but with these headers
-            if isinstance(error, InvalidRequest | NotFound):
+            if isinstance(error, InvalidRequest):
                 rejected = Request(request_id=request_id, tenant=caller.tenant, baggage=parse_baggage(headers))
                 self._backend.record_rejection(rejected, error)
-            return error_response(error, {REQUEST_ID_HEADER: request_id, **caller.rate.headers()})
-        base = Request(
+            ids = dict.fromkeys(endpoint.request_id_headers, request_id)
+            return endpoint.error_response(error, ids | caller.rate.headers())
+        base = replace(
+            parsed.to_request(),
             request_id=header_id or parsed.request_id or request_id,
-            model=parsed.model,
-            messages=parsed.messages,
-            tools=toolbox,
-            template_kwargs=parsed.template_kwargs,
-            speculation=parsed.speculation,
             tenant=caller.tenant,
             quota=caller.quota,
             charge=caller.rate.charge,
             trace=parse_trace_context(headers),
             baggage=parse_baggage(headers),
         )
-        completion = CompletionBuilder(parsed, self._backend.token_reader)
-        builder: OutputBuilder = completion
-        if parse is responses.parse_response:
-            builder = responses.ResponseBuilder(completion, body)
-        return GenerationResponse(self._backend, expand_choices(base, parsed), builder, parsed.stream, caller.rate)
+        return GenerationResponse(
+            self._backend,
+            expand_choices(base, parsed),
+            endpoint.builder(CompletionBuilder(parsed, self._backend.token_reader), body),
+            parsed,
+            caller.rate,
+            endpoint.error_response,
+            endpoint.request_id_headers,
+        )
+
+    async def count_tokens(self, request: HttpRequest) -> ASGIApp:
+        try:
+            self._authenticate(request)
+            body = self._drop_unknown_fields(await self._read_body(request), ANTHROPIC.fields)
+            return Json({"input_tokens": len(await self._tokenizer.chat_prompt(parse_count_request(body)))})
+        except PacelineError as error:
+            return ANTHROPIC.error_response(error, {})
 
     async def _read_body(self, request: HttpRequest) -> dict[str, Any]:
         return await self._body_reader.read_json(request, longest_context(self._backend.models()))
@@ -177,7 +191,10 @@ class _Api:
         if self._warn_unknown is None:
             return body
         check_count("body", len(body))
-        if unknown := [name for name in body if name not in known_fields]:
+        unknown = [name for name in body if name not in known_fields] + drop_unknown_message_fields(
+            body.get("messages")
+        )
+        if unknown:
             self._warn_unknown("ignoring unknown request fields: %s", quoted(unknown))
         return {name: value for name, value in body.items() if name in known_fields}
 
@@ -195,14 +212,6 @@ class _Api:
             return replace(parsed, sampling=replace(sampling, max_tokens=max_tokens))
         check_logprob_count("logprobs", parsed.num_choices * min(sampling.max_tokens, max_tokens), sampling.logprobs)
         return parsed
-
-    def _resolve_tools(self, parsed: ParsedRequest) -> tuple[ParsedRequest, Toolbox | None]:
-        """Adapt the request to the model's tool call format. Raises NotFound for an unknown model."""
-        if parsed.tools is None:
-            return parsed, None
-        native_format = self._backend.tool_format(parsed.model)
-        tools, toolbox, grammar = parsed.tools.resolve(native_format, parsed.sampling.grammar)
-        return replace(parsed, tools=tools, sampling=replace(parsed.sampling, grammar=grammar)), toolbox
 
     async def embeddings(self, request: HttpRequest) -> ASGIApp:
         self._authenticate(request)

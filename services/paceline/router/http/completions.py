@@ -7,16 +7,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from paceline.router.backend import TokenReader
+from paceline.router.http.chat_message import delta_json, message_json
 from paceline.router.http.logprobs import NO_LOGPROBS, TokenCursor, chat_logprobs, completion_logprobs, prompt_logprobs
 from paceline.router.http.metrics import ContributingModels, record, speculative_decoding, total
 from paceline.router.http.requests import ParsedRequest
-from paceline.router.http.tools import ToolOutput
 from paceline.router.validation import check_logprob_count
 from paceline.runtime.http.errors import error_body
-from paceline.text.tools.formats import JSON
+from paceline.text.output_processor import TokenReader
+from paceline.types.chat import Delta
 from paceline.types.messages import FinishReason, TokenLogprobs
-from paceline.types.requests import Committed, Completed, Event, Started, ToolCall
+from paceline.types.requests import Committed, Completed, Event, Started
 
 _FINISH_REASONS = {FinishReason.STOP: "stop", FinishReason.LENGTH: "length"}
 _FINGERPRINT_CHARS = 16
@@ -31,9 +31,9 @@ class _Choice:
 
     index: int
     started: Started
-    tools: ToolOutput | None = None  # replaces ``text`` if the request offers tools
     models: ContributingModels = field(default_factory=ContributingModels)
-    text: list[str] = field(default_factory=list)  # one entry per round
+    text: list[str] = field(default_factory=list)  # of a text completion; one entry per round
+    deltas: list[Delta] = field(default_factory=list)  # of a chat completion
     num_output_tokens: int = 0
     pending_token_ids: list[int] = field(default_factory=list)  # not sent yet
     pending_logprobs: list[TokenLogprobs] = field(default_factory=list)  # not sent yet
@@ -44,11 +44,11 @@ class _Choice:
     opened: bool = False  # whether its first chunk was sent
     completed: Completed | None = None
 
-    def add_round(self, event: Committed) -> None:
+    def add_round(self, event: Committed, *, is_chat: bool) -> None:
         self.models.add(event)
         verdict = event.verdict
-        if self.tools is not None:
-            self.tools.add_verdict(verdict)
+        if is_chat:
+            self.deltas += event.deltas
         else:
             self.text.append(verdict.text)
         self.num_output_tokens += len(verdict.tokens)
@@ -65,10 +65,6 @@ class _Choice:
             num_kept = 0 if discard_output else len(self.pending_logprobs)
             self.pending_logprob_tokens = [*self.started.prompt_tokens, *self.pending_logprob_tokens[:num_kept]]
             self.pending_logprobs = [NO_LOGPROBS, *self.prompt_logprobs, *self.pending_logprobs[:num_kept]]
-
-    @property
-    def tool_calls(self) -> Sequence[ToolCall]:
-        return self.tools.calls if self.tools is not None else ()
 
 
 class CompletionBuilder:
@@ -99,16 +95,11 @@ class CompletionBuilder:
             return
         choice = self._choices[index]
         if isinstance(event, Committed):
-            choice.add_round(event)
+            choice.add_round(event, is_chat=self._is_chat)
             if self._request.echo and len(choice.text) == 1:
                 choice.echo(self._prompt_text(choice), discard_output=self._request.echo_only)
         else:
             choice.completed = event
-            if choice.tools is not None:
-                choice.tools.finish()
-
-    def tool_calls(self, index: int) -> tuple[str, Sequence[ToolCall]]:
-        return self._choices[index].started.session_id, self._choices[index].tool_calls
 
     def body(self) -> dict[str, Any]:
         choices = self._sorted_choices()
@@ -132,10 +123,8 @@ class CompletionBuilder:
             return [self._chunk(choice, {"delta": {"role": "assistant", "content": ""}}) | prompt]
         if isinstance(event, Committed):
             return [self._chunk(choice, content) for content in self._round_contents(choice, event)]
-        deltas = choice.tools.pop_deltas() if choice.tools is not None else []
-        chunks = [self._chunk(choice, {"delta": delta}) for delta in deltas]
         empty: dict[str, Any] = {"delta": {}} if self._is_chat else {"text": ""}
-        chunks.append(self._chunk(choice, empty, self._finish_reason(choice)))
+        chunks = [self._chunk(choice, empty, self._finish_reason(choice))]
         if self.finished and self._request.include_usage:
             choices = self._sorted_choices()
             chunks.append(self._envelope(choices[0].started, [], streaming=True) | self._totals(choices))
@@ -154,32 +143,22 @@ class CompletionBuilder:
         check_logprob_count("prompt_logprobs", self._num_prompt_tokens, request.sampling.prompt_logprobs)
         check_logprob_count("return_token_ids", self._num_prompt_tokens, 0 if request.return_token_ids else None)
         choice = self._choices[index] = _Choice(index, started)
-        if request.tools is not None and request.tools.functions:
-            # The generic JSON format has no special tokens, and a grammar cannot produce any, so its text suffices.
-            uses_text = request.tools.call_format == JSON
-            reader = None if uses_text else self._make_reader(started.model, started.prompt_tokens)
-            choice.tools = ToolOutput(request.tools, reader, request.sampling.stop)
         if request.include_provenance:
             choice.provenance_reader = self._make_reader(started.model, started.prompt_tokens)
 
     def _full_content(self, choice: _Choice) -> dict[str, Any]:
-        if choice.tools is not None:
-            return {"message": choice.tools.message()}
-        text = "".join(choice.text)
-        return {"message": {"role": "assistant", "content": text, "refusal": None}} if self._is_chat else {"text": text}
-
-    def _text_delta(self, text: str) -> dict[str, Any]:
-        return {"delta": {"content": text}} if self._is_chat else {"text": text}
+        return {"message": message_json(choice.deltas)} if self._is_chat else {"text": "".join(choice.text)}
 
     def _round_contents(self, choice: _Choice, event: Committed) -> list[dict[str, Any]]:
         """Return the content of each chunk of a round. Per-token data is sent even if the text is being held back."""
         request = self._request
-        if choice.tools is None:
-            contents = [self._text_delta(choice.text[-1])] if choice.text[-1] else []
+        contents: list[dict[str, Any]]
+        if self._is_chat:
+            contents = [{"delta": delta_json(delta)} for delta in event.deltas]
         else:
-            contents = [{"delta": delta} for delta in choice.tools.pop_deltas()]
+            contents = [{"text": choice.text[-1]}] if choice.text[-1] else []
         if not contents and (choice.pending_logprobs or request.include_provenance or request.return_token_ids):
-            contents = [self._text_delta("")]
+            contents = [{"delta": {"content": ""}} if self._is_chat else {"text": ""}]
         if request.return_token_ids and not self._is_chat and event.index == 0:
             contents[0]["prompt_token_ids"] = choice.started.prompt_tokens
         if request.include_provenance:
@@ -200,7 +179,8 @@ class CompletionBuilder:
     def _finish_reason(self, choice: _Choice) -> str:
         assert choice.completed is not None, f"choice {choice.index} is not complete"
         reason = FinishReason.LENGTH if self._request.echo_only else choice.completed.finish.reason
-        return "tool_calls" if choice.tool_calls and reason is FinishReason.STOP else _FINISH_REASONS[reason]
+        called = choice.completed.calls and not choice.completed.call_truncated
+        return "tool_calls" if called and reason is FinishReason.STOP else _FINISH_REASONS[reason]
 
     def _prompt_text(self, choice: _Choice) -> str:
         """Return the prompt as the client sent it. Token ids are decoded, including special tokens."""
@@ -245,6 +225,8 @@ class CompletionBuilder:
         results = [choice.completed for choice in choices if choice.completed is not None]
         per_prompt = results[:: self._request.n]
         usage = self._usage(sum(r.prompt_tokens for r in per_prompt), sum(r.completion_tokens for r in results))
+        if self._is_chat:
+            usage["completion_tokens_details"] = {"reasoning_tokens": sum(r.reasoning_tokens for r in results)}
         records = [record(c.started, result, c.models) for c, result in zip(choices, results, strict=True)]
         return {
             "usage": usage | {"prompt_tokens_details": {"cached_tokens": sum(r.stats.cached for r in per_prompt)}},

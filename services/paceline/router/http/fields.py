@@ -28,7 +28,6 @@ _COMMON_NEUTRAL: NeutralValues = {
     "service_tier": (None, "auto", "default"),
     "skip_special_tokens": (None, True),
     "store": (None, False),
-    "thinking_token_budget": (None, -1),
     "truncate_prompt_tokens": (None,),
     "use_beam_search": (None, False),
     "vllm_xargs": (None, {}),
@@ -39,6 +38,7 @@ COMPLETION_NEUTRAL: NeutralValues = {
     "add_special_tokens": (None, True),
     "prompt_embeds": (None, []),
     "suffix": (None, ""),
+    "thinking_token_budget": (None, -1),
 }
 CHAT_NEUTRAL: NeutralValues = {
     **_COMMON_NEUTRAL,
@@ -51,7 +51,6 @@ CHAT_NEUTRAL: NeutralValues = {
     "echo": (None, False),
     "function_call": (None, "none", "auto"),
     "functions": (None, []),
-    "include_reasoning": (None, True),  # reasoning is part of the output text
     "media_io_kwargs": (None, {}),
     "mm_processor_kwargs": (None, {}),
     "modalities": (None, ["text"]),
@@ -59,19 +58,9 @@ CHAT_NEUTRAL: NeutralValues = {
     "prediction": (None,),
     "prompt_cache_options": (None,),
     "prompt_cache_retention": (None, "in_memory"),
-    "reasoning_effort": (None, "none"),
     "return_prompt_text": (None, False),
     "verbosity": (None, "medium"),
     "web_search_options": (None,),
-}
-MESSAGE_NEUTRAL: NeutralValues = {
-    "annotations": (None, []),
-    "audio": (None,),
-    "function_call": (None,),
-    "name": (None,),
-    "refusal": (None,),
-    "tool_calls": (None, []),
-    "tool_call_id": (None,),
 }
 # Error hints for the fields that have an alternative.
 _HINTS = {
@@ -84,19 +73,19 @@ _HINTS = {
 }
 
 
-def drop_neutral_fields(body: Mapping[str, Any], neutral: NeutralValues, prefix: str = "") -> dict[str, Any]:
+def drop_neutral_fields(body: Mapping[str, Any], neutral: NeutralValues) -> dict[str, Any]:
     """Check the size limits of ``body``, and return it without the fields in ``neutral``.
 
     Raises:
         InvalidRequest: the body or one of its values has too many entries.
         Unsupported: an unimplemented field has a value that is not neutral.
     """
-    check_count(prefix.removesuffix(".") or "body", len(body))
+    check_count("body", len(body))
     for name, value in body.items():
         if isinstance(value, list | dict) and name != "prompt":  # the context length limits a prompt's tokens
-            check_count(prefix + name, len(value), MAX_ITEMS.get(name))
+            check_count(name, len(value), MAX_ITEMS.get(name))
     for name, values in neutral.items():
         # Types are compared because 1 == True and 0 == False in Python, but not in JSON.
         if name in body and not any(type(body[name]) is type(value) and body[name] == value for value in values):
-            raise Unsupported(prefix + name, got=body[name], hint=_HINTS.get(name, "remove the field"))
+            raise Unsupported(name, got=body[name], hint=_HINTS.get(name, "remove the field"))
     return {name: value for name, value in body.items() if name not in neutral}

@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 
-from paceline.router.http.validation import parse_text
+from paceline.router.validation import parse_text
+from paceline.text.lark import literal
 from paceline.types.errors import InvalidRequest, Unsupported
 from paceline.types.params import Grammar, GrammarKind
 
@@ -22,8 +23,8 @@ def parse_grammar(
     response_format: Mapping[str, object] | None,
     structured_outputs: Mapping[str, object] | None,
     guided: Mapping[str, object],
-) -> Grammar | None:
-    """Return the one grammar that the options specify, if any. ``guided`` has the ``guided_*`` fields by name."""
+) -> tuple[str, Grammar | None]:
+    """Return the field that specifies a grammar, if any, and that grammar. ``guided`` has the ``guided_*`` fields."""
     options = [("response_format", _parse_response_format(response_format))]
     for key, value in (structured_outputs or {}).items():
         field = f"structured_outputs.{key}"
@@ -33,7 +34,7 @@ def parse_grammar(
     if len(found) > 1:
         names = ", ".join(field for field, _ in found)
         raise InvalidRequest(found[1][0], expected="one kind of structured output", got=names)
-    return found[0][1] if found else None
+    return found[0] if found else ("", None)
 
 
 def _parse_response_format(value: Mapping[str, object] | None) -> Grammar | None:
@@ -64,33 +65,39 @@ def _parse_option(key: str, value: object, field: str) -> Grammar | None:
                 raise InvalidRequest(field, expected="true or false", got=value)
             return _schema_grammar(_ANY_OBJECT, field)
         case "regex":
-            return Grammar(GrammarKind.REGEX, parse_text(value, field))
+            return _grammar(GrammarKind.REGEX, value, field)
         case "choice":
             return _choice_grammar(value, field)
         case "grammar":
-            return Grammar(GrammarKind.LARK, parse_text(value, field))
+            return _grammar(GrammarKind.LARK, value, field)
     raise Unsupported(field, got=value, hint="use json, json_object, regex, choice or grammar")
 
 
 def _schema_grammar(value: object, field: str) -> Grammar:
     """Accept a JSON schema either as a value or as JSON text."""
     if isinstance(value, str):
-        return Grammar(GrammarKind.JSON_SCHEMA, parse_text(value, field))
+        return _grammar(GrammarKind.JSON_SCHEMA, value, field)
     if not isinstance(value, Mapping | bool):
         raise InvalidRequest(field, expected="a JSON schema", got=value)
     try:
         text = json.dumps(value, ensure_ascii=False)  # unsorted, because the output follows the order of properties
     except RecursionError:
         raise InvalidRequest(field, expected="a JSON schema", got="one that is nested too deeply") from None
-    return Grammar(GrammarKind.JSON_SCHEMA, parse_text(text, field))
+    return _grammar(GrammarKind.JSON_SCHEMA, text, field)
 
 
 def _choice_grammar(value: object, field: str) -> Grammar:
-    """Build a Lark rule that matches one of the given strings. Lark's string literals use JSON syntax."""
+    """Build a Lark rule that matches one of the given strings."""
     if not isinstance(value, Sequence) or isinstance(value, str) or not 0 < len(value) <= MAX_CHOICE_STRINGS:
         raise InvalidRequest(field, expected=f"a list of 1 to {MAX_CHOICE_STRINGS} strings", got=value)
     texts = [parse_text(text, field) for text in value]
     if not all(texts):
         raise InvalidRequest(field, expected="non-empty strings", got="")
-    literals = [json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f") for text in texts]
-    return Grammar(GrammarKind.LARK, "start: " + " | ".join(literals))
+    return _grammar(GrammarKind.LARK, "start: " + " | ".join(map(literal, texts)), field)
+
+
+def _grammar(kind: GrammarKind, source: object, field: str) -> Grammar:
+    try:
+        return Grammar(kind, parse_text(source, field))
+    except InvalidRequest as error:
+        raise error.renamed(field) from None

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.router.backend import TokenReader
+from paceline.text.output_processor import TokenReader
 from paceline.types.messages import TokenLogprobs
 
 MIN_LOGPROB = -9999.0  # OpenAI's substitute for minus infinity, which JSON cannot represent

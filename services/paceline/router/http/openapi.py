@@ -11,10 +11,10 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
-from paceline.router.http import responses
+from paceline.router.http.anthropic import request as anthropic
 from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, NeutralValues
 from paceline.router.http.requests import ChatBody, CompletionBody
-from paceline.router.http.responses import ResponseBody
+from paceline.router.http.responses import request as responses
 from paceline.router.http.tokenizer import DetokenizeBody, TokenizeBody
 
 DOCS_CSP = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -29,7 +29,9 @@ td,th{text-align:left;vertical-align:top;padding:.15rem 1rem .15rem 0}
 _POST_ROUTES: tuple[tuple[str, str, type[BaseModel], NeutralValues], ...] = (
     ("/v1/completions", "Create a text completion (OpenAI-compatible)", CompletionBody, COMPLETION_NEUTRAL),
     ("/v1/chat/completions", "Create a chat completion (OpenAI-compatible)", ChatBody, CHAT_NEUTRAL),
-    ("/v1/responses", "Create a response (OpenAI-compatible, stateless)", ResponseBody, responses.NEUTRAL),
+    ("/v1/responses", "Create a response (OpenAI-compatible, stateless)", responses.ResponseBody, responses.NEUTRAL),
+    ("/v1/messages", "Create a message (Anthropic-compatible)", anthropic.AnthropicBody, anthropic.NEUTRAL),
+    ("/v1/messages/count_tokens", "Count a message's prompt tokens", anthropic.AnthropicBody, anthropic.NEUTRAL),
     ("/tokenize", "Convert a prompt or chat messages to token ids", TokenizeBody, {}),
     ("/detokenize", "Convert token ids to text", DetokenizeBody, {}),
 )
@@ -43,7 +45,7 @@ _GET_ROUTES = (
 )
 _RESPONSES = {
     "200": {"description": "Success"},
-    "default": {"description": "An error in OpenAI's format. error.message explains the cause."},
+    "default": {"description": "An error in the API's own format. error.message explains the cause."},
 }
 
 
@@ -51,8 +53,9 @@ _RESPONSES = {
 def openapi_document() -> dict[str, Any]:
     models: list[Any] = [(body_model, "validation") for _, _, body_model, _ in _POST_ROUTES]
     schemas = models_json_schema(models, ref_template=_SCHEMA_REF + "{model}")[1]["$defs"]
-    passthrough = {name: schemas["ChatBody"]["properties"].get(name) for name in responses.CHAT_PASSTHROUGH}
-    schemas["ResponseBody"]["properties"] |= {name: field for name, field in passthrough.items() if field}
+    chat_fields = schemas["ChatBody"]["properties"]
+    for model, names in (("ResponseBody", responses.CHAT_PASSTHROUGH), ("AnthropicBody", anthropic.CHAT_PASSTHROUGH)):
+        schemas[model]["properties"] |= {name: field for name, field in chat_fields.items() if name in names}
     paths: dict[str, Any] = {}
     for path, summary, body_model, neutral in _POST_ROUTES:
         fields = schemas[body_model.__name__]["properties"]

@@ -6,22 +6,23 @@
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
-from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, MESSAGE_NEUTRAL, drop_neutral_fields
+from paceline.router.chat.messages import Messages, parse_messages
+from paceline.router.chat.options import dump_template_kwargs
+from paceline.router.chat.tools import parse_tools
+from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, drop_neutral_fields
 from paceline.router.http.grammar import parse_grammar
-from paceline.router.http.tools import ToolUse, parse_tool_calls, parse_tool_result, parse_tool_use
-from paceline.router.http.validation import StrictBody, parse_text, parse_token_ids, require_shallow, validate
-from paceline.router.validation import normalise_role, validate_id
-from paceline.text.chat import RESERVED_TEMPLATE_KWARGS
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.router.http.validation import StrictBody, parse_token_ids, validate
+from paceline.router.validation import parse_text, validate_id
+from paceline.types.chat import ChatOptions, ReasoningEffort
+from paceline.types.errors import InvalidRequest
 from paceline.types.params import (
     MAX_BAD_WORDS,
     MAX_STOP_STRING_CHARS,
@@ -29,11 +30,10 @@ from paceline.types.params import (
     SpeculationParams,
     VerificationMode,
 )
-from paceline.types.requests import BAD_WORD_FORMS, MAX_CHOICES, Content, SamplingRequest, Text, ToolCalls, ToolResult
+from paceline.types.requests import BAD_WORD_FORMS, MAX_CHOICES, Request, SamplingRequest, Toolbox
 
 COMPLETION_MAX_TOKENS = 16  # OpenAI's default for text completions; chat completions default to the server's limit
 MAX_TOTAL_CHOICES = 1024  # per request, over all its prompts
-MAX_TEMPLATE_KWARGS_CHARS = 2**14
 _TOKEN_ID = re.compile("0|[1-9][0-9]{0,9}", re.ASCII)
 _GUIDED_FIELDS = ("guided_json", "guided_regex", "guided_choice", "guided_grammar")
 
@@ -56,10 +56,30 @@ class ParsedRequest:
     echo: bool = False  # prepend the prompt to the output, with its log probabilities if the output has them
     echo_only: bool = False  # return only the prompt; one token is still sampled, and discarded
     prompts: tuple[Prompt, ...] = ()
-    messages: tuple[tuple[str, Content], ...] | None = None
-    tools: ToolUse | None = None
+    messages: Messages | None = None
+    tools: Toolbox | None = None
+    chat: ChatOptions | None = None
     template_kwargs: str = ""  # a JSON object
     request_id: str = ""
+    grammar_field: str = ""
+    client_field: Callable[[str], str] = str  # maps a field of a chat completion to that of the API that was called
+
+    def to_request(self) -> Request:
+        """Return the router's request, without the text prompt and what identifies the caller."""
+        return Request(
+            model=self.model,
+            messages=self.messages,
+            tools=self.tools,
+            template_kwargs=self.template_kwargs,
+            chat=self.chat,
+            sampling=self.sampling,
+            grammar_field=self.grammar_field,
+            speculation=self.speculation,
+        )
+
+    def client_error(self, error: Exception) -> Exception:
+        """Return an error from the router with the field that the client sent."""
+        return error.renamed(self.client_field(error.field)) if isinstance(error, InvalidRequest) else error
 
     @property
     def num_choices(self) -> int:
@@ -129,6 +149,8 @@ class _Body(StrictBody):
     # The remaining fields cannot change the output, and are ignored.
     user: str | None = None
     metadata: dict[str, Any] | None = None
+    client_metadata: dict[str, Any] | None = None
+    cache_control: dict[str, Any] | None = None
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
     session_id: str | None = None
@@ -149,11 +171,6 @@ class CompletionBody(_Body):
     logprobs: int | None = None
 
 
-class _Message(StrictBody):
-    role: str
-    content: Any
-
-
 class ChatBody(_Body):
     messages: list[dict[str, Any]] = Field(min_length=1)
     max_completion_tokens: int | None = None
@@ -163,6 +180,10 @@ class ChatBody(_Body):
     tool_choice: Any = None
     parallel_tool_calls: bool | None = None
     chat_template_kwargs: dict[str, Any] | None = None
+    reasoning_effort: ReasoningEffort | None = None
+    thinking_token_budget: int | None = Field(default=None, ge=-1)  # -1 is no limit
+    reasoning_format: Literal["separate", "raw"] | None = None
+    include_reasoning: bool | None = None
 
 
 COMPLETION_FIELDS = CompletionBody.model_fields.keys() | COMPLETION_NEUTRAL
@@ -185,18 +206,23 @@ def parse_completion(body: Mapping[str, Any]) -> ParsedRequest:
 
 def parse_chat(body: Mapping[str, Any]) -> ParsedRequest:
     fields = validate(ChatBody, drop_neutral_fields(body, CHAT_NEUTRAL))
-    messages = tuple(_parse_message(message, f"messages.{index}") for index, message in enumerate(fields.messages))
+    messages = parse_messages(fields.messages)
     max_tokens = fields.max_tokens if fields.max_completion_tokens is None else fields.max_completion_tokens
     if fields.max_tokens not in (None, max_tokens):
         raise InvalidRequest("max_tokens", expected="the same value as max_completion_tokens", got=fields.max_tokens)
     if fields.top_logprobs and not fields.logprobs:
         raise InvalidRequest("top_logprobs", expected="it only with logprobs=true", got=fields.top_logprobs)
     logprobs = (fields.top_logprobs or 0) if fields.logprobs else None
-    has_history = any(isinstance(content, ToolCalls | ToolResult) for _, content in messages)
-    tools = parse_tool_use(fields.tools, fields.tool_choice, fields.parallel_tool_calls, has_history=has_history)
+    tools, tool_options = parse_tools(fields.tools, fields.tool_choice, fields.parallel_tool_calls)
+    chat = ChatOptions(
+        tools=tool_options,
+        reasoning_effort=fields.reasoning_effort,
+        thinking_token_budget=None if fields.thinking_token_budget == -1 else fields.thinking_token_budget,
+        reasoning_format="hidden" if fields.include_reasoning is False else fields.reasoning_format,
+    )
     parsed = _parse_common(fields, max_tokens, logprobs)
-    template_kwargs = _dump_template_kwargs(fields.chat_template_kwargs)
-    return replace(parsed, messages=messages, tools=tools, template_kwargs=template_kwargs)
+    template_kwargs = dump_template_kwargs(fields.chat_template_kwargs)
+    return replace(parsed, messages=messages, tools=tools, chat=chat, template_kwargs=template_kwargs)
 
 
 def _with_echo(parsed: ParsedRequest) -> ParsedRequest:
@@ -220,7 +246,9 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
     speculation = body.speculation or _Speculation()
     stop_token_ids = [] if body.stop_token_ids is None else body.stop_token_ids
     guided = {name: getattr(body, name) for name in _GUIDED_FIELDS}
+    grammar_field, grammar = parse_grammar(body.response_format, body.structured_outputs, guided)
     return ParsedRequest(
+        grammar_field=grammar_field,
         model=body.model,
         sampling=SamplingRequest(
             temperature=body.temperature,
@@ -242,7 +270,7 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
             ignore_eos=body.ignore_eos,
             verification_mode=VerificationMode[body.verification_mode.upper()] if body.verification_mode else None,
             relaxed_acceptance=body.relaxed_acceptance,
-            grammar=parse_grammar(body.response_format, body.structured_outputs, guided),
+            grammar=grammar,
         ),
         speculation=SpeculationParams(
             mode=SpeculationMode(speculation.mode or "auto"),
@@ -308,55 +336,3 @@ def _parse_bad_words(value: object) -> tuple[str, ...]:
         if not parse_text(word, "bad_words").strip() or len(word) > MAX_STOP_STRING_CHARS:
             raise InvalidRequest("bad_words", expected=f"words of 1 to {MAX_STOP_STRING_CHARS} characters", got=word)
     return tuple(value)
-
-
-def _dump_template_kwargs(value: Mapping[str, Any] | None) -> str:
-    """Serialise ``chat_template_kwargs`` as JSON. Only the chat template interprets the names."""
-    field = "chat_template_kwargs"
-    if not value:
-        return ""
-    if reserved := sorted(value.keys() & RESERVED_TEMPLATE_KWARGS):
-        raise InvalidRequest(field, expected="no names that the server sets itself", got=reserved)
-    require_shallow(value, field)
-    text = parse_text(json.dumps(value, ensure_ascii=False), field)
-    if len(text) > MAX_TEMPLATE_KWARGS_CHARS:
-        expected = f"at most {MAX_TEMPLATE_KWARGS_CHARS} characters of JSON"
-        raise InvalidRequest(field, expected=expected, got=f"{len(text)} characters")
-    return text
-
-
-def _parse_message(message: Mapping[str, Any], path: str) -> tuple[str, Content]:
-    role = message.get("role")
-    if role == "tool":
-        fields = _validate_message(message, path, "tool_call_id", "name")
-        text = _parse_content(fields.content, f"{path}.content")
-        return role, parse_tool_result(text, message.get("tool_call_id"), message.get("name"), path)
-    if role == "assistant" and message.get("tool_calls"):
-        fields = _validate_message({"content": None, **message}, path, "tool_calls")
-        text = "" if fields.content is None else _parse_content(fields.content, f"{path}.content")
-        return role, parse_tool_calls(text, message["tool_calls"], f"{path}.tool_calls")
-    fields = _validate_message(message, path)
-    return normalise_role(fields.role, f"{path}.role"), _parse_content(fields.content, f"{path}.content")
-
-
-def _validate_message(message: Mapping[str, Any], path: str, *tool_fields: str) -> _Message:
-    """Validate everything except ``tool_fields``, which the caller parses."""
-    common = {name: value for name, value in message.items() if name not in tool_fields}
-    return validate(_Message, drop_neutral_fields(common, MESSAGE_NEUTRAL, f"{path}."), f"{path}.")
-
-
-def _parse_content(value: object, field: str) -> Text:
-    if not isinstance(value, list):
-        return parse_text(value, field)
-    return tuple(_parse_content_part(part, f"{field}.{index}") for index, part in enumerate(value))
-
-
-def _parse_content_part(part: object, field: str) -> str:
-    if not isinstance(part, dict):
-        raise InvalidRequest(field, expected="a content part", got=part)
-    kind = part.get("type")
-    if kind in ("image_url", "input_audio", "file", "refusal"):
-        raise Unsupported(f"{field}.type", got=kind)
-    if kind != "text" or set(part) != {"type", "text"}:
-        raise InvalidRequest(field, expected='{"type": "text", "text": …}', got=list(part))
-    return parse_text(part["text"], f"{field}.text")

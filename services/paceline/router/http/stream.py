@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from paceline.router.backend import Backend
-from paceline.router.headers import REQUEST_ID_HEADER
 from paceline.router.http.choices import ChoiceEvent, generate_choices
+from paceline.router.http.requests import ParsedRequest
 from paceline.router.rate_limit import RateLimit
-from paceline.runtime.http.errors import Json, dump, error_response
-from paceline.types.requests import Completed, Event, Request, Started, ToolCall
+from paceline.runtime.http.errors import Json, dump
+from paceline.types.requests import Event, Request, Started
 
 log = logging.getLogger(__name__)
 
@@ -25,6 +26,8 @@ _SSE_HEADERS = {
     "cache-control": "no-cache",
     "x-accel-buffering": "no",  # nginx would otherwise buffer the stream
 }
+
+ErrorResponse = Callable[[Exception, Mapping[str, str]], Response]  # takes the headers to include
 
 
 class OutputBuilder(Protocol):
@@ -39,9 +42,6 @@ class OutputBuilder(Protocol):
 
     def add_event(self, index: int, event: Event) -> None:
         """Record an event of choice ``index``."""
-
-    def tool_calls(self, index: int) -> tuple[str, Sequence[ToolCall]]:
-        """Return the session id and the tool calls of choice ``index``."""
 
     def body(self) -> dict[str, Any]:
         """Return the body of a non-streaming response."""
@@ -63,8 +63,10 @@ class GenerationResponse:
     backend: Backend
     requests: Sequence[Request]
     builder: OutputBuilder
-    stream: bool
+    parsed: ParsedRequest
     rate_limit: RateLimit
+    error_response: ErrorResponse
+    request_id_headers: Sequence[str]
     _unaudited: bool = field(default=False, init=False)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -82,16 +84,16 @@ class GenerationResponse:
             await asyncio.gather(responding, disconnected, return_exceptions=True)
 
     def _headers(self) -> dict[str, str]:
-        return {REQUEST_ID_HEADER: self.requests[0].request_id, **self.rate_limit.headers()}
+        return dict.fromkeys(self.request_id_headers, self.requests[0].request_id) | self.rate_limit.headers()
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with aclosing(generate_choices(self.backend, self.requests)) as events:
             try:
                 first = await anext(events)
                 self._add_event(*first)
-                body = None if self.stream else await self._collect(events)
+                body = None if self.parsed.stream else await self._collect(events)
             except Exception as error:  # noqa: BLE001 - error_response reports it, and logs unexpected ones
-                await error_response(error, self._headers())(scope, receive, send)
+                await self.error_response(self.parsed.client_error(error), self._headers())(scope, receive, send)
                 return
             if body is None:
                 await self._send_stream(first, events, send)
@@ -102,10 +104,6 @@ class GenerationResponse:
         self.builder.add_event(index, event)
         if not isinstance(event, Started) and event.unaudited:
             self._unaudited = True
-        if isinstance(event, Completed):
-            session_id, calls = self.builder.tool_calls(index)
-            if calls:
-                self.backend.record_tool_calls(session_id, calls)
 
     async def _collect(self, events: AsyncIterator[ChoiceEvent]) -> dict[str, Any]:
         async for index, event in events:  # exhaust it: closing it early would count as a cancellation
@@ -135,7 +133,7 @@ class GenerationResponse:
             if not self.builder.named_events:
                 yield b"data: [DONE]"
         except Exception as error:  # noqa: BLE001 - error_chunk reports it, and logs unexpected ones
-            yield self._frame(self.builder.error_chunk(error))
+            yield self._frame(self.builder.error_chunk(self.parsed.client_error(error)))
 
     def _frame(self, chunk: Mapping[str, Any]) -> bytes:
         name = f"event: {chunk['type']}\n".encode() if self.builder.named_events else b""

@@ -7,8 +7,11 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from paceline.router.backend import Backend
-from paceline.router.http.requests import parse_chat
-from paceline.router.http.validation import StrictBody, parse_text, parse_token_ids, validate
+from paceline.router.chat.turn import ChatTurn
+from paceline.router.http.requests import ParsedRequest, parse_chat
+from paceline.router.http.validation import StrictBody, parse_token_ids, validate
+from paceline.router.resolve import texts_to_encode
+from paceline.router.validation import parse_text
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode, require_text_fits
 from paceline.text.pool import TextPool
@@ -24,6 +27,7 @@ class TokenizeBody(StrictBody):
     model: str = ""
     prompt: str | None = None
     messages: list[dict[str, Any]] | None = None
+    tools: list[Any] | None = None
     chat_template_kwargs: dict[str, Any] | None = None
     add_special_tokens: bool | None = None
     return_token_strs: Literal[False] | None = None
@@ -52,19 +56,34 @@ class TokenizerEndpoints:
         if request.messages is not None:
             if request.add_special_tokens:
                 raise Unsupported("add_special_tokens", got=True, hint="the chat template adds the special tokens")
-            chat = parse_chat({"messages": request.messages, "chat_template_kwargs": request.chat_template_kwargs})
-            texts = RequestTexts(messages=chat.messages, template_kwargs=chat.template_kwargs)
+            chat_fields = {
+                name: getattr(request, name) for name in ("model", "messages", "tools", "chat_template_kwargs")
+            }
+            tokens = await self.chat_prompt(parse_chat(chat_fields))
         else:
             text = parse_text(request.prompt, "prompt")
             require_text_fits(codec, text, context_length)
             add_special = request.add_special_tokens is not False
-            texts = RequestTexts(text) if add_special and text else RequestTexts(words=(text,))
+            tokens = await self._encode(
+                codec, RequestTexts(text) if add_special and text else RequestTexts(words=(text,))
+            )
+        return {"count": len(tokens), "max_model_len": context_length, "tokens": tokens, "token_strs": None}
+
+    async def chat_prompt(self, parsed: ParsedRequest) -> list[int]:
+        """Return the prompt that a chat request would have."""
+        codec, _ = self._codec(parsed.model)
+        try:
+            turn = ChatTurn(parsed.to_request(), self._backend.chat_format(parsed.model))
+            return await self._encode(codec, texts_to_encode(turn, codec))
+        except InvalidRequest as error:
+            raise parsed.client_error(error) from None
+
+    async def _encode(self, codec: TextCodec, texts: RequestTexts) -> list[int]:
         if self._text_pool is None:
             encoded = encode(codec, texts, _NO_TOKEN_LIMIT)
         else:
             encoded = await self._text_pool.encode(codec, texts, _NO_TOKEN_LIMIT)
-        tokens = [*encoded.prompt, *(token for word in encoded.words for token in word)]
-        return {"count": len(tokens), "max_model_len": context_length, "tokens": tokens, "token_strs": None}
+        return [*encoded.prompt, *(token for word in encoded.words for token in word)]
 
     async def detokenize(self, body: Mapping[str, Any]) -> dict[str, str]:
         """Decode token ids, including special tokens."""

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from paceline.router.validation import UNKNOWN_PARAMETER, missing
 from paceline.types.errors import InvalidRequest
-
-MAX_NESTING_DEPTH = 32  # for JSON values that are passed on uninterpreted
 
 
 class StrictBody(BaseModel):
@@ -29,22 +28,13 @@ def validate(model: type[ModelT], values: Mapping[str, Any], prefix: str = "") -
         first = error.errors(include_url=False)[0]
         field = prefix + (".".join(str(part) for part in first["loc"]) or "body")
         if first["type"] == "extra_forbidden":
-            raise InvalidRequest(field, expected="a known field", got=field) from None
+            raise InvalidRequest(field, expected="a known field", got=field, code=UNKNOWN_PARAMETER) from None
         # Reword pydantic's "Input should be a valid integer" so that it can follow "expected".
-        expected = first["msg"].removeprefix("Input should be ").replace("Field required", "a value")
-        got = "nothing" if first["type"] == "missing" else first["input"]
-        raise InvalidRequest(field, expected=expected, got=got) from None
-
-
-def parse_text(value: object, field: str) -> str:
-    """Require a string that can be encoded as UTF-8. JSON also allows lone surrogates, which cannot."""
-    if not isinstance(value, str):
-        raise InvalidRequest(field, expected="a string", got=value)
-    try:
-        value.encode("utf-8")
-    except UnicodeEncodeError:
-        raise InvalidRequest(field, expected="valid Unicode text", got="a lone surrogate") from None
-    return value
+        expected = first["msg"].removeprefix("Input should be ")
+        if first["type"] == "missing":
+            raise missing(field) from None
+        code = "invalid_type" if first["type"].endswith("_type") else ""
+        raise InvalidRequest(field, expected=expected, got=first["input"], code=code) from None
 
 
 def parse_token_ids(value: object, field: str) -> tuple[int, ...]:
@@ -54,18 +44,3 @@ def parse_token_ids(value: object, field: str) -> tuple[int, ...]:
         if type(token) is not int or not 0 <= token < 2**32:
             raise InvalidRequest(field, expected="token ids (integers from 0 to 2^32 - 1)", got=token)
     return tuple(value)
-
-
-def require_shallow(value: object, field: str) -> None:
-    level: Sequence[object] = [value]
-    for _ in range(MAX_NESTING_DEPTH):
-        level = [child for node in level for child in _children(node)]
-        if not level:
-            return
-    raise InvalidRequest(field, expected=f"at most {MAX_NESTING_DEPTH} levels of nesting", got="more")
-
-
-def _children(value: object) -> Sequence[object]:
-    if isinstance(value, dict):
-        return list(value.values())
-    return value if isinstance(value, list) else ()

@@ -52,7 +52,10 @@ def error_body(error: Exception) -> dict[str, Any]:
         log.error("internal error: %r", error, exc_info=error)
     code = next((code for kind, code in _CODES if isinstance(error, kind)), "internal_error")
     message = str(error)[:MAX_DETAILS_CHARS] if known else "internal error; the service's log has the details"
-    param = error.field if isinstance(error, errors.InvalidRequest) else None
+    param = None
+    if isinstance(error, errors.InvalidRequest):
+        param = error.field
+        code = error.code or code
     return {"error": {"message": message, "type": status_of(error).kind, "param": param, "code": code}}
 
 
@@ -60,12 +63,16 @@ def http_status(error: Exception) -> int:
     return 413 if isinstance(error, BodyTooLarge) else status_of(error).http
 
 
-def error_response(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
-    """Build an error response, with retry and authentication headers where they apply."""
-    all_headers = dict(headers or {})
+def error_headers(error: Exception) -> dict[str, str]:
+    """Return the retry and authentication headers that apply."""
+    headers = {}
     if isinstance(error, errors.PacelineError) and error.retry_after_s is not None:
-        all_headers["retry-after"] = str(math.ceil(error.retry_after_s))  # whole seconds, says RFC 9110
-        all_headers["retry-after-ms"] = str(math.ceil(error.retry_after_s * 1000))  # read by OpenAI's clients
+        headers["retry-after"] = str(math.ceil(error.retry_after_s))  # whole seconds, says RFC 9110
+        headers["retry-after-ms"] = str(math.ceil(error.retry_after_s * 1000))  # read by OpenAI's clients
     if isinstance(error, errors.Unauthenticated):
-        all_headers["www-authenticate"] = "Bearer"
-    return Json(error_body(error), status_code=http_status(error), headers=all_headers)
+        headers["www-authenticate"] = "Bearer"
+    return headers
+
+
+def error_response(error: Exception, headers: Mapping[str, str] | None = None) -> Response:
+    return Json(error_body(error), status_code=http_status(error), headers=dict(headers or {}) | error_headers(error))

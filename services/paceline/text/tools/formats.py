@@ -11,7 +11,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from paceline.text.tools.scanner import MAX_TEXT_CHARS, Delta, NotACall, Parse, Scanner, decode_json_string
+from paceline.text.tools.scanner import MAX_TEXT_CHARS, NotACall, Parse, Scanner, decode_json_string
+from paceline.types.chat import ToolDelta
 
 _MAX_DEPTH = 16  # nesting of Python literals; JSON is only scanned, not parsed
 
@@ -27,11 +28,13 @@ class Format:
         parse: Parses a whole output.
         write: Serialises calls as the model would.
         signatures: Sets of substrings. A chat template that contains all of one set uses this format.
+        markers: The delimiters that may be special tokens.
     """
 
     parse: Callable[[Scanner], Parse[None]]
     write: Callable[[Sequence[RawCall]], str]
     signatures: tuple[frozenset[str], ...] = ()
+    markers: tuple[str, ...] = ()
 
 
 class ToolCallParser:
@@ -47,13 +50,18 @@ class ToolCallParser:
         self._parser = _parse_all(FORMATS[format_name].parse, self._scanner)
         next(self._parser)
 
-    def feed(self, text: str) -> list[Delta]:
+    @property
+    def in_arguments(self) -> bool:
+        """Whether the output so far ends within the arguments of a call."""
+        return self._scanner.in_arguments
+
+    def feed(self, text: str) -> list[ToolDelta]:
         """Parse more output text and return the deltas that are now certain."""
         for char in text:
             self._parser.send(char)
         return self._scanner.drain()
 
-    def finish(self) -> list[Delta]:
+    def finish(self) -> list[ToolDelta]:
         """Signal the end of the output and return the remaining deltas."""
         try:
             self._parser.send("")
@@ -347,14 +355,21 @@ def _as_object(call: RawCall, key: str = "arguments") -> str:
 
 JSON = "json"
 FORMATS: Mapping[str, Format] = {
-    "deepseek": Format(_parse_deepseek, _write_deepseek, (frozenset({_CALLS}),)),
-    "hermes": Format(_parse_hermes, _write_hermes, (frozenset({"<tool_call>", "arguments"}),)),
+    "deepseek": Format(
+        _parse_deepseek, _write_deepseek, (frozenset({_CALLS}),), (_CALLS, _CALLS_END, _CALL, _SEPARATOR, _CALL_END)
+    ),
+    "hermes": Format(
+        _parse_hermes, _write_hermes, (frozenset({"<tool_call>", "arguments"}),), ("<tool_call>", "</tool_call>")
+    ),
     "llama": Format(
         _parse_llama,
         _write_llama,
         (frozenset({"<|python_tag|>"}), frozenset({"Environment: ipython", '"parameters": '})),
+        ("<|python_tag|>",),
     ),
-    "mistral": Format(_parse_mistral, _write_mistral, (frozenset({"[TOOL_CALLS]"}),)),
+    "mistral": Format(
+        _parse_mistral, _write_mistral, (frozenset({"[TOOL_CALLS]"}),), ("[TOOL_CALLS]", "[CALL_ID]", "[ARGS]")
+    ),
     JSON: Format(_parse_json, _write_json),
 }
 _UNSUPPORTED_MARKERS = ("<function=", "<arg_key>")  # markers of unsupported formats that resemble Hermes

@@ -118,7 +118,7 @@ class ToolPrompt:
         first, *rest = messages
         if first["role"] != "system" and self._renders_system:
             return [{"role": "system", "content": section}, *messages]
-        order = (_text(first), section) if first["role"] == "system" else (section, _text(first))
+        order = (message_text(first), section) if first["role"] == "system" else (section, message_text(first))
         return [{**first, "content": "\n\n".join(filter(None, order))}, *rest]
 
 
@@ -172,7 +172,7 @@ def _as_plain_text(messages: Sequence[Message], tool_format: str) -> Sequence[Me
         elif result or (after_result and message["role"] == "user"):
             returned = f"{message['name'] or 'The function'} returned:\n" if result else ""
             before = f"{converted.pop()['content']}\n\n" if after_result else ""
-            converted.append({"role": "user", "content": before + returned + _text(message)})
+            converted.append({"role": "user", "content": before + returned + message_text(message)})
         else:
             converted.append(message)
         after_result = result or (after_result and message["role"] == "user")
@@ -181,9 +181,10 @@ def _as_plain_text(messages: Sequence[Message], tool_format: str) -> Sequence[Me
 
 def _call_as_plain_text(message: Message, tool_format: str) -> Message:
     calls = FORMATS[tool_format].write([_raw_call(call) for call in message["tool_calls"]])
-    return {"role": "assistant", "content": "\n".join(filter(None, (_text(message), calls)))}
+    others = {name: value for name, value in message.items() if name != "tool_calls"}
+    return {**others, "content": "\n".join(filter(None, (message_text(message), calls)))}
 
 
-def _text(message: Message) -> str:
+def message_text(message: Message) -> str:
     content = message.get("content") or ""
     return content if isinstance(content, str) else "\n".join(part["text"] for part in content)

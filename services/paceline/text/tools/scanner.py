@@ -12,38 +12,17 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Generator
-from dataclasses import dataclass
 from typing import TypeVar
+
+from paceline.types.chat import ParsedArguments, ParsedCall, ParsedText, ToolDelta
 
 MAX_NAME_CHARS = 64
 NAME = re.compile(rf"[A-Za-z0-9_.-]{{1,{MAX_NAME_CHARS}}}")
 MAX_TEXT_CHARS = 2**14  # limit on a value that must be buffered whole
 _MAX_SPACE = 64  # whitespace characters held back before a possible call
 _SPACE = " \t\r\n"
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
-
-@dataclass(frozen=True, slots=True)
-class ParsedText:
-    text: str
-
-
-@dataclass(frozen=True, slots=True)
-class ParsedCall:
-    """The start of the output's ``index``-th tool call."""
-
-    index: int
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class ParsedArguments:
-    """A delta of a call's arguments, which may not be valid JSON."""
-
-    index: int
-    text: str
-
-
-Delta = ParsedText | ParsedCall | ParsedArguments
 
 T = TypeVar("T")
 Parse = Generator[None, str, T]
@@ -62,7 +41,8 @@ class Scanner:
         self._next: str | None = None  # peeked but not consumed
         self._pending = ""  # consumed; becomes text unless it belongs to a call
         self._num_calls = 0
-        self._deltas: list[Delta] = []
+        self.in_arguments = False  # the latest call's arguments have begun and not ended
+        self._deltas: list[ToolDelta] = []
         self._current_call: int | None = None  # the call that the pieces belong to, or None for text
         self._pieces: list[str] = []
 
@@ -177,6 +157,7 @@ class Scanner:
             self.start_call(name, "{}" if raw == "null" else _object_in(raw))
             return
         self.start_call(name)
+        self.in_arguments = True
         extent = _JsonExtent()
         while not extent.complete:  # hot loop, so ``take`` is inlined
             char = (yield) if self._next is None else self._next
@@ -186,10 +167,11 @@ class Scanner:
             extent.advance(char)
             # Models emit raw newlines inside strings, which JSON requires to be escaped.
             self._pieces.append(json.dumps(char)[1:-1] if char < " " and extent.in_string else char)
+        self.in_arguments = False
 
-    def drain(self) -> list[Delta]:
+    def drain(self) -> list[ToolDelta]:
         text = "".join(self._pieces)
-        latest: list[Delta] = (
+        latest: list[ToolDelta] = (
             [ParsedText(text) if self._current_call is None else ParsedArguments(self._current_call, text)]
             if text
             else []
@@ -241,7 +223,7 @@ def decode_json_string(raw: str) -> str:
         text = json.loads(raw)
     except (ValueError, RecursionError):
         raise NotACall from None
-    if not isinstance(text, str):
+    if not isinstance(text, str) or _SURROGATE.search(text):  # an escape can produce one, which UTF-8 cannot encode
         raise NotACall
     return text
 

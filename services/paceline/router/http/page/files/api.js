@@ -66,7 +66,9 @@ export async function fetchStatus(signal) {
  * @returns {AsyncGenerator<Chunk, void>}
  */
 export async function* streamChat(request, signal) {
-  const body = JSON.stringify({ ...request, stream: true, stream_options: { include_provenance: true } });
+  // The page shows every token, so reasoning stays in the text.
+  const options = { stream: true, stream_options: { include_provenance: true }, reasoning_format: "raw" };
+  const body = JSON.stringify({ ...request, ...options });
   const headers = { "content-type": "application/json" };
   const response = await fetchApi("v1/chat/completions", { method: "POST", body, headers, signal });
   for await (const data of readEvents(response)) {

@@ -1,0 +1,171 @@
+"""Parses chat messages, in the form of OpenAI's chat completions.
+
+Clients send back the assistant and tool messages that their SDK or framework built, with whatever bookkeeping it added.
+In these, any field is ignored unless it is known to carry content or an instruction.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from paceline.router.chat.tools import parse_name
+from paceline.router.validation import (
+    MAX_ITEMS,
+    UNKNOWN_PARAMETER,
+    check_count,
+    missing,
+    normalise_role,
+    parse_text,
+    require_shallow,
+)
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.requests import Content, MessageBody, Text, ToolCall, ToolResult
+
+MAX_CALL_ID_CHARS = 128
+# These would change the output, so they are accepted only if they are empty.
+_UNSUPPORTED_FIELDS = frozenset({
+    "attachments", "audio", "documents", "files", "function_call", "images", "partial", "prefix", "tools", "videos",
+})  # fmt: skip
+_IGNORED_FIELDS = frozenset({
+    "additional_kwargs", "annotations", "cache_control", "id", "metadata", "provider_specific_fields", "status",
+    "timestamp", "type",
+})  # fmt: skip
+_KNOWN_FIELDS = {"role", "content", "name", "tool_calls", "tool_call_id"} | _UNSUPPORTED_FIELDS | _IGNORED_FIELDS
+_RETURNED_ROLES = ("assistant", "tool")
+_REASONING_FIELDS = ("reasoning_content", "reasoning", "thinking", "thinking_blocks", "reasoning_details")
+# Not sets, because the value looked up may be unhashable.
+_TEXT_PARTS = ("text", "input_text", "output_text")
+_REASONING_PARTS = ("thinking", "redacted_thinking", "reasoning", "reasoning_text")
+
+Messages = tuple[tuple[str, Content], ...]
+
+
+def parse_messages(messages: Sequence[Mapping[str, Any]], field: str = "messages") -> Messages:
+    return tuple(_parse_message(message, f"{field}.{index}") for index, message in enumerate(messages))
+
+
+def drop_unknown_message_fields(messages: object) -> list[str]:
+    """Remove the fields that ``parse_messages`` would reject as unknown, and return their names."""
+    dropped: list[str] = []
+    for message in messages if isinstance(messages, list) else ():
+        if isinstance(message, dict) and message.get("role") not in _RETURNED_ROLES:
+            for name in message.keys() - _KNOWN_FIELDS:
+                del message[name]
+                dropped.append(f"messages.{name}")
+    return dropped
+
+
+def _parse_message(message: Mapping[str, Any], path: str) -> tuple[str, Content]:
+    check_count(path, len(message))
+    if "role" not in message:
+        raise missing(f"{path}.role")
+    role = normalise_role(message["role"], f"{path}.role")
+    _check_fields(message, role, path)
+    name = parse_text(message.get("name") or "", f"{path}.name")
+    if role == "assistant":
+        body = _parse_assistant(message, name, path)
+        return role, body if body.calls or body.reasoning or name else body.text
+    if "content" not in message:
+        raise missing(f"{path}.content")
+    returned_nothing = role == "tool" and message["content"] is None
+    text = "" if returned_nothing else _parse_content(message["content"], f"{path}.content")
+    if role == "tool":
+        return role, ToolResult(text, _parse_call_id(message.get("tool_call_id"), f"{path}.tool_call_id"), name)
+    return role, MessageBody(text, name=name) if name else text
+
+
+def _check_fields(message: Mapping[str, Any], role: str, path: str) -> None:
+    for name, value in message.items():
+        misplaced = (name == "tool_calls" and role != "assistant") or (name == "tool_call_id" and role != "tool")
+        if value and (misplaced or name in _UNSUPPORTED_FIELDS):
+            raise Unsupported(f"{path}.{name}", got=value, hint="remove the field")
+        if value and name not in _KNOWN_FIELDS and role not in _RETURNED_ROLES:
+            raise InvalidRequest(f"{path}.{name}", expected="a known field", got=name, code=UNKNOWN_PARAMETER)
+
+
+def _parse_assistant(message: Mapping[str, Any], name: str, path: str) -> MessageBody:
+    content = message.get("content")
+    text = (message.get("refusal") or "") if content is None else content
+    sources = [(f"{path}.{key}", message.get(key)) for key in _REASONING_FIELDS] + [
+        (f"{path}.content", _reasoning_parts(content))
+    ]
+    reasoning = next(filter(None, (_parse_reasoning(value, field) for field, value in sources)), "")
+    calls = _parse_calls(message.get("tool_calls") or [], f"{path}.tool_calls")
+    return MessageBody(_parse_content(text, f"{path}.content", from_assistant=True), calls, reasoning, name)
+
+
+def _reasoning_parts(content: object) -> list[Any]:
+    return list(filter(_is_reasoning_part, content)) if isinstance(content, list) else []
+
+
+def _is_reasoning_part(part: object) -> bool:
+    return isinstance(part, dict) and part.get("type") in _REASONING_PARTS
+
+
+def _parse_reasoning(value: object, field: str) -> str:
+    """Accept text, or a list of blocks in which providers wrap it. Encrypted blocks and summaries have none."""
+    if not isinstance(value, list):
+        return parse_text(value, field) if isinstance(value, str) else ""
+    check_count(field, len(value))
+    blocks = (block for block in value if isinstance(block, dict))
+    texts = (block.get("thinking") or block.get("reasoning") or block.get("text") for block in blocks)
+    return parse_text("".join(text for text in texts if isinstance(text, str)), field)
+
+
+def _parse_content(value: object, field: str, *, from_assistant: bool = False) -> Text:
+    if not isinstance(value, list):
+        return parse_text(value, field)
+    check_count(field, len(value))
+    return tuple(
+        _parse_part(part, f"{field}.{index}")
+        for index, part in enumerate(value)
+        if not (from_assistant and _is_reasoning_part(part))
+    )
+
+
+def _parse_part(part: object, field: str) -> str:
+    """Return a part's text. Its other fields, such as ``cache_control`` and ``annotations``, are ignored."""
+    if isinstance(part, str):  # LangChain allows these among parts
+        return parse_text(part, field)
+    if not isinstance(part, dict):
+        raise InvalidRequest(field, expected="a content part", got=part)
+    kind = part.get("type")
+    key = "refusal" if kind == "refusal" else "text"
+    if isinstance(kind, str) and kind not in (*_TEXT_PARTS, "refusal"):
+        raise Unsupported(f"{field}.type", got=kind, hint="only text content is supported")
+    if not isinstance(kind, str) or key not in part:
+        raise InvalidRequest(field, expected='{"type": "text", "text": …}', got=list(part))
+    return parse_text(part[key], f"{field}.{key}")
+
+
+def _parse_calls(calls: object, field: str) -> tuple[ToolCall, ...]:
+    if not isinstance(calls, list):
+        raise InvalidRequest(field, expected="a list of tool calls", got=calls)
+    check_count(field, len(calls), MAX_ITEMS["tool_calls"])
+    return tuple(_parse_call(call, f"{field}.{index}") for index, call in enumerate(calls))
+
+
+def _parse_call(call: object, path: str) -> ToolCall:
+    if isinstance(call, dict) and call.get("type") not in (None, "function"):
+        raise Unsupported(f"{path}.type", got=call["type"])
+    function = call.get("function") if isinstance(call, dict) else None
+    if not isinstance(call, dict) or not isinstance(function, dict):
+        expected = '{"id": …, "type": "function", "function": {"name": …, "arguments": …}}'
+        raise InvalidRequest(path, expected=expected, got=call)
+    arguments = function.get("arguments")
+    if isinstance(arguments, dict):  # as in transformers' and Anthropic's formats
+        require_shallow(arguments, f"{path}.function.arguments")
+        arguments = json.dumps(arguments, ensure_ascii=False)
+    return ToolCall(
+        _parse_call_id(call.get("id"), f"{path}.id"),
+        parse_name(function.get("name"), f"{path}.function.name"),
+        parse_text("" if arguments is None else arguments, f"{path}.function.arguments"),
+    )
+
+
+def _parse_call_id(value: object, field: str) -> str:
+    if not isinstance(value, str) or not 0 < len(value) <= MAX_CALL_ID_CHARS:
+        raise InvalidRequest(field, expected=f"a tool call id of 1 to {MAX_CALL_ID_CHARS} characters", got=value)
+    return parse_text(value, field)

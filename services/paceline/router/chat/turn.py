@@ -1,0 +1,167 @@
+"""Adapts one chat request to its model, and parses the output. Every frontend's chats go through it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+from paceline.rounds.session import SessionSpec
+from paceline.router.chat.tool_plan import plan_tools
+from paceline.text.chat_format import ChatFormat
+from paceline.text.chat_output import ChatOutputParser, OutputSpec
+from paceline.text.output_processor import TokenReader
+from paceline.text.reasoning import Block, ReasoningMarkers
+from paceline.types.chat import ChatOptions, ParsedText, ReasoningEffort, ReasoningFormat
+from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.params import GrammarKind, SamplingParams
+from paceline.types.requests import Committed, Completed, Event, MessageBody, Request, Toolbox, ToolResult
+
+EFFORT_BUDGETS: Mapping[ReasoningEffort | None, int] = {"minimal": 512, "low": 2048, "medium": 8192}
+"""Reasoning tokens by effort, for templates that have no such setting. Higher efforts are unlimited."""
+THINKING_SWITCHES = ("enable_thinking", "thinking")  # template variables; each family reads one
+_PROMPT_TAIL_TOKENS = 32  # enough for a marker and the whitespace after it, at one byte per token
+_REPLAY_BATCH_TOKENS = 1024  # parsed before yielding to the event loop
+_NO_TOOLS = "[]"
+
+MakeReader = Callable[[Sequence[int]], TokenReader]  # takes the preceding tokens
+
+
+class ChatTurn:
+    """The handling of one request's tools and reasoning.
+
+    Use ``request`` and ``close_reasoning`` to build the prompt, then call ``start``, and pass each event to ``parse``.
+    The output of a request without ``ChatOptions`` is left alone.
+
+    Raises:
+        InvalidRequest: The model cannot follow the tool or reasoning options.
+    """
+
+    def __init__(self, request: Request, chat_format: ChatFormat, default_format: ReasoningFormat = "separate") -> None:
+        options = request.chat or ChatOptions()
+        markers = chat_format.reasoning if request.chat else None
+        self._budget, self._budget_field = _thinking_budget(options, chat_format)
+        self.close_reasoning = markers if self._budget == 0 else None
+        reasoning_format = options.reasoning_format or default_format
+        if not _reasons_before_grammar(request, markers, reasoning_format):
+            markers = None
+        self._spec = OutputSpec(markers, reasoning_format, stop=request.sampling.stop)
+        self.request = replace(request, template_kwargs=_template_kwargs(request, self._budget))
+        self._grammar_field = request.grammar_field or _default_grammar_field(request) or self._budget_field
+        if request.tools is not None or _has_tool_history(request):
+            self._plan_tools(request.tools.functions if request.tools else _NO_TOOLS, options, chat_format)
+        self._parser: ChatOutputParser | None = None
+
+    def _plan_tools(self, functions: str, options: ChatOptions, chat_format: ChatFormat) -> None:
+        sampling = self.request.sampling
+        plan = plan_tools(functions, options.tools, chat_format, sampling.grammar)
+        if plan.grammar is not None and (options.tools.required or sampling.grammar is None):
+            self._grammar_field = "tools"
+        tools = Toolbox(functions, plan.prompt_format)
+        self.request = replace(self.request, tools=tools, sampling=replace(sampling, grammar=plan.grammar))
+        self._spec = replace(
+            self._spec, tool_names=plan.names, tool_format=plan.output_format, max_calls=plan.max_calls
+        )
+
+    async def start(self, session: SessionSpec, make_reader: MakeReader, eos: Sequence[int]) -> SamplingParams:
+        """Prepare to parse a session's new output. Return its options, with room for reasoning in the grammar."""
+        prompt, committed, sampling = session.prompt, session.committed, session.sampling
+        markers = self._spec.reasoning
+        if markers is None and not self._spec.tool_names:
+            return sampling
+        block = Block.CLOSED
+        if markers is not None:
+            block = markers.block_after("".join(map(make_reader(()).feed, prompt[-_PROMPT_TAIL_TOKENS:])))
+        parser = ChatOutputParser(
+            self._spec, make_reader(prompt), opened=block is Block.OPEN, session_id=session.session_id
+        )
+        stop_tokens = sampling.ends(eos)
+        for index in range(0, len(committed), _REPLAY_BATCH_TOKENS):  # the client already has these deltas
+            parser.feed(
+                [token for token in committed[index : index + _REPLAY_BATCH_TOKENS] if token not in stop_tokens]
+            )
+            await asyncio.sleep(0)
+        self._parser = parser
+        budget = self._budget if self._budget is not None and self._budget < sampling.max_tokens else None
+        if markers is None or block is Block.CLOSED or (sampling.grammar is None and budget is None):
+            return sampling
+        if budget is not None and markers.token_ids is None:
+            hint = f"a budget needs {markers.start} and {markers.end} to be single tokens, which this model's are not"
+            raise Unsupported(self._budget_field, got=f"a budget of {budget} tokens", hint=hint)
+        grammar = markers.grammar(sampling.grammar, opened=block is Block.OPEN, budget=budget, eos=eos)
+        return replace(sampling, grammar=grammar)
+
+    def name_field(self, error: InvalidRequest) -> InvalidRequest:
+        """Report an error in the grammar under the client's field, since the router may have generated the grammar."""
+        return error.renamed(self._grammar_field) if error.field.startswith("grammar.") else error
+
+    def parse(self, event: Event) -> Event:
+        """Return the event with its parsed output."""
+        parser = self._parser
+        if parser is None:
+            return event
+        if isinstance(event, Committed):
+            verdict, finish = event.verdict, event.verdict.finish
+            has_stop_token = finish is not None and finish.stop_token_id is not None
+            deltas = parser.feed(verdict.tokens[:-1] if has_stop_token else verdict.tokens)
+            deltas += parser.finish() if finish is not None else ()
+            if self._spec.reasoning_format == "raw" and not self._spec.tool_names:
+                deltas = [ParsedText(verdict.text)] if verdict.text else []  # omits markers that are special tokens
+            return replace(event, parsed=tuple(deltas))
+        if isinstance(event, Completed):
+            parser.finish()  # a resumed output may have ended before this stream began
+            return replace(
+                event,
+                reasoning_tokens=parser.num_reasoning_tokens,
+                calls=parser.complete_calls,
+                call_truncated=parser.call_truncated,
+            )
+        return event
+
+
+def _thinking_budget(options: ChatOptions, chat_format: ChatFormat) -> tuple[int | None, str]:
+    """Return the limit on reasoning tokens, if any, and the field that set it."""
+    effort, budget, field = options.reasoning_effort, options.thinking_token_budget, "thinking_token_budget"
+    if chat_format.reasoning is None:
+        hint = "this model does not reason; if it does, set router.reasoning_parser"
+        if budget:
+            raise Unsupported(field, got=budget, hint=hint)
+        if effort not in (None, "none") and not chat_format.template_reads_effort:
+            raise Unsupported("reasoning_effort", got=effort, hint=hint)
+    if effort == "none":
+        return 0, "reasoning_effort"
+    if budget is not None or chat_format.template_reads_effort:
+        return budget, field
+    return EFFORT_BUDGETS.get(effort), "reasoning_effort"
+
+
+def _template_kwargs(request: Request, budget: int | None) -> str:
+    """Add the template variables that the reasoning options imply. The client's own take precedence."""
+    effort = request.chat.reasoning_effort if request.chat else None
+    if effort is None and budget is None:
+        return request.template_kwargs
+    implied: dict[str, object] = dict.fromkeys(THINKING_SWITCHES, budget != 0)
+    if effort not in (None, "none"):
+        implied["reasoning_effort"] = effort
+    return json.dumps(implied | json.loads(request.template_kwargs or "{}"), ensure_ascii=False)
+
+
+def _reasons_before_grammar(request: Request, markers: ReasoningMarkers | None, form: ReasoningFormat) -> bool:
+    """Return False if the client's grammar must apply from the first token.
+
+    It must if the client reads the raw text, or if the grammar describes the reasoning itself.
+    """
+    grammar = request.sampling.grammar
+    if grammar is None or markers is None:
+        return True
+    return form != "raw" and (grammar.kind is GrammarKind.JSON_SCHEMA or markers.end not in grammar.source)
+
+
+def _default_grammar_field(request: Request) -> str:
+    return "" if request.sampling.grammar is None else f"grammar.{request.sampling.grammar.kind.value}"
+
+
+def _has_tool_history(request: Request) -> bool:
+    contents = (content for _, content in request.messages or ())
+    return any(isinstance(body, ToolResult) or (isinstance(body, MessageBody) and body.calls) for body in contents)

@@ -1,0 +1,159 @@
+"""Builds the messages, stream events and errors of Anthropic's Messages API."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from starlette.responses import Response
+
+from paceline.router.headers import REQUEST_ID_HEADER
+from paceline.runtime.http.errors import Json, dump, error_body, error_headers, http_status
+from paceline.runtime.strict_json import parse_json
+from paceline.types.chat import ParsedReasoning, ParsedText
+from paceline.types.errors import InvalidRequest
+from paceline.types.messages import FinishReason
+from paceline.types.requests import Committed, Completed, Event, Started, ToolCall
+
+_ERROR_TYPES = {
+    400: "invalid_request_error",
+    401: "authentication_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    429: "rate_limit_error",
+    503: "overloaded_error",
+    504: "timeout_error",
+}
+
+
+def anthropic_error_body(error: Exception) -> dict[str, Any]:
+    kind = _ERROR_TYPES.get(http_status(error), "api_error")
+    return {"type": "error", "error": {"type": kind, "message": error_body(error)["error"]["message"]}}
+
+
+def anthropic_error_response(error: Exception, headers: Mapping[str, str]) -> Response:
+    body = anthropic_error_body(error) | {"request_id": headers.get(REQUEST_ID_HEADER)}
+    return Json(body, status_code=http_status(error), headers=error_headers(error) | dict(headers))
+
+
+class MessageBuilder:
+    """The ``OutputBuilder`` for ``/v1/messages``.
+
+    A ``tool_use`` block cannot be marked incomplete, so calls are sent whole at the end, and a truncated one never.
+    """
+
+    named_events = True
+
+    def __init__(self) -> None:
+        self.finished = False
+        self._message: dict[str, Any] = {}
+        self._blocks: list[dict[str, Any]] = []  # the closed ones
+        self._open_kind = ""  # "text" or "thinking" while such a block is open
+        self._fragments: list[str] = []  # of the open block
+        self._events: list[dict[str, Any]] = []  # produced by the latest router event
+
+    def add_event(self, index: int, event: Event) -> None:
+        self._events = []
+        if isinstance(event, Committed):
+            self._add_round(event)
+        elif isinstance(event, Completed):
+            self._finish(event)
+        elif not self._message:  # Started is repeated when a request moves to another numerics class
+            self._start(event)
+
+    def body(self) -> dict[str, Any]:
+        return self._message
+
+    def chunks(self, index: int, event: Event) -> Sequence[Mapping[str, Any]]:
+        return self._events
+
+    def error_chunk(self, error: Exception) -> dict[str, Any]:
+        return anthropic_error_body(error)
+
+    def _start(self, started: Started) -> None:
+        self._message = {
+            "id": f"msg_{started.request_id}",
+            "type": "message",
+            "role": "assistant",
+            "model": started.model,
+            "content": [],
+            "stop_reason": None,
+            "stop_sequence": None,
+            "usage": {"input_tokens": len(started.prompt_tokens), "output_tokens": 0},
+        }
+        self._emit("message_start", message=self._message)
+
+    def _add_round(self, event: Committed) -> None:
+        for delta in event.deltas:
+            if isinstance(delta, ParsedText | ParsedReasoning):
+                self._add_text("text" if isinstance(delta, ParsedText) else "thinking", delta.text)
+        if not self._events:
+            self._emit("ping")  # a long call must not look like an idle connection
+
+    def _add_text(self, kind: str, text: str) -> None:
+        if kind != self._open_kind:
+            self._close_block()
+            self._open_kind = kind
+            signature = {"signature": ""} if kind == "thinking" else {}
+            self._emit_for_block("start", content_block={"type": kind, kind: "", **signature})
+        self._fragments.append(text)
+        self._emit_for_block("delta", delta={"type": f"{kind}_delta", kind: text})
+
+    def _close_block(self) -> None:
+        if not (kind := self._open_kind):
+            return
+        block = {"type": kind, kind: "".join(self._fragments)}
+        if kind == "thinking":  # clients send back only signed blocks; the signature is never checked
+            block["signature"] = hashlib.sha256(block[kind].encode()).hexdigest()
+            self._emit_for_block("delta", delta={"type": "signature_delta", "signature": block["signature"]})
+        self._emit_for_block("stop")
+        self._blocks.append(block)
+        self._open_kind = ""
+        self._fragments = []
+
+    def _add_call(self, call: ToolCall) -> None:
+        try:
+            arguments = parse_json(call.arguments.encode(), "arguments")
+            dump(arguments)  # 1e999 parses, but cannot be sent
+        except (InvalidRequest, ValueError):  # ``input`` must be an object, so malformed arguments can only be text
+            self._add_text("text", f"{call.name}({call.arguments})")
+            return
+        self._close_block()
+        block = {"type": "tool_use", "id": call.call_id, "name": call.name}
+        self._emit_for_block("start", content_block=block | {"input": {}})
+        self._emit_for_block("delta", delta={"type": "input_json_delta", "partial_json": call.arguments})
+        self._emit_for_block("stop")
+        self._blocks.append(block | {"input": arguments})
+
+    def _finish(self, completed: Completed) -> None:
+        for call in completed.calls:
+            self._add_call(call)
+        self._close_block()
+        reason = self._stop_reason(completed)
+        stop = {
+            "stop_reason": reason,
+            "stop_sequence": completed.finish.stop_string if reason == "stop_sequence" else None,
+        }
+        usage = {
+            "input_tokens": completed.prompt_tokens,
+            "output_tokens": completed.completion_tokens,
+            "output_tokens_details": {"thinking_tokens": completed.reasoning_tokens},
+        }
+        self._message = self._message | stop | {"content": self._blocks, "usage": usage}
+        self._emit("message_delta", delta=stop, usage=usage)
+        self._emit("message_stop")
+        self.finished = True
+
+    def _stop_reason(self, completed: Completed) -> str:
+        if completed.finish.reason is FinishReason.LENGTH:
+            return "max_tokens"
+        if any(block["type"] == "tool_use" for block in self._blocks) and not completed.call_truncated:
+            return "tool_use"
+        return "end_turn" if completed.finish.stop_string is None else "stop_sequence"
+
+    def _emit_for_block(self, step: str, **data: Any) -> None:
+        self._emit(f"content_block_{step}", index=len(self._blocks), **data)
+
+    def _emit(self, kind: str, **data: Any) -> None:
+        self._events.append({"type": kind, **data})

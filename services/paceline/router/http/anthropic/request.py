@@ -1,0 +1,186 @@
+"""Parses the requests of ``/v1/messages`` and ``/v1/messages/count_tokens``."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from pydantic import Field
+
+from paceline.router.chat.turn import THINKING_SWITCHES
+from paceline.router.http.fields import NeutralValues, drop_neutral_fields
+from paceline.router.http.requests import ParsedRequest
+from paceline.router.http.translation import Translation
+from paceline.router.http.validation import StrictBody, validate
+from paceline.router.validation import check_count, missing, parse_text, require_shallow
+from paceline.types.errors import InvalidRequest, Unsupported
+
+NEUTRAL: NeutralValues = {
+    "container": (None,),
+    "context_management": (None, {}, {"edits": []}, {"edits": [{"type": "clear_thinking_20251015", "keep": "all"}]}),
+    "mcp_servers": (None, []),
+}
+CHAT_PASSTHROUGH = frozenset({
+    "model", "max_tokens", "temperature", "top_p", "top_k", "stream", "metadata", "cache_control",
+    # Extensions.
+    "seed", "min_p", "speculation", "chat_template_kwargs", "request_id",
+})  # fmt: skip
+"""Fields that have the same name and meaning as in chat completions."""
+_RENAMED = {
+    "stop": "stop_sequences",
+    "function.parameters": "input_schema",
+    "tool_choice.function.name": "tool_choice.name",
+    "response_format": "output_config.format",
+    "reasoning_effort": "output_config.effort",
+    "thinking_token_budget": "thinking.budget_tokens",
+}
+_TOOL_CHOICES = {"auto": "auto", "any": "required", "none": "none"}
+_DEFAULT_EFFORT = "high"
+
+
+class _Thinking(StrictBody):
+    type: Literal["enabled", "adaptive", "disabled"]
+    budget_tokens: int | None = Field(default=None, ge=1)
+    display: Literal["summarized", "omitted"] | None = None
+
+
+class _ToolChoice(StrictBody):
+    type: Literal["auto", "any", "tool", "none"]
+    name: str | None = None
+    disable_parallel_tool_use: bool | None = None
+
+
+class _Format(StrictBody):
+    type: Literal["json_schema"]
+    schema_: dict[str, Any] = Field(alias="schema")
+
+
+class _OutputConfig(StrictBody):
+    effort: Literal["low", "medium", "high", "xhigh", "max"] | None = None
+    format: _Format | None = None
+
+
+class AnthropicBody(StrictBody):
+    """A request of Anthropic's Messages API."""
+
+    messages: list[dict[str, Any]] = Field(min_length=1)
+    system: Any = None
+    stop_sequences: list[Any] | None = None
+    tools: list[dict[str, Any]] | None = None
+    tool_choice: _ToolChoice | None = None
+    thinking: _Thinking | None = None
+    output_config: _OutputConfig | None = None
+    output_format: _Format | None = None  # the older name of output_config.format
+    # The remaining fields cannot change the output, and are ignored.
+    service_tier: str | None = None
+    speed: str | None = None
+    inference_geo: str | None = None
+    diagnostics: dict[str, Any] | None = None
+
+
+FIELDS = AnthropicBody.model_fields.keys() | NEUTRAL.keys() | CHAT_PASSTHROUGH
+
+
+def parse_message_request(body: Mapping[str, Any]) -> ParsedRequest:
+    if body.get("max_tokens") is None:
+        raise missing("max_tokens")
+    return parse_count_request(body)
+
+
+def parse_count_request(body: Mapping[str, Any]) -> ParsedRequest:
+    """Parse the body as a chat completion request. Errors name the fields that the client sent."""
+    rest = drop_neutral_fields(body, NEUTRAL)
+    parsed = validate(AnthropicBody, {name: value for name, value in rest.items() if name not in CHAT_PASSTHROUGH})
+    chat = {name: value for name, value in rest.items() if name in CHAT_PASSTHROUGH}
+    chat |= {"stop": parsed.stop_sequences, "reasoning_format": "separate"}
+    chat["tools"] = [_to_chat_tool(tool, f"tools.{index}") for index, tool in enumerate(parsed.tools or ())]
+    if (choice := parsed.tool_choice) is not None:
+        chat["tool_choice"] = _TOOL_CHOICES.get(choice.type) or {"type": "function", "function": {"name": choice.name}}
+        chat["parallel_tool_calls"] = not choice.disable_parallel_tool_use
+    config = parsed.output_config or _OutputConfig()
+    if (output_format := config.format or parsed.output_format) is not None:
+        chat["response_format"] = {"type": "json_schema", "json_schema": {"schema": output_format.schema_}}
+    chat["reasoning_effort"] = None if config.effort == _DEFAULT_EFFORT else config.effort
+    if parsed.thinking is not None:
+        chat |= _thinking_fields(parsed.thinking, chat.get("chat_template_kwargs") or {})
+    return _translate_messages(parsed).parse(chat)
+
+
+def _thinking_fields(thinking: _Thinking, template_kwargs: object) -> dict[str, Any]:
+    if thinking.type == "disabled":
+        return {"reasoning_effort": "none"}
+    if thinking.type == "enabled" and thinking.budget_tokens is None:
+        raise missing("thinking.budget_tokens")
+    fields: dict[str, Any] = {"thinking_token_budget": thinking.budget_tokens}
+    if isinstance(template_kwargs, dict):  # anything else is reported later
+        fields["chat_template_kwargs"] = dict.fromkeys(THINKING_SWITCHES, True) | template_kwargs
+    return fields | {"include_reasoning": thinking.display != "omitted"}
+
+
+def _to_chat_tool(tool: Mapping[str, Any], field: str) -> dict[str, Any]:
+    if tool.get("type") not in (None, "custom"):
+        raise Unsupported(f"{field}.type", got=tool["type"], hint="only tools with an input_schema are supported")
+    function = {name: value for name, value in tool.items() if name not in ("type", "input_schema", "input_examples")}
+    if examples := tool.get("input_examples"):  # chat templates have no place for them
+        require_shallow(examples, f"{field}.input_examples")
+        description = parse_text(tool.get("description") or "", f"{field}.description")
+        function["description"] = f"{description}\nExample inputs: {json.dumps(examples, ensure_ascii=False)}".lstrip()
+    return {"type": "function", "function": function | {"parameters": tool.get("input_schema")}}
+
+
+def _translate_messages(body: AnthropicBody) -> Translation:
+    translation = Translation(_RENAMED)
+    if body.system:
+        translation.add_message("system", role="system", content=_text_parts(body.system, "system"))
+    for index, message in enumerate(body.messages):
+        path, role = f"messages.{index}", message.get("role")
+        if role not in ("user", "assistant", "system"):
+            raise InvalidRequest(f"{path}.role", expected="user or assistant", got=role)
+        for field, block in _blocks(message.get("content"), f"{path}.content"):
+            _add_block(translation, role, block, field)
+    if body.messages[-1]["role"] == "assistant":
+        hint = "prefilling the response is not supported; end with a user message"
+        raise Unsupported(f"messages.{len(body.messages) - 1}.role", got="assistant", hint=hint)
+    return translation
+
+
+def _blocks(content: object, field: str) -> list[tuple[str, Mapping[str, Any]]]:
+    """Return each content block after its path."""
+    if isinstance(content, str):
+        return [(field, {"type": "text", "text": content})]
+    if not isinstance(content, list) or not all(isinstance(block, dict) for block in content):
+        raise InvalidRequest(field, expected="a string or a list of content blocks", got=content)
+    check_count(field, len(content))
+    return [(f"{field}.{index}", block) for index, block in enumerate(content)]
+
+
+def _text_parts(content: object, field: str) -> list[str]:
+    return [_text(block, path) for path, block in _blocks(content, field)]
+
+
+def _text(block: Mapping[str, Any], field: str) -> str:
+    if block.get("type") != "text":
+        raise Unsupported(
+            f"{field}.type", got=block.get("type"), hint="only text, thinking and tool blocks are supported"
+        )
+    return parse_text(block.get("text"), f"{field}.text")
+
+
+def _add_block(translation: Translation, role: str, block: Mapping[str, Any], field: str) -> None:
+    """Add a block to the conversation. As in Anthropic's API, consecutive messages of one role are a single turn."""
+    kind = block.get("type")
+    if role == "user" and kind == "tool_result":
+        parts = _text_parts(block.get("content") or "", f"{field}.content")
+        text = ("Error: " if block.get("is_error") else "") + "\n".join(parts)
+        translation.add_message(field, role="tool", tool_call_id=block.get("tool_use_id"), content=text)
+        return
+    continues = bool(translation.messages) and translation.messages[-1]["role"] == role
+    message = translation.messages[-1] if continues else translation.add_message(field, role=role, content=[])
+    if role == "assistant" and kind == "tool_use":
+        function = {"name": block.get("name"), "arguments": block.get("input")}
+        message.setdefault("tool_calls", []).append({"id": block.get("id"), "function": function})
+    elif role == "assistant" and kind in ("thinking", "redacted_thinking"):
+        message.setdefault("thinking_blocks", []).append(block)
+    else:
+        message["content"].append(_text(block, field))

@@ -1,0 +1,157 @@
+"""The streaming parser of chat output: tokens in; reasoning, content and tool calls out.
+
+Its result depends only on the tokens, not on how they were grouped into rounds. Replaying the committed tokens
+therefore restores its state after a failover, even within a call's arguments.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from paceline.text.output_processor import StopMatcher, TokenReader
+from paceline.text.reasoning import ReasoningMarkers, ReasoningSplitter
+from paceline.text.tools.formats import FORMATS, JSON, ToolCallParser
+from paceline.types.chat import Delta, ParsedCall, ParsedReasoning, ParsedText, ReasoningFormat, ToolDelta
+from paceline.types.requests import ToolCall
+
+_CALL_ID_DIGITS = 24
+
+
+@dataclass(frozen=True, slots=True)
+class OutputSpec:
+    """What to look for in one output."""
+
+    reasoning: ReasoningMarkers | None = None
+    reasoning_format: ReasoningFormat = "separate"
+    tool_names: Collection[str] = ()
+    tool_format: str = JSON
+    max_calls: int | None = None  # further calls are dropped
+    stop: Sequence[str] = ()
+
+
+class ChatOutputParser:
+    """Parses one output. Tool calls are recognised only after the reasoning has ended.
+
+    Args:
+        reader: A detokenizer positioned after the prompt. The verifier's text cannot be used, since it omits special
+            tokens, which many models use as markers.
+        opened: The prompt ends within a reasoning block.
+        session_id: Determines the ids of calls, so that a resumed stream repeats them.
+    """
+
+    def __init__(self, spec: OutputSpec, reader: TokenReader, *, opened: bool, session_id: str) -> None:
+        self.num_reasoning_tokens = 0  # between the markers
+        self._spec = spec
+        self._reader = reader
+        self._session_id = session_id
+        self._stop_matcher = StopMatcher(spec.stop)
+        self._splitter = ReasoningSplitter(spec.reasoning, opened=opened) if spec.reasoning else None
+        self._marker_ids = spec.reasoning.token_ids if spec.reasoning else None
+        self._tools = ToolCallParser(spec.tool_format, spec.tool_names) if spec.tool_names else None
+        self._tool_markers = FORMATS[spec.tool_format].markers if spec.tool_names else ()
+        self._unsplit = ""  # text that the splitter has not assigned yet, kept for the raw format
+        self._calls: list[tuple[ParsedCall, list[str]]] = []  # each with the fragments of its arguments
+        self._dropping_calls = False
+        self._finished = False
+        self._deltas: list[Delta] = []
+
+    @property
+    def call_truncated(self) -> bool:
+        """Whether the output so far ends within the arguments of a call that was reported."""
+        return self._tools is not None and self._tools.in_arguments and not self._dropping_calls
+
+    @property
+    def complete_calls(self) -> tuple[ToolCall, ...]:
+        calls = self._calls[:-1] if self.call_truncated else self._calls
+        return tuple(ToolCall(call.call_id, call.name, "".join(fragments)) for call, fragments in calls)
+
+    def feed(self, tokens: Sequence[int]) -> list[Delta]:
+        """Parse more tokens, which exclude a final stop token, and return the deltas that became final."""
+        for token in tokens:
+            is_marker = token in (self._marker_ids or ())
+            was_reasoning = self._splitter is not None and self._splitter.in_reasoning
+            self._add_text(self._decode(token, is_marker), is_marker)
+            if was_reasoning and not is_marker and self._splitter is not None and self._splitter.in_reasoning:
+                self.num_reasoning_tokens += 1
+        return self._take_deltas()
+
+    def finish(self) -> list[Delta]:
+        """Signal the end of the output, and return the deltas that were held back. Later calls return none."""
+        if not self._finished:
+            self._finished = True
+            self._add_text(self._before_stop(self._reader.flush(), flush=True), is_marker=False)
+            if self._splitter is not None:
+                self._add_parts(*self._splitter.finish())
+            if self._tools is not None:
+                self._add_tool_deltas(self._tools.finish())
+        return self._take_deltas()
+
+    def _decode(self, token: int, is_marker: bool) -> str:
+        """Return a token's text, within the stop strings. Special tokens have none unless they are markers."""
+        text = self._reader.feed(token)
+        if self._reader.is_text(token):
+            return self._before_stop(text, flush=is_marker)
+        if self._stop_matcher.stopped_by is None and (is_marker or text in self._tool_markers):
+            return self._stop_matcher.flush() + text  # as on the verifier, stop strings do not match special tokens
+        return ""
+
+    def _before_stop(self, text: str, *, flush: bool) -> str:
+        if self._stop_matcher.stopped_by is not None:
+            return ""
+        text = self._stop_matcher.feed(text)
+        return text + self._stop_matcher.flush() if flush else text
+
+    def _add_text(self, text: str, is_marker: bool) -> None:
+        if self._splitter is None:
+            self._add_content(text)
+        else:
+            self._unsplit += text
+            self._add_parts(*self._splitter.feed(text, may_have_marker=is_marker or self._marker_ids is None))
+
+    def _add_parts(self, reasoning: str, content: str) -> None:
+        assert self._splitter is not None
+        if self._splitter.undecided:
+            return
+        if self._spec.reasoning_format == "raw":
+            self._emit(ParsedText(self._unsplit.removesuffix(content)))
+        elif self._spec.reasoning_format == "separate":
+            self._emit(ParsedReasoning(reasoning))
+        self._unsplit = ""
+        self._add_content(content)
+
+    def _add_content(self, text: str) -> None:
+        if self._tools is None:
+            self._emit(ParsedText(text))
+        elif text:
+            self._add_tool_deltas(self._tools.feed(text))
+
+    def _add_tool_deltas(self, deltas: Sequence[ToolDelta]) -> None:
+        for delta in deltas:
+            if isinstance(delta, ParsedText):
+                self._emit(delta)
+            elif self._spec.max_calls is not None and delta.index >= self._spec.max_calls:
+                self._dropping_calls = True
+            elif isinstance(delta, ParsedCall):
+                digest = hashlib.sha256(f"{self._session_id} {delta.index}".encode()).hexdigest()
+                call = replace(delta, call_id=f"call_{digest[:_CALL_ID_DIGITS]}")
+                self._calls.append((call, []))
+                self._emit(call)
+            else:
+                self._calls[delta.index][1].append(delta.text)
+                self._emit(delta)
+
+    def _emit(self, delta: Delta) -> None:
+        """Append a delta, merged with the previous one if it continues it."""
+        previous = self._deltas[-1] if self._deltas else None
+        if isinstance(delta, ParsedCall):
+            self._deltas.append(delta)
+        elif isinstance(previous, type(delta)):
+            self._deltas[-1] = replace(delta, text=previous.text + delta.text)
+        elif delta.text:
+            self._deltas.append(delta)
+
+    def _take_deltas(self) -> list[Delta]:
+        deltas, self._deltas = self._deltas, []
+        return deltas

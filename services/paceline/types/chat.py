@@ -1,0 +1,60 @@
+"""The options of a chat request, and the parts into which its output is parsed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+ReasoningEffort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
+ReasoningFormat = Literal["separate", "raw", "hidden"]
+
+
+@dataclass(frozen=True, slots=True)
+class ToolOptions:
+    """How a request's tools may be called."""
+
+    required: bool = False  # the output must be a tool call
+    parallel: bool = True  # the output may have several calls
+    strict: frozenset[str] = frozenset()  # the tools whose arguments must match their schema
+    first_index: int = 0  # position of the first tool in the client's list, for error messages
+
+
+@dataclass(frozen=True, slots=True)
+class ChatOptions:
+    """Asks the router to parse the output into reasoning, content and tool calls. None leaves a value to the server."""
+
+    tools: ToolOptions = ToolOptions()
+    reasoning_effort: ReasoningEffort | None = None
+    thinking_token_budget: int | None = None
+    reasoning_format: ReasoningFormat | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ParsedText:
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class ParsedReasoning:
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class ParsedCall:
+    """The start of the output's ``index``-th tool call."""
+
+    index: int
+    name: str
+    call_id: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ParsedArguments:
+    """A fragment of a call's arguments, which may not be valid JSON."""
+
+    index: int
+    text: str
+
+
+ToolDelta = ParsedText | ParsedCall | ParsedArguments
+Delta = ParsedReasoning | ToolDelta

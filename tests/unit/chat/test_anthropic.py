@@ -1,0 +1,134 @@
+"""Anthropic's Messages API. `make clients` also runs the anthropic package against it."""
+
+import json
+
+import pytest
+from paceline.config.router import RouterConfig
+from paceline.router.auth import load_keys
+
+from tests.scripted_model import Script, scripted_cluster
+from tests.unit.chat.kit import ASK, CALL, PORT, THOUGHT, TIDE, events
+
+BODY = {"model": "scripted", "max_tokens": 400, "temperature": 0, "messages": ASK}
+TOOLS = [{"name": "tide", "input_schema": PORT, "cache_control": {"type": "ephemeral"}}]
+
+
+def assemble(stream):
+    assert (stream[0]["type"], stream[-1]["type"]) == ("message_start", "message_stop")
+    message = stream[0]["message"]
+    for event in stream:
+        if event["type"] == "content_block_start":
+            assert event["index"] == len(message["content"])
+            message["content"].append(event["content_block"])
+        elif event["type"] == "content_block_delta":
+            ((name, text),) = ((name, text) for name, text in event["delta"].items() if name != "type")
+            block = message["content"][event["index"]]
+            block |= {"input": json.loads(text)} if name == "partial_json" else {name: block[name] + text}
+        elif event["type"] == "message_delta":
+            message |= event["delta"] | {"usage": event["usage"]}
+    return message
+
+
+async def create(served, **fields):
+    """Return the message, after checking that the stream gives the same."""
+    response = await served.http.post("/v1/messages", json=BODY | fields)
+    assert response.status_code == 200, response.text
+    assert response.headers["request-id"] in response.json()["id"]
+    streamed = assemble(events(await served.http.post("/v1/messages", json=BODY | fields | {"stream": True})))
+
+    def without_ids(message):
+        return message | {"id": "", "content": [block | {"id": ""} for block in message["content"]]}
+
+    assert without_ids(streamed) == without_ids(response.json())
+    return response.json()
+
+
+async def test_a_tool_loop_with_thinking():
+    script = Script(THOUGHT + "One moment.\n" + CALL)
+    async with scripted_cluster(script) as served:
+        first = await create(served, tools=TOOLS, system=[{"type": "text", "text": "Be brief."}])
+        thinking, text, call = first["content"]
+        assert (thinking["thinking"], text["text"], call["input"]) == ("Look it up.", "One moment.", {"port": "Cork"})
+        assert first["stop_reason"] == "tool_use"
+        assert "<|im_start|>system\nBe brief." in script.prompts[-1]
+
+        script.say = "Noon. Anything else?"
+        result = {"type": "tool_result", "tool_use_id": call["id"], "content": "no data", "is_error": True}
+        history = [*ASK, {"role": "assistant", "content": first["content"]}]
+        history += [{"role": "user", "content": [result, {"type": "text", "text": "Guess."}]}]
+        last = await create(served, tools=TOOLS, messages=history, stop_sequences=[" Any"])
+        assert (last["content"], last["stop_sequence"]) == ([{"type": "text", "text": "Noon."}], " Any")
+        assert script.prompts[-1].endswith(
+            f"{THOUGHT}One moment.<tool_call>{TIDE}</tool_call><|im_end|>\n"
+            "<|im_start|>tool\nError: no data<|im_end|>\n<|im_start|>user\nGuess.<|im_end|>\n"
+        )
+        count = await served.http.post("/v1/messages/count_tokens", json={"messages": history, "tools": TOOLS})
+        assert count.json() == {"input_tokens": last["usage"]["input_tokens"]}
+
+
+async def test_thinking_tool_choice_and_output_format():
+    async with scripted_cluster(Script(THOUGHT + "Noon.")) as served:
+        limited = await create(served, thinking={"type": "enabled", "budget_tokens": 5})
+        assert limited["content"][0]["thinking"] == "Look"
+        assert limited["usage"]["output_tokens_details"] == {"thinking_tokens": 5}
+        for thinking in ({"type": "disabled"}, {"type": "adaptive", "display": "omitted"}):
+            assert (await create(served, thinking=thinking))["content"] == [{"type": "text", "text": "Noon."}]
+        forced = await create(served, tools=TOOLS, tool_choice={"type": "tool", "name": "tide"})
+        assert [block["type"] for block in forced["content"]] == ["thinking", "tool_use"]
+        typed = await create(served, output_config={"format": {"type": "json_schema", "schema": PORT}})
+        assert "port" in json.loads(typed["content"][-1]["text"])
+        assert (await create(served, max_tokens=3))["stop_reason"] == "max_tokens"
+
+
+async def test_malformed_arguments_become_text():
+    async with scripted_cluster(Script(CALL.replace('"Cork"', "Cork"))) as served:
+        message = await create(served, tools=TOOLS)
+        assert message["content"] == [{"type": "text", "text": 'tide({"port": Cork})'}]
+        assert message["stop_reason"] == "end_turn"
+
+
+REFUSED = [
+    ({"max_tokens": None}, "max_tokens"),
+    ({"stop_sequences": [""]}, "stop_sequences"),
+    ({"system": 5}, "system"),
+    ({"messages": [{"role": "tool", "content": "x"}]}, "messages.0.role"),
+    ({"messages": [*ASK, {"role": "assistant", "content": "It is"}]}, "messages.1.role"),
+    ({"messages": [{"role": "user", "content": [{"type": "image"}]}]}, "messages.0.content.0.type"),
+    ({"messages": [{"role": "user", "content": [{"type": "tool_result"}]}]}, "messages.0.content.0"),
+    ({"messages": [{"role": "user", "content": "x" * 40_000}]}, "messages"),
+    ({"tools": [{"type": "bash_20250124", "name": "bash"}]}, "tools.0.type"),
+    (
+        {"tools": [{"name": "f", "strict": True, "input_schema": {"not": {}, "propertyNames": {}}}]},
+        "tools.0.input_schema",
+    ),
+    ({"tools": TOOLS, "tool_choice": {"type": "tool"}}, "tool_choice.name"),
+    ({"thinking": {"type": "enabled"}}, "thinking.budget_tokens"),
+    ({"mcp_servers": [{"name": "x"}]}, "mcp_servers"),
+]
+
+
+async def test_errors_have_anthropics_format_and_fields():
+    async with scripted_cluster(Script("Hi.")) as served:
+        for fields, field in REFUSED:
+            response = await served.http.post("/v1/messages", json=BODY | fields)
+            body = response.json()
+            assert (response.status_code, body["type"], body["error"]["type"]) == (
+                400,
+                "error",
+                "invalid_request_error",
+            )
+            assert body["error"]["message"].startswith(f"{field}: expected")
+        for path in ("/v1/messages", "/v1/messages/count_tokens"):
+            response = await served.http.post(path, json=BODY | {"model": "other"})
+            assert (response.status_code, response.json()["error"]["type"]) == (404, "not_found_error")
+
+
+@pytest.mark.parametrize("path", ["/v1/messages", "/v1/messages/count_tokens"])
+async def test_the_key_may_be_in_x_api_key(path, tmp_path):
+    (tmp_path / "keys.yaml").write_text("sk-0123456789abcdef: north\n")
+    keys = load_keys(RouterConfig(api_keys_file=str(tmp_path / "keys.yaml")))
+    async with scripted_cluster(Script("Hi."), keys=keys) as served:
+        assert (await served.http.post(path, json=BODY, headers={"x-api-key": "sk-0123456789abcdef"})).is_success
+        for headers in ({}, {"x-api-key": "sk-wrong"}):
+            response = await served.http.post(path, json=BODY, headers=headers)
+            assert (response.status_code, response.json()["error"]["type"]) == (401, "authentication_error")
