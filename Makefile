@@ -122,7 +122,7 @@ traces: install .tools/jaeger ## Send a real trace to Phoenix and Jaeger and rea
 chaos: install ## Check that no response is lost while processes are killed (up to 15 minutes)
 	$(BIN)/python -m bench chaos --check --report
 
-clients: install ## Test third-party OpenAI clients (MODEL=fake: is faster; ONLY=name selects one)
+clients: install ## Test third-party clients (MODEL=fake: is faster; ONLY=name selects one)
 	test -x .venv-clients/bin/python || $(PYTHON) -m venv .venv-clients
 	.venv-clients/bin/python -m pip install --progress-bar off -q -r tests/acceptance/clients/requirements.txt
 	$(BIN)/python -m bench clients $(if $(MODEL)$(ONLY),,--report) $(if $(MODEL),--model $(MODEL)) $(addprefix --only ,$(ONLY))

@@ -1,11 +1,14 @@
-"""Checks that third-party OpenAI clients work unchanged against `paceline up`.
+"""Checks that third-party clients work unchanged.
 
 Each file in examples/ is named after a client's package and follows that client's own documentation, with nothing
 specific to Paceline. The examples run one at a time, each with a deadline, in the .venv-clients environment that
 `make clients` creates. They inherit neither the caller's environment variables nor its home folder.
 
+The files in examples/ run against `paceline up`. Those in tool_loops/ run three-turn tool loops against a scripted
+reasoning model behind the real services, and the one in real_tool_loop/ against SmolLM2-1.7B with its draft model.
+
 The bar: every example succeeds. The exit status shows this even without --check. Every example runs only once, so
---quick changes nothing; `--model fake:` tests the API alone in a fraction of the time.
+--quick changes nothing; `--model fake:` tests the API alone in a fraction of the time, without the real loop.
 """
 
 from __future__ import annotations
@@ -22,19 +25,29 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import distributions
+from importlib.metadata import version as own_version
 from pathlib import Path
 
 import httpx
 from paceline.engine.fake.engine import NAME as FAKE
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import resolve
+from paceline.router.auth import OPEN
+from paceline.router.http.app import http_app
+from paceline.runtime.http.server import HttpServer
+from paceline.runtime.ports import shared_socket
 
 from bench.lib.arguments import base_parser
 from bench.lib.report import benchmark_run
+from tests.acceptance.clients import tides
 from tests.acceptance.status_lines import status_lines
 from tests.e2e.programs import up
+from tests.scripted_model import MODEL_ID, Script, scripted_cluster
 
 EXAMPLES = Path(__file__).with_name("examples")
+TOOL_LOOPS = Path(__file__).with_name("tool_loops")
+REAL_TOOL_LOOP = Path(__file__).with_name("real_tool_loop")
+REAL_PAIR = ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 RUNNER = Path(__file__).with_name("run_example.py")
 VENV = Path(__file__).parents[3] / ".venv-clients"
 UP_OPTIONS: Mapping[str, tuple[str, ...]] = {"lm-eval": ("--set", "verifier.engine.dtype=float32")}
@@ -57,8 +70,8 @@ class CheckResult:
         return f"{self.client:30}{self.version:10}{self.check.replace('_', ' '):36}{outcome}"
 
 
-def client_packages() -> list[str]:
-    return sorted(path.stem.replace("_", "-") for path in EXAMPLES.glob("*.py"))
+def client_packages(examples: Path = EXAMPLES) -> list[str]:
+    return sorted(path.stem.replace("_", "-") for path in examples.glob("*.py"))
 
 
 def installed_versions() -> dict[str, str]:
@@ -128,41 +141,92 @@ def tokenizer_folder(model: str, scratch: Path) -> Path:
     return folder
 
 
-async def run_on_cluster(
-    clients: Sequence[str], up_options: Sequence[str], arguments: argparse.Namespace
+def client_environment(model: str, url: str) -> dict[str, str]:
+    return {
+        "PATH": f"{VENV / 'bin'}:{os.defpath}",
+        "MODEL": model,
+        "OPENAI_BASE_URL": f"{url}/v1",
+        "OPENAI_API_KEY": "any",
+        "ANTHROPIC_BASE_URL": url,
+        "ANTHROPIC_API_KEY": "any",
+        "LITELLM_LOCAL_MODEL_COST_MAP": "True",  # it would otherwise download the list
+    }
+
+
+async def run_clients(
+    examples: Path, clients: Sequence[str], scratch: Path, environment: Mapping[str, str], deadline_s: float
 ) -> list[CheckResult]:
-    """Start a cluster and run the clients against it in turn."""
-    versions = installed_versions()
+    versions = installed_versions() | {"paceline": own_version("paceline")}
     results: list[CheckResult] = []
-    with tempfile.TemporaryDirectory() as folder:
-        scratch = Path(folder)
-        async with up(scratch / "up", "--model", arguments.model, "--no-measure", *up_options) as cluster:
-            async with httpx.AsyncClient(base_url=cluster.http) as http:
-                (model,) = (await http.get("/v1/models")).raise_for_status().json()["data"]
-            environment = {
-                "PATH": f"{VENV / 'bin'}:{os.defpath}",
-                "MODEL": model["id"],
-                "TOKENIZER": str(tokenizer_folder(arguments.model, scratch)),
-                "OPENAI_BASE_URL": f"{cluster.http}/v1",
-                "OPENAI_API_KEY": "any",
-            }
-            for number, client in enumerate(clients, 1):
-                print(f"running {client} ({number} of {len(clients)} on this cluster)", file=sys.stderr, flush=True)
-                results += await run_client(client, versions.get(client, "?"), scratch, environment, arguments.deadline)
+    for client in clients:
+        print(f"running {examples.name}/{client}", file=sys.stderr, flush=True)
+        python = Path(sys.executable) if client == "paceline" else VENV / "bin" / "python"
+        results += await run_client(
+            client, versions.get(client, "?"), scratch, environment, deadline_s, examples=examples, python=python
+        )
     return results
 
 
+async def run_on_cluster(
+    examples: Path, clients: Sequence[str], model: str, up_options: Sequence[str], deadline_s: float
+) -> list[CheckResult]:
+    """Start a cluster and run the clients against it in turn."""
+    with tempfile.TemporaryDirectory() as folder:
+        scratch = Path(folder)
+        async with up(scratch / "up", "--model", model, "--no-measure", *up_options) as cluster:
+            async with httpx.AsyncClient(base_url=cluster.http) as http:
+                (card,) = (await http.get("/v1/models")).raise_for_status().json()["data"]
+            tokenizer = {"TOKENIZER": str(tokenizer_folder(model, scratch))}
+            environment = client_environment(card["id"], cluster.http) | tokenizer
+            return await run_clients(examples, clients, scratch, environment, deadline_s)
+
+
+def scripted_turn(conversation: str) -> str:
+    turn = conversation.count("<|im_start|>tool\n")
+    thought = f"<think>\n{tides.THOUGHTS[turn]}\n</think>\n\n"
+    if turn == len(tides.CALLS):
+        return thought + tides.ANSWER
+    name, arguments = tides.CALLS[turn]
+    return f"{thought}<tool_call>\n{json.dumps({'name': name, 'arguments': arguments})}\n</tool_call>"
+
+
+async def run_on_scripted_model(clients: Sequence[str], deadline_s: float) -> list[CheckResult]:
+    async with scripted_cluster(Script(scripted_turn)) as served:
+        listener = shared_socket("127.0.0.1", 0)
+        environment = client_environment(MODEL_ID, f"http://127.0.0.1:{listener.getsockname()[1]}")
+        server = HttpServer(http_app(served.router, OPEN), listener, grace_s=1)
+        await server.start()
+        try:
+            with tempfile.TemporaryDirectory() as folder:
+                environment["PACELINE_ADDRESS"] = served.address
+                return await run_clients(TOOL_LOOPS, clients, Path(folder), environment, deadline_s)
+        finally:
+            await server.stop()
+
+
 async def measure(arguments: argparse.Namespace) -> bool:
-    """Print the table, and return whether every check succeeded."""
+    """Print the tables, and return whether every check succeeded."""
+
+    def chosen(examples: Path) -> list[str]:
+        return [client for client in client_packages(examples) if client in (arguments.only or [client])]
+
+    tables = {
+        "tool loops, scripted reasoning model": await run_on_scripted_model(chosen(TOOL_LOOPS), arguments.deadline)
+    }
+    if arguments.model.partition(":")[0] != FAKE and (clients := chosen(REAL_TOOL_LOOP)):
+        target, draft = REAL_PAIR
+        results = await run_on_cluster(REAL_TOOL_LOOP, clients, target, ("--draft-model", draft), arguments.deadline)
+        tables[f"tool loop, {target}"] = results
     clients_by_options: dict[tuple[str, ...], list[str]] = defaultdict(list)
-    for client in arguments.only or client_packages():
+    for client in chosen(EXAMPLES):
         clients_by_options[UP_OPTIONS.get(client, ())].append(client)
-    results: list[CheckResult] = []
     for up_options, clients in clients_by_options.items():
-        results += await run_on_cluster(clients, up_options, arguments)
-    print(f"{'client':30}{'version':10}{'check':36}result")
-    print(*results, sep="\n")
-    return bool(results) and not any(result.error for result in results)
+        results = await run_on_cluster(EXAMPLES, clients, arguments.model, up_options, arguments.deadline)
+        tables.setdefault(f"examples, {arguments.model}", []).extend(results)
+    for title, results in tables.items():
+        print(f"\n{title}\n{'client':30}{'version':10}{'check':36}result", *results, sep="\n")
+    everything = [result for results in tables.values() for result in results]
+    return bool(everything) and not any(result.error for result in everything)
 
 
 def main() -> int:
@@ -171,7 +235,7 @@ def main() -> int:
     options.add_argument(
         "--only",
         action="append",
-        choices=client_packages(),
+        choices=sorted({*client_packages(), *client_packages(TOOL_LOOPS)}),
         metavar="NAME",
         help="run only this client; may be repeated",
     )

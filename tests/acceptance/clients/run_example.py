@@ -16,6 +16,7 @@ MODULE_NAME = "example"  # the file's own name would shadow the client's package
 
 def main() -> None:
     example, results = map(Path, sys.argv[1:])
+    sys.path.append(str(Path(__file__).parent))  # for the examples' shared modules
     spec = importlib.util.spec_from_file_location(MODULE_NAME, example)
     assert spec is not None
     assert spec.loader is not None
