@@ -28,8 +28,6 @@ CHAT_UNSUPPORTED: list[tuple[str, Any]] = [
     ("modalities", ["text", "audio"]),
     ("moderation", {"model": "x"}),
     ("prediction", {"type": "content", "content": "x"}),
-    ("prompt_cache_options", {}),
-    ("prompt_cache_retention", "24h"),
     ("verbosity", "high"),
     ("web_search_options", {}),
 ]

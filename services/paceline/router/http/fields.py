@@ -56,8 +56,6 @@ CHAT_NEUTRAL: NeutralValues = {
     "modalities": (None, ["text"]),
     "moderation": (None,),
     "prediction": (None,),
-    "prompt_cache_options": (None,),
-    "prompt_cache_retention": (None, "in_memory"),
     "return_prompt_text": (None, False),
     "verbosity": (None, "medium"),
     "web_search_options": (None,),

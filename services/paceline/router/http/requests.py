@@ -153,6 +153,8 @@ class _Body(StrictBody):
     cache_control: dict[str, Any] | None = None
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
+    prompt_cache_options: dict[str, Any] | None = None
+    prompt_cache_retention: str | None = None
     session_id: str | None = None
     length_penalty: FiniteFloat | None = None  # applies to beam search, which is rejected
     spaces_between_special_tokens: bool | None = None  # the output text has no special tokens

@@ -27,8 +27,6 @@ NEUTRAL: NeutralValues = {
     "previous_response": (None,),
     "previous_response_id": (None,),
     "prompt": (None,),
-    "prompt_cache_options": (None,),
-    "prompt_cache_retention": (None, "in_memory"),
     "truncation": (None, "disabled"),
 }
 _RENAMED = {
