@@ -37,6 +37,7 @@ GROUPS: dict[str, dict[str, Run]] = {
         "pressure": Run("bench.serving.pressure", "Preemption and chunked prefill under KV cache pressure"),
         "metrics": Run("bench.serving.metrics", "CPU overhead of Prometheus metrics"),
         "audit": Run("bench.serving.audit", "Audit log throughput, tamper detection and tracing overhead"),
+        "readers": Run("bench.readers", "Fuzzing, limits and scaling of the YAML, prompt and trace readers"),
         "start": Run("bench.serving.start", "Start-up time and idle memory"),
     },
     "vLLM engine": {

@@ -24,7 +24,6 @@ among those that fit the context, in their original order. That is more prefixes
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 import sys
 import time
@@ -35,6 +34,8 @@ from itertools import count, islice
 from pathlib import Path
 
 from paceline.cache.eviction import EvictionPolicy
+from paceline.files.json_records import json_records
+from paceline.files.text import open_text
 from paceline.local.spec import ClusterSpec
 from paceline.redis_client.local_server import LocalRedisServer
 from paceline.router.router import Router
@@ -236,8 +237,8 @@ def to_tokens(prompt: Prompt, block_tokens: int) -> list[int]:
 
 
 def read_trace(path: Path) -> list[Prompt]:
-    lines = path.read_text(encoding="utf-8").splitlines()
-    return [[b"%d" % block for block in json.loads(line)["hash_ids"]] for line in lines]
+    with open_text(path, "--trace") as file:
+        return [[b"%d" % block for block in record["hash_ids"]] for _, record in json_records(file)]
 
 
 def documents() -> list[Prompt]:

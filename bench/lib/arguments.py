@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+from paceline.files.prompts import Prompt, load_prompts
 
 NO_PREFIX_CACHING = "verifier.share_prefixes=false"
 """For benchmarks that repeat a prompt and need it prefilled each time."""
@@ -57,15 +58,17 @@ def parse(options: argparse.ArgumentParser, name: str, argv: Sequence[str]) -> a
     return arguments
 
 
+def prompt_sets(path: Path = PROMPTS, limit: int = 0) -> dict[str, list[Prompt]]:
+    """Return the prompts of a file or a folder by file, at most ``limit`` of each (0 for all)."""
+    sets: dict[str, list[Prompt]] = {}
+    for prompt in load_prompts(path, limit=limit):
+        sets.setdefault(prompt.source, []).append(prompt)
+    return sets
+
+
 def prompts(folder: Path = PROMPTS) -> dict[str, list[str]]:
-    """Return the first turns by category, from one JSONL file of ``{"turns": […]}`` lines per category."""
-    return {path.stem: list(_first_turns(path)) for path in sorted(folder.glob("*.jsonl"))}
-
-
-def _first_turns(path: Path) -> Iterator[str]:
-    for line in path.read_text(encoding="utf-8").splitlines():
-        if line.strip():
-            yield json.loads(line)["turns"][0]
+    """Return the first turns by file."""
+    return {name: [prompt.turns[0] for prompt in found] for name, found in prompt_sets(folder).items()}
 
 
 def mixed(count: int, folder: Path = PROMPTS) -> list[str]:

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from paceline.files.traces import read_trace
 from paceline.scaling.simulator.scenario import Scenario
-from paceline.scaling.simulator.traces import read_trace
 from paceline.scaling.simulator.workload import Arrivals
 
 from bench.scaling.baselines import MAX_WORKERS
@@ -40,7 +40,7 @@ def cases(traces: Sequence[Path], *, tuning: bool, num_seeds: int) -> Iterator[C
     seeds = (TUNING_SEEDS if tuning else REPORTED_SEEDS)[:num_seeds]
     slow_day = {"rate": 10, "duration_s": SLOW_DAY_S, "shape": _daily_cycle(SLOW_DAY_S)}
     yield Case("a day in two hours", _scenario(seeds[0], slow_day), is_daily=True)
-    hour = next((trace for trace in traces if read_trace(trace)[0][-1] >= 1.9 * HALF_HOUR_S), None)
+    hour = next((trace for trace in traces if read_trace(trace).duration_s >= 1.9 * HALF_HOUR_S), None)
     yield from _variations(hour, seed=0 if tuning else 1, start_s=0 if tuning else HALF_HOUR_S)
     for trace in traces:
         yield Case(f"all of {trace.name}", _scenario(seeds[0], {"trace": str(trace)}))

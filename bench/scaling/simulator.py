@@ -26,6 +26,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+from paceline.files.prompts import Prompt
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline.scaling.planning.settings import Profile
@@ -85,7 +86,7 @@ def check_close(name: str, estimate: float, reference: float, tolerance: float |
 async def check_real_cluster(name: str, sizes: Sizes) -> bool:
     spec, drafter, concurrency_levels, tolerance = CLUSTERS[name]
     tokens = sizes.output_tokens
-    prompts = mixed(70)
+    prompts = [Prompt((text,)) for text in mixed(70)]
     met = True
     print(f"{name}: starting the cluster", file=sys.stderr, flush=True)
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
@@ -107,11 +108,11 @@ async def check_real_cluster(name: str, sizes: Sizes) -> bool:
 
 
 async def serve(
-    client: AsyncClient, prompts: Sequence[str], concurrency: int, drafter: str, output_tokens: int
+    client: AsyncClient, prompts: Sequence[Prompt], concurrency: int, drafter: str, output_tokens: int
 ) -> list[TimedCompletion]:
     slots = asyncio.Semaphore(concurrency)
 
-    async def serve_one(prompt: str, step: Step) -> TimedCompletion:
+    async def serve_one(prompt: Prompt, step: Step) -> TimedCompletion:
         async with slots:
             completion = await time_completion(client, prompt, output_tokens, Speculation("fixed", K, drafter))
         step()

@@ -20,7 +20,7 @@ from argparse import Namespace
 from functools import partial
 from pathlib import Path
 
-from paceline.cli.prompts import PromptOptions, read_prompts, run_conversation
+from paceline.cli.prompts import PromptOptions, run_conversation
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline.rounds.figures import AcceptanceStats, ObservedRound
@@ -28,7 +28,7 @@ from paceline.training.quick import QuickSettings, prepare_cache
 from paceline_client import AsyncClient, Speculation
 
 from bench.lib import stats
-from bench.lib.arguments import LONG_DRAFT_DEADLINE, PROMPTS, SampleSize, parser
+from bench.lib.arguments import LONG_DRAFT_DEADLINE, PROMPTS, SampleSize, parser, prompt_sets
 from bench.lib.progress import track
 from bench.lib.report import benchmark_run
 from bench.speculation.speedup import trained_drafter
@@ -73,10 +73,10 @@ async def serve_prompts(drafter: Path, arguments: Namespace) -> dict[str, Accept
         (model,) = await client.models()
         name = trained_drafter(model.drafters)
         speculation = Speculation(mode="fixed", max_draft_tokens=MAX_DRAFT_TOKENS, drafter=name)
-        for domain, prompts in read_prompts(arguments.prompts, arguments.limit).items():
+        for domain, prompts in prompt_sets(arguments.prompts, arguments.limit).items():
             rounds: list[ObservedRound] = []
-            for turns in track(prompts, domain):
-                rounds += (await run_conversation(client, turns, speculation, options)).rounds
+            for prompt in track(prompts, domain):
+                rounds += (await run_conversation(client, prompt, speculation, options)).rounds
             by_set[domain] = AcceptanceStats(rounds)
             print(f"{name}, {domain}, {len(prompts)} prompts: τ {by_set[domain].tau or 0.0:.2f}", flush=True)
     return by_set

@@ -1,4 +1,4 @@
-"""Measures speedup and accepted length on a folder of prompts: one JSONL file of {"turns": […]} lines per set.
+"""Measures speedup and accepted length on a folder of prompts, with one file per set.
 
 Speedups are end to end, with one stream, bfloat16 and the default mode, auto, which drafts only when it pays:
 
@@ -25,8 +25,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from paceline.cli.prompts import ConversationResult, PromptOptions, read_prompts, run_conversation
+from paceline.cli.prompts import ConversationResult, PromptOptions, run_conversation
 from paceline.drafters.selection import LOOKUPS
+from paceline.files.prompts import Prompt
 from paceline.local.cluster import LocalCluster
 from paceline.local.spec import ClusterSpec
 from paceline.rounds.figures import AcceptanceStats, mean
@@ -40,6 +41,7 @@ from bench.lib.arguments import (
     PROMPTS,
     SampleSize,
     parser,
+    prompt_sets,
 )
 from bench.lib.in_process import HuggingFace
 from bench.lib.progress import Step, progress, track
@@ -68,7 +70,7 @@ class Case:
     """One prompt, and its paired plain and speculative results."""
 
     domain: str
-    turns: tuple[str, ...]
+    prompt: Prompt
     plain: list[ConversationResult] = field(default_factory=list)
     auto: list[ConversationResult] = field(default_factory=list)
 
@@ -80,7 +82,7 @@ class Case:
 
     @property
     def name(self) -> str:
-        return f"{self.domain}: {self.turns[0][:48]!r}, {len(self.plain[0].token_ids)} tokens"
+        return f"{self.domain}: {self.prompt.turns[0][:48]!r}, {len(self.plain[0].token_ids)} tokens"
 
 
 class Bench:
@@ -101,7 +103,7 @@ class Bench:
             for repeat in range(repeats):
                 for case in cases:
                     for speculation in (PLAIN, AUTO) if repeat % 2 == 0 else (AUTO, PLAIN):
-                        result = await run_conversation(self.client, case.turns, speculation, self.options)
+                        result = await run_conversation(self.client, case.prompt, speculation, self.options)
                         (case.plain if speculation is PLAIN else case.auto).append(result)
                     self.equality.compare(case.plain[0].token_ids, case.auto[-1].token_ids, case.name)
                     done()
@@ -124,7 +126,7 @@ class Bench:
         if not slowest:
             return stats.at_least("speedup on the worst prompt (needs --suspects)", None, WORST_SPEEDUP_BAR)
         num_pairs = stats.MIN_REPEATS if self.arguments.quick else NUM_RETEST_PAIRS
-        retests = [Case(case.domain, case.turns) for case in slowest]
+        retests = [Case(case.domain, case.prompt) for case in slowest]
         await self.time_pairs(retests, num_pairs, "slowest prompts")
         speedups = []
         print(f"the {len(retests)} prompts with the lowest speedups, {num_pairs} new pairs each (95 % intervals)")
@@ -141,7 +143,7 @@ class Bench:
         our_rates = []
         baseline_rates = []
         for case in track(cases, "transformers"):
-            result = await run_conversation(self.client, case.turns, AUTO, self.options)
+            result = await run_conversation(self.client, case.prompt, AUTO, self.options)
             token_ids, seconds = await baseline.greedy(await self._prompt_token_ids(case), self.arguments.tokens)
             our_rates.append(result.tokens_per_second)
             baseline_rates.append(len(token_ids) / seconds)
@@ -210,7 +212,7 @@ class Bench:
             # Each case has its own seed, because sessions in one batch should not share sampling noise.
             seeded = replace(options, seed=options.seed + index)
             async with slots:
-                result = await run_conversation(self.client, case.turns, speculation, seeded)
+                result = await run_conversation(self.client, case.prompt, speculation, seeded)
                 done()
                 return result
 
@@ -219,7 +221,7 @@ class Bench:
 
     async def _prompt_token_ids(self, case: Case) -> tuple[int, ...]:
         """Tokenize a prompt with the cluster's tokenizer and chat template."""
-        messages = [{"role": "user", "content": case.turns[0]}]
+        messages = case.prompt.messages()
         generation = await self.client.generate(messages=messages, max_tokens=1, speculation=PLAIN)
         return generation.started.prompt_token_ids
 
@@ -259,8 +261,8 @@ def trained_drafter(drafters: Sequence[str]) -> str:
 
 
 async def measure(arguments: Namespace) -> bool:
-    prompt_sets = read_prompts(arguments.prompts, arguments.limit)
-    cases = [Case(domain, turns) for domain, prompts in prompt_sets.items() for turns in prompts]
+    sets = prompt_sets(arguments.prompts, arguments.limit)
+    cases = [Case(domain, prompt) for domain, prompts in sets.items() for prompt in prompts]
     spec = ClusterSpec(
         model=arguments.model,
         drafter_checkpoint=arguments.drafter_checkpoint,
@@ -272,7 +274,7 @@ async def measure(arguments: Namespace) -> bool:
     async with LocalCluster(spec) as cluster, AsyncClient(cluster.grpc_address) as client:
         (model,) = await client.models()
         bench = Bench(client, cases, arguments, arguments.drafter or trained_drafter(model.drafters))
-        warm_up = [Case(case.domain, case.turns) for case in cases[:: max(1, len(cases) // 4)]]
+        warm_up = [Case(case.domain, case.prompt) for case in cases[:: max(1, len(cases) // 4)]]
         await bench.time_pairs(warm_up, 1, "warm-up")
         await bench.time_pairs(cases, arguments.repeats, "plain and speculative pairs")
         met = bench.check_speedup()

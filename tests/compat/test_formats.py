@@ -26,6 +26,7 @@ from paceline.router.auth import load_keys
 from paceline.training import state
 from paceline.training.__main__ import main as train
 from paceline.training.capture import completions
+from paceline.training.capture.conversations import read_conversations
 from paceline.training.recipe import Recipe
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from safetensors.torch import load_file, save_file
@@ -217,6 +218,12 @@ def test_a_newer_training_state_is_refused_and_left_intact(capsys):
     assert train(f"{RESUME} --model target".split()) == 2
     assert re.search(NEWER, capsys.readouterr().err)
     assert snapshot() == before
+
+
+def test_prompts_have_the_digests_by_which_a_released_capture_resumes():
+    stored = [json.loads(line) for line in Path("6cae906/cache.answers.jsonl").read_text().splitlines()[1:]]
+    with read_conversations([Path("6cae906/prompts.jsonl")]) as conversations:
+        assert {each.digest for each in conversations} == {completion["conversation"] for completion in stored}
 
 
 def test_new_training_files_carry_their_version():

@@ -13,9 +13,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import httpx
-import yaml
 from paceline.config.draft import DraftConfig
-from paceline.config.loading import load
+from paceline.config.loading import load, read_config
 from paceline.local.cache import OWN
 from paceline.local.cluster import ClusterSpec, LocalCluster
 
@@ -61,7 +60,7 @@ class Testbed:
 
     def engine_config(self, service: str) -> Any:
         """Return the engine section of the configuration that a worker was started with."""
-        return yaml.safe_load((self.cluster.log_dir / f"{service}-0.yaml").read_text())["engine"]
+        return read_config(str(self.cluster.log_dir / f"{service}-0.yaml")).plain()["engine"]
 
     @property
     def draft_config(self) -> DraftConfig:

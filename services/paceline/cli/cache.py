@@ -7,8 +7,9 @@ import dataclasses
 import json
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,15 +25,17 @@ from paceline.cli.drain import load_trust, require_address, tls_option, token_op
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import MAX_CONCURRENCY, POSITIVE, address_option, json_option, model_option
-from paceline.cli.prompts import PromptOptions, read_prompts, run_conversation
+from paceline.cli.prompts import PromptOptions, run_conversation
 from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.status import STATUS_PATH, format_cache_tiers, parse_cache_tiers
 from paceline.cli.terminal.progress import Step, count_progress, percent_progress
 from paceline.cli.terminal.sizes import BUILTIN_MODEL_NAMES, format_bytes, model_size
 from paceline.datasets.layout import MANIFEST_FILE
 from paceline.engine.kv_cache.sizes import PAGE, block_pages
+from paceline.files.prompts import Prompt, PromptFormat, read_prompts
 from paceline.redis_client.address import Address
 from paceline.redis_client.discovery import usage
+from paceline.runtime.prompt_options import prompt_format_options
 from paceline.runtime.trust import Trust
 from paceline.types.errors import InvalidRequest, PacelineError
 from paceline.types.workers import Side
@@ -314,6 +317,7 @@ def plan(
 
 @command.command("warm")
 @click.argument("prompts", type=click.Path(path_type=Path))
+@prompt_format_options
 @address_option
 @click.option(
     "--api-key", metavar="KEY", help="API key of the tenant whose cache is warmed. [default: $PACELINE_API_KEY]"
@@ -331,6 +335,7 @@ def plan(
 def warm(
     prompts: Path,
     *,
+    prompt_format: PromptFormat,
     address: str | None,
     api_key: str | None,
     tls: IngressTls,
@@ -338,47 +343,50 @@ def warm(
     concurrency: int,
     as_json: bool,
 ) -> None:
-    """Warm a running cluster's prefix cache with PROMPTS, a folder of .jsonl files with {"turns": ["…"]} lines.
+    """Warm a running cluster's prefix cache with PROMPTS, a file or a folder of JSON, CSV or text files.
 
     The first turn of each prompt is sent twice, because a prefix is written to disk on its second use.
     """
-    found = [turns for domain in read_prompts(prompts).values() for turns in domain]
+    if prompts.is_fifo():
+        raise InvalidRequest("prompts", expected="a file or a folder, which can be read twice", got="a pipe")
+    read = partial(read_prompts, prompts, prompt_format)
+    count = sum(1 for _ in read())  # also finds an invalid line before anything is sent
+    options = PromptOptions(max_tokens=1, model=model)
     start_s = time.perf_counter()
     try:
-        asyncio.run(
-            _warm(found, address, api_key, tls, PromptOptions(max_tokens=1, model=model), concurrency=concurrency)
-        )
+        asyncio.run(_warm(read, count, address, api_key, tls, options=options, concurrency=concurrency))
     except ExceptionGroup as failed:
         raise failed.exceptions[0] from None  # report the first failed request
     seconds = time.perf_counter() - start_s
     if as_json:
-        click.echo(json.dumps({"prompts": len(found), "seconds": seconds}))
+        click.echo(json.dumps({"prompts": count, "seconds": seconds}))
     else:
-        click.echo(f"{len(found):,} prompts in {seconds:.1f} s")
+        click.echo(f"{count:,} prompts in {seconds:.1f} s")
 
 
 async def _warm(
-    prompts: Sequence[Sequence[str]],
+    read: Callable[[], Iterator[Prompt]],
+    count: int,
     address: str | None,
     api_key: str | None,
     tls: IngressTls,
-    options: PromptOptions,
     *,
+    options: PromptOptions,
     concurrency: int,
 ) -> None:
     async with AsyncClient(address, api_key=api_key, credentials=tls.credentials) as client:
-        with count_progress("prompts", 2 * len(prompts)) as step:
+        with count_progress("prompts", 2 * count) as step:
             for _ in range(2):
-                waiting = iter(prompts)
+                waiting = read()
                 async with asyncio.TaskGroup() as group:
                     for _ in range(concurrency):
                         group.create_task(_send(client, waiting, options, step))
 
 
-async def _send(client: AsyncClient, waiting: Iterator[Sequence[str]], options: PromptOptions, step: Step) -> None:
+async def _send(client: AsyncClient, waiting: Iterator[Prompt], options: PromptOptions, step: Step) -> None:
     """Send prompts one at a time from an iterator that all tasks share."""
-    for turns in waiting:
-        await run_conversation(client, turns, Speculation("off"), options)
+    for prompt in waiting:
+        await run_conversation(client, prompt, Speculation("off"), options)
         step()
 
 

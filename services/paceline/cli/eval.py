@@ -15,18 +15,21 @@ import click
 from paceline_client import AsyncClient, Model, Speculation
 
 from paceline.cli.errors import INTERRUPTED, BadInput, handle_cli_errors
-from paceline.cli.evaluation.report import PLAIN, Evaluation, Prompt
+from paceline.cli.evaluation.report import PLAIN, Case, Evaluation
 from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
-from paceline.cli.prompts import ConversationResult, PromptOptions, read_prompts, run_conversation
+from paceline.cli.prompts import ConversationResult, PromptOptions, run_conversation
 from paceline.cli.streaming import parse_speculation
 from paceline.cli.terminal.progress import Step, count_progress
 from paceline.cli.terminal.table import printable
+from paceline.files.prompts import PromptFormat, load_prompts
+from paceline.runtime.prompt_options import prompt_format_options
 from paceline.types.errors import InvalidRequest
 
 
 @click.command("eval")
 @click.argument("prompts", type=click.Path(path_type=Path))
+@prompt_format_options
 @address_option
 @api_key_option
 @tls_options
@@ -70,6 +73,7 @@ from paceline.types.errors import InvalidRequest
 def command(
     prompts: Path,
     *,
+    prompt_format: PromptFormat,
     address: str | None,
     api_key: str | None,
     tls: IngressTls,
@@ -86,10 +90,10 @@ def command(
     json_file: Path | None,
     plots: Path | None,
 ) -> None:
-    """Evaluate a running cluster's drafters on PROMPTS, a folder of .jsonl files with {"turns": ["…"]} lines.
+    """Evaluate a running cluster's drafters on PROMPTS, a file or a folder of JSON, CSV or text files.
 
-    Each file is a domain. Each prompt runs without speculation, then with each drafter. Ctrl-C stops early and reports
-    on the prompts that have finished.
+    Each file of a folder is a domain, as is each category of a single file. Each prompt runs without speculation, then
+    with each drafter. Ctrl-C stops early and reports on the prompts that have finished.
     """
     if plots is not None:
         _require_plotting()
@@ -99,8 +103,10 @@ def command(
         raise InvalidRequest("--speculation", expected="auto or a whole number K", got=speculation)
     parse_speculation(speculation, "")  # validates the value
     evaluation = Evaluation(speculation=speculation, concurrency=concurrency, options=options)
+    by_file = prompts.is_dir()
     evaluation.prompts = [
-        Prompt(domain, prompt_turns) for domain, found in read_prompts(prompts, limit).items() for prompt_turns in found
+        Case(prompt.source if by_file else prompt.label, prompt)
+        for prompt in load_prompts(prompts, prompt_format, limit=limit)
     ]
     interrupted = False
     try:
@@ -141,14 +147,14 @@ async def _run(
         slots = asyncio.Semaphore(evaluation.concurrency)
         with count_progress("completions", len(evaluation.prompts) * len(evaluation.variants)) as step:
             async with asyncio.TaskGroup() as group:
-                for index, prompt in enumerate(evaluation.prompts):
+                for index, case in enumerate(evaluation.prompts):
                     await slots.acquire()
-                    group.create_task(_run_prompt(client, evaluation, prompt, index, step)).add_done_callback(
+                    group.create_task(_run_prompt(client, evaluation, case, index, step)).add_done_callback(
                         lambda _: slots.release()
                     )
 
 
-async def _run_prompt(client: AsyncClient, evaluation: Evaluation, prompt: Prompt, index: int, step: Step) -> None:
+async def _run_prompt(client: AsyncClient, evaluation: Evaluation, case: Case, index: int, step: Step) -> None:
     """Run all variants of one prompt back to back, so that machine noise affects them equally."""
     options = replace(evaluation.options, seed=index)  # requests in one batch should not share sampling noise
     results: dict[str, ConversationResult] = {}
@@ -156,9 +162,9 @@ async def _run_prompt(client: AsyncClient, evaluation: Evaluation, prompt: Promp
         speculation = Speculation("off") if variant == PLAIN else parse_speculation(evaluation.speculation, variant)
         # All variants produce the same text, so drafting from an earlier one would inflate acceptance.
         speculation = replace(speculation, continuations=variant == "continuation")
-        results[variant] = await run_conversation(client, prompt.turns, speculation, options)
+        results[variant] = await run_conversation(client, case.prompt, speculation, options)
         step()
-    prompt.results = results
+    case.results = results
 
 
 def _model(models: Sequence[Model], wanted: str) -> Model:

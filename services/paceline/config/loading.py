@@ -10,48 +10,116 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, get_args
 
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from paceline.config.aliases import rename_keys
+from paceline.config.aliases import CONFIG_KEYS, rename_keys
 from paceline.config.base import StrictConfig
-from paceline.config.strict_yaml import YamlError, load_yaml
+from paceline.config.values import Override, overridden, to_values
+from paceline.files.strict_yaml import Node, YamlError, may_be_secret, parse_yaml, read_yaml
+from paceline.files.text import escaped, open_text
 from paceline.types.errors import InvalidRequest, quoted
 
-_MAX_DEPTH = 4  # of nested groups and lists
+COMMAND_LINE = "the command line"
 _INPUT_KEYS = ("_file", "checkpoint")  # endings of the keys that name something to read
-_CREDENTIALS = re.compile(r"://|:.*@|password=", re.DOTALL)
+_CREDENTIALS = re.compile(r"://|:.*@|password=|bearer |\b[sp]k-", re.DOTALL | re.IGNORECASE)
+_SECRET_FIELDS = re.compile(r"headers|webhook|redis$|api_keys|token_file")  # a secret may be pasted for a file's name
 _HIDDEN = "<hidden, as it may contain a password>"
 
 ConfigT = TypeVar("ConfigT", bound=StrictConfig)
+_Path = Sequence[str | int]
+_Locate = Callable[[_Path], str]  # says where the value at a path was given
+
+
+def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = (), *, option: str = "--config") -> ConfigT:
+    """Read a YAML file, if any, and apply ``dotted.key=yaml-value`` overrides.
+
+    Raises InvalidRequest for an invalid field, or for an unreadable file, which it reports under the flag ``option``.
+    """
+    return build(kind, read_config(path, option), map(parse_override, overrides))
+
+
+def read_config(path: str | None, option: str = "--config") -> Node:
+    """Return the mapping in a YAML file, which is empty without a file. Raises InvalidRequest."""
+    if not path:
+        return Node({}, COMMAND_LINE)
+    try:
+        with open_text(Path(path), option, "a readable YAML file") as file:
+            root = read_yaml(file)
+    except YamlError as error:
+        raise InvalidRequest(option, expected="valid YAML", got=path, hint=str(error)) from error
+    if not isinstance(root.value, dict | None):
+        got = type(root.value).__name__
+        raise InvalidRequest(option, expected="a YAML mapping", got=got, hint=f"in {root.location}")
+    _locate_inputs(root, Path(path).parent)
+    return Node(root.value or {}, root.source)
+
+
+def parse_override(override: str) -> Override:
+    """Parse the argument of ``--set``. Raises InvalidRequest."""
+    key, separator, text = override.partition("=")
+    if not separator or not key or "://" in key:
+        raise InvalidRequest("--set", expected="KEY=VALUE", got=_without_credentials(override))
+    if re.fullmatch(r"\S+:", text):  # YAML would read `fake:` as a mapping
+        return Override(key, Node(text, COMMAND_LINE))
+    try:
+        return Override(key, _without_lines(parse_yaml(text, COMMAND_LINE)))
+    except YamlError as error:
+        raise InvalidRequest("--set", expected="KEY=VALUE with a YAML value", got=key, hint=str(error)) from error
+
+
+def build(kind: type[ConfigT], root: Node, overrides: Iterable[Override] = ()) -> ConfigT:
+    """Apply overrides in order, expand variables and validate. Raises InvalidRequest with the value's origin."""
+    for override in overrides:
+        root = overridden(root, kind, override)
+
+    def locate(path: _Path) -> str:
+        dotted = ".".join(map(str, path)) + "."
+        renames = CONFIG_KEYS.get(kind.alias_scope, {}).items()
+        old_paths = (
+            [*old.split("."), *path[new.count(".") + 1 :]] for old, new in renames if dotted.startswith(f"{new}.")
+        )
+        return max(map(root.along, [path, *old_paths]), key=len)[-1].location
+
+    return _validate(kind, _expand(to_values(root, kind), (), os.environ, locate), root.source, locate)
 
 
 def parse(kind: type[ConfigT], values: Mapping[str, Any], *, source: str = "configuration") -> ConfigT:
     """Rename deprecated keys and validate. Raises InvalidRequest naming the first invalid field."""
+    return _validate(kind, values, source, lambda _: source)
+
+
+def _validate(kind: type[ConfigT], values: Mapping[str, Any], source: str, locate: _Locate) -> ConfigT:
     try:
         return kind.model_validate(rename_keys(kind.alias_scope, values))
     except ValidationError as error:
         first = error.errors()[0]
-        field = ".".join(str(part) for part in first["loc"]) or source
-        hint = f"in {source}"
+        field = _field_name(first["loc"]) or source
+        hint = f"in {locate(first['loc'])}"
         if first["type"] == "extra_forbidden":
-            if "@" in field or "://" in field:  # a comma in a YAML flow mapping turns the rest of a URL into a key
-                field = _HIDDEN
             names = ", ".join(sorted(_parent_group(kind, first["loc"]).model_fields))
             raise InvalidRequest(field, expected=f"a known field ({names})", got=field, hint=hint) from None
         if first["type"] == "missing":
             raise InvalidRequest(field, expected="a value", got=None, hint=hint) from None
-        raise InvalidRequest(
-            field, expected=_expected(first), got=_without_credentials(first["input"]), hint=hint
-        ) from None
+        got = _HIDDEN if first["input"] and _SECRET_FIELDS.search(field) else _without_credentials(first["input"])
+        raise InvalidRequest(field, expected=_expected(first), got=got, hint=hint) from None
+
+
+def _field_name(path: _Path) -> str:
+    """An unknown key may be a secret: the rest of a URL after a comma in a flow mapping, or a line of a keys file."""
+    name = ".".join(map(str, path))
+    hidden = "@" in name or any(may_be_secret(part) for part in path if isinstance(part, str))
+    return _HIDDEN if hidden else escaped(name)
 
 
 def _without_credentials(value: object) -> object:
     """Return a value that an error may quote. A URL given in the wrong place must not reveal its password."""
+    if isinstance(value, Mapping) and any(may_be_secret(str(key)) or _SECRET_FIELDS.search(str(key)) for key in value):
+        return _HIDDEN
     return _HIDDEN if _CREDENTIALS.search(quoted(value)) else value
 
 
@@ -81,57 +149,45 @@ def _expected(error: ErrorDetails) -> str:
     )
 
 
-def load(kind: type[ConfigT], path: str | None, overrides: Sequence[str] = (), *, option: str = "--config") -> ConfigT:
-    """Read a YAML file, if any, and apply ``dotted.key=yaml-value`` overrides.
-
-    Raises InvalidRequest for an invalid field, or for an unreadable file, which it reports under the flag ``option``.
-    """
-    values = _locate_inputs(_read_file(path, option), Path(path).parent) if path else {}
-    keys = []
-    for override in overrides:
-        key, separator, text = override.partition("=")
-        if not separator or not key or "://" in key:
-            raise InvalidRequest("--set", expected="KEY=VALUE", got=_without_credentials(override))
-        set_nested(values, key.split("."), _parse_override(override, text))
-        keys.append(key)
-    try:
-        return parse(kind, expand_env(values), source=path or "the command line")
-    except InvalidRequest as error:
-        field = f"{error.field}."
-        if error.hint == f"in {path}" and any(field.startswith(f"{key}.") or key.startswith(field) for key in keys):
-            hint = "in the command line"
-            raise InvalidRequest(error.field, expected=error.expected, got=error.got, hint=hint) from error
-        raise
+def _without_lines(node: Node) -> Node:
+    node.line = 0
+    for child in (
+        node.value.values() if isinstance(node.value, dict) else node.value if isinstance(node.value, list) else ()
+    ):
+        _without_lines(child)
+    return node
 
 
-def _locate_inputs(values: dict[str, Any], folder: Path, depth: int = 0) -> dict[str, Any]:
+def _locate_inputs(group: Node, folder: Path) -> None:
     """Rewrite the relative paths of inputs that exist in ``folder`` but not in the working directory."""
-    located = dict(values)
-    for key, value in values.items():
-        if isinstance(value, dict) and depth < _MAX_DEPTH:
-            located[key] = _locate_inputs(value, folder, depth + 1)
-        elif isinstance(value, str) and value and str(key).endswith(_INPUT_KEYS):
-            beside = os.path.abspath(folder / value)
-            located[key] = beside if not os.path.exists(value) and os.path.exists(beside) else value
-    return located
+    for key, node in group.value.items() if isinstance(group.value, dict) else ():
+        if isinstance(node.value, str) and node.value and key.endswith(_INPUT_KEYS):
+            beside = os.path.abspath(folder / node.value)
+            if not os.path.exists(node.value) and os.path.exists(beside):
+                node.value = node.text = beside
+        _locate_inputs(node, folder)
 
 
 def expand_env(values: Mapping[str, Any], environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
     """Replace ``${NAME}`` in every string. Raises InvalidRequest for an unset variable."""
+    return dict(_expand(values, (), environment, lambda _: "the configuration"))
 
-    def expand(value: Any, path: tuple[str, ...]) -> Any:
-        if len(path) > _MAX_DEPTH:  # YAML anchors can form cycles
-            return value
-        if isinstance(value, Mapping):
-            return {key: expand(item, (*path, str(key))) for key, item in value.items()}
-        if isinstance(value, list):
-            return [expand(item, (*path, str(index))) for index, item in enumerate(value)]
-        try:
-            return re.sub(r"\$\{(\w+)\}", lambda name: environment[name[1]], value) if isinstance(value, str) else value
-        except KeyError as error:
-            raise InvalidRequest(".".join(path), expected="a variable that is set", got=error.args[0]) from None
 
-    return dict(expand(values, ()))
+def expand_variables(text: str, environment: Mapping[str, str] = os.environ) -> str:
+    """Replace ``${NAME}``. Raises KeyError for an unset variable."""
+    return re.sub(r"\$\{(\w+)\}", lambda name: environment[name[1]], text)
+
+
+def _expand(value: Any, path: _Path, environment: Mapping[str, str], locate: _Locate) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _expand(item, (*path, key), environment, locate) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_expand(item, (*path, index), environment, locate) for index, item in enumerate(value)]
+    try:
+        return expand_variables(value, environment) if isinstance(value, str) else value
+    except KeyError as error:
+        expected, hint = "a variable that is set", f"in {locate(path)}"
+        raise InvalidRequest(_field_name(path), expected=expected, got=error.args[0], hint=hint) from None
 
 
 def field_help(kind: type[StrictConfig]) -> str:
@@ -157,38 +213,3 @@ def _parent_group(group: type[StrictConfig], location: Sequence[int | str]) -> t
             kinds = (arg for arg in (annotation, *get_args(annotation)) if isinstance(arg, type))
             group = next((kind for kind in kinds if issubclass(kind, StrictConfig)), group)
     return group
-
-
-def _parse_override(override: str, text: str) -> object:
-    if re.fullmatch(r"\S+:", text):  # YAML would read `fake:` as a mapping
-        return text
-    try:
-        return load_yaml(text)
-    except YamlError as error:
-        raise InvalidRequest(
-            "--set", expected="KEY=VALUE with a YAML value", got=override.partition("=")[0], hint=str(error)
-        ) from error
-
-
-def _read_file(path: str, option: str) -> dict[str, Any]:
-    try:
-        values = load_yaml(Path(path).read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
-        raise InvalidRequest(option, expected="a readable YAML file", got=path, hint=str(error)) from error
-    except YamlError as error:
-        raise InvalidRequest(option, expected="valid YAML", got=path, hint=str(error)) from error
-    if values is None:
-        return {}
-    if not isinstance(values, dict):
-        raise InvalidRequest(option, expected="a YAML mapping", got=type(values).__name__, hint=f"in {path}")
-    return values
-
-
-def set_nested(values: dict[str, Any], keys: list[str], value: object) -> None:
-    """Set a nested key. Raises InvalidRequest if a parent key is not a group."""
-    for key in keys[:-1]:
-        inner = values.setdefault(key, {})
-        if not isinstance(inner, dict):
-            raise InvalidRequest("--set", expected=f"{key} to be a group of fields", got=_without_credentials(inner))
-        values = inner
-    values[keys[-1]] = value

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-from pathlib import Path
 from typing import Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
 from paceline.config.base import StrictConfig
-from paceline.config.loading import expand_env, load, parse
-from paceline.config.strict_yaml import YamlError, load_yaml
+from paceline.config.loading import expand_env, load, parse, read_config
 from paceline.rounds.steering import ANY
 from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
@@ -83,7 +81,7 @@ class RuleBook(StrictConfig):
     @field_validator("version", mode="before")
     @classmethod
     def _text(cls, version: object) -> str:
-        # YAML may parse the label as a number or a date, and parses an empty one as null.
+        # YAML parses an empty label as null.
         return _NO_VERSION if version in (None, "") else str(version)
 
     @model_validator(mode="after")
@@ -113,10 +111,10 @@ def read_rules(path: str) -> RuleBook:
 def read_webhook(path: str) -> str:
     """Return the webhook of a file that is otherwise invalid, so that its refusal can be reported; else empty."""
     try:
-        match load_yaml(Path(path).read_text(encoding="utf-8")):
+        match read_config(path).plain():
             case {"webhook": webhook}:
                 return parse(RuleBook, expand_env({"webhook": webhook})).webhook
-    except (OSError, UnicodeDecodeError, YamlError, InvalidRequest):
+    except InvalidRequest:
         pass
     return ""
 

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
 from pydantic import Field
 
-from paceline.config.aliases import rename_overrides
+from paceline.config.aliases import rename_keys, rename_overrides
 from paceline.config.base import StrictConfig
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
-from paceline.config.loading import load
+from paceline.config.loading import COMMAND_LINE, build, parse_override, read_config
 from paceline.config.router import RouterConfig
+from paceline.config.values import Override, flatten
 from paceline.config.verifier import VerifierConfig
 from paceline.drafters import selection
+from paceline.files.strict_yaml import Node
 from paceline.local.cache import CacheSection
 from paceline.local.child import Restart
 from paceline.local.vllm_launch import num_processes
@@ -113,14 +114,19 @@ class Configurations:
         self._spec = spec
         self._pool_sizes = {"verifier": spec.verifiers, "draft": spec.drafts}
         self._settings = rename_overrides("cluster", spec.settings)
-        sections = load(_Sections, spec.config).model_dump()
+        file = read_config(spec.config)
+        self._source = file.source
+        assert isinstance(file.value, dict)
+        sections = dict(rename_keys("cluster", file.value))
+        build(_Sections, Node(sections, file.source))
         # Deprecated keys are renamed before defaults are merged in, or they would conflict with the defaults' keys.
-        self._overrides: dict[str, list[str]] = {}
+        self._overrides: dict[str, list[Override]] = {}
         for service in SECTIONS:
             prefix = f"{service}."
-            given = [*_flatten("", sections[service])]
-            given += [text.removeprefix(prefix) for text in self._settings if text.startswith(prefix)]
-            self._overrides[service] = rename_overrides(service, given, prefix=prefix)
+            given = [*flatten(sections[service])] if service in sections else []
+            given += [parse_override(text.removeprefix(prefix)) for text in self._settings if text.startswith(prefix)]
+            keys = rename_overrides(service, [override.key for override in given], prefix=prefix)
+            self._overrides[service] = [Override(key, node) for key, (_, node) in zip(keys, given, strict=True)]
 
     def check(self) -> None:
         """Raise InvalidRequest if any service's configuration is wrong."""
@@ -134,16 +140,16 @@ class Configurations:
 
     def of(self, service: str, values: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> StrictConfig:
         """Build the configuration of a service or of `cache`. ``values`` take top precedence, ``defaults`` lowest."""
-        given = self._overrides[service]
-        base = [
-            f"{key}={json.dumps(value)}" for key, value in {**(defaults or {}), **self._spec_settings(service)}.items()
+        lowest = {**(defaults or {}), **self._spec_settings(service)}
+        overrides = [
+            *(Override(key, Node.of(value, COMMAND_LINE)) for key, value in lowest.items()),
+            *self._overrides[service],
+            *flatten(Node.of(values, COMMAND_LINE)),
         ]
-        if any(text.startswith("engine.") for text in given):
-            base = [text for text in base if text != "engine=null"]  # fields cannot be set inside a null group
         try:
-            config = load(SECTIONS[service], None, [*base, *given, *_flatten("", values)])
+            config = build(SECTIONS[service], Node({}, self._source), overrides)
         except InvalidRequest as error:
-            name = f"{service}.{error.field}"
+            name = service if error.field == self._source else f"{service}.{error.field}"
             raise InvalidRequest(name, expected=error.expected, got=error.got, hint=error.hint) from error
         if isinstance(config, VerifierConfig):
             return self._with_engine_args(config)
@@ -292,18 +298,7 @@ def _cores() -> int:
 class _Sections(StrictConfig):
     """The schema of the ``ClusterSpec.config`` file."""
 
-    alias_scope = "cluster"
-
     verifier: dict[str, Any] = Field(default_factory=dict)
     draft: dict[str, Any] = Field(default_factory=dict)
     router: dict[str, Any] = Field(default_factory=dict)
     cache: dict[str, Any] = Field(default_factory=dict)
-
-
-def _flatten(prefix: str, values: Mapping[str, Any]) -> Iterator[str]:
-    """Flatten to dotted KEY=VALUE, so that a file overrides single fields rather than whole groups."""
-    for key, value in values.items():
-        if isinstance(value, dict):
-            yield from _flatten(f"{prefix}{key}.", value)
-        else:
-            yield f"{prefix}{key}={json.dumps(value)}"

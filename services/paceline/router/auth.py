@@ -1,11 +1,12 @@
 """Authentication: maps API keys to tenants, and checks the Host header.
 
-The keys file is YAML with one entry per key. A key is fields in plain text or as its SHA-256, so that the file need not
-hold secrets:
+The keys file is YAML with one entry per key. A key is given in plain text, as its SHA-256 or as an environment
+variable, so that the file need not hold secrets:
 
     format_version: 1  # optional; this name is reserved and is never a key
     pk-live-1234: acme
     sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08: initech
+    ${HOOLI_KEY}: hooli
     pk-ops-5678: {tenant: ops, admin: true}
     pk-live-9012: {tenant: umbrella, weight: 3, max_sessions: 64, max_waiting: 32}
     pk-free-3456: {tenant: acme, requests_per_minute: 60, tokens_per_minute: 20000}
@@ -20,20 +21,21 @@ import asyncio
 import hashlib
 import ipaddress
 import logging
-import os
 import re
 import stat
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from pydantic import Field, ValidationError
 
 from paceline.config.base import StrictConfig
+from paceline.config.loading import expand_env, expand_variables
 from paceline.config.router import RouterConfig
-from paceline.config.strict_yaml import YamlError, load_yaml
+from paceline.files.strict_yaml import Node, YamlError, YamlLimits, read_yaml
+from paceline.files.text import open_text
 from paceline.router.headers import bearer_key
+from paceline.router.key_mistakes import is_placeholder, looks_reversed
 from paceline.router.rate_limit import RateLimit
 from paceline.runtime.certificates import file_signature
 from paceline.runtime.ports import is_loopback
@@ -46,9 +48,11 @@ log = logging.getLogger(__name__)
 DEFAULT_TENANT = "default"
 KEYS_FORMAT_VERSION = 1
 MAX_KEYS = 100_000
+KEYS_FILE_LIMITS = YamlLimits(max_bytes=32 << 20, max_values=1_000_000)
 MAX_WEIGHT = 1000
 MAX_RATE = 10**12
 RELOAD_INTERVAL_S = 2.0
+_ORDER_HINT = "write KEY: TENANT"
 _KEY = re.compile(r"[\x21-\x7e]{8,512}")  # valid in a header
 _HASHED = re.compile(r"sha256:([0-9a-f]{64})")
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:/?#@\[\]]+)(?::[0-9]*)?")  # a Host header; the port is optional
@@ -158,27 +162,24 @@ def _load(config: RouterConfig) -> dict[str, Caller]:
     if mode & stat.S_IWOTH:
         hint = f"any user could add keys; run chmod o-w {path}"
         raise InvalidRequest("api_keys_file", expected="a file that is not world-writable", got=path, hint=hint)
-    if mode & stat.S_IROTH and not all(_HASHED.fullmatch(key) for key in entries):
+    if mode & stat.S_IROTH and not all(_HASHED.fullmatch(key) or "${" in key for key in entries):
         log.warning("the API keys in %s are world-readable: run chmod o-r, or store them as sha256: digests", path)
     return callers
 
 
-def _read(path: str) -> tuple[dict[Any, Any], int]:
+def _read(path: str) -> tuple[dict[str, Node], int]:
     """Return the file's entries and its permission bits."""
     try:
-        with Path(path).open(encoding="utf-8") as file:
-            mode = os.fstat(file.fileno()).st_mode
-            entries = load_yaml(file.read(), secret=True)
-    except (OSError, UnicodeDecodeError) as error:
-        raise InvalidRequest("api_keys_file", expected="a readable file", got=path, hint=str(error)) from error
+        with open_text(Path(path), "api_keys_file") as file:
+            entries = read_yaml(file, KEYS_FILE_LIMITS, secret=True).value
     except YamlError as error:
         raise InvalidRequest("api_keys_file", expected="valid YAML, each key once", got=path, hint=str(error)) from None
-    if isinstance(entries, dict):
-        check_format_version(f"api_keys_file {path}", entries, KEYS_FORMAT_VERSION)
-        entries.pop(FORMAT_VERSION_KEY, None)
+    if isinstance(entries, dict) and FORMAT_VERSION_KEY in entries:
+        version = {FORMAT_VERSION_KEY: entries.pop(FORMAT_VERSION_KEY).plain(as_text=True)}
+        check_format_version(f"api_keys_file {file.name}", version, KEYS_FORMAT_VERSION)
     if not isinstance(entries, dict) or not entries:
         raise InvalidRequest("api_keys_file", expected="a mapping of key to tenant, not empty", got=path)
-    return entries, mode
+    return entries, file.status.st_mode
 
 
 class _Entry(StrictConfig):
@@ -191,50 +192,65 @@ class _Entry(StrictConfig):
     tokens_per_minute: int | None = Field(None, ge=1, le=MAX_RATE)
 
 
-def _parse(entries: Mapping[Any, Any], config: RouterConfig) -> dict[str, Caller]:
-    """Return callers by digest. Errors give the entry's number but never its value, which may be a misplaced key."""
-    path = config.api_keys_file
+def _parse(entries: Mapping[str, Node], config: RouterConfig) -> dict[str, Caller]:
+    """Return callers by digest. Errors give the entry's line but never its value, which may be a misplaced key."""
     if len(entries) > MAX_KEYS:
-        raise InvalidRequest("api_keys_file", expected=f"at most {MAX_KEYS} keys", got=len(entries), hint=f"in {path}")
+        hint = f"in {config.api_keys_file}"
+        raise InvalidRequest("api_keys_file", expected=f"at most {MAX_KEYS} keys", got=len(entries), hint=hint)
     callers: dict[str, Caller] = {}
-    quotas: dict[str, Quota] = {}
-    for number, (key, value) in enumerate(entries.items(), start=1):
-        where = f"api_keys_file, entry {number}"
-        caller = _parse_entry(value, config)
-        if caller is None:
-            expected = (
-                "a tenant of at most 64 letters, digits and . _ -, or {tenant: …} with admin: true, "
-                f"weight: 1 to {MAX_WEIGHT}, max_sessions: 1 or more, max_waiting: 0 or more, "
-                "requests_per_minute and tokens_per_minute: 1 or more"
-            )
-            raise InvalidRequest(where, expected=expected, got="an invalid value", hint=f"in {path}")
-        digest = _parse_key(key)
-        if digest is None:
-            expected = "a key of 8 to 512 printable characters, or sha256: and 64 hexadecimal digits"
-            raise InvalidRequest(where, expected=expected, got="an invalid key", hint=f"write KEY: TENANT in {path}")
-        if callers.setdefault(digest, caller) != caller:
-            raise InvalidRequest(where, expected="a key of one tenant", got="a duplicate key", hint=f"in {path}")
-        if quotas.setdefault(caller.tenant, caller.quota) != caller.quota:
-            expected = f"the weight, max_sessions and max_waiting that {caller.tenant} has in an earlier entry"
-            raise InvalidRequest(where, expected=expected, got="other limits", hint=f"in {path}")
+    quotas: dict[str, tuple[Quota, int]] = {}  # by tenant, with the line of its first entry
+    for number, (key, node) in enumerate(entries.items(), start=1):
+        try:
+            digest, caller = _parse_entry(key, node, config)
+            if callers.setdefault(digest, caller) != caller:
+                raise InvalidRequest("key", expected="a key of one tenant", got="a duplicate key")
+            quota, line = quotas.setdefault(caller.tenant, (caller.quota, node.line))
+            if quota != caller.quota:
+                expected = f"the weight, max_sessions and max_waiting that its tenant has on line {line}"
+                raise InvalidRequest("quota", expected=expected, got="other limits")
+        except InvalidRequest as error:
+            hint = f"{error.hint} in {node.location}".lstrip()
+            where = f"api_keys_file, entry {number}"
+            raise InvalidRequest(where, expected=error.expected, got=error.got, hint=hint) from None
     return callers
 
 
-def _parse_entry(value: object, config: RouterConfig) -> Caller | None:
-    fields: Mapping[Any, Any] = value if isinstance(value, dict) else {"tenant": value}
+def _parse_entry(key: str, node: Node, config: RouterConfig) -> tuple[str, Caller]:
+    """Return the key's digest and its caller."""
+    value = node.plain(as_text=True)
+    try:
+        key = expand_variables(key)
+        fields = expand_env(value if isinstance(value, dict) else {"tenant": value})
+    except (KeyError, InvalidRequest):
+        raise InvalidRequest("key", expected="a variable that is set", got="an unset one") from None
+    caller = _parse_caller(fields, config)
+    if not isinstance(value, dict) and looks_reversed(key, caller.tenant):
+        hint = "if the order is right, write KEY: {tenant: TENANT}; otherwise swap them"
+        raise InvalidRequest("key", expected="KEY: TENANT", got="what looks like TENANT: KEY", hint=hint)
+    return _parse_key(key), caller
+
+
+def _parse_caller(fields: Mapping[str, object], config: RouterConfig) -> Caller:
     defaults = {"max_sessions": config.tenant_max_sessions, "max_waiting": config.tenant_max_waiting}
     try:
-        entry = _Entry.model_validate(defaults | dict(fields))
+        entry = _Entry.model_validate({**defaults, **fields})
     except ValidationError:
-        return None
+        expected = (
+            "a tenant of at most 64 letters, digits and . _ -, or {tenant: …} with admin: true, "
+            f"weight: 1 to {MAX_WEIGHT}, max_sessions: 1 or more, max_waiting: 0 or more, "
+            "requests_per_minute and tokens_per_minute: 1 or more"
+        )
+        raise InvalidRequest("tenant", expected=expected, got="an invalid value", hint=_ORDER_HINT) from None
     quota = Quota(entry.weight, entry.max_sessions, entry.max_waiting)
     return Caller(entry.tenant, entry.admin, quota, RateLimit(entry.requests_per_minute, entry.tokens_per_minute))
 
 
-def _parse_key(key: object) -> str | None:
-    if not isinstance(key, str):
-        return None
-    hashed = _HASHED.fullmatch(key)
-    if hashed:
+def _parse_key(key: str) -> str:
+    if hashed := _HASHED.fullmatch(key):
         return hashed.group(1)
-    return _digest(key) if _KEY.fullmatch(key) and not key.startswith("sha256:") else None
+    if is_placeholder(key):
+        raise InvalidRequest("key", expected="a key or ${NAME}", got="a placeholder that was not replaced")
+    if not _KEY.fullmatch(key) or key.startswith("sha256:"):
+        expected = "a key of 8 to 512 printable characters, or sha256: and 64 hexadecimal digits"
+        raise InvalidRequest("key", expected=expected, got="an invalid key", hint=_ORDER_HINT)
+    return _digest(key)

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 from paceline.cache.redis_store import RedisStore
 from paceline.config.base import StrictConfig
-from paceline.config.loading import load, parse, set_nested
+from paceline.config.loading import load
 from paceline.config.router import RouterConfig
 from paceline.redis_client.address import Address
 from paceline.redis_client.url import parse_redis_url
@@ -96,10 +96,9 @@ def test_the_audit_log_stores_no_password_of_any_redis_setting() -> None:
     settings = list(redis_settings(RouterConfig))
     assert ["registry", "redis"] in settings
     for url in urls(20):
-        values = {}
-        for keys in settings:
-            set_nested(values, keys, url.replace("\udc80", ""))
-        assert_hidden(json.dumps(redacted_config(parse(RouterConfig, values))), url)
+        value = json.dumps(url.replace("\udc80", ""))
+        config = load(RouterConfig, None, [f"{'.'.join(keys)}={value}" for keys in settings])
+        assert_hidden(json.dumps(redacted_config(config)), url)
 
 
 @pytest.mark.parametrize(

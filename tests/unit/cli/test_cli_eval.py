@@ -12,9 +12,10 @@ from typing import Any
 import grpc
 import pytest
 from click.testing import CliRunner, Result
-from paceline.cli.evaluation.report import PLAIN, Evaluation, Prompt
+from paceline.cli.evaluation.report import PLAIN, Case, Evaluation
 from paceline.cli.main import paceline
 from paceline.cli.prompts import ConversationResult, PromptOptions
+from paceline.files.prompts import Prompt
 from paceline.rounds.figures import ObservedRound
 from paceline.v1 import generation_pb2
 from paceline_client import Model
@@ -151,7 +152,7 @@ def test_a_server_error_is_printed_verbatim(prompts: Path) -> None:
 def test_a_folder_without_prompts_is_named(server: Scripted, tmp_path: Path) -> None:
     result = invoke(server, tmp_path)
     assert result.exit_code == 2
-    assert "a folder of .jsonl files" in result.output
+    assert "a folder with files that end in .jsonl" in result.output
 
 
 # The report ---------------------------------------------------------------------------------------------------------
@@ -171,10 +172,12 @@ def evaluation(options: PromptOptions | None = None, concurrency: int = 1) -> Ev
     one = ObservedRound(0, 0, 0, 1)
     drafted = ObservedRound(4, 4, 1, 2, "d")
     out.prompts = [
-        Prompt(
-            "a", ("x",), {PLAIN: result_of(*[one] * 8), "d": result_of(*[drafted] * 4, draft_s=0.002, verify_s=0.014)}
+        Case(
+            "a",
+            Prompt(("x",)),
+            {PLAIN: result_of(*[one] * 8), "d": result_of(*[drafted] * 4, draft_s=0.002, verify_s=0.014)},
         ),
-        Prompt("a", ("never answered",)),
+        Case("a", Prompt(("never answered",))),
     ]
     return out
 
@@ -198,6 +201,25 @@ def test_without_a_curve_nothing_is_predicted() -> None:
     out.begin(replace(MODEL, cost_curve=()), ("d",))
     assert (out.cost("d").step, out.cost("d").predicted) == (None, None)
     assert "–" in out.text(markdown=False)
+
+
+def test_steps_that_take_no_measurable_time_give_a_report() -> None:
+    out = evaluation()
+    out.begin(replace(MODEL, cost_curve=((1, 0.0), (8, 0.0))), ("d",))
+    assert (out.cost("d").step, out.cost("d").predicted) == (None, None)
+    out.complete[0].results = {PLAIN: result_of(), "d": result_of()}
+    assert out.cost("d").draft is None
+    assert "0 of 1 completions differ" in out.text(markdown=False)
+
+
+def test_one_file_is_evaluated_by_category_with_its_system_prompts(server: Scripted, tmp_path: Path) -> None:
+    path = tmp_path / "table.txt"
+    path.write_text("Frage;system;category\nWhy?;Answer in French.;sea\nHow?;;land\n")
+    result = invoke(server, path, "--input-format", "csv", "--input-field", "frage", "--json", str(tmp_path / "out"))
+    assert result.exit_code == 0, result.output
+    assert json.loads((tmp_path / "out").read_text())["prompts"] == {"sea": 1, "land": 1}
+    chats = [[(message.role, message.content) for message in request.chat.messages] for request in server.requests]
+    assert chats == [[("system", "Answer in French."), ("user", "Why?")]] * 3 + [[("user", "How?")]] * 3
 
 
 def test_only_prompts_completed_in_every_variant_count() -> None:

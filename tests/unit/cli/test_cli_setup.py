@@ -118,11 +118,14 @@ def test_non_utf8_files_and_input_are_reported(tmp_path: Path) -> None:
             (["generate", *at, "--json-schema", str(schema), "x"], b"", f"--json-schema {schema}"),
             (["generate", *at, "-"], latin, "PROMPT"),
             (["chat", *at], latin, "standard input"),
-            (["eval", *at, str(prompts)], b"", str(prompts / "some.jsonl")),
         ):
             result = CliRunner().invoke(paceline, command, input=given)
             assert result.exit_code == 2, result.stderr
             assert f"{what}: expected text in UTF-8, got 'byte 0xef at position 2'" in result.stderr
+        result = CliRunner().invoke(paceline, ["eval", *at, str(prompts)])
+        assert result.exit_code == 2, result.stderr
+        assert "some.jsonl, line 1: " in result.stderr
+        assert "the byte 0xef, which is not UTF-8" in result.stderr
         result = CliRunner().invoke(paceline, ["generate", *at, "na\udcefve"])  # as Python reads such an argument
     assert result.exit_code == 2
     assert "prompt: expected valid UTF-8 text, got '\\udcef'" in result.stderr or "content" in result.stderr

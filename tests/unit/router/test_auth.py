@@ -68,7 +68,7 @@ def test_loopback() -> None:
         (f"{SECRET}: a\n{SECRET}: b", "valid YAML, each key once.*line 1 is repeated on line 2"),
         (f"{SECRET}:\n  tenant: a\n  tenant: b", "line 2 is repeated on line 3"),
         (f"a: *{SECRET}", "line 1, column 4"),
-        (f"north: {SECRET}", "write KEY: TENANT"),
+        (f"north: {SECRET}", "expected KEY: TENANT"),
         (f"keys:\n  {SECRET}: a", "entry 1: expected a tenant"),
         (f"{SECRET}: a\n'sha256:{DIGEST}': b", "entry 2: expected a key of one tenant"),
         ("short: a", "entry 1: expected a key of 8 to 512"),
@@ -84,8 +84,18 @@ def test_loopback() -> None:
         (f"{SECRET}: {{tenant: a, max_sessions: many}}", "entry 1: expected a tenant.*max_sessions: 1 or more"),
         (
             f"{SECRET}: {{tenant: a, weight: 2}}\nanother-key: a",
-            "entry 2: expected the weight.*that a has",
+            "entry 2: expected the weight.*that its tenant has on line 1",
         ),
+        (f"# keys\nnorthwind: {SECRET}", r"TENANT: KEY.*keys\.yaml, line 2"),
+        ("Northwind-Traders: test-key-0001", "TENANT: KEY"),
+        (f"customer_42: {DIGEST}", "TENANT: KEY"),
+        ("northwind: 550e8400-e29b-41d4-a716-446655440000", "TENANT: KEY"),
+        ("northwind: xK3fQ9zLm2Vb", "TENANT: KEY"),
+        ("${NO_SUCH_VARIABLE}: north", "a variable that is set.*line 1"),
+        ("pk-${NO_SUCH_VARIABLE}: north", "a variable that is set"),
+        ("${NORTH_KEY:-none}: north", "a placeholder"),
+        ("$NORTH_KEY: north", "a placeholder"),
+        ("'{{ north_key }}': north", "a placeholder"),
     ],
 )
 def test_an_invalid_file_is_reported_without_its_secrets(tmp_path: Path, text: str, message: str) -> None:
@@ -103,6 +113,32 @@ def test_a_missing_file_is_reported() -> None:
 @pytest.mark.parametrize("key", ["12345678", "2024-13-45", "0b______", "1_000_000_000.5e99", "12:30:45.5"])
 def test_a_key_is_always_parsed_as_a_string(tmp_path: Path, key: str) -> None:
     assert load_keys(config_of(tmp_path, f"{key}: 7")).caller(key) == Caller("7")
+
+
+def test_a_variable_is_expanded_and_is_not_itself_a_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NORTH_KEY", SECRET)
+    config = config_of(tmp_path, "${NORTH_KEY}: north")
+    assert load_keys(config).caller(SECRET) == Caller("north")
+    with pytest.raises(Unauthenticated):
+        load_keys(config).caller("${NORTH_KEY}")
+    for value in ("", "${NORTH_KEY}"):
+        monkeypatch.setenv("NORTH_KEY", value)
+        with pytest.raises(InvalidRequest, match="line 1"):
+            load_keys(config)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("example-plain", "customer-0001"),
+        ("development", "key-accounts"),
+        ("letmeinplease", "k8s-prod-eu1"),
+        (SECRET, "550e8400-e29b-41d4-a716-446655440000"),
+        ("northwind", "{tenant: test-key-0001}"),
+    ],
+)
+def test_an_entry_in_the_right_order_is_not_taken_for_a_reversed_one(tmp_path: Path, key: str, value: str) -> None:
+    assert load_keys(config_of(tmp_path, f"{key}: {value}")).caller(key).tenant in value
 
 
 def test_the_admin_flag_is_read(tmp_path: Path) -> None:

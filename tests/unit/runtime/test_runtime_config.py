@@ -89,7 +89,7 @@ def test_overrides_win_and_are_yaml(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "override", ["port", "=1", "port=[", "port=a: b: c", "host=2024-13-45", "engine=1\n--- 2", "port.x.y=1", "a..b=1"]
+    "override", ["port", "=1", "port=[", "port=a: b: c", "port=2024-13-45", "engine=1\n--- 2", "port.x.y=1", "a..b=1"]
 )
 def test_a_broken_override_is_refused(override: str) -> None:
     with pytest.raises(InvalidRequest):
@@ -101,7 +101,7 @@ def test_an_override_inside_a_plain_value_is_refused() -> None:
         load(DraftConfig, None, ["port=1", "port.x=2"])
 
 
-@pytest.mark.parametrize("content", [b"- 1", b"a: [", b"host: 2024-13-45", b"\xff\xfe\x00", b"text", b"1: 2"])
+@pytest.mark.parametrize("content", [b"- 1", b"a: [", b"port: 2024-13-45", b"\xff\xfe\x00", b"text", b"1: 2"])
 def test_a_broken_file_is_refused(content: bytes, tmp_path: Path) -> None:
     file = tmp_path / "config.yaml"
     file.write_bytes(content)
@@ -156,4 +156,4 @@ def test_an_error_names_the_source_of_its_value(tmp_path, override, from_file) -
     (path := tmp_path / "c.yaml").write_text("port: 2\nmax_queue: 0")
     with pytest.raises(InvalidRequest) as raised:
         load(VerifierConfig, str(path), [override])
-    assert raised.value.hint == f"in {path if from_file else 'the command line'}"
+    assert raised.value.hint == (f"in {path}, line 2" if from_file else "in the command line")

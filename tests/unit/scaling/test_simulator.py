@@ -15,9 +15,7 @@ from paceline.cli.main import paceline
 from paceline.scaling.planning.settings import PerfModel, Profile
 from paceline.scaling.simulator.scenario import Scenario
 from paceline.scaling.simulator.simulation import SimulationResult, simulate
-from paceline.scaling.simulator.traces import read_trace
 from paceline.scaling.simulator.workload import Arrivals
-from paceline.types.errors import InvalidRequest
 from paceline.types.workers import Side
 
 from tests.deploy import helm
@@ -112,37 +110,15 @@ def test_the_autoscaler_follows_the_load_and_no_session_is_lost_to_it(fluid: boo
     assert np.isfinite(result.latencies.itl_s).all()
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "TIMESTAMP,ContextTokens,GeneratedTokens\n2023-11-16 18:15:46.2500000,7,8\n2023-11-16 18:15:47.7500000,9,0\n",
-        "\ufefftime;in;out\r\n11,5;9;1\r\n10;7;8\r\n;;\r\n",
-        '0, 7, 8, more\n\n"1.5","9","1"',
-        (
-            '{"timestamp": 2000, "input_length": 9, "output_length": 0}\r\n\r\n'
-            '{"timestamp": 500, "input_length": 7, "output_length": 8, "hash_ids": [1]}'
-        ),
-    ],
-)
-def test_common_formats_are_read(tmp_path: Path, text: str) -> None:
-    (tmp_path / "t.csv").write_text(text)
-    assert [column.tolist() for column in read_trace(tmp_path / "t.csv")] == [[0, 1.5], [7, 9], [8, 1]]
-
-
-@pytest.mark.parametrize("line", ["1,2", "soon,1,1", "nan,1,1", "1,-1,1", "1,1,1e99"])
-def test_a_wrong_line_is_named(tmp_path: Path, line: str) -> None:
-    (tmp_path / "t.csv").write_text(f"0,1,1\n{line}")
-    with pytest.raises(InvalidRequest, match=r"t\.csv, line 2: expected a time"):
-        read_trace(tmp_path / "t.csv")
-
-
-@pytest.mark.parametrize(
-    "line", ["[]", "{", '{"timestamp": 0}', '{"timestamp": NaN, "input_length": 1, "output_length": 1}']
-)
-def test_a_wrong_json_line_is_named(tmp_path: Path, line: str) -> None:
-    (tmp_path / "t.jsonl").write_text(f'{{"timestamp": 0, "input_length": 1, "output_length": 1}}\n{line}')
-    with pytest.raises(InvalidRequest, match=r"t\.jsonl, line 2: expected a JSON object"):
-        read_trace(tmp_path / "t.jsonl")
+def test_a_trace_is_described_once_and_its_unit_can_be_set(tmp_path: Path) -> None:
+    (tmp_path / "t.csv").write_text("when,a,b,c\n0,200,900,40\n6000,200,700,20\n")
+    settings = {"trace": tmp_path / "t.csv", "prompt_column": "b", "output_column": 4, "time_column": "when"}
+    options = [f"--set=workload.{key}={value}" for key, value in (settings | {"time_unit": "ms"}).items()]
+    result = CliRunner().invoke(paceline, ["simulate", *options, "--set=sweep.verifiers=[1, 2]"])
+    assert result.exit_code == 0, result.output
+    assert (
+        result.stderr.count("2 requests in 6 s; time, prompt and output tokens from 'when', 'b', 'c'; times in ms") == 1
+    )
 
 
 def test_helm_values_can_size_pools_of_other_names(tmp_path: Path) -> None:

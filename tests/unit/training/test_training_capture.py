@@ -234,16 +234,29 @@ def test_completions_file_is_tied_to_its_settings(
         load(tmp_path / "broken.jsonl")
 
 
-def test_prompts_are_deduplicated_and_errors_name_the_line(tmp_path: Path) -> None:
+def test_prompts_are_deduplicated_and_errors_name_the_line(tmp_path: Path, capsys) -> None:
     path = write_prompts(tmp_path / "p.jsonl", [{"turns": ["a"]}, {"turns": ["a"]}, {"turns": ["a"], "system": "s"}])
-    assert read_conversations([path, path]) == [Conversation(("a",)), Conversation(("a",), "s")]
-    malformed: list[Any] = [{"turns": []}, {"turns": [1]}, {"prompt": "a"}, {"turns": ["a"], "system": 3}, ["a"]]
-    for line in malformed:
+    with read_conversations([path, path]) as conversations:
+        assert list(conversations) == [Conversation(("a",)), Conversation(("a",), "s")]
+    with read_conversations([path, path], part=1, num_parts=2) as conversations:
+        assert list(conversations) == [Conversation(("a",), "s")]
+    for line in [{"turns": []}, {"turns": "Why?"}, {"turns": ["\ud83c"]}, {"turns": ["a"], "system": 3}, ["a"]]:
         path.write_text(json.dumps({"turns": ["a"]}) + "\n\n" + json.dumps(line) + "\n")
-        with pytest.raises(InvalidRequest, match=r"p.jsonl:3: expected \{\"turns\""):
-            read_conversations([path])
-    with pytest.raises(InvalidRequest, match="prompts"):
-        read_conversations([tmp_path / "none"])
+        assert capture(path, tmp_path / "cache") == 2
+        assert "p.jsonl, line 3: expected" in capsys.readouterr().err
+    path.write_text("")
+    assert capture(path, tmp_path / "cache", "--completions-only") == 2
+    assert capture(tmp_path / "none", tmp_path / "cache") == 2
+
+
+def test_a_capture_resumes_from_the_same_prompts_in_another_format(tmp_path: Path) -> None:
+    jsonl = write_prompts(tmp_path / "p.jsonl", [{"turns": ["Hello"], "system": "Be brief."}, {"turns": ["Bye"]}])
+    assert capture(jsonl, tmp_path / "cache", "--completions-only") == 0
+    before = load(tmp_path / "cache.answers.jsonl").completions
+    (tmp_path / "p.csv").write_text("Frage,system\nHello,Be brief.\nBye,\nNew,\n", encoding="utf-16")
+    assert capture(tmp_path / "p.csv", tmp_path / "cache", "--completions-only", "--input-field", "Frage") == 0
+    after = load(tmp_path / "cache.answers.jsonl").completions
+    assert (after[:2], len(after)) == (before, 3)
 
 
 @pytest.mark.parametrize(

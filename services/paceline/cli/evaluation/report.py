@@ -10,6 +10,7 @@ from typing import Any
 from paceline_client import Model
 
 from paceline.cli.prompts import ConversationResult, PromptOptions
+from paceline.files.prompts import Prompt
 from paceline.rounds.calibration import fit_temperatures, survival_ece
 from paceline.rounds.cost import CostCurve
 from paceline.rounds.figures import AcceptanceStats, ObservedRound, mean
@@ -21,11 +22,11 @@ Table = Sequence[Sequence[str]]  # the first row is the header
 
 
 @dataclass(slots=True)
-class Prompt:
+class Case:
     """A prompt and, once all variants have finished, its result for each variant."""
 
     domain: str
-    turns: tuple[str, ...]
+    prompt: Prompt
     results: dict[str, ConversationResult] = field(default_factory=dict)
 
 
@@ -49,7 +50,7 @@ class Evaluation:
         self.speculation = speculation
         self.concurrency = concurrency
         self.options = options
-        self.prompts: list[Prompt] = []
+        self.prompts: list[Case] = []
         self.variants: tuple[str, ...] = (PLAIN,)
         self._model: Model | None = None
 
@@ -62,7 +63,7 @@ class Evaluation:
         return self.variants[1:]
 
     @property
-    def complete(self) -> list[Prompt]:
+    def complete(self) -> list[Case]:
         """Prompts for which every variant has finished."""
         return [prompt for prompt in self.prompts if prompt.results]
 
@@ -84,13 +85,13 @@ class Evaluation:
         plain = self._results(PLAIN, domain)
         drafted = self._results(variant, domain)
         rounds = self.rounds(variant, domain)
-        plain_s = sum(result.verify_wait_s for result in plain) / sum(len(result.rounds) for result in plain)
-        draft = sum(result.draft_wait_s for result in drafted) / len(rounds) / plain_s if plain_s else None
+        plain_s = _ratio(sum(result.verify_wait_s for result in plain), sum(len(result.rounds) for result in plain))
+        draft = _ratio(_ratio(sum(result.draft_wait_s for result in drafted), len(rounds)), plain_s)
         step = self._step(rounds)
         per_step = AcceptanceStats(rounds).committed_per_step
-        predicted = per_step / (draft + step) if None not in {per_step, draft, step} else None  # type: ignore[operator]
+        predicted = None if draft is None or step is None else _ratio(per_step, draft + step)
         seconds = sum(result.seconds for result in drafted)
-        return Cost(draft, step, predicted, sum(result.seconds for result in plain) / seconds if seconds else None)
+        return Cost(draft, step, predicted, _ratio(sum(result.seconds for result in plain), seconds))
 
     def calibration(self, variant: str) -> tuple[float | None, float | None, tuple[float, ...]]:
         """Return the ECE before and after temperature scaling, and the temperatures.
@@ -124,11 +125,11 @@ class Evaluation:
 
     def _step(self, rounds: Sequence[ObservedRound]) -> float | None:
         points = self._model.cost_curve if self._model is not None else ()
-        if not points or not rounds:
-            return None
         curve = CostCurve(points)
         sessions = self.concurrency
-        return mean([curve.seconds(sessions * (1 + round_.verified)) / curve.seconds(sessions) for round_ in rounds])
+        return mean(
+            [_ratio(curve.seconds(sessions * (1 + round_.verified)), curve.seconds(sessions)) for round_ in rounds]
+        )
 
     # Text -------------------------------------------------------------------------------------------------------
 
@@ -233,6 +234,11 @@ class Evaluation:
             "verify_rounds": len(figures.verify_rounds),
             "cost": dataclasses.asdict(self.cost(variant, domain)),
         }
+
+
+def _ratio(numerator: float | None, denominator: float | None) -> float | None:
+    """A very fast model has steps that are measured as taking no time."""
+    return numerator / denominator if numerator is not None and denominator else None
 
 
 def _number(value: float | None, digits: int = 2) -> str:

@@ -7,7 +7,7 @@ import importlib
 import json
 import math
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 
 import click
@@ -16,12 +16,14 @@ from paceline_client import AsyncClient
 
 from paceline.cli.errors import Failure, handle_cli_errors, require
 from paceline.cli.ingress_tls import IngressTls, tls_options
-from paceline.cli.prompts import read_prompts
 from paceline.cli.terminal.progress import percent_progress
 from paceline.cli.terminal.table import table
 from paceline.config.loading import field_help, load
+from paceline.files.prompts import Prompt, PromptFormat, read_prompts
+from paceline.files.traces import Trace, TraceFormat, read_trace
+from paceline.runtime.prompt_options import prompt_format_options
 from paceline.scaling.planning.settings import Profile
-from paceline.scaling.simulator.profiling import measure
+from paceline.scaling.simulator.profiling import NUM_PROMPTS, measure
 from paceline.scaling.simulator.simulation import SimulationResult, simulate
 from paceline.scaling.simulator.sweep import Sweep, helm_values
 
@@ -67,6 +69,7 @@ _PATH = click.Path(path_type=Path)
     metavar="PROMPTS",
     help="Profile a running cluster with these prompts instead of simulating.",
 )
+@prompt_format_options
 @click.option(
     "--address", help="gRPC address of the cluster to profile. [default: $PACELINE_ADDRESS or 127.0.0.1:9000]"
 )
@@ -83,6 +86,7 @@ def command(
     draft_pool: str,
     as_json: bool,
     prompts: Path | None,
+    prompt_format: PromptFormat,
     address: str | None,
     tls: IngressTls,
 ) -> None:
@@ -93,9 +97,9 @@ def command(
     """
     sweep = load(Sweep, question, overrides, option="QUESTION")
     if prompts is not None:
-        texts = [turns[0] for domain in read_prompts(prompts).values() for turns in domain]
+        sample = list(read_prompts(prompts, prompt_format, limit=NUM_PROMPTS))
         click.echo("measuring: 30 completions, sequential and concurrent", err=True)
-        profile = asyncio.run(_measure_profile(address, tls, texts, max(2, sweep.profile.k)))
+        profile = asyncio.run(_measure_profile(address, tls, sample, max(2, sweep.profile.k)))
         click.echo(
             yaml.safe_dump({"profile": profile.model_dump(mode="json", exclude_unset=True)}, default_flow_style=None),
             nl=False,
@@ -120,7 +124,7 @@ def command(
         values.write_text(yaml.safe_dump(sizes, default_flow_style=None))
 
 
-async def _measure_profile(address: str | None, tls: IngressTls, prompts: list[str], k: int) -> Profile:
+async def _measure_profile(address: str | None, tls: IngressTls, prompts: list[Prompt], k: int) -> Profile:
     async with AsyncClient(address, credentials=tls.credentials) as client:
         return await measure(client, prompts, k=k)
 
@@ -130,6 +134,13 @@ def _run_variants(
 ) -> dict[str, SimulationResult]:
     variants = dict(sweep.variants())
     results: dict[str, SimulationResult] = {}
+
+    @lru_cache(maxsize=1)  # variants usually share their trace
+    def read_and_report(path: Path, file_format: TraceFormat) -> Trace:
+        trace = read_trace(path, file_format)
+        click.echo(trace.summary(), err=True)
+        return trace
+
     try:
         with percent_progress() as show:
 
@@ -137,7 +148,7 @@ def _run_variants(
                 show(name, int(100 * (len(results) + share)), 100 * len(variants))
 
             for name, scenario in variants.items():
-                results[name] = simulate(scenario, progress=partial(progress, name))
+                results[name] = simulate(scenario, read=read_and_report, progress=partial(progress, name))
     finally:
         if results:
             report(results)

@@ -17,11 +17,13 @@ from itertools import cycle, islice, pairwise, product
 import numpy as np
 from paceline_client import AsyncClient, Speculation, SpeculationMetrics
 
+from paceline.files.prompts import Prompt
 from paceline.rounds.cost import CostCurve
 from paceline.scaling.planning.settings import Profile
 from paceline.types.errors import InvalidRequest
 
 CONCURRENCY_LEVELS = (1, 4, 10)
+NUM_PROMPTS = 2 * sum(CONCURRENCY_LEVELS)  # each level runs with two draft lengths
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +33,11 @@ class TimedCompletion:
     prompt_tokens: int
 
 
-async def time_completion(client: AsyncClient, prompt: str, tokens: int, speculation: Speculation) -> TimedCompletion:
+async def time_completion(
+    client: AsyncClient, prompt: Prompt, tokens: int, speculation: Speculation
+) -> TimedCompletion:
     """Generate exactly ``tokens`` tokens greedily."""
-    chat = [{"role": "user", "content": prompt}]
+    chat = prompt.messages()
     call = client.stream(messages=chat, temperature=0.0, max_tokens=tokens, ignore_eos=True, speculation=speculation)
     async with call as stream:
         round_times = [time.monotonic() async for _ in stream]
@@ -42,18 +46,18 @@ async def time_completion(client: AsyncClient, prompt: str, tokens: int, specula
 
 
 async def measure(
-    client: AsyncClient, prompts: Sequence[str], *, k: int, drafter: str = "", tokens: int = 64
+    client: AsyncClient, prompts: Sequence[Prompt], *, k: int, drafter: str = "", tokens: int = 64
 ) -> Profile:
     """Raises InvalidRequest unless the cluster has one verifier and one draft worker. Client errors propagate."""
     models = await client.models()
     if (sizes := [(model.verifiers, model.drafts) for model in models]) != [(1, 1)]:
         raise InvalidRequest("--address", expected="a cluster of one verifier and one draft worker", got=sizes)
-    texts = cycle(prompts)
+    remaining = cycle(prompts)
     runs = list(product(CONCURRENCY_LEVELS, (1, k)))
     draft_ms, other_ms, accepted_per_round = [], [], []
     for sessions, run_k in runs:
         speculation = Speculation("fixed", run_k, drafter, continuations=False)
-        calls = (time_completion(client, text, tokens, speculation) for text in islice(texts, sessions))
+        calls = (time_completion(client, prompt, tokens, speculation) for prompt in islice(remaining, sessions))
         completions = await asyncio.gather(*calls)
         all_stats = [completion.metrics for completion in completions]
         draft_ms.append(statistics.mean(stats.draft_wait_us / stats.rounds for stats in all_stats) / 1e3)

@@ -8,13 +8,14 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from paceline.files.traces import read_trace
 from paceline.scaling.planning.planner import Decision, Planner
 from paceline.scaling.planning.settings import PerfModel
 from paceline.scaling.planning.signals import Activity, Observation, PoolSize, ratio
 from paceline.scaling.simulator.exact import ExactCluster
 from paceline.scaling.simulator.fluid import FluidCluster
 from paceline.scaling.simulator.scenario import Latencies, Scenario, SimulatedCluster
-from paceline.scaling.simulator.workload import Arrivals, Floats, build_arrivals
+from paceline.scaling.simulator.workload import Arrivals, Floats, TraceReader, build_arrivals
 from paceline.types.workers import Side
 
 MAX_DRAIN_S = 3600.0  # simulated time allowed after the last arrival
@@ -79,12 +80,13 @@ def simulate(
     *,
     arrivals: Arrivals | None = None,
     scaler: Scaler | None = None,
+    read: TraceReader = read_trace,
     progress: Callable[[float], object] = lambda share: None,
 ) -> SimulationResult:
     """``arrivals`` and ``scaler`` override the scenario's. Raises InvalidRequest for an invalid workload."""
     goals = scenario.goals
     rng = np.random.default_rng(scenario.seed)
-    arrivals = arrivals or build_arrivals(scenario.workload, rng)
+    arrivals = arrivals or build_arrivals(scenario.workload, rng, read)
     cluster: SimulatedCluster = (
         FluidCluster(scenario, arrivals) if scenario.fluid else ExactCluster(scenario, arrivals, rng)
     )

@@ -11,7 +11,9 @@ from typing import Any
 from pydantic import Field
 
 from paceline.config.aliases import rename_overrides
-from paceline.config.loading import parse, set_nested
+from paceline.config.loading import build
+from paceline.config.values import Override
+from paceline.files.strict_yaml import Node
 from paceline.scaling.planning.settings import PoolLimits
 from paceline.scaling.simulator.scenario import Scenario
 from paceline.scaling.simulator.simulation import SimulationResult
@@ -34,16 +36,16 @@ class Sweep(Scenario):
         count = math.prod(map(len, self.sweep.values()))
         if not 1 <= count <= MAX_VARIANTS:
             raise InvalidRequest("sweep", expected=f"1 to {MAX_VARIANTS} combinations", got=count)
+        base = Node.of(self.model_dump(include=set(Scenario.model_fields)), "sweep")
         for combination in itertools.product(*self.sweep.values()):
-            values = self.model_dump(include=set(Scenario.model_fields))
-            names = []
+            names, overrides = [], []
             for key, value in zip(self.sweep, combination, strict=True):
                 changes = dict(value) if isinstance(value, dict) else {key: value}
                 names.append(f"{key}={changes.pop('name', None) or json.dumps(value, default=str)}")
                 current_keys = rename_overrides(self.alias_scope, list(map(str, changes)))
                 for dotted, new_value in zip(current_keys, changes.values(), strict=True):
-                    set_nested(values, dotted.split("."), new_value)
-            yield " ".join(names) or "as given", parse(Scenario, values, source="sweep")
+                    overrides.append(Override(dotted, Node.of(new_value, "sweep")))
+            yield " ".join(names) or "as given", build(Scenario, base, overrides)
 
     def cheapest(self, results: Mapping[str, SimulationResult]) -> str | None:
         """Return the name of the cheapest variant that reaches ``attainment``, if any."""

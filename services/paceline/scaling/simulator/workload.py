@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, fields
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field, NonNegativeFloat
 
 from paceline.config.base import StrictConfig
-from paceline.scaling.simulator.traces import read_trace
+from paceline.files.trace_columns import TimeUnit
+from paceline.files.traces import MAX_TRACE_BYTES, Trace, TraceFormat, read_trace
 from paceline.types.errors import InvalidRequest
 
 MAX_REQUESTS = 20_000_000
@@ -18,14 +21,28 @@ SPREAD_S = 30.0  # the copies of a scaled-up request arrive within this window
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
+TraceReader = Callable[[Path, TraceFormat], Trace]
 
 
 class Workload(StrictConfig):
     """The requests sent to the cluster."""
 
     trace: str = ""
-    """CSV file of time, prompt tokens and output tokens, with or without a header, or JSON lines in Mooncake's format.
-    Empty means Poisson arrivals."""
+    """CSV or JSON file with the time, prompt tokens and output tokens of each request. Empty means Poisson arrivals."""
+    time_column: str = ""
+    """Name or number (from 1) of the trace's time column. Empty detects it."""
+    prompt_column: str = ""
+    """Name or number of the trace's column of prompt tokens. Empty detects it."""
+    output_column: str = ""
+    """Name or number of the trace's column of output tokens. Empty detects it."""
+    time_unit: TimeUnit | None = None
+    """Unit of numeric times in the trace: s, ms, us, ns, min, h or days. Null detects it."""
+    time_format: str = ""
+    """strptime format of dates in the trace, if they are not in ISO 8601."""
+    decimal_mark: Literal["", "point", "comma"] = ""
+    """Decimal mark of the trace, `point` or `comma`; the other one then separates thousands."""
+    max_trace_bytes: int = Field(MAX_TRACE_BYTES, ge=1)
+    """A larger trace is refused. Reading one takes about 60 bytes of memory per request."""
     rate: float = Field(5.0, gt=0)
     """Requests per second, if there is no trace."""
     prompt_tokens: int = Field(1000, ge=1, le=100_000)
@@ -67,11 +84,12 @@ class Arrivals:
         return Arrivals(times[order], self.prompt_tokens[source], self.output_tokens[source], weights, self.duration_s)
 
 
-def build_arrivals(workload: Workload, rng: np.random.Generator) -> Arrivals:
+def build_arrivals(workload: Workload, rng: np.random.Generator, read: TraceReader = read_trace) -> Arrivals:
     """Raises InvalidRequest if the trace is unreadable, or has no request in the selected period."""
     if workload.trace:
-        times, prompt_tokens, output_tokens = read_trace(Path(workload.trace))
-        times = times - workload.start_s
+        file_format = TraceFormat(**{field.name: getattr(workload, field.name) for field in fields(TraceFormat)})
+        trace = read(Path(workload.trace), file_format)
+        times, prompt_tokens, output_tokens = trace.times - workload.start_s, trace.prompt_tokens, trace.output_tokens
     else:
         length_s = workload.duration_s or 600.0
         _check_request_count(workload.rate * length_s)

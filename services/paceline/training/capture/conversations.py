@@ -1,51 +1,62 @@
-"""Reads prompt files: JSON lines of ``{"turns": ["…", …]}``, with an optional ``"system": "…"``."""
+"""The distinct conversations of a capture."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import sqlite3
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
 
-from paceline.types.errors import InvalidRequest
+from paceline.files.prompts import AUTO, Prompt, PromptFormat, read_prompts
 
 
-@dataclass(frozen=True, slots=True)
-class Conversation:
-    turns: tuple[str, ...]  # the user's messages
-    system: str | None = None
+class Conversation(Prompt):
+    __slots__ = ()
 
     @property
     def digest(self) -> str:
         """A hash of the text, which identifies the conversation in completions files."""
-        text = json.dumps([self.system, *self.turns], ensure_ascii=False)
-        return hashlib.sha256(text.encode()).hexdigest()[:32]
+        return hashlib.sha256(self.to_json().encode()).hexdigest()[:32]
+
+    def to_json(self) -> str:
+        return json.dumps([self.system, *self.turns], ensure_ascii=False)
 
 
-def read_conversations(paths: Iterable[Path]) -> list[Conversation]:
-    """Return the distinct conversations in file order. Raises InvalidRequest with the location of a malformed one."""
-    return list({conversation.digest: conversation for path in paths for conversation in _read_file(path)}.values())
+class Conversations:
+    """One part of the distinct conversations, in file order. They stay on disk, as they may not fit in RAM."""
+
+    def __init__(self, database: sqlite3.Connection, part: int, num_parts: int) -> None:
+        self._database = database
+        self._part = (num_parts, part)
+
+    def __iter__(self) -> Iterator[Conversation]:
+        query = "SELECT json FROM conversations WHERE (rowid - 1) % ? = ? ORDER BY rowid"
+        for (text,) in self._database.execute(query, self._part):
+            system, *turns = json.loads(text)
+            yield Conversation(tuple(turns), system)
+
+    def num_turns(self, digest: str) -> int:
+        """Return 0 for a conversation that is not in this part."""
+        query = "SELECT json FROM conversations WHERE (rowid - 1) % ? = ? AND digest = ?"
+        row = self._database.execute(query, (*self._part, digest)).fetchone()
+        return len(json.loads(row[0])) - 1 if row else 0
 
 
-def _read_file(path: Path) -> Iterator[Conversation]:
-    try:
-        text = path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        raise InvalidRequest("prompts", expected="a JSON lines file", got=f"{path}: {error}") from error
-    for number, line in enumerate(text.splitlines(), 1):
-        if line.strip():
-            try:
-                yield _parse_conversation(json.loads(line))
-            except (ValueError, TypeError, KeyError) as error:
-                expected = '{"turns": ["…"]} with an optional "system": "…"'
-                raise InvalidRequest(f"{path}:{number}", expected=expected, got=line[:80]) from error
-
-
-def _parse_conversation(fields: dict[str, Any]) -> Conversation:
-    turns = fields["turns"]
-    system = fields.get("system")
-    if not turns or not all(isinstance(turn, str) for turn in turns) or not isinstance(system, str | None):
-        raise TypeError(turns)
-    return Conversation(tuple(turns), system)
+@contextmanager
+def read_conversations(
+    paths: Iterable[Path], file_format: PromptFormat = AUTO, *, part: int = 0, num_parts: int = 1
+) -> Iterator[Conversations]:
+    """Read all files, each only once. Raises InvalidRequest for an invalid one, and OSError if the disk is full."""
+    prompts = (prompt for path in paths for prompt in read_prompts(path, file_format, keep_empty=True))
+    conversations = (Conversation(prompt.turns, prompt.system) for prompt in prompts)
+    with closing(sqlite3.connect("")) as database:  # an empty name means a temporary file
+        try:
+            database.execute("PRAGMA journal_mode = OFF")
+            database.execute("CREATE TABLE conversations (digest TEXT UNIQUE, json TEXT)")
+            rows = ((conversation.digest, conversation.to_json()) for conversation in conversations)
+            database.executemany("INSERT OR IGNORE INTO conversations VALUES (?, ?)", rows)
+        except sqlite3.OperationalError as error:
+            raise OSError(f"cannot store the prompts in a temporary file: {error}; set TMPDIR") from error
+        yield Conversations(database, part, num_parts)

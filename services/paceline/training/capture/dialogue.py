@@ -70,8 +70,5 @@ class Dialogue:
 
     def _prompt(self) -> tuple[int, ...]:
         """Tokenise as the server does: only the chat template adds special tokens."""
-        messages = [{"role": "system", "content": self.conversation.system}] if self.conversation.system else []
-        for user, assistant in zip(self.conversation.turns, self.replies, strict=False):
-            messages += [{"role": "user", "content": user}, {"role": "assistant", "content": assistant}]
-        messages.append({"role": "user", "content": self.conversation.turns[self.turn]})
+        messages = self.conversation.messages(self.replies)
         return tuple(self.codec.encode(self.codec.render_chat(messages), special=False))

@@ -14,7 +14,7 @@ from paceline.runtime.command import Progress
 from paceline.text.codec import TextCodec
 from paceline.training.capture.batching import Batcher
 from paceline.training.capture.completions import CapturedCompletion, CompletionLog, load
-from paceline.training.capture.conversations import read_conversations
+from paceline.training.capture.conversations import Conversations, read_conversations
 from paceline.training.capture.dialogue import Dialogue, TurnRequest
 from paceline.training.capture.hidden_states import HiddenStateExtractor, build_sequences
 from paceline.training.capture.options import CaptureOptions
@@ -33,26 +33,31 @@ def run(options: CaptureOptions, log: Progress) -> None:
         threads=options.threads,
         kv_tokens=options.kv_tokens,
     )
-    loaded = load_engine(spec, log)
-    if not options.from_completions:
-        _generate_completions(options, loaded.engine, TextCodec(loaded.tokenizer_files), log)
+    paths = () if options.from_completions else options.prompts
+    # The prompts come first, so that an invalid file is reported without waiting for the model.
+    with read_conversations(
+        paths, options.prompt_format, part=options.part, num_parts=options.num_parts
+    ) as conversations:
+        loaded = load_engine(spec, log)
+        if not options.from_completions:
+            _generate_completions(options, conversations, loaded.engine, TextCodec(loaded.tokenizer_files), log)
     if options.cache is not None:
         _capture_hidden_states(options, options.cache, loaded.engine, log)
 
 
-def _generate_completions(options: CaptureOptions, engine: Engine, codec: TextCodec, log: Progress) -> None:
+def _generate_completions(
+    options: CaptureOptions, conversations: Conversations, engine: Engine, codec: TextCodec, log: Progress
+) -> None:
     """Complete every turn of this part's prompts that is not in its completions file yet."""
     info = engine.info
     recipe = options.recipe
-    conversations = read_conversations(options.prompts)[options.part :: options.num_parts]
-    num_turns = {conversation.digest: len(conversation.turns) for conversation in conversations}
     max_length = min(recipe.max_length, info.context_length)
     settings = {"model": info.model_id, "fingerprint": info.fingerprint, "numerics_class": info.numerics_class}
     num_too_long = 0
 
     def turns_done_by(completion: CapturedCompletion) -> int:
         """A final completion also accounts for any later turns that exceed the length limit."""
-        return num_turns[completion.conversation] - completion.turn if completion.last else 1
+        return conversations.num_turns(completion.conversation) - completion.turn if completion.last else 1
 
     def first_requests(existing: Mapping[tuple[str, int, int], CapturedCompletion]) -> Iterator[TurnRequest]:
         nonlocal num_too_long
@@ -67,7 +72,7 @@ def _generate_completions(options: CaptureOptions, engine: Engine, codec: TextCo
                     num_too_long += 1
 
     with CompletionLog(options.completions_path(options.part), settings | asdict(recipe)) as file:
-        existing = {stored.key: stored for stored in file.existing if stored.conversation in num_turns}
+        existing = {stored.key: stored for stored in file.existing if conversations.num_turns(stored.conversation)}
         batcher = Batcher(engine, concurrency=options.concurrency, step_tokens=options.step_tokens)
         total = sum(len(conversation.turns) * len(recipe.choices(conversation)) for conversation in conversations)
         with CaptureProgress("completions", total, completed=sum(map(turns_done_by, existing.values()))) as progress:

@@ -10,7 +10,9 @@ import click
 
 from paceline.config.common import WEIGHTS
 from paceline.datasets.writer import SHARD_BYTES
+from paceline.files.prompts import PromptFormat
 from paceline.runtime.arguments import Command, ListOption
+from paceline.runtime.prompt_options import prompt_format_options
 from paceline.training.capture.recipe import CaptureRecipe
 from paceline.types.errors import InvalidRequest
 
@@ -24,6 +26,7 @@ class CaptureOptions:
     model: str
     recipe: CaptureRecipe
     prompts: tuple[Path, ...]
+    prompt_format: PromptFormat
     completions: Path
     from_completions: bool  # skips the first phase
     cache: Path | None  # None skips the second phase
@@ -48,7 +51,10 @@ class CaptureOptions:
 
 
 @click.command("paceline dataset capture", cls=Command)
-@click.option("--prompts", cls=ListOption, type=Path, metavar="FILE...", help='JSON lines files of {"turns": ["…"]}.')
+@click.option(
+    "--prompts", cls=ListOption, type=Path, metavar="PATH...", help="Files or folders of prompts: JSON, CSV or text."
+)
+@prompt_format_options
 @click.option("--model", default="demo", help="Target model: demo, a folder, a GGUF file or a Hugging Face id.")
 @click.option("--out", type=Path, help="Folder of the target cache to create or extend.")
 @click.option("--root", "roots", type=Path, multiple=True, help="Folder for shards. Repeat it to spread them evenly.")

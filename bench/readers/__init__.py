@@ -1,0 +1,1 @@
+"""Robustness and scaling of the file readers."""

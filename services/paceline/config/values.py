@@ -1,0 +1,107 @@
+"""Interprets YAML nodes by a schema, which says whether ``1.10`` is a number and whether an empty value is null."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
+
+from pydantic import BaseModel
+
+from paceline.files.strict_yaml import MAX_DEPTH, Node
+from paceline.files.text import escaped
+from paceline.types.errors import InvalidRequest
+
+
+class Override(NamedTuple):
+    key: str  # dotted
+    node: Node
+
+
+def flatten(group: Node, prefix: str = "") -> Iterator[Override]:
+    """Yield an override for each field, so that a file overrides single fields rather than whole groups."""
+    for key, node in group.value.items() if isinstance(group.value, dict) else ():
+        if isinstance(node.value, dict):
+            yield from flatten(node, f"{prefix}{key}.")
+        else:
+            yield Override(prefix + key, node)
+
+
+def overridden(root: Node, schema: type[BaseModel], override: Override) -> Node:
+    """Return ``root`` with one value replaced. Raises InvalidRequest if a parent of the key is not a group."""
+    path, annotation = _split_key(schema, override.key)
+    new = override.node
+    if _is_empty_section(new, annotation):
+        return root
+
+    def replace(group: Node | None, depth: int) -> Node:
+        if depth == len(path):
+            return new
+        entries = {} if group is None or group.value is None else group.value
+        if not isinstance(entries, dict):
+            expected = f"{escaped(path[depth - 1])} to be a group of fields"
+            raise InvalidRequest("--set", expected=expected, got="a single value or a list", hint=f"in {new.location}")
+        entries = {**entries, path[depth]: replace(entries.get(path[depth]), depth + 1)}
+        return Node(entries, new.source, new.line) if depth else Node(entries, root.source)
+
+    return replace(root, 0)
+
+
+def to_values(node: Node, annotation: Any) -> Any:
+    """Return Python values, with numbers as they were written where text is expected, and without empty sections."""
+    if isinstance(node.value, dict):
+        fields = ((key, item, _child(annotation, key)) for key, item in node.value.items())
+        return {key: to_values(item, kind) for key, item, kind in fields if not _is_empty_section(item, kind)}
+    if isinstance(node.value, list):
+        return [to_values(item, _child(annotation, "")) for item in node.value]
+    if node.text is None or node.value is None:
+        return node.value
+    for kind in _alternatives(annotation):
+        # A boolean stays one, so that `folder: off` is an error and not a folder of that name.
+        if (kind is str and not isinstance(node.value, bool)) or (
+            get_origin(kind) is Literal and node.text in get_args(kind)
+        ):
+            return node.text
+    return node.value
+
+
+def _split_key(schema: type[BaseModel], key: str) -> tuple[list[str], Any]:
+    """Split a key at its dots, except within the name of a mapping's entry, such as the tenant ``north.eu``."""
+    path: list[str] = []
+    annotation: Any = schema
+    while True:
+        is_mapping = any(get_origin(kind) is dict for kind in _alternatives(annotation))
+        name, dot, key = (key, "", "") if is_mapping or len(path) == MAX_DEPTH else key.partition(".")
+        path.append(name)
+        annotation = _child(annotation, name)
+        if not dot:
+            return path, annotation
+
+
+def _alternatives(annotation: Any) -> tuple[Any, ...]:
+    if get_origin(annotation) is Annotated:
+        return _alternatives(get_args(annotation)[0])
+    return get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+
+
+def _is_model(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, BaseModel)
+
+
+def _child(annotation: Any, key: str) -> Any:
+    """Return the annotation of a field, a mapping's value or a list's item; Any if there is no such thing."""
+    for kind in _alternatives(annotation):
+        if _is_model(kind) and key in kind.model_fields:
+            return kind.model_fields[key].annotation
+        if get_origin(kind) is dict:
+            return get_args(kind)[1]
+        if get_origin(kind) is tuple and not key:
+            return get_args(kind)[0]
+    return Any
+
+
+def _is_empty_section(node: Node, annotation: Any) -> bool:
+    """Whether a group, mapping or list is left empty, and null has no meaning of its own there."""
+    if node.value is not None or NoneType in (kinds := _alternatives(annotation)):
+        return False
+    return any(_is_model(kind) or get_origin(kind) in (dict, tuple) for kind in kinds)

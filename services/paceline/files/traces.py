@@ -1,0 +1,266 @@
+"""The reader of traffic traces, in CSV or JSON. ``docs/files.md`` describes the formats."""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain, takewhile
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paceline.files.json_records import json_records, looks_like_json
+from paceline.files.tables import SEPARATORS, first_rows, normalise_name, read_rows, split_line
+from paceline.files.text import TextFile, open_text
+from paceline.files.trace_columns import ROLES, ColumnError, TimeUnit, count_known, find_columns, unit_in_name
+from paceline.files.trace_values import (
+    MAX_TOKENS,
+    NUMBERS,
+    UNITS_PER_SECOND,
+    ValueParser,
+    ValueProblem,
+    may_be_serial_dates,
+    unix_time_unit,
+)
+from paceline.types.errors import InvalidRequest, quoted
+
+MAX_TRACE_BYTES = 256 << 20
+MAX_DURATION_DAYS = 366
+_SPARSE_DURATION_S = 12 * 3600  # whole numbers that span this long
+_SPARSE_GAP_S = 100  # with gaps this wide are as likely to be milliseconds
+_MOONCAKE = ("timestamp", "inputlength", "outputlength")
+_BURSTGPT = ("timestamp", "requesttokens", "responsetokens")
+_REQUEST = f"a time (ISO 8601 or a number), and whole numbers of prompt and output tokens up to {MAX_TOKENS:,}"
+_UNIT_HINT = "give their unit with --set workload.time_unit=s, ms, us, ns, min, h or days"
+_NUMERIC = re.compile(r"[-+]?[\d.,]*\d[\d.,]*(e[-+]?\d+)?", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class TraceFormat:
+    """Settles what a file leaves ambiguous. The fields are described in the simulator's ``Workload``."""
+
+    time_column: str = ""
+    prompt_column: str = ""
+    output_column: str = ""
+    time_unit: TimeUnit | None = None
+    time_format: str = ""
+    decimal_mark: Literal["", "point", "comma"] = ""
+    max_trace_bytes: int = MAX_TRACE_BYTES
+
+    @property
+    def columns(self) -> tuple[str, str, str]:
+        return self.time_column, self.prompt_column, self.output_column
+
+
+AUTO = TraceFormat()
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """Requests in arrival order, as [N] arrays."""
+
+    times: NDArray[np.float64]  # seconds since the first request
+    prompt_tokens: NDArray[np.int64]
+    output_tokens: NDArray[np.int64]
+    name: str
+    columns: tuple[str, ...]  # empty if the file has no header
+    time_unit: str  # and how it was determined
+
+    @property
+    def duration_s(self) -> float:
+        return float(self.times[-1])
+
+    def summary(self) -> str:
+        """Say how the file was read, so that the user can notice a wrong unit or column."""
+        columns = ", ".join(map(quoted, self.columns)) or "columns without a header"
+        requests = f"{len(self.times):,} request{'s' * (len(self.times) > 1)}"
+        return (
+            f"{self.name}: {requests} in {round(self.duration_s, 3):,.12g} s; "
+            f"time, prompt and output tokens from {columns}; times in {self.time_unit}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class _Source:
+    columns: tuple[str, ...]
+    parser: ValueParser
+    requests: Iterator[tuple[int, Sequence[object]]]  # a line, and its value for each role
+    in_mooncake_format: bool = False
+
+
+def read_trace(path: Path, file_format: TraceFormat = AUTO) -> Trace:
+    """Raises InvalidRequest, naming the line or the setting that settles it, if the file is invalid or ambiguous."""
+    with open_text(path, "workload.trace") as file:
+        file.limit_size(file_format.max_trace_bytes, "use a part of it, or raise --set workload.max_trace_bytes=BYTES")
+        source = _json_source(file, file_format) if looks_like_json(file) else _table_source(file, file_format)
+        try:
+            return _build(file, source, file_format)
+        except MemoryError:
+            raise InvalidRequest(file.name, expected="a trace that fits in memory", got="a larger one") from None
+
+
+def _build(file: TextFile, source: _Source, file_format: TraceFormat) -> Trace:
+    raw_times, prompts, outputs = array("d"), array("q"), array("q")
+    parser = source.parser
+    for line, (time, prompt, output) in source.requests:
+        try:
+            raw_times.append(parser.time(time))
+            prompts.append(parser.tokens(prompt))
+            outputs.append(parser.tokens(output))
+        except ValueProblem as problem:
+            raise file.error(line, expected=_REQUEST, got=[time, prompt, output], hint=str(problem)) from None
+    if not raw_times:
+        raise _no_requests(file)
+    times = np.frombuffer(raw_times)
+    with np.errstate(over="ignore", invalid="ignore"):  # absurd times fail the check of the duration
+        unit, description = _time_unit(file, source, times, file_format.time_unit)
+        order = np.lexsort((np.asarray(outputs), np.asarray(prompts), times))
+        times = times[order] / UNITS_PER_SECOND[unit]
+        times -= times[0]
+    if not times[-1] <= MAX_DURATION_DAYS * 86400:
+        expected = f"times that span at most {MAX_DURATION_DAYS} days"
+        got = f"{times[-1] / 86400:.6g} days, from {min(raw_times):.15g} to {max(raw_times):.15g} {unit}"
+        raise InvalidRequest(file.name, expected=expected, got=got, hint=f"remove stray times, or {_UNIT_HINT}")
+    return Trace(times, np.asarray(prompts)[order], np.asarray(outputs)[order], file.name, source.columns, description)
+
+
+def _time_unit(
+    file: TextFile, source: _Source, times: NDArray[np.float64], given: TimeUnit | None
+) -> tuple[TimeUnit, str]:
+    """Return the unit and a description of the evidence for it."""
+    if source.parser.time_kind != NUMBERS:
+        return "s", source.parser.time_kind
+    names = tuple(map(normalise_name, source.columns))
+    evidence: list[tuple[TimeUnit | None, str]] = [
+        (given, "workload.time_unit"),
+        (unit_in_name(source.columns[0]) if names else None, "from the column's name"),
+        (unix_time_unit(times), "Unix time"),
+        ("ms" if source.in_mooncake_format else None, "Mooncake's format"),
+    ]
+    for unit, reason in evidence:
+        if unit:
+            return unit, f"{unit} ({reason})"
+    if may_be_serial_dates(times):
+        raise _ambiguous_unit(file, "seconds, or a spreadsheet's dates in days")
+    if names == _BURSTGPT:
+        return "s", "s (BurstGPT's format)"
+    span = times.max() - times.min()
+    sparse = span > max(_SPARSE_DURATION_S, _SPARSE_GAP_S * len(times))
+    if names and span and (sparse or names == _MOONCAKE) and not (times % 1).any():
+        raise _ambiguous_unit(file, "seconds or milliseconds")
+    return "s", "s (assumed; otherwise set workload.time_unit)"
+
+
+def _ambiguous_unit(file: TextFile, options: str) -> InvalidRequest:
+    return InvalidRequest(file.name, expected="times with a clear unit", got=options, hint=_UNIT_HINT)
+
+
+def _no_requests(file: TextFile) -> InvalidRequest:
+    return InvalidRequest("workload.trace", expected="at least one request", got=f"none in {file.name}")
+
+
+def _columns(
+    file: TextFile, line: int, names: Sequence[str], file_format: TraceFormat, *, ordered: bool
+) -> tuple[int, ...]:
+    try:
+        return find_columns(names, file_format.columns, ordered=ordered)
+    except ColumnError as error:
+        raise file.error(line, expected=error.expected, got=", ".join(names), hint=error.hint) from None
+
+
+def _json_source(file: TextFile, file_format: TraceFormat) -> _Source:
+    records = ((line, _json_fields(file, line, record)) for line, record in json_records(file))
+    if (first := next(records, None)) is None:
+        raise _no_requests(file)
+    names = list(first[1])
+    columns = tuple(names[index] for index in _columns(file, first[0], names, file_format, ordered=False))
+
+    def requests() -> Iterator[tuple[int, Sequence[object]]]:
+        for line, fields in chain([first], records):
+            try:
+                yield line, [fields[name] for name in columns]
+            except KeyError:
+                expected = f"a JSON object with {', '.join(map(quoted, columns))}"
+                raise file.error(line, expected=expected, got=list(fields)) from None
+
+    parser = ValueParser(file_format.time_format, file_format.decimal_mark, ",")
+    return _Source(columns, parser, requests(), tuple(map(normalise_name, columns)) == _MOONCAKE)
+
+
+def _json_fields(file: TextFile, line: int, record: object) -> dict[str, Any]:
+    if not isinstance(record, dict):
+        raise file.error(line, expected="a JSON object", got=record)
+    usage = record.get("usage")  # where logs of OpenAI's and Anthropic's responses have the token counts
+    return usage | record if isinstance(usage, dict) else record
+
+
+def _find_table(file: TextFile, file_format: TraceFormat) -> tuple[int, str, list[str]]:
+    """Return the line of the first request, the separator, and the header, which is empty if there is none."""
+    rows = list(first_rows(file, SEPARATORS + " "))
+    if not rows:
+        raise _no_requests(file)
+    for line, splits in takewhile(lambda row: not _data_separator(row[1], min_numbers=2), rows):
+        for separator in SEPARATORS:
+            if count_known(splits[separator], file_format.columns) == len(ROLES):
+                return line + 1, separator, splits[separator]
+    # Without a header of known names, one number makes a row data, so that a damaged request is not skipped as a title.
+    for index, (line, splits) in enumerate(rows):
+        if separator := _data_separator(splits, min_numbers=1):
+            for header_line, above in reversed(rows[:index]):
+                if sum(map(bool, above[separator])) > 1 and not above[separator][0].startswith("# "):
+                    return header_line + 1, separator, above[separator]
+            return line, separator, []
+    line, splits = rows[0]
+    raise file.error(line, expected=f"a header, or {_REQUEST}", got=max(splits.values(), key=len))
+
+
+def _data_separator(splits: Mapping[str, Sequence[str]], min_numbers: int) -> str:
+    """Return the separator with which a line looks like a request, if there is one."""
+    for separator in "\t;|, ":  # commas are also decimal marks, and spaces also separate words
+        cells = splits[separator]
+        num_numbers = sum(bool(len(cell) < 64 and _NUMERIC.fullmatch(cell)) for cell in cells)
+        if len(cells) >= len(ROLES) and num_numbers >= (len(cells) if separator == " " else min_numbers):
+            return separator
+    return ""
+
+
+def _table_source(file: TextFile, file_format: TraceFormat) -> _Source:
+    first_line, separator, header = _find_table(file, file_format)
+    if header:
+        indices = _columns(file, first_line - 1, header, file_format, ordered=True)
+    else:
+        indices = tuple(_column_number(file, role, choice) for role, choice in enumerate(file_format.columns))
+    time, prompt, output = indices
+    width = max(indices) + 1
+
+    def requests() -> Iterator[tuple[int, Sequence[object]]]:
+        for line, cells, lines in read_rows(file, separator, first_line, strict=False):
+            if len(lines) > 1 and any(_is_request(split_line(text, separator), indices) for text in lines[1:]):
+                hint = "a quotation mark that is not closed would hide the requests below it"
+                raise file.error(line, expected="one request", got=lines[0], hint=hint)
+            if len(cells) < width:
+                raise file.error(line, expected=_REQUEST, got=lines[0])
+            if header and len(cells) > len(header) and cells[len(header)].strip().isdecimal():
+                hint = "put numbers that contain the separator in quotation marks"
+                raise file.error(line, expected=f"{len(header)} cells, as in the header", got=lines[0], hint=hint)
+            if not header or cells[prompt].strip() != header[prompt]:  # concatenated files repeat the header
+                yield line, (cells[time], cells[prompt], cells[output])
+
+    columns = tuple(header[index] for index in indices) if header else ()
+    parser = ValueParser(file_format.time_format, file_format.decimal_mark, separator)
+    return _Source(columns, parser, requests(), "hashids" in map(normalise_name, header))
+
+
+def _column_number(file: TextFile, role: int, choice: str) -> int:
+    if choice and not re.fullmatch(r"[1-9][0-9]{0,5}", choice):
+        expected = f"a number from 1, because {file.name} has no header"
+        raise InvalidRequest(f"workload.{ROLES[role]}_column", expected=expected, got=choice)
+    return int(choice) - 1 if choice else role
+
+
+def _is_request(cells: Sequence[str], indices: Sequence[int]) -> bool:
+    return len(cells) > max(indices) and all(cells[index][:1].isdecimal() for index in indices)
