@@ -91,7 +91,10 @@ def main() -> int:
         "--inputs", type=int, default=SampleSize(100_000, quick=5_000), help="per reader (default: %(default)s)"
     )
     options.add_argument(
-        "--prompts", type=int, default=SampleSize(50_000, quick=20_000), help="in the small file (default: %(default)s)"
+        "--prompts",
+        type=int,
+        default=SampleSize(100_000, quick=20_000),
+        help="in the small file (default: %(default)s)",
     )
     with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as folder:
         met = check_fuzzing(arguments.inputs, Path(folder))

@@ -67,15 +67,14 @@ def parse_override(override: str) -> Override:
     if re.fullmatch(r"\S+:", text):  # YAML would read `fake:` as a mapping
         return Override(key, Node(text, COMMAND_LINE))
     try:
-        return Override(key, _without_lines(parse_yaml(text, COMMAND_LINE)))
+        return Override(key, parse_yaml(text, COMMAND_LINE).copy(keep_lines=False))
     except YamlError as error:
         raise InvalidRequest("--set", expected="KEY=VALUE with a YAML value", got=key, hint=str(error)) from error
 
 
 def build(kind: type[ConfigT], root: Node, overrides: Iterable[Override] = ()) -> ConfigT:
     """Apply overrides in order, expand variables and validate. Raises InvalidRequest with the value's origin."""
-    for override in overrides:
-        root = overridden(root, kind, override)
+    root = overridden(root, kind, overrides)
 
     def locate(path: _Path) -> str:
         dotted = ".".join(map(str, path)) + "."
@@ -147,15 +146,6 @@ def _expected(error: ErrorDetails) -> str:
     return _TYPE_NAMES.get(kind.partition("_")[0]) or error["msg"].removeprefix("Input should be ").removeprefix(
         "Value error, "
     )
-
-
-def _without_lines(node: Node) -> Node:
-    node.line = 0
-    for child in (
-        node.value.values() if isinstance(node.value, dict) else node.value if isinstance(node.value, list) else ()
-    ):
-        _without_lines(child)
-    return node
 
 
 def _locate_inputs(group: Node, folder: Path) -> None:

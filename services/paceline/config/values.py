@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
@@ -27,24 +27,29 @@ def flatten(group: Node, prefix: str = "") -> Iterator[Override]:
             yield Override(prefix + key, node)
 
 
-def overridden(root: Node, schema: type[BaseModel], override: Override) -> Node:
-    """Return ``root`` with one value replaced. Raises InvalidRequest if a parent of the key is not a group."""
-    path, annotation = _split_key(schema, override.key)
-    new = override.node
-    if _is_empty_section(new, annotation):
-        return root
+def overridden(root: Node, schema: type[BaseModel], overrides: Iterable[Override]) -> Node:
+    """Return a copy of ``root`` with values replaced in order. Raises InvalidRequest if a parent is not a group."""
+    root = root.copy()
+    for key, node in overrides:
+        (*parents, name), annotation = _split_key(schema, key)
+        if not _is_empty_section(node, annotation):
+            _group_for(node, root, parents)[name] = node.copy()
+    return root
 
-    def replace(group: Node | None, depth: int) -> Node:
-        if depth == len(path):
-            return new
-        entries = {} if group is None or group.value is None else group.value
-        if not isinstance(entries, dict):
-            expected = f"{escaped(path[depth - 1])} to be a group of fields"
-            raise InvalidRequest("--set", expected=expected, got="a single value or a list", hint=f"in {new.location}")
-        entries = {**entries, path[depth]: replace(entries.get(path[depth]), depth + 1)}
-        return Node(entries, new.source, new.line) if depth else Node(entries, root.source)
 
-    return replace(root, 0)
+def _group_for(node: Node, root: Node, path: Sequence[str]) -> dict[str, Node]:
+    """Find or create the group at ``path``. An error in a group is attributed to its latest override, ``node``."""
+    entries = root.value
+    assert isinstance(entries, dict)
+    for name in path:
+        inner = entries[name].value if name in entries else None
+        if not isinstance(inner, dict | None):
+            expected = f"{escaped(name)} to be a group of fields"
+            raise InvalidRequest("--set", expected=expected, got="a single value or a list", hint=f"in {node.location}")
+        inner = inner or {}
+        entries[name] = Node(inner, node.source, node.line)
+        entries = inner
+    return entries
 
 
 def to_values(node: Node, annotation: Any) -> Any:
@@ -57,10 +62,9 @@ def to_values(node: Node, annotation: Any) -> Any:
     if node.text is None or node.value is None:
         return node.value
     for kind in _alternatives(annotation):
-        # A boolean stays one, so that `folder: off` is an error and not a folder of that name.
-        if (kind is str and not isinstance(node.value, bool)) or (
-            get_origin(kind) is Literal and node.text in get_args(kind)
-        ):
+        if get_origin(kind) is Literal and node.text.lower() in get_args(kind):
+            return node.text.lower()
+        if kind is str and not isinstance(node.value, bool):  # `folder: off` is an error, not a folder of that name
             return node.text
     return node.value
 

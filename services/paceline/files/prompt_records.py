@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -86,7 +87,8 @@ class RecordParser:
             if invalid := invalid_unicode(text):
                 raise RecordError("valid Unicode text", invalid[1], "repair the text, or save the file as UTF-8")
         references = _with_stated_references(replies, fields, name)
-        return Prompt(tuple(turns), system, references, self.source, _optional_text(fields.get("category")) or "")
+        category = unicodedata.normalize("NFC", _optional_text(fields.get("category")) or "").strip()
+        return Prompt(tuple(turns), system, references, self.source, category)
 
     def _fields(self, record: object) -> dict[str, Any]:
         if isinstance(record, str):

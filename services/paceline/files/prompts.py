@@ -194,6 +194,8 @@ def _find_header(file: TextFile, field: str) -> tuple[int, str, list[str]]:
 
 
 def _table_records(file: TextFile, field: str) -> _Records:
+    if not file.head.strip():
+        return
     header_line, separator, header = _find_header(file, field)
     names = [normalise_name(cell) for cell in header]
     if repeated := [name for name in ((field,) if field else PROMPT_FIELDS) if names.count(name) > 1]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import yaml
@@ -70,6 +70,14 @@ class Node:
             return [item.plain(as_text=as_text) for item in self.value]
         return self.text if as_text else self.value
 
+    def copy(self, *, keep_lines: bool = True) -> Node:
+        value = self.value
+        if isinstance(value, dict):
+            value = {key: item.copy(keep_lines=keep_lines) for key, item in value.items()}
+        elif isinstance(value, list):
+            value = [item.copy(keep_lines=keep_lines) for item in value]
+        return Node(value, self.source, self.line if keep_lines else 0, self.text)
+
     def along(self, path: Sequence[str | int]) -> list[Node]:
         """Return this node and its descendants along ``path``, as far as they exist."""
         children: Mapping[Any, Node] = {}
@@ -123,12 +131,14 @@ def _describe(error: yaml.MarkedYAMLError, text: str, secret: bool) -> str:
     position = f"line {mark.line + 1}, column {mark.column + 1}" if mark else "syntax error"
     if (space := text.find("\N{NO-BREAK SPACE}")) >= 0:  # invisible, and common in text pasted from a web page
         position += f" (there is a no-break space on line {_line_at(text, space)})"
+    if mark and text[mark.index : mark.index + 1] == "\t":
+        position += " (YAML does not allow a tab there)"
     problem = re.sub(r"'!\S*'", "", ", ".join(filter(None, (error.context, error.problem))))  # a tag may be a password
     return position if secret else f"{position}: {problem}"
 
 
 class _Builder:
-    """Builds nodes from the parser's events. An alias becomes a copy, which counts towards the limits."""
+    """Builds nodes from the parser's events. An alias counts towards the limits as if it were written out."""
 
     def __init__(self, events: Iterable[Any], source: str, limits: YamlLimits, secret: bool) -> None:
         self._events: Iterator[Any] = iter(events)
@@ -160,7 +170,8 @@ class _Builder:
                 raise self._error(
                     "found an alias (*) that is undefined or inside its own anchor; quote it if it is text"
                 )
-            return self._copy(self._anchors[event.anchor], depth)
+            self._count_tree(self._anchors[event.anchor], depth)
+            return replace(self._anchors[event.anchor])  # it gets a line of its own, but shares the children
         if event.tag not in _TAGS:
             raise self._error("found an unsupported tag (!); quote it if it is text")
         node = Node(None, self._source, event.start_mark.line + 1)
@@ -237,14 +248,12 @@ class _Builder:
             merged |= part.value
         return merged
 
-    def _copy(self, node: Node, depth: int) -> Node:
+    def _count_tree(self, node: Node, depth: int) -> None:
         value = node.value
         self._count(depth, sum(map(len, value)) if isinstance(value, dict) else len(node.text or ""))
-        if isinstance(value, dict):
-            value = {key: self._copy(item, depth + 1) for key, item in value.items()}
-        elif isinstance(value, list):
-            value = [self._copy(item, depth + 1) for item in value]
-        return Node(value, node.source, node.line, node.text)
+        if isinstance(value, dict | list):
+            for item in value.values() if isinstance(value, dict) else value:
+                self._count_tree(item, depth + 1)
 
     def _count(self, depth: int, num_chars: int) -> None:
         self._num_values += 1

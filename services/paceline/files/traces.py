@@ -34,9 +34,9 @@ _SPARSE_DURATION_S = 12 * 3600  # whole numbers that span this long
 _SPARSE_GAP_S = 100  # with gaps this wide are as likely to be milliseconds
 _MOONCAKE = ("timestamp", "inputlength", "outputlength")
 _BURSTGPT = ("timestamp", "requesttokens", "responsetokens")
-_REQUEST = f"a time (ISO 8601 or a number), and whole numbers of prompt and output tokens up to {MAX_TOKENS:,}"
+_REQUEST = "a time, prompt tokens and output tokens"
 _UNIT_HINT = "give their unit with --set workload.time_unit=s, ms, us, ns, min, h or days"
-_NUMERIC = re.compile(r"[-+]?[\d.,]*\d[\d.,]*(e[-+]?\d+)?", re.IGNORECASE)
+_NUMERIC = re.compile(r"[-+]?(\d+([.,]\d{3})*([.,]\d*)?|\.\d+)(e[-+]?\d+)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,8 @@ def read_trace(path: Path, file_format: TraceFormat = AUTO) -> Trace:
     """Raises InvalidRequest, naming the line or the setting that settles it, if the file is invalid or ambiguous."""
     with open_text(path, "workload.trace") as file:
         file.limit_size(file_format.max_trace_bytes, "use a part of it, or raise --set workload.max_trace_bytes=BYTES")
-        source = _json_source(file, file_format) if looks_like_json(file) else _table_source(file, file_format)
+        is_json = looks_like_json(file) or '\n{"' in file.head[:1000]  # then an error names the text above the JSON
+        source = _json_source(file, file_format) if is_json else _table_source(file, file_format)
         try:
             return _build(file, source, file_format)
         except MemoryError:
@@ -106,13 +107,16 @@ def read_trace(path: Path, file_format: TraceFormat = AUTO) -> Trace:
 def _build(file: TextFile, source: _Source, file_format: TraceFormat) -> Trace:
     raw_times, prompts, outputs = array("d"), array("q"), array("q")
     parser = source.parser
-    for line, (time, prompt, output) in source.requests:
+    for line, values in source.requests:
         try:
-            raw_times.append(parser.time(time))
-            prompts.append(parser.tokens(prompt))
-            outputs.append(parser.tokens(output))
+            raw_times.append(parser.time(values[0]))
+            prompts.append(parser.tokens(values[1]))
+            outputs.append(parser.tokens(values[2]))
         except ValueProblem as problem:
-            raise file.error(line, expected=_REQUEST, got=[time, prompt, output], hint=str(problem)) from None
+            role = len(raw_times) + len(prompts) - 2 * len(outputs)  # how many values of this request were valid
+            tokens = f"a whole number of {ROLES[role]} tokens up to {MAX_TOKENS:,}"
+            expected = tokens if role else "a time (ISO 8601 or a number)"
+            raise file.error(line, expected=expected, got=values[role], hint=str(problem)) from None
     if not raw_times:
         raise _no_requests(file)
     times = np.frombuffer(raw_times)
@@ -133,7 +137,7 @@ def _time_unit(
 ) -> tuple[TimeUnit, str]:
     """Return the unit and a description of the evidence for it."""
     if source.parser.time_kind != NUMBERS:
-        return "s", source.parser.time_kind
+        return "s", f"s (from {source.parser.time_kind})"
     names = tuple(map(normalise_name, source.columns))
     evidence: list[tuple[TimeUnit | None, str]] = [
         (given, "workload.time_unit"),
@@ -220,12 +224,12 @@ def _find_table(file: TextFile, file_format: TraceFormat) -> tuple[int, str, lis
 
 def _data_separator(splits: Mapping[str, Sequence[str]], min_numbers: int) -> str:
     """Return the separator with which a line looks like a request, if there is one."""
-    for separator in "\t;|, ":  # commas are also decimal marks, and spaces also separate words
-        cells = splits[separator]
-        num_numbers = sum(bool(len(cell) < 64 and _NUMERIC.fullmatch(cell)) for cell in cells)
-        if len(cells) >= len(ROLES) and num_numbers >= (len(cells) if separator == " " else min_numbers):
-            return separator
-    return ""
+    scores = {}
+    for separator, cells in splits.items():
+        numeric = [bool(len(cell) < 64 and _NUMERIC.fullmatch(cell)) for cell in cells]
+        if len(cells) >= len(ROLES) and sum(numeric) >= (len(cells) if separator == " " else min_numbers):
+            scores[separator] = sum(numeric[: len(ROLES)]), len(cells)  # later cells may contain other separators
+    return max(scores, key=scores.__getitem__, default="")
 
 
 def _table_source(file: TextFile, file_format: TraceFormat) -> _Source:

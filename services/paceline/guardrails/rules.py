@@ -65,7 +65,7 @@ class RuleBook(StrictConfig):
 
     format_version: int = FORMAT_VERSION
     """Version of the file format. `version` is your own label for the rules."""
-    version: str = Field(_NO_VERSION, pattern=_NAME)
+    version: str = Field(_NO_VERSION, pattern=r"^[\w.:+-]{1,64}$")
     dry_run: bool = False
     webhook: str = Field("", pattern=r"^(https?://\S+)?$")
     rules: tuple[Rule, ...] = Field((), max_length=64)

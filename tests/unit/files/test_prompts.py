@@ -59,6 +59,10 @@ def test_each_schema_is_read_from_lines_and_from_an_array(read, record, prompt):
     assert read("p.txt", json.dumps([record] * 2, indent=1)) == [prompt] * 2
 
 
+def test_a_category_is_one_label_however_its_accents_are_stored(read):
+    assert {prompt.label for prompt in read("p.csv", "prompt,category\na,caf\u00e9\nb,cafe\u0301")} == {"caf\u00e9"}
+
+
 def test_the_chat_has_the_system_prompt_and_earlier_replies():
     prompt = Prompt(("Why?", "How?"), "Be brief.")
     assert prompt.messages() == [SYSTEM, USER]
@@ -118,6 +122,7 @@ def test_an_invalid_record_is_refused_with_its_line(read, line):
     [
         ("p.jsonl", "\n", "none in .*p.jsonl"),
         ("p.json", "[]", "none in"),
+        ("p.csv", "", "none in"),
         ("p.json", '["a",\n"b"', "line 2.*the end of the file"),
         ("p.csv", 'id,prompt\n1,"a\n2,b\n', "line 2.*quotation mark"),
         ("p.csv", "id,prompt\n1,a, b\n", "line 2: expected 2 cells"),

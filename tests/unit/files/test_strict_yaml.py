@@ -88,6 +88,7 @@ def test_json_escapes_of_an_emoji_are_joined():
         ("#" * (1 << 20) + "\n", "at most 1,048,576 bytes"),
         ("version: 1\n---\nversion: 2", "line 2.*second document"),
         ("version: 1\nrules: []\nrules: []", "line 2 is repeated on line 3"),
+        ("rules:\n\t- a", "line 2.*a tab"),
         ("version: 1\n# \x1b", "line 2.*control character"),
         ("version: 1\n# caf\udce9", "line 2.*0xe9"),
     ],
@@ -109,6 +110,11 @@ def test_versions_and_dates_stay_text(tmp_path, text):
     assert cluster(tmp_path, "", f"verifier.engine.model_id={text}").verifier.engine.model_id == text
 
 
+def test_a_version_that_yaml_takes_for_a_base_60_number_is_valid(tmp_path):
+    (tmp_path / "g.yaml").write_text("version: 10:30")
+    assert read_rules(str(tmp_path / "g.yaml")).version == "10:30"
+
+
 def test_an_empty_version_and_empty_rules_are_read(tmp_path):
     (tmp_path / "g.yaml").write_text("version:\nrules:\n# - {name: a}\n")
     book = read_rules(str(tmp_path / "g.yaml"))
@@ -116,6 +122,7 @@ def test_an_empty_version_and_empty_rules_are_read(tmp_path):
 
 
 def test_off_is_text_only_where_it_is_a_choice():
+    assert load(RouterConfig, None, ["telemetry.level=OFF"]).telemetry.level == "off"
     assert load(RouterConfig, None, ["telemetry.level=off"]).telemetry.level == "off"
     with pytest.raises(InvalidRequest, match=r"audit\.folder: expected text"):
         load(RouterConfig, None, ["audit.folder=off"])

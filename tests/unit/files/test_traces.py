@@ -35,6 +35,8 @@ def assert_two_requests(trace):
         json.dumps([MOONCAKE, LATER], indent=1),
         '0, 900, 40, more\n\n"60.0","700","1"',
         "0,5;900;40\n60,5;700;1",
+        "0,900,40,1|2|3;4;5\n60,700,1,6",
+        "0,000;900;40;1,5;2,5\n60,000;700;1",
         "0 900 40\n60 700 1",
         "time;in;out\r\n70,5;700;1\r\n10,5;900;40\r\n;;\r\n",
         "Zeit,Eingabe,Ausgabe\n0,900,40\n60,700,1",
@@ -88,7 +90,7 @@ def test_a_sparse_trace_without_a_header_is_in_seconds(read):
     "line", ["1,2", "soon,1,1", "nan,1,1", "1,-1,1", "1,1,1e99", "1,1.5,1", "1,1,", "2026-03-01 12:00,1,1"]
 )
 def test_a_wrong_line_is_named(read, line):
-    with pytest.raises(InvalidRequest, match=r"t\.csv, line 2: expected a time"):
+    with pytest.raises(InvalidRequest, match=r"t\.csv, line 2: expected a (time|whole number)"):
         read(f"0,1,1\n{line}")
 
 

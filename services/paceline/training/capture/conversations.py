@@ -10,6 +10,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from paceline.files.prompts import AUTO, Prompt, PromptFormat, read_prompts
+from paceline.runtime.command import Progress
+
+_PROMPTS_PER_LOG_LINE = 500_000
 
 
 class Conversation(Prompt):
@@ -18,10 +21,7 @@ class Conversation(Prompt):
     @property
     def digest(self) -> str:
         """A hash of the text, which identifies the conversation in completions files."""
-        return hashlib.sha256(self.to_json().encode()).hexdigest()[:32]
-
-    def to_json(self) -> str:
-        return json.dumps([self.system, *self.turns], ensure_ascii=False)
+        return _digest(_to_json(self))
 
 
 class Conversations:
@@ -46,17 +46,36 @@ class Conversations:
 
 @contextmanager
 def read_conversations(
-    paths: Iterable[Path], file_format: PromptFormat = AUTO, *, part: int = 0, num_parts: int = 1
+    paths: Iterable[Path],
+    file_format: PromptFormat = AUTO,
+    *,
+    part: int = 0,
+    num_parts: int = 1,
+    log: Progress = lambda line: None,
 ) -> Iterator[Conversations]:
     """Read all files, each only once. Raises InvalidRequest for an invalid one, and OSError if the disk is full."""
-    prompts = (prompt for path in paths for prompt in read_prompts(path, file_format, keep_empty=True))
-    conversations = (Conversation(prompt.turns, prompt.system) for prompt in prompts)
+
+    def rows() -> Iterator[tuple[str, str]]:
+        prompts = (prompt for path in paths for prompt in read_prompts(path, file_format, keep_empty=True))
+        for count, prompt in enumerate(prompts, 1):
+            text = _to_json(prompt)
+            yield _digest(text), text
+            if count % _PROMPTS_PER_LOG_LINE == 0:
+                log(f"read {count:,} prompts")
+
     with closing(sqlite3.connect("")) as database:  # an empty name means a temporary file
         try:
             database.execute("PRAGMA journal_mode = OFF")
             database.execute("CREATE TABLE conversations (digest TEXT UNIQUE, json TEXT)")
-            rows = ((conversation.digest, conversation.to_json()) for conversation in conversations)
-            database.executemany("INSERT OR IGNORE INTO conversations VALUES (?, ?)", rows)
+            database.executemany("INSERT OR IGNORE INTO conversations VALUES (?, ?)", rows())
         except sqlite3.OperationalError as error:
             raise OSError(f"cannot store the prompts in a temporary file: {error}; set TMPDIR") from error
         yield Conversations(database, part, num_parts)
+
+
+def _to_json(prompt: Prompt) -> str:
+    return json.dumps([prompt.system, *prompt.turns], ensure_ascii=False)
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]

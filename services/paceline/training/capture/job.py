@@ -36,7 +36,7 @@ def run(options: CaptureOptions, log: Progress) -> None:
     paths = () if options.from_completions else options.prompts
     # The prompts come first, so that an invalid file is reported without waiting for the model.
     with read_conversations(
-        paths, options.prompt_format, part=options.part, num_parts=options.num_parts
+        paths, options.prompt_format, part=options.part, num_parts=options.num_parts, log=log
     ) as conversations:
         loaded = load_engine(spec, log)
         if not options.from_completions:
