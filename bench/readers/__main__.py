@@ -26,6 +26,8 @@ MAX_REFUSAL_S = 2.0
 MAX_TIME_RATIO = 12.0
 MAX_MEMORY_RATIO = 1.05
 REPEATS = 3
+NUM_INPUTS = SampleSize(100_000, quick=5_000)
+NUM_PROMPTS = SampleSize(100_000, quick=20_000)
 _TEXT = "Question %d: why do the tides turn twice a day, and why is their range so much larger on some coasts?"
 _LAYOUTS = {  # the file's suffix, its start, a record and its end
     "JSON Lines": (".jsonl", "", f'{{"messages": [{{"role": "user", "content": "{_TEXT}"}}]}}\n', ""),
@@ -87,20 +89,15 @@ def check_scaling(num_prompts: int, folder: Path) -> bool:
 
 def main() -> int:
     options = base_parser(__doc__)
-    options.add_argument(
-        "--inputs", type=int, default=SampleSize(100_000, quick=5_000), help="per reader (default: %(default)s)"
-    )
-    options.add_argument(
-        "--prompts",
-        type=int,
-        default=SampleSize(100_000, quick=20_000),
-        help="in the small file (default: %(default)s)",
-    )
-    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as folder:
-        met = check_fuzzing(arguments.inputs, Path(folder))
-        met &= check_limits(Path(folder))
-        met &= check_scaling(arguments.prompts, Path(folder))
-    return 0 if met or not arguments.check else 1
+    for flag, size, meaning in (
+        ("--inputs", NUM_INPUTS, "per reader"),
+        ("--prompts", NUM_PROMPTS, "in the small file"),
+    ):
+        options.add_argument(flag, type=int, default=size, help=f"{meaning} (default: %(default)s)")
+    with benchmark_run(options) as arguments, tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        met = [check_fuzzing(arguments.inputs, folder), check_limits(folder), check_scaling(arguments.prompts, folder)]
+    return 0 if all(met) or not arguments.check else 1
 
 
 if __name__ == "__main__":

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
 
+from paceline.types.errors import InvalidRequest
+
 from bench.lib import report
 from bench.lib.arguments import SampleSize, parse
 from bench.speculation.pair import workload
@@ -55,7 +57,7 @@ def parse_options(name: str, options: ArgumentParser, names: Collection[str], ar
         options.error(f"unknown cases {unknown}; expected some of {', '.join(names)}")
     try:
         workload.load(arguments.prompts, arguments.per_kind)
-    except ValueError as error:
+    except (ValueError, InvalidRequest) as error:
         options.error(str(error))
     return arguments
 

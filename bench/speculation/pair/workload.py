@@ -35,7 +35,7 @@ def load(folder: Path, per_kind: int) -> list[Prompt]:
     """Load prompts with the kinds interleaved, so that any prefix of the list covers them evenly."""
     kinds = prompts(folder)
     if min(map(len, kinds.values()), default=0) < per_kind:
-        raise ValueError(f"{folder}: expected .jsonl files with at least {per_kind} prompts each")
+        raise ValueError(f"{folder}: expected files with at least {per_kind} prompts each")
     texts = [(kind, group[index]) for index in range(per_kind) for kind, group in kinds.items()]
     return [Prompt(kind, text, seed) for seed, (kind, text) in enumerate(texts)]
 

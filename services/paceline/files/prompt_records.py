@@ -76,6 +76,8 @@ class RecordParser:
         name = self.field or _prompt_field(fields)
         value = fields.get(name)
         system = self._system(fields, name)
+        if fields.get("tools"):
+            self.note("left out tool definitions")
         if isinstance(value, list) and name != "turns" and not (value and isinstance(value[0], str)):
             system, turns, replies = self._chat(value, system)
             if not turns:
@@ -121,7 +123,7 @@ class RecordParser:
             raise RecordError(f"text that is not empty in `{name}`", value)
         history = []
         if name in TEXT_FIELDS and name != "prompt" and not self.field:  # Alpaca and its relatives
-            contexts = filter(None, (_optional_text(fields.get(context)) for context in _CONTEXT_FIELDS))
+            contexts = filter(None, (_context(fields.get(context)) for context in _CONTEXT_FIELDS))
             turns[-1] = "\n\n".join([turns[-1], *contexts])
             history = _history(fields.get("history") or [])
         return [turn for turn, _ in history] + turns, [reply for _, reply in history] + [None] * len(turns)
@@ -193,6 +195,12 @@ def _prompt_field(fields: Mapping[str, Any]) -> str:
     return (filled or present)[0]
 
 
+def _context(value: object) -> str | None:
+    if value and isinstance(value, list | dict):
+        raise RecordError("an input or context that is text", value)
+    return value if isinstance(value, str) else _optional_text(value)
+
+
 def _history(pairs: object) -> list[tuple[str, str]]:
     match pairs:
         case list() if all(isinstance(pair, list) and [type(text) for text in pair] == [str, str] for pair in pairs):
@@ -210,7 +218,7 @@ def _with_stated_references(
             for index, answer in enumerate(answers[: len(replies)]):
                 replies[index] = replies[index] or _optional_text(answer)
             break
-    return tuple(replies) if any(replies) else ()
+    return tuple(map(_optional_text, replies)) if any(replies) else ()
 
 
 def _optional_text(value: object) -> str | None:

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
+from pydantic import BaseModel, ConfigDict, Field
 
 from paceline.files.json_records import json_records, looks_like_json
 from paceline.files.tables import SEPARATORS, first_rows, normalise_name, read_rows, split_line
@@ -39,17 +40,25 @@ _UNIT_HINT = "give their unit with --set workload.time_unit=s, ms, us, ns, min, 
 _NUMERIC = re.compile(r"[-+]?(\d+([.,]\d{3})*([.,]\d*)?|\.\d+)(e[-+]?\d+)?", re.IGNORECASE)
 
 
-@dataclass(frozen=True, slots=True)
-class TraceFormat:
-    """Settles what a file leaves ambiguous. The fields are described in the simulator's ``Workload``."""
+class TraceFormat(BaseModel):
+    """Settles what a file leaves ambiguous. The fields are keys of a scenario's ``workload``."""
+
+    model_config = ConfigDict(frozen=True, use_attribute_docstrings=True)
 
     time_column: str = ""
+    """Name or number (from 1) of the trace's time column. Empty detects it."""
     prompt_column: str = ""
+    """Name or number of the trace's column of prompt tokens. Empty detects it."""
     output_column: str = ""
+    """Name or number of the trace's column of output tokens. Empty detects it."""
     time_unit: TimeUnit | None = None
+    """Unit of numeric times in the trace: s, ms, us, ns, min, h or days. Null detects it."""
     time_format: str = ""
+    """strptime format of dates in the trace, if they are not in ISO 8601."""
     decimal_mark: Literal["", "point", "comma"] = ""
-    max_trace_bytes: int = MAX_TRACE_BYTES
+    """Decimal mark of the trace, `point` or `comma`; the other one then separates thousands."""
+    max_trace_bytes: int = Field(MAX_TRACE_BYTES, ge=1)
+    """A larger trace is refused. Reading one takes about 60 bytes of memory per request."""
 
     @property
     def columns(self) -> tuple[str, str, str]:

@@ -63,6 +63,11 @@ def test_a_category_is_one_label_however_its_accents_are_stored(read):
     assert {prompt.label for prompt in read("p.csv", "prompt,category\na,caf\u00e9\nb,cafe\u0301")} == {"caf\u00e9"}
 
 
+def test_half_an_emoji_in_a_reference_answer_is_replaced(read):
+    chat = [USER, {"role": "assistant", "content": "Ebb \ud83c"}]
+    assert read("p.jsonl", json.dumps({"messages": chat})) == [Prompt(("Why?",), None, ("Ebb ?",))]
+
+
 def test_the_chat_has_the_system_prompt_and_earlier_replies():
     prompt = Prompt(("Why?", "How?"), "Be brief.")
     assert prompt.messages() == [SYSTEM, USER]
@@ -96,20 +101,16 @@ def test_a_cell_keeps_its_line_breaks_and_may_hold_turns(read):
 @pytest.mark.parametrize(
     "line",
     [
-        '{"turns": "Why?"}',
-        '{"turns": {"a": 1}}',
-        '{"turns": []}',
-        '{"turns": [""]}',
-        '{"turns": [1]}',
-        '{"turns": ["Ebb \\ud83c"]}',
-        '{"turns": ["a"], "turns": ["b"]}',
         '{"turns": ["a"',
+        *(json.dumps({"turns": turns}) for turns in ("Why?", {"a": 1}, [], [""], [1], ["Ebb \ud83c"])),
+        '{"turns": ["a"], "turns": ["b"]}',
         '{"prompt": null}',
+        '{"instruction": "a", "input": ["b"]}',
         '{"messages": [{"role": "narrator", "content": "a"}]}',
         '{"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}',
-        "[]",
         pytest.param("[" * 5000, id="deep"),
         pytest.param(f'{{"prompt": "{"a" * MAX_RECORD_CHARS}"}}', id="long"),
+        "[]",
     ],
 )
 def test_an_invalid_record_is_refused_with_its_line(read, line):
@@ -156,8 +157,9 @@ def test_an_ambiguous_file_names_the_flag_that_settles_it(read, name, text, flag
 def test_what_is_left_out_of_a_chat_is_reported(read, caplog):
     call = {"role": "assistant", "content": None, "tool_calls": [{"id": "1"}]}
     chats = [[SYSTEM], [SYSTEM, USER, call, {"role": "tool", "content": "42"}]]
-    assert read("p.jsonl", "\n".join(json.dumps({"messages": chat}) for chat in chats)) == [BRIEF]
+    assert read("p.jsonl", "\n".join(json.dumps({"messages": chat, "tools": [{}]}) for chat in chats)) == [BRIEF]
     assert "without a user message (1, the first on line 1)" in caplog.text
+    assert "tool definitions" in caplog.text
     assert "tool calls and their results (2, the first on line 2)" in caplog.text
 
 

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field, NonNegativeFloat
 
 from paceline.config.base import StrictConfig
-from paceline.files.trace_columns import TimeUnit
-from paceline.files.traces import MAX_TRACE_BYTES, Trace, TraceFormat, read_trace
+from paceline.files.traces import Trace, TraceFormat, read_trace
 from paceline.types.errors import InvalidRequest
 
 MAX_REQUESTS = 20_000_000
@@ -24,25 +22,11 @@ Integers = NDArray[np.int64]
 TraceReader = Callable[[Path, TraceFormat], Trace]
 
 
-class Workload(StrictConfig):
+class Workload(StrictConfig, TraceFormat):
     """The requests sent to the cluster."""
 
     trace: str = ""
     """CSV or JSON file with the time, prompt tokens and output tokens of each request. Empty means Poisson arrivals."""
-    time_column: str = ""
-    """Name or number (from 1) of the trace's time column. Empty detects it."""
-    prompt_column: str = ""
-    """Name or number of the trace's column of prompt tokens. Empty detects it."""
-    output_column: str = ""
-    """Name or number of the trace's column of output tokens. Empty detects it."""
-    time_unit: TimeUnit | None = None
-    """Unit of numeric times in the trace: s, ms, us, ns, min, h or days. Null detects it."""
-    time_format: str = ""
-    """strptime format of dates in the trace, if they are not in ISO 8601."""
-    decimal_mark: Literal["", "point", "comma"] = ""
-    """Decimal mark of the trace, `point` or `comma`; the other one then separates thousands."""
-    max_trace_bytes: int = Field(MAX_TRACE_BYTES, ge=1)
-    """A larger trace is refused. Reading one takes about 60 bytes of memory per request."""
     rate: float = Field(5.0, gt=0)
     """Requests per second, if there is no trace."""
     prompt_tokens: int = Field(1000, ge=1, le=100_000)
@@ -87,7 +71,7 @@ class Arrivals:
 def build_arrivals(workload: Workload, rng: np.random.Generator, read: TraceReader = read_trace) -> Arrivals:
     """Raises InvalidRequest if the trace is unreadable, or has no request in the selected period."""
     if workload.trace:
-        file_format = TraceFormat(**{field.name: getattr(workload, field.name) for field in fields(TraceFormat)})
+        file_format = TraceFormat(**workload.model_dump(include=set(TraceFormat.model_fields)))
         trace = read(Path(workload.trace), file_format)
         times, prompt_tokens, output_tokens = trace.times - workload.start_s, trace.prompt_tokens, trace.output_tokens
     else:
