@@ -118,12 +118,15 @@ def test_an_invalid_record_is_refused_with_its_line(read, line):
         read("p.jsonl", f'{{"turns": ["a"]}}\n\n{line}\n{{"turns": ["a"]}}\n')
 
 
+@pytest.mark.parametrize(("name", "text"), [("p.jsonl", "\n"), ("p.json", "[]"), ("p.csv", ""), ("p.csv", "prompt")])
+def test_a_file_without_prompts_is_refused(read, name, text):
+    with pytest.raises(InvalidRequest, match=f"none in .*{name}"):
+        read(name, text)
+
+
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("p.jsonl", "\n", "none in .*p.jsonl"),
-        ("p.json", "[]", "none in"),
-        ("p.csv", "", "none in"),
         ("p.json", '["a",\n"b"', "line 2.*the end of the file"),
         ("p.csv", 'id,prompt\n1,"a\n2,b\n', "line 2.*quotation mark"),
         ("p.csv", "id,prompt\n1,a, b\n", "line 2: expected 2 cells"),
