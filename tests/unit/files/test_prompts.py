@@ -130,9 +130,9 @@ def test_a_file_without_prompts_is_refused(read, name, text):
         ("p.json", '["a",\n"b"', "line 2.*the end of the file"),
         ("p.csv", 'id,prompt\n1,"a\n2,b\n', "line 2.*quotation mark"),
         ("p.csv", "id,prompt\n1,a, b\n", "line 2: expected 2 cells"),
-        ("p.csv", "id,prompt\n1,\n", "line 2: expected text"),
         ("p.txt", "a\ncafé".encode("cp1252"), "line 2.*0xe9"),
         ("p.txt", "ab".encode("utf-16")[:-1], "truncated"),
+        ("p.csv", "id,prompt\n1,\n", "line 2: expected text"),
         ("p.jsonl.gz", gzip.compress(b"a", mtime=0), "gzip"),
     ],
 )
