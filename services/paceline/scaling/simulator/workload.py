@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from numpy.typing import NDArray
 from pydantic import Field, NonNegativeFloat
 
 from paceline.config.base import StrictConfig
-from paceline.scaling.simulator.traces import read_trace
+from paceline.files.traces import Trace, TraceFormat, read_trace
 from paceline.types.errors import InvalidRequest
 
 MAX_REQUESTS = 20_000_000
@@ -18,14 +19,14 @@ SPREAD_S = 30.0  # the copies of a scaled-up request arrive within this window
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
+TraceReader = Callable[[Path, TraceFormat], Trace]
 
 
-class Workload(StrictConfig):
+class Workload(StrictConfig, TraceFormat):
     """The requests sent to the cluster."""
 
     trace: str = ""
-    """CSV file of time, prompt tokens and output tokens, with or without a header, or JSON lines in Mooncake's format.
-    Empty means Poisson arrivals."""
+    """CSV or JSON file with the time, prompt tokens and output tokens of each request. Empty means Poisson arrivals."""
     rate: float = Field(5.0, gt=0)
     """Requests per second, if there is no trace."""
     prompt_tokens: int = Field(1000, ge=1, le=100_000)
@@ -67,11 +68,12 @@ class Arrivals:
         return Arrivals(times[order], self.prompt_tokens[source], self.output_tokens[source], weights, self.duration_s)
 
 
-def build_arrivals(workload: Workload, rng: np.random.Generator) -> Arrivals:
+def build_arrivals(workload: Workload, rng: np.random.Generator, read: TraceReader = read_trace) -> Arrivals:
     """Raises InvalidRequest if the trace is unreadable, or has no request in the selected period."""
     if workload.trace:
-        times, prompt_tokens, output_tokens = read_trace(Path(workload.trace))
-        times = times - workload.start_s
+        file_format = TraceFormat(**workload.model_dump(include=set(TraceFormat.model_fields)))
+        trace = read(Path(workload.trace), file_format)
+        times, prompt_tokens, output_tokens = trace.times - workload.start_s, trace.prompt_tokens, trace.output_tokens
     else:
         length_s = workload.duration_s or 600.0
         _check_request_count(workload.rate * length_s)
