@@ -20,6 +20,7 @@ _REQUEST_FIELDS = ("body", "params")  # of OpenAI's and Anthropic's batch lines
 _SYSTEM_FIELDS = ("system", "systemprompt", "instructions")
 _CONTEXT_FIELDS = ("input", "context")
 _REFERENCE_FIELDS = ("reference", "references", "output", "answer", "response", "completion")
+_CANONICAL_FIELDS = frozenset({*PROMPT_FIELDS, *_SYSTEM_FIELDS, *_CONTEXT_FIELDS, *_REFERENCE_FIELDS, "category"})
 _ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human"), "user"),
@@ -89,7 +90,8 @@ class RecordParser:
             if invalid := invalid_unicode(text):
                 raise RecordError("valid Unicode text", invalid[1], "repair the text, or save the file as UTF-8")
         references = _with_stated_references(replies, fields, name)
-        category = unicodedata.normalize("NFC", _optional_text(fields.get("category")) or "").strip()
+        category = _optional_text(fields.get("category"))
+        category = unicodedata.normalize("NFC", category).strip() if category else ""
         return Prompt(tuple(turns), system, references, self.source, category)
 
     def _fields(self, record: object) -> dict[str, Any]:
@@ -98,7 +100,8 @@ class RecordParser:
         if not isinstance(record, dict):
             raise RecordError("a JSON object or a string", record)
         # Of two spellings of one name, the canonical one wins.
-        fields = {normalise_name(name): value for name, value in record.items()} | record
+        canonical = record.keys() <= _CANONICAL_FIELDS
+        fields = record if canonical else {normalise_name(name): value for name, value in record.items()} | record
         for name in _REQUEST_FIELDS:
             if isinstance(request := fields.get(name), dict) and "turns" not in fields:
                 fields |= {normalise_name(key): value for key, value in request.items()}
@@ -212,6 +215,8 @@ def _with_stated_references(
     replies: list[str | None], fields: Mapping[str, Any], prompt_field: str
 ) -> tuple[str | None, ...]:
     """Add the answers of a separate field: a list with one for each turn, or a single one for the last turn."""
+    if fields.keys().isdisjoint(_REFERENCE_FIELDS) and not any(replies):
+        return ()
     for name in _REFERENCE_FIELDS:
         if name != prompt_field and (stated := fields.get(name)) not in (None, ""):
             answers = stated if isinstance(stated, list) else [*[None] * (len(replies) - 1), stated]
@@ -223,6 +228,8 @@ def _with_stated_references(
 
 def _optional_text(value: object) -> str | None:
     """Convert a field that only annotates the prompt, so that a value of another kind is not an error."""
+    if value is None:
+        return None
     if isinstance(value, str):
         return (value.encode(errors="replace").decode() if invalid_unicode(value) else value) or None
-    return str(value) if isinstance(value, int | float) and value == value else None  # noqa: PLR0124  # NaN is missing
+    return str(value) if isinstance(value, (int, float)) and value == value else None  # noqa: PLR0124  # NaN is missing
