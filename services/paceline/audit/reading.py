@@ -15,7 +15,7 @@ from paceline.audit.records import SOURCE_LETTERS, Record
 from paceline.audit.verification import ChainCheck
 from paceline.types.errors import InvalidRequest, NotFound
 
-RESPONSE_ID_PREFIXES = ("chatcmpl-", "cmpl-", "resp_")  # The HTTP API puts one before the request id.
+RESPONSE_ID_PREFIXES = ("chatcmpl-", "cmpl-", "resp_", "msg_")  # The HTTP API puts one before the request id.
 MAX_FINDINGS = 8  # per response
 _SOURCES = {letter: source.name.lower() for source, letter in SOURCE_LETTERS.items()}
 _ROUND = b' {"kind":"round","session":"'

@@ -39,8 +39,7 @@ REQUEST_MAX_TOKENS = "gen_ai.request.max_tokens"
 REQUEST_SEED = "gen_ai.request.seed"  # omitted if it does not fit a signed 64-bit integer
 TOOL_DEFINITIONS = "gen_ai.tool.definitions"  # JSON with the type and name of each available tool
 INPUT_MESSAGES = "gen_ai.input.messages"  # the last messages as JSON; only under the content policy `text`
-# The response, likewise. Other content policies record only the names of called tools. With several choices, a choice
-# may lack its tool calls.
+# The response, likewise. Other content policies record only the names of called tools.
 OUTPUT_MESSAGES = "gen_ai.output.messages"
 RESPONSE_MODEL = "gen_ai.response.model"  # the target model
 RESPONSE_FINISH_REASONS = "gen_ai.response.finish_reasons"  # `stop` or `length`, one per choice

@@ -135,6 +135,7 @@ async def test_http_response_ids_are_found_and_lists_are_in_time_order(tmp_path)
     ids = [find_responses(tmp_path, name)[0].request["request_id"] for name in ("chatcmpl-a", "resp_b", "cmpl-a")]
     listed = (await run(f"audit --folder {tmp_path}")).stdout
     assert ids == [line.split()[2] for line in listed.splitlines()] == ["a", "b", "cmpl-a"]
+    assert find_responses(tmp_path, "msg_b")[0].request["request_id"] == "b"
     assert r"x\u202ey\x1b" in render.html_page(find_responses(tmp_path, "b"))
 
 
