@@ -25,6 +25,7 @@ from paceline.config.router import RouterConfig
 from paceline.drafters.selection import default_drafter, drafter_names
 from paceline.guardrails.rules import RuleBook, read_rules
 from paceline.registry import rollout
+from paceline.routing.loading import read_book
 from paceline.runtime.command import service_command
 from paceline.telemetry.metrics import METRICS
 from paceline.types.errors import InvalidRequest
@@ -224,6 +225,16 @@ def test_helm_accepts_the_same_rules_as_the_router(text: str, valid: bool, tmp_p
             render()
 
 
+def test_routes_reach_the_router_and_need_a_version(tmp_path: Path) -> None:
+    routes = {"routes": {"org/assistant": {"model": "big", "fallbacks": ["small"]}}}
+    data = named(rendered({"router": {"routes": routes | {"version": "1"}}}), "ConfigMap")["router"]["data"]
+    path = tmp_path / Path(yaml.safe_load(data["config.yaml"])["routes_file"]).name
+    path.write_text(data[path.name])
+    assert read_book(str(path)).routes["org/assistant"].models == ("big", "small")
+    with pytest.raises(ToolError, match=r"router.routes.version"):
+        rendered({"router": {"routes": routes}})
+
+
 def test_anchors_have_their_own_volume_and_a_single_pod_claim_gets_no_surge() -> None:
     router = {"auditClaim": "log", "auditAnchorsClaim": "heads", "auditAccessMode": "ReadWriteOncePod"}
     objects = rendered({"router": router})
@@ -365,7 +376,7 @@ ALTERNATIVES: Object = {
     "digest": "sha256:" + 64 * "0", "pullPolicy": "Never", "owner": "hpa", "kind": "eagle3", "registry": "redis",
     "serviceType": "NodePort", "router.mode": "rayservice", "mode": "none", "config": {"max_sessions": 1},
     "autoscaler.config": {"model": "other"}, "verifiers": {"other": {}}, "drafts": {"other": {}},
-    "guardrails": {"version": "1"}, "auditAccessMode": "ReadWriteOnce",
+    "guardrails": {"version": "1"}, "routes": {"version": "1"}, "auditAccessMode": "ReadWriteOnce",
 } | {name: ["other"] for name in ("pullSecrets", "hostnames", "grpcHostnames")}  # fmt: skip
 
 

@@ -16,6 +16,7 @@ from paceline.config.draft import DraftConfig
 from paceline.config.router import RouterConfig
 from paceline.config.verifier import VerifierConfig
 from paceline.guardrails.rules import FORMAT_VERSION, RuleBook
+from paceline.routing.schema import RouteBook
 from paceline.scaling.autoscaler.settings import AutoscalerConfig
 from pydantic import ConfigDict, Field
 from pydantic.alias_generators import to_camel
@@ -173,6 +174,8 @@ class Router(Pods):
     `ReadWriteOncePod` stops the only router before it starts the next."""
     guardrails: RuleBook = RuleBook()
     """The contents of a rules file; see docs/guides/guardrails.md. Changes apply without a restart."""
+    routes: RouteBook = RouteBook()
+    """The contents of a routes file; see docs/guides/routes.md. Changes apply without a restart."""
     config: RouterConfig = RouterConfig()
     """Any router setting of docs/configuration.md. Overrides what the chart sets."""
 
@@ -327,6 +330,7 @@ def schema() -> str:
     for service in (VerifierConfig, DraftConfig, RouterConfig, AutoscalerConfig):
         _allow_deprecated_keys(root["$defs"], service)
     _match_guardrails_loader(root["$defs"])
+    root["$defs"]["RouteBook"]["properties"]["version"]["type"] = ["string", "number"]
     return json.dumps({"$schema": "https://json-schema.org/draft/2020-12/schema", **root}, indent=1) + "\n"
 
 

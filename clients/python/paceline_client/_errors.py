@@ -96,7 +96,7 @@ class NotFoundError(PacelineError):
 
 
 class OverloadedError(PacelineError):
-    """The server is at capacity and rejected the request immediately.
+    """The server is at capacity, or the caller has reached a rate limit or used a budget.
 
     Attributes:
         retry_after_s: The seconds to wait before retrying, or None if the server did not specify them.

@@ -138,6 +138,22 @@ class Started:
     """The sampling seed. The server draws one if the request has none."""
     lease_epoch: int
     """Increases each time the session is opened on a worker."""
+    route: Route | None = None
+    """How the model was chosen, if the request named a route."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """How a route chose a request's model."""
+
+    alias: str
+    version: str
+    """The version of the routes file, with a hash of its content."""
+    rule: str = ""
+    """The rule that matched, if any."""
+    failed: tuple[tuple[str, str], ...] = ()
+    """Pairs of (model, reason) for the models that failed before their first token. If there are any, a fallback
+    answered. A reason is "unavailable", "overloaded" or "first_token_timeout"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,3 +300,5 @@ class Model:
     batch's shape can change the last bits of a logit, and so decide a near-tie between two tokens."""
     unsupported_options: tuple[str, ...] = ()
     """The request options that no verifier of the model supports."""
+    routes_to: tuple[str, ...] = ()
+    """If this is a route's alias, the models that can serve it. The other fields describe the first one that is up."""

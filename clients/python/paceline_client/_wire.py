@@ -10,6 +10,7 @@ from paceline_client._types import (
     Finish,
     FinishReason,
     Model,
+    Route,
     SpeculationMetrics,
     Started,
     TokenLogprobs,
@@ -44,7 +45,13 @@ def parse_started(message: generation_pb2.Started) -> Started:
         prompt_token_ids=tuple(message.prompt_token_ids),
         seed=message.seed,
         lease_epoch=message.lease_epoch,
+        route=_parse_route(message.route) if message.HasField("route") else None,
     )
+
+
+def _parse_route(message: generation_pb2.Route) -> Route:
+    failed = tuple((item.model, item.reason) for item in message.failed)
+    return Route(message.alias, message.version, message.rule, failed)
 
 
 def parse_finish(message: common_pb2.Finish) -> Finish:
@@ -100,6 +107,7 @@ def parse_models(message: generation_pb2.ListModelsResponse) -> tuple[Model, ...
             engines=tuple(model.engines) or ("native",),  # an older router reports neither engines nor the claim
             identical_text=model.identical_text or not model.HasField("identical_text"),
             unsupported_options=tuple(model.unsupported_options),
+            routes_to=tuple(model.routes_to),
         )
         for model in message.models
     )

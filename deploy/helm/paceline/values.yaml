@@ -160,6 +160,8 @@ router:
   auditAccessMode: ""
   # The contents of a rules file; see docs/guides/guardrails.md. Changes apply without a restart.
   guardrails: {}
+  # The contents of a routes file; see docs/guides/routes.md. Changes apply without a restart.
+  routes: {}
   # Any router setting of docs/configuration.md. Overrides what the chart sets.
   config: {}
 

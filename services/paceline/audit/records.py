@@ -2,10 +2,10 @@
 
     file       header of a log file: format version, router id, Paceline version, configuration, previous file
     files      names of log files that have appeared in the folder
-    request    a session starts or resumes: everything that determines its output, and the versions in effect
+    request    a session starts or resumes: everything that determines its output, its route and the versions in effect
     pairing    the workers of its following rounds: models, fingerprints, incarnations, numerics class
     round      committed tokens; one letter per token gives its source, and its offset is its draft position
-    end        finish reason or error, tool calls, and a hash of the whole output
+    end        finish reason or error, token counts, tool calls, and a hash of the whole output
     decision   a guardrail decision
     gap        the number of records dropped at this point
 
@@ -88,6 +88,12 @@ class SessionRecords:
             "content": request.content,
             "prompt_hash": hash_tokens(fact.prompt) if fact.prompt else "",
             "resumed_at": len(self._resumed_tokens),
+            "resumed": request.resume is not None,
+            **({} if request.route is None else {"route": asdict(request.route)}),
+            "billed": {
+                "prompt_tokens": len(fact.prompt) if request.bills_prompt else 0,
+                "output": request.bills_output,
+            },
             **versions,
             **content,
         }
@@ -145,6 +151,9 @@ class SessionRecords:
             record["finish"] = outcome.finish.reason.name.lower() if isinstance(outcome, Completed) else "cancelled"
         if isinstance(outcome, Completed) and outcome.calls:
             record["calls"] = [asdict(call) if keeps_text else {"name": call.name} for call in outcome.calls]
+        record["delivered_tokens"] = self._fact.delivered_tokens
+        if isinstance(outcome, Completed):
+            record |= {"cached_tokens": outcome.stats.cached, "reasoning_tokens": outcome.reasoning_tokens}
         return record | {"answer_hash": self._output_hash.hexdigest()}
 
 

@@ -33,6 +33,7 @@ COMMANDS = {
     "failures": "List failed requests, or show one in detail.",
     "trace": "Show a request's per-token provenance from its Jaeger trace.",
     "guardrails": "Validate drafter guardrails and test them against recorded traffic.",
+    "routes": "Validate model routes and train their classifiers.",
     "simulate": "Estimate latency and cost on a simulated cluster.",
     "autoscale": "Autoscale verifier and draft worker pools on Kubernetes.",
     "models": "Fetch and list models on this machine.",

@@ -20,6 +20,7 @@ from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import DEFAULT_GRPC_ADDRESS, POSITIVE, address_option
 from paceline.cli.router_http import DEFAULT_HTTP_URL, TIMEOUT_S, RouterHttp
 from paceline.cli.speculation_stats import SpeculationStats
+from paceline.cli.terminal.table import printable
 from paceline.types.capabilities import UP_TO_ROUNDING
 
 STATUS_PATH = "/internal/status"
@@ -186,6 +187,17 @@ def audit_lines(counters: Any) -> list[str]:
     return []
 
 
+def route_and_budget_lines(counters: Any) -> Iterator[str]:
+    match counters:
+        case {"stats": {"routes": dict(routes)}}:
+            yield f"routes: {routes['version']}; {', '.join(routes['aliases']) or 'none'}"
+            if routes["refusal"]:
+                yield printable(f"  the routes file is REFUSED: {routes['refusal']}")
+    match counters:
+        case {"stats": {"unavailable_budget_stores": [_, *_] as stores}}:
+            yield f"budgets: cannot save usage to {' or '.join(stores)}, so a budget may be exceeded"
+
+
 def guardrail_lines(counters: Any) -> Iterator[str]:
     """Describe the rules in force, the rules that have fired and the canaries, from the router's counters."""
     match counters:
@@ -215,15 +227,21 @@ def format_cache_tiers(tiers: Sequence[Mapping[str, str]], label: str = "cache")
     return f"{label}: {'; '.join([', '.join(used) or 'none', *unused])}"
 
 
+def _format_model(model: Mapping[str, Any]) -> str:
+    if model.get("routes_to"):
+        return printable(f"{model['id']}: route to {', '.join(model['routes_to'])}")
+    drafters = ", ".join(model["drafters"]) or "none"
+    return (
+        f"{model['id']}: {model['verifiers']} verifiers, {model['drafts']} draft workers up; "
+        f"drafters {drafters}; context {model['context_length']}; class {model['numerics_class'][:12]}; "
+        f"{_format_engines(model)}"
+    )
+
+
 def _print(status: Mapping[str, Any], *, details: bool) -> None:
     console = Console()
     for model in status["models"] or ():
-        drafters = ", ".join(model["drafters"]) or "none"
-        click.echo(
-            f"{model['id']}: {model['verifiers']} verifiers, {model['drafts']} draft workers up; "
-            f"drafters {drafters}; context {model['context_length']}; class {model['numerics_class'][:12]}; "
-            f"{_format_engines(model)}"
-        )
+        click.echo(_format_model(model))
     for line in unused_drafter_lines(status["router"]):
         click.echo(line)
     tiers = parse_cache_tiers(status["router"])
@@ -234,7 +252,8 @@ def _print(status: Mapping[str, Any], *, details: bool) -> None:
             click.echo(format_cache_tiers(users, "redis"))
     if status["speculation"] is not None:
         click.echo("\n".join(_speculation_lines(status["speculation"])))
-    for line in (*audit_lines(status["router"]), *guardrail_lines(status["router"])):
+    counters = status["router"]
+    for line in (*audit_lines(counters), *guardrail_lines(counters), *route_and_budget_lines(counters)):
         click.echo(line)
     for key in ("health", "router"):
         if details and status[key] is not None:

@@ -17,6 +17,7 @@ from paceline_client import (
     RetryPolicy,
     Speculation,
     SpeculationMetrics,
+    Started,
     Stream,
 )
 from paceline_client import PacelineError as ClientError
@@ -25,6 +26,7 @@ from paceline.cli.ingress_tls import tls_options
 from paceline.cli.options import address_option, api_key_option, model_option
 from paceline.cli.terminal.controls import escape_controls
 from paceline.cli.terminal.paint import SourceColorizer, legend, use_color
+from paceline.cli.terminal.table import printable
 
 INTERACTIVE_RETRY = RetryPolicy(budget_s=5.0)
 """A short retry budget, because an interactive user is waiting and can rerun the command."""
@@ -108,6 +110,7 @@ class StreamedOutput:
     interrupted: bool = False
     request_id: str = ""
     unaudited: bool = False
+    routing: str = ""  # which model answered, if the request named a route
 
     @property
     def tokens_per_second(self) -> float:
@@ -150,7 +153,15 @@ def show(stream: Stream, *, color: bool, write: Callable[[str], None] | None = N
         interrupted,
         received.started.request_id if received.started else "",
         received.unaudited,
+        _describe_routing(received.started),
     )
+
+
+def _describe_routing(started: Started | None) -> str:
+    if started is None or started.route is None:
+        return ""
+    failures = ", ".join(f"{model} {reason}" for model, reason in started.route.failed)
+    return printable(f"model {started.model}" + (f" (FALLBACK: {failures})" if failures else ""))
 
 
 def _end_line(stream: Stream, write: Callable[[str], None]) -> None:
@@ -171,6 +182,8 @@ def format_summary(output: StreamedOutput) -> str:
         parts.append(f"TTFT {output.first_token_s:.2f} s")
     if output.request_id:
         parts.append(f"request {output.request_id}")
+    if output.routing:
+        parts.append(output.routing)
     if output.unaudited:
         parts.append(UNAUDITED)
     if output.interrupted:

@@ -142,3 +142,10 @@ class RouterConfig(ServiceConfig):
     guardrails_state_folder: str = ""
     """Folder that keeps the last valid guardrail rules and their state over a restart. Defaults to one for each rules
     file under `$PACELINE_HOME/guardrails`."""
+    routes_file: str = ""
+    """YAML file that maps aliases to models and fallbacks, reloaded when it changes."""
+    budget_state_folder: str = ""
+    """Local folder in which a machine's routers keep the usage of tenants with budgets. Machines share it through
+    `registry.redis`, or else `affinity_redis`. Defaults to one for each keys file under `$PACELINE_HOME/budgets`."""
+    budget_timeout_s: float = Field(1.0, gt=0)
+    """Maximum wait for the state folder or Redis. After it, a request proceeds on the usage that this router knows."""

@@ -10,9 +10,10 @@ variable, so that the file need not hold secrets:
     pk-ops-5678: {tenant: ops, admin: true}
     pk-live-9012: {tenant: umbrella, weight: 3, max_sessions: 64, max_waiting: 32}
     pk-free-3456: {tenant: acme, requests_per_minute: 60, tokens_per_minute: 20000}
+    pk-live-7890: {tenant: globex, models: [small], tokens_per_month: 50000000, max_output_tokens: 1024}
 
-Admins can see the statistics of all tenants at ``/internal/status``. The default weight is 1. All keys of a tenant must
-agree on its weight, max_sessions and max_waiting, while rate limits are per key. The file is reloaded when it changes.
+Admins can see the statistics of all tenants at ``/internal/status``. The default weight is 1. Rate limits are per key;
+all keys of a tenant must agree on its other limits and its models. The file is reloaded when it changes.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ import ipaddress
 import logging
 import re
 import stat
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from pydantic import Field, ValidationError
@@ -41,7 +42,7 @@ from paceline.runtime.certificates import file_signature
 from paceline.runtime.ports import is_loopback
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
-from paceline.types.requests import Quota
+from paceline.types.requests import Budget, Model, Quota
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ MAX_KEYS = 100_000
 KEYS_FILE_LIMITS = YamlLimits(max_bytes=32 << 20, max_values=1_000_000)
 MAX_WEIGHT = 1000
 MAX_RATE = 10**12
+MAX_BUDGET = 10**15  # exact as a Redis score
 RELOAD_INTERVAL_S = 2.0
 _ORDER_HINT = "write KEY: TENANT"
 _KEY = re.compile(r"[\x21-\x7e]{8,512}")  # valid in a header
@@ -64,6 +66,12 @@ class Caller:
     admin: bool = False
     quota: Quota = field(default_factory=Quota)
     rate: RateLimit = field(default_factory=RateLimit)
+
+    def visible(self, models: Iterable[Model]) -> list[Model]:
+        """Return the models and routes that the caller can use, without naming any other model."""
+        permits = self.quota.permits
+        usable = (model for model in models if any(map(permits, model.routes_to or (model.model_id,))))
+        return [replace(model, routes_to=tuple(filter(permits, model.routes_to))) for model in usable]
 
 
 ANONYMOUS = Caller(DEFAULT_TENANT, admin=True)
@@ -190,6 +198,21 @@ class _Entry(StrictConfig):
     max_waiting: int | None = Field(None, ge=0)
     requests_per_minute: int | None = Field(None, ge=1, le=MAX_RATE)
     tokens_per_minute: int | None = Field(None, ge=1, le=MAX_RATE)
+    tokens_per_day: int | None = Field(None, ge=0, le=MAX_BUDGET)
+    tokens_per_month: int | None = Field(None, ge=0, le=MAX_BUDGET)
+    responses_per_day: int | None = Field(None, ge=0, le=MAX_BUDGET)
+    responses_per_month: int | None = Field(None, ge=0, le=MAX_BUDGET)
+    max_output_tokens: int | None = Field(None, ge=1, le=MAX_RATE)
+    models: frozenset[str] | None = None
+
+    def quota(self) -> Quota:
+        budgets = tuple(
+            Budget(unit, period, limit)
+            for unit in ("tokens", "responses")
+            for period in ("day", "month")
+            if (limit := getattr(self, f"{unit}_per_{period}")) is not None
+        )
+        return Quota(self.weight, self.max_sessions, self.max_waiting, self.models, self.max_output_tokens, budgets)
 
 
 def _parse(entries: Mapping[str, Node], config: RouterConfig) -> dict[str, Caller]:
@@ -206,7 +229,7 @@ def _parse(entries: Mapping[str, Node], config: RouterConfig) -> dict[str, Calle
                 raise InvalidRequest("key", expected="a key of one tenant", got="a duplicate key")
             quota, line = quotas.setdefault(caller.tenant, (caller.quota, node.line))
             if quota != caller.quota:
-                expected = f"the weight, max_sessions and max_waiting that its tenant has on line {line}"
+                expected = f"the weight, limits, budgets and models that its tenant has on line {line}"
                 raise InvalidRequest("quota", expected=expected, got="other limits")
         except InvalidRequest as error:
             hint = f"{error.hint} in {node.location}".lstrip()
@@ -238,11 +261,12 @@ def _parse_caller(fields: Mapping[str, object], config: RouterConfig) -> Caller:
         expected = (
             "a tenant of at most 64 letters, digits and . _ -, or {tenant: …} with admin: true, "
             f"weight: 1 to {MAX_WEIGHT}, max_sessions: 1 or more, max_waiting: 0 or more, "
-            "requests_per_minute and tokens_per_minute: 1 or more"
+            "requests_per_minute and tokens_per_minute: 1 or more, max_output_tokens: 1 or more, models: a list, "
+            "tokens_per_day, tokens_per_month, responses_per_day and responses_per_month: 0 or more"
         )
         raise InvalidRequest("tenant", expected=expected, got="an invalid value", hint=_ORDER_HINT) from None
-    quota = Quota(entry.weight, entry.max_sessions, entry.max_waiting)
-    return Caller(entry.tenant, entry.admin, quota, RateLimit(entry.requests_per_minute, entry.tokens_per_minute))
+    rate = RateLimit(entry.requests_per_minute, entry.tokens_per_minute)
+    return Caller(entry.tenant, entry.admin, entry.quota(), rate)
 
 
 def _parse_key(key: str) -> str:

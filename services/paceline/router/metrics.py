@@ -94,6 +94,8 @@ class RouterMetrics:
         else:
             label = "cancelled"
         self._registry.scalar(metrics.REQUESTS, fact.model, label).inc()
+        if (route := fact.request.route) is not None and route.failed and fact.delivered_tokens:
+            self._registry.scalar(metrics.FALLBACKS, route.alias, route.failed[0].reason).inc()
         if not fact.model:
             return
         model = self._model(fact.model)

@@ -15,7 +15,7 @@ from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, require_prompt_fits
 from paceline.text.output_processor import resume as replay_output
 from paceline.types.capabilities import required_options
-from paceline.types.errors import InvalidRequest, Unsupported
+from paceline.types.errors import InvalidRequest, NotFound, Unavailable, Unsupported, quoted
 from paceline.types.messages import Finish
 from paceline.types.params import SamplingParams
 from paceline.types.requests import MAX_CHOICES, SEED_BITS, Request, Resume, SamplingRequest
@@ -26,6 +26,23 @@ MAX_SESSION_ID_CHARS = 128
 MAX_PROMPT_LOGPROBS = 2**16  # they must fit in one message
 MAX_LEASE_EPOCH = 2**62  # leaves room for many more opens below the wire format's 2**64
 _ACCEPTANCE_FIELDS = ("verification_mode", "relaxed_acceptance", "temperature")  # greedy decoding never rejects
+
+
+def resolve_model(request: Request, workers: Workers) -> VerifierInfo:
+    """Look up the request's model. Raises NotFound, also if the tenant may not use it, or Unavailable."""
+    name, permitted = request.model, request.quota.models
+    if permitted is not None:
+        name = next(iter(permitted)) if not name and len(permitted) == 1 else name
+        if name not in permitted:
+            listed = ", ".join(sorted(permitted)) or "it has none"
+            raise NotFound(f"model: expected one that this tenant may use ({listed}), got {quoted(name)}")
+    try:
+        return workers.resolve(name)
+    except NotFound:
+        if request.route is None and permitted is None:
+            raise
+        # The operator has named this model, so its verifiers are missing rather than the client mistaken.
+        raise Unavailable(f"no verifier of model {name!r} is up") from None
 
 
 def texts_to_encode(turn: ChatTurn, codec: TextCodec | None) -> RequestTexts:
@@ -120,10 +137,11 @@ def _sampling(
     given = {field.name: value for field in fields(requested) if (value := getattr(requested, field.name)) is not None}
     del given["bad_texts"]
     max_tokens = limit if requested.max_tokens is None else requested.max_tokens
+    tenant_limit = request.quota.max_output_tokens or max_output
     resolved = {
         "bad_words": (*requested.bad_words, *dict.fromkeys(words)),
         "seed": _seed(requested.seed, request.resume, rng),
-        "max_tokens": min(max_tokens, max_output),  # SamplingParams rejects values below 1
+        "max_tokens": min(max_tokens, max_output, tenant_limit),  # SamplingParams rejects values below 1
     }
     return SamplingParams(**(given | resolved))
 

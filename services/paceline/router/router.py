@@ -8,9 +8,8 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -26,11 +25,16 @@ from paceline.rounds.workers import Workers
 from paceline.router.admission import Admission, ConcurrencySlots, Ticket, Work, estimate_max_work
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
+from paceline.router.budgets.ledger import BudgetLedger
+from paceline.router.budgets.stores import open_stores
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.driver import Driver
+from paceline.router.event_queue import EventQueue, already_finished
+from paceline.router.fallback import generate_with_fallbacks
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.monitors import Monitors
-from paceline.router.resolve import engine_options, resolve, texts_to_encode
+from paceline.router.resolve import engine_options, resolve, resolve_model, texts_to_encode
+from paceline.router.route_table import RouteTable
 from paceline.router.spans import NoSpans, RouterSpans
 from paceline.runtime.trust import Trust
 from paceline.text.chat_format import ChatFormat
@@ -54,56 +58,9 @@ from paceline.types.workers import Side, VerifierInfo
 
 CONNECT_TIMEOUT_S = 10.0
 SETTLE_S = 1.0  # how long connect() waits for the other workers once a verifier is up
+MIN_TIMEOUT_S = 0.001  # a request's timeout of 0 would mean the default
 MAX_REPORTED_TENANTS = 16
-HIGH_WATERMARK = 256  # unread events, one per round, at which a session is paused
-LOW_WATERMARK = 64  # unread events at which it resumes
 _SHUTTING_DOWN = "this router is shutting down; retry or resume the request on another"
-
-
-class EventQueue:
-    """One request's events in order, then its error if any. Rounds add events without waiting for the client.
-
-    ``set_paused`` applies backpressure. No round starts while the session is paused, which bounds the queue.
-    """
-
-    def __init__(self, set_paused: Callable[[bool], None]) -> None:
-        self.num_output_tokens = 0  # including unread ones
-        self._events: deque[Event] = deque()
-        self._error: BaseException | None = None
-        self._loop = asyncio.get_running_loop()
-        self._reader: asyncio.Future[None] | None = None  # at most one, woken every round
-        self._set_paused = set_paused
-        self._paused = False
-
-    def put(self, event: Event) -> None:
-        self._events.append(event)
-        self._wake()
-        if isinstance(event, Committed):
-            self.num_output_tokens = event.index + len(event.verdict.tokens)
-        if len(self._events) >= HIGH_WATERMARK and not self._paused:
-            self._paused = True
-            self._set_paused(True)
-
-    def fail(self, error: BaseException) -> None:
-        if self._error is None:
-            self._error = error
-            self._wake()
-
-    async def get(self) -> Event:
-        while not self._events:
-            if self._error is not None:
-                raise self._error
-            self._reader = self._loop.create_future()
-            await self._reader
-        event = self._events.popleft()
-        if self._paused and len(self._events) <= LOW_WATERMARK:
-            self._paused = False
-            self._set_paused(False)
-        return event
-
-    def _wake(self) -> None:
-        if self._reader is not None and not self._reader.done():
-            self._reader.set_result(None)
 
 
 def _round_policy(config: RouterConfig) -> RoundPolicy:
@@ -153,6 +110,8 @@ class Router:
         self.router_id = f"router-{self._rng.getrandbits(64):016x}"
         policy = _round_policy(config)
         self._workers = Workers(draft_deadline_s=policy.draft_deadline_s, breaker_max_s=config.reconnect_max_s)
+        self._routes = RouteTable(config.routes_file, self._workers) if config.routes_file else None
+        self._budgets = BudgetLedger(open_stores(config))
         self._on_request = on_request
         self._monitors = Monitors(config, self.router_id, self._spans, steer=self._steer)
         span_observers = tuple(self._spans.observers)
@@ -199,6 +158,8 @@ class Router:
         await self._driver.wait_until(lambda: sum(map(workers.num_up, Side)) == self._driver.num_links, SETTLE_S)
         if self._monitors.auditor is not None:
             await self._monitors.auditor.writer.open()
+        if self._routes is not None:
+            self._routes.start()
         await self._monitors.start()  # last, so that retries while no verifier is up do not repeat its alerts
 
     async def close(self, grace_s: float = 0.0) -> None:
@@ -215,36 +176,62 @@ class Router:
         await self._driver.close()
         if self._affinity is not None:
             await self._affinity.aclose()
+        if self._routes is not None:
+            await self._routes.close()
+        await self._budgets.close()
         await self._monitors.close()
         if self._owns_texts:
             self._texts.close()
 
     def models(self) -> list[Model]:
-        return self._workers.models()
+        """List the served models, then the aliases of routes."""
+        served = self._workers.models()
+        return served if self._routes is None else served + self._routes.aliases(served)
 
-    async def generate(self, request: Request) -> AsyncGenerator[Event, None]:
+    def generate(self, request: Request) -> AsyncGenerator[Event, None]:
         """Yield Started, one Committed per round, then Completed. Closing the generator releases the session.
 
         Raises:
-            NotFound: the model is not served.
+            NotFound: the model is not served, or the tenant may not use it.
             StaleLease: the session was resumed under a newer lease.
             Unavailable: no verifier can continue the request.
-            Overloaded: the queue is full.
+            Overloaded: the queue is full, or the tenant has used its budget.
             InvalidRequest, DeadlineExceeded: a field is invalid, or the request timed out.
         """
-        arrived_at, auditor = self._clock(), self._monitors.auditor
-        deadline = arrived_at + (request.timeout_s or self.config.request_timeout_s)
         request = replace(
             request,
             request_id=request.request_id or f"r-{self._rng.getrandbits(96):024x}",
             content=content_policy(self.config, request),
         )
+        return self._generate(request) if self._routes is None else self._generate_routed(request, self._routes)
+
+    async def _generate_routed(self, request: Request, routes: RouteTable) -> AsyncGenerator[Event, None]:
+        deadline = self._clock() + (request.timeout_s or self.config.request_timeout_s)
+        if routes.applies_to(request):
+            events = generate_with_fallbacks(
+                request,
+                *await routes.choose(request),
+                generate=self._generate,
+                is_up=lambda model: self._workers.serves(model, ()),
+                time_left_s=lambda: max(deadline - self._clock(), MIN_TIMEOUT_S),
+            )
+        else:
+            events = self._generate(request)
+        async with aclosing(events):
+            async for event in events:
+                yield event
+
+    async def _generate(self, request: Request) -> AsyncGenerator[Event, None]:
+        """Serve a request with the one model that it names."""
+        arrived_at, auditor = self._clock(), self._monitors.auditor
+        deadline = arrived_at + (request.timeout_s or self.config.request_timeout_s)
         span = self._spans.start_request(request, self._monitors.versions())
         fact = RequestFact(request=request, trace=span.trace())
         outcome: Completed | BaseException | None = None
         try:
             model, codec, turn, texts = self._precheck(request)
             fact.model = model.model_id
+            await self._budgets.check(request.tenant, request.quota.budgets)
             max_work = estimate_max_work(request, texts, self.config.max_tokens_limit or model.context_length)
             ticket = Ticket(request.tenant, request.quota, max_work)
             await self._admission.acquire(ticket, deadline - self._clock())
@@ -254,7 +241,6 @@ class Router:
             try:
                 spec, finish = await self._resolve(turn, model, codec, texts, deadline)
                 spec = replace(spec, deadline=deadline, trace=span.trace(), arrived_at=arrived_at)
-                fact.prompt_tokens = len(spec.prompt)
                 request.charge(len(spec.prompt))
                 self._start_session(fact, spec, codec)
                 self._spans.bind_session(span, spec.session_id, spec.sampling)
@@ -263,6 +249,7 @@ class Router:
                     event = turn.parse(await queue.get())
                     if auditor is not None:
                         event = await auditor.wait_recorded(spec.session_id, event, deadline - self._clock())
+                    event = await self._before_delivery(fact, event)
                     outcome = event if isinstance(event, Completed) else None
                     yield event
             except InvalidRequest as error:
@@ -279,10 +266,22 @@ class Router:
             raise
         finally:
             assert outcome is not None, "a request either completes or fails"
-            fact.lasted_s = self._clock() - arrived_at
-            fact.outcome = outcome
+            fact.lasted_s, fact.outcome = self._clock() - arrived_at, outcome
             self._report_end(fact)
             self._spans.end_request(span, outcome, drifted=fact.drifted)
+
+    async def _before_delivery(self, fact: RequestFact, event: Event) -> Event:
+        """Add the route to ``Started``, and count the tokens that the client is about to get."""
+        request = fact.request
+        if isinstance(event, Started):
+            return replace(event, route=request.route)
+        if isinstance(event, Committed):
+            if request.quota.budgets:
+                self._budgets.charge_round(fact, len(event.verdict.tokens))
+            fact.delivered_tokens += len(event.verdict.tokens)
+        elif request.quota.budgets:  # saved before the client can send its next request to another router
+            await self._budgets.sync(request.tenant)
+        return event
 
     def token_reader(self, model: str, prompt: Sequence[int]) -> TokenReader | None:
         try:
@@ -292,7 +291,7 @@ class Router:
         return codec.detokenizer(prompt, special=True) if codec else None
 
     def codec(self, model: str) -> tuple[TextCodec | None, int]:
-        info = self._workers.resolve(model)
+        info = self._workers.resolve(model if self._routes is None else self._routes.default_model(model))
         return self._driver.codecs.get(info.codec_fingerprint), info.context_length
 
     def chat_format(self, model: str) -> ChatFormat:
@@ -312,7 +311,10 @@ class Router:
         audit = {} if self._monitors.auditor is None else {"audit_failure": self._monitors.auditor.writer.failure}
         affinity = [replace(self._affinity.state(), name="affinity")] if self._affinity else []
         redis = [asdict(state) for state in (*self._driver.redis_states(), *affinity)]
-        return asdict(snapshot) | {name: getattr(snapshot, name) for name in names} | {"redis": redis} | audit
+        stats = asdict(snapshot) | {name: getattr(snapshot, name) for name in names} | {"redis": redis} | audit
+        if self._routes is not None:
+            stats["routes"] = self._routes.status()
+        return stats | {"unavailable_budget_stores": sorted(self._budgets.unavailable_stores)}
 
     def snapshot(self) -> RouterStats:
         return RouterStats(
@@ -331,7 +333,7 @@ class Router:
         """Run the cheap checks, which need no slot. Return the model, its codec, the turn and its texts to encode."""
         if self._closed:
             raise Leaving(_SHUTTING_DOWN)
-        model = self._workers.resolve(request.model)
+        model = resolve_model(request, self._workers)
         codec = self._driver.codecs.get(model.codec_fingerprint)
         if options := engine_options(request, codec, self.config):
             model = self._workers.resolve(model.model_id, options)  # its context may be shorter than other engines'
@@ -370,6 +372,7 @@ class Router:
 
     def _start_session(self, fact: RequestFact, spec: SessionSpec, codec: TextCodec | None) -> None:
         """Bind the request to its session id. Another tenant must not take over a running session and its records."""
+        fact.prompt_tokens = len(spec.prompt)
         if self._closed:
             raise Leaving(_SHUTTING_DOWN)
         previous = self._facts.get(spec.session_id)
@@ -402,7 +405,7 @@ class Router:
             self._queues[session_id].fail(StaleLease(f"session {session_id} was resumed on another stream"))
             self._rounds.cancel(session_id, now)
         if finish is not None:
-            return _already_finished(spec, model, finish)
+            return already_finished(spec, model, finish)
         queue = self._queues[session_id] = EventQueue(partial(self._set_backpressure, session_id))
         self._rounds.submit(spec, model, now)
         session = self._rounds.sessions.get(session_id)
@@ -429,22 +432,3 @@ class Router:
                 queue.fail(event)
             else:
                 queue.put(event)
-
-
-def _already_finished(spec: SessionSpec, model: VerifierInfo, finish: Finish) -> EventQueue:
-    """Return the events of a resumed request whose output was already complete."""
-    started = Started(
-        request_id=spec.request_id,
-        session_id=spec.session_id,
-        model=model.model_id,
-        fingerprint=model.fingerprint,
-        numerics_class=spec.numerics_class or model.numerics_class,
-        prompt_tokens=spec.prompt,
-        seed=spec.sampling.seed,
-        lease_epoch=spec.lease_epoch,
-        sampling=spec.sampling,
-    )
-    queue = EventQueue(lambda _: None)
-    queue.put(started)
-    queue.put(Completed(finish, len(spec.prompt), len(spec.committed)))
-    return queue

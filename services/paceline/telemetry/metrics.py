@@ -62,6 +62,12 @@ REQUESTS = _counter(
     "sum by (outcome) (rate(paceline_requests_total[5m]))",
     ("model", "outcome"),
 )
+FALLBACKS = _counter(
+    "paceline_route_fallbacks_total",
+    "Requests that a route's fallback answered, by the reason why the selected model did not.",
+    "sum by (route, reason) (rate(paceline_route_fallbacks_total[5m]))",
+    ("route", "reason"),
+)
 RUNNING = _gauge("paceline_requests_running", "Requests that are running.", "paceline_requests_running")
 WAITING = _gauge("paceline_requests_waiting", "Requests waiting for admission.", "paceline_requests_waiting")
 QUEUE_TIME = _histogram(

@@ -52,6 +52,13 @@ REQUEST_ID = "paceline.request_id"  # as returned to the client
 TENANT = "paceline.tenant"
 SESSION_ID = "paceline.session_id"
 
+# On paceline.generate, if the request named a route. Each model that is tried has its own span.
+ROUTE = "paceline.route"  # the alias
+ROUTE_VERSION = "paceline.route.version"  # version and hash of the routes file
+ROUTE_RULE = "paceline.route.rule"  # omitted if no rule matched
+ROUTE_FALLBACK = "paceline.route.fallback"  # why the selected model did not answer; omitted unless this is a fallback
+ROUTE_FAILED_MODELS = "paceline.route.failed_models"  # the models tried before, comma-separated
+
 # Request totals, on paceline.generate
 ROUNDS = "paceline.rounds"  # rounds whose verdict arrived
 MISSED_DRAFTS = "paceline.missed_drafts"  # rounds that requested a draft and continued without one

@@ -28,7 +28,7 @@ from paceline.types.errors import PacelineError
 from paceline.types.facts import RoundFact
 from paceline.types.messages import NO_TRACE, TokenSource, Trace
 from paceline.types.params import SamplingParams
-from paceline.types.requests import Committed, Completed, MessageBody, Request, SamplingRequest
+from paceline.types.requests import Committed, Completed, MessageBody, Request, RouteChoice, SamplingRequest
 
 INT64_LIMIT = 2**63  # OTLP integers are signed, and a larger value would fail the whole batch
 TAIL_ROUNDS = 256  # buffered per unsampled request
@@ -233,12 +233,26 @@ def _request_attributes(request: Request) -> dict[str, AnyValue]:
     return {
         names.OPERATION_NAME: "text_completion" if request.messages is None else "chat",
         names.PROVIDER_NAME: "paceline",
-        names.REQUEST_MODEL: safe_text(request.model),
+        names.REQUEST_MODEL: safe_text(request.route.alias if request.route else request.model),
         **({names.REQUEST_ID: safe_text(request.request_id)} if request.request_id else {}),
         names.TENANT: safe_text(request.tenant),
+        **_route_attributes(request.route),
         **_tool_attributes(request),
         **_requested_sampling(request.sampling),
     }
+
+
+def _route_attributes(route: RouteChoice | None) -> dict[str, AnyValue]:
+    if route is None:
+        return {}
+    attributes = {
+        names.ROUTE: route.alias,
+        names.ROUTE_VERSION: route.version,
+        names.ROUTE_RULE: route.rule,
+        names.ROUTE_FALLBACK: route.failed[0].reason if route.failed else "",
+        names.ROUTE_FAILED_MODELS: safe_text(",".join(failure.model for failure in route.failed)),
+    }
+    return {name: value for name, value in attributes.items() if value}
 
 
 def _effective_sampling(sampling: SamplingParams) -> dict[str, AnyValue]:

@@ -7,6 +7,7 @@ PacelineError
 ├── NotFound            no such model, session or request
 ├── StaleLease          the session is held under a newer lease epoch
 ├── Overloaded          a bounded queue is full: carries a retry delay
+│   └── BudgetExceeded  the tenant has used its daily or monthly budget: carries the reset time
 ├── DeadlineExceeded    the caller's deadline passed
 └── Unavailable         no worker can serve this now; retrying may help
     └── Leaving         this process is shutting down: retry elsewhere immediately
@@ -16,8 +17,10 @@ Anything else is a bug. ``paceline.runtime.status`` maps each to one gRPC code a
 
 from __future__ import annotations
 
+import math
 import reprlib
 from collections.abc import Collection
+from datetime import UTC, datetime
 
 QUOTED_CHARS = 160
 QUOTED_ITEMS = 8
@@ -111,7 +114,15 @@ class Overloaded(PacelineError):
 
     def __init__(self, message: str, *, retry_after_s: float) -> None:
         self.retry_after_s = retry_after_s
-        super().__init__(f"{message}; retry after {retry_after_s:g} s")
+        super().__init__(f"{message}; retry after {retry_after_s:.7g} s")
+
+
+class BudgetExceeded(Overloaded):
+    """The tenant has used a budget. Times are Unix seconds."""
+
+    def __init__(self, message: str, *, resets_at: float, now: float) -> None:
+        self.reset_time = f"{datetime.fromtimestamp(resets_at, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        super().__init__(f"{message}, which resets at {self.reset_time}", retry_after_s=math.ceil(resets_at - now))
 
 
 class DeadlineExceeded(PacelineError):

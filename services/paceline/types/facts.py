@@ -30,6 +30,7 @@ class RequestFact:
     session_id: str = ""
     prompt: tuple[int, ...] = ()
     sampling: SamplingParams | None = None
+    delivered_tokens: int = 0  # output tokens handed to the frontend
     drifted: bool = False  # used a drafter on which a guardrail had fired
 
     @property

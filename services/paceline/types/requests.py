@@ -101,12 +101,46 @@ class Resume:
 
 
 @dataclass(frozen=True, slots=True)
+class Budget:
+    """A limit on a tenant's usage in one UTC day or month, over all routers."""
+
+    unit: Literal["tokens", "responses"]
+    period: Literal["day", "month"]
+    limit: int
+
+
+@dataclass(frozen=True, slots=True)
 class Quota:
-    """A tenant's limits in each router; None means unlimited."""
+    """A tenant's limits and permissions; None means unlimited."""
 
     weight: int = 1  # fair-share weight relative to other active tenants
-    max_sessions: int | None = None  # running requests
-    max_waiting: int | None = None  # requests waiting to be admitted
+    max_sessions: int | None = None  # running requests in each router
+    max_waiting: int | None = None  # requests waiting to be admitted to each router
+    models: frozenset[str] | None = None  # ids of the models that it may use
+    max_output_tokens: int | None = None  # per response
+    budgets: tuple[Budget, ...] = ()
+
+    def permits(self, model: str) -> bool:
+        return self.models is None or model in self.models
+
+
+FallbackReason = Literal["unavailable", "overloaded", "first_token_timeout"]
+
+
+@dataclass(frozen=True, slots=True)
+class FailedModel:
+    model: str
+    reason: FallbackReason
+
+
+@dataclass(frozen=True, slots=True)
+class RouteChoice:
+    """How a route chose a request's model."""
+
+    alias: str
+    version: str  # of the routes file
+    rule: str = ""  # empty if no rule matched
+    failed: tuple[FailedModel, ...] = ()  # the models tried before; if there are any, this one is a fallback
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +167,9 @@ class Request:
     trace: Trace = NO_TRACE
     baggage: Mapping[str, str] = field(default_factory=dict)  # W3C baggage from the caller
     content: ContentPolicy = "ids"  # the tenant's
+    route: RouteChoice | None = None  # set by the router, together with ``model``
+    bills_prompt: bool = True  # false for the further choices of one prompt
+    bills_output: bool = True  # false if the frontend discards the output
 
     @property
     def domain(self) -> str:
@@ -158,6 +195,7 @@ class Started:
     lease_epoch: int
     class_changed: bool = False  # the numerics class differs from the initial one
     sampling: SamplingParams = field(default_factory=SamplingParams)  # with defaults resolved
+    route: RouteChoice | None = None
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -229,3 +267,4 @@ class Model:
     engines: tuple[str, ...] = (NATIVE,)
     identical_text: bool = True  # on every verifier
     unsupported_options: tuple[str, ...] = ()  # on every verifier
+    routes_to: tuple[str, ...] = ()  # if it is a route's alias; the other fields then describe one of these models

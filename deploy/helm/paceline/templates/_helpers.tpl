@@ -295,6 +295,9 @@ data:
   {{- with .values.guardrails }}
   guardrails.yaml: | {{- toYaml . | nindent 4 }}
   {{- end }}
+  {{- with .values.routes }}
+  routes.yaml: | {{- toYaml . | nindent 4 }}
+  {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

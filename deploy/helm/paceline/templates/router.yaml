@@ -19,6 +19,10 @@ audit: {folder: /audit/log, anchors: {{ empty .values.auditAnchorsClaim | ternar
 guardrails_file: /etc/paceline/config/guardrails.yaml
 guardrails_state_folder: /tmp/guardrails  # outlives a container restart; a new pod reads the state from Redis
 {{- end }}
+{{- if .values.routes }}
+routes_file: /etc/paceline/config/routes.yaml
+{{- end }}
+budget_state_folder: /tmp/budgets  # outlives a container restart; a new pod reads the usage from Redis
 {{- if .values.tlsSecret }}
 ingress_tls: {cert_file: /etc/paceline/ingress/tls.crt, key_file: /etc/paceline/ingress/tls.key}
 {{- end }}
@@ -94,6 +98,9 @@ containers:
 
 {{- with dict "root" $ "name" (printf "%s-router" (include "paceline.name" $)) "component" "router" "values" (deepCopy .Values.router) }}
 {{- include "paceline.guardrails.check" .values.guardrails }}
+{{- if and .values.routes (not .values.routes.version) }}
+{{- fail "router.routes.version: expected a label for the routes, which responses and audit records will name" }}
+{{- end }}
 {{- $_ := set . "metric" "paceline_requests_running" }}
 {{- $_ = set . "accessMode" (include "paceline.audit.accessMode" .) }}
 {{- if eq .accessMode "ReadWriteOncePod" }}

@@ -56,7 +56,7 @@ def format_time(time_s: float) -> str:
     return f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%d %H:%M:%S}"
 
 
-def parse_since(since: str | None) -> float:
+def parse_since(since: str | None, option: str = "--since") -> float:
     """Parse a --since value to Unix time. Raises InvalidRequest."""
     if not since:
         return 0.0
@@ -65,23 +65,23 @@ def parse_since(since: str | None) -> float:
     try:
         time_s = datetime.fromisoformat(since)
     except ValueError:
-        raise InvalidRequest("--since", expected="30m, 2h, 7d, or a time such as 2026-12-24T18:00", got=since) from None
+        raise InvalidRequest(option, expected="30m, 2h, 7d, or a time such as 2026-12-24T18:00", got=since) from None
     return time_s.replace(tzinfo=time_s.tzinfo or UTC).timestamp()
 
 
-def _warn(message: str) -> None:
+def warn(message: str) -> None:
     click.echo(printable(f"warning: {message}"), err=True)
 
 
-def _search(anchors: str | None, since: float = 0.0) -> Search:
-    return Search(anchors, lambda path, error: _warn(f"could not read all of {path.name}: {error}"), since)
+def log_search(anchors: str | None, since: float = 0.0) -> Search:
+    return Search(anchors, lambda path, error: warn(f"could not read all of {path.name}: {error}"), since)
 
 
 def look_up(folder: Path, anchors: str | None, request_id: str, tenant: str | None) -> list[AuditedResponse]:
     """Find a request's responses, and warn about anything that casts doubt on them."""
-    found = find_responses(folder, request_id, tenant, _search(anchors))
+    found = find_responses(folder, request_id, tenant, log_search(anchors))
     for message in dict.fromkeys(text for response in found for text in (*response.findings, *response.warnings)):
-        _warn(message)
+        warn(message)
     return found
 
 
@@ -115,7 +115,7 @@ def print_list(
         folder,
         lambda request: request["time"] >= since_s and tenant in {None, request["tenant"]},
         rounds=False,
-        search=_search(anchors, since_s),
+        search=log_search(anchors, since_s),
     ):
         running[id(response)] = response
         if record["kind"] == "end":
@@ -125,7 +125,7 @@ def print_list(
     for _, line, findings in sorted(rows):
         click.echo(line if as_json or not findings else f"{line}  (failed verification)")
     for message in sorted(warnings.union(*(findings for _, _, findings in rows))):
-        _warn(message)
+        warn(message)
     click.echo(f"requests: {len(rows)}", err=True)
     require_verified(findings for _, _, findings in rows)
 
@@ -145,6 +145,14 @@ def to_json(response: AuditedResponse) -> dict[str, Any]:
     return parts | {"tokens": list(map(asdict, response.tokens()))}
 
 
+def _describe_route(route: dict[str, Any] | None) -> str:
+    if not route:
+        return ""
+    failures = ", ".join(f"{failure['model']} ({failure['reason']})" for failure in route["failed"])
+    fallback = f", FALLBACK after {failures}" if failures else ""
+    return f"{route['alias']} {route['version']}, rule {route['rule'] or 'none'}{fallback}"
+
+
 def summary_rows(response: AuditedResponse) -> list[tuple[str, str]]:
     request = response.request
     tokens = response.tokens()
@@ -154,6 +162,7 @@ def summary_rows(response: AuditedResponse) -> list[tuple[str, str]]:
         *(("FAILED VERIFICATION", finding) for finding in response.findings),
         *(("warning", warning) for warning in response.warnings),
         *((name.replace("_", " "), request.get(name)) for name in (*names, "replay_of")),
+        ("route", _describe_route(request.get("route"))),
         ("time", f"{format_time(request['time'])} UTC, paceline {response.router.get('version')}"),
         ("options", " ".join(f"{name}={value}" for name, value in request["options"].items())),
         ("prompt", request.get("text") or request.get("messages") or request["prompt_hash"]),

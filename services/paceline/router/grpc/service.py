@@ -60,7 +60,8 @@ class GenerationService(generation_grpc.GenerationServiceServicer):
     ) -> generation.ListModelsResponse:
         try:
             reject_unknown_fields(message)
-            models = [to_model(model) for model in self._backend.models()]
+            caller = self._keys.authenticate(merge_headers(context.invocation_metadata() or ()))
+            models = [to_model(model) for model in caller.visible(self._backend.models())]
             return generation.ListModelsResponse(models=models, http_port=self._http_port)
         except Exception as error:
             await abort(context, error)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import asdict
 
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -183,6 +184,7 @@ def _started(event: Started) -> generation.Started:
         lease_epoch=event.lease_epoch,
         fingerprint=event.fingerprint,
         class_changed=event.class_changed,
+        route=None if event.route is None else generation.Route(**asdict(event.route)),
     )
 
 
@@ -258,4 +260,5 @@ def to_model(model: Model) -> generation.ModelInfo:
         engines=model.engines,
         identical_text=model.identical_text,
         unsupported_options=model.unsupported_options,
+        routes_to=model.routes_to,
     )

@@ -32,7 +32,7 @@ from paceline.router.http.endpoints import ANTHROPIC, CHAT_COMPLETIONS, COMPLETI
 from paceline.router.http.openapi import DOCS_CSP, docs_html, openapi_document
 from paceline.router.http.page.serving import Page
 from paceline.router.http.requests import ParsedRequest
-from paceline.router.http.stream import GenerationResponse
+from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER, GenerationResponse
 from paceline.router.http.tokenizer import TokenizerEndpoints
 from paceline.router.rate_limit import HEADERS as RATE_LIMIT_HEADERS
 from paceline.router.validation import (
@@ -43,7 +43,7 @@ from paceline.router.validation import (
     validate_id,
 )
 from paceline.runtime.http.application import NO_PAGES, Metrics, Pages, application, bearer
-from paceline.runtime.http.errors import Json
+from paceline.runtime.http.errors import BUDGET_RESET_HEADER, Json
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import is_token
 from paceline.text.pool import TextPool
@@ -51,6 +51,16 @@ from paceline.types.errors import InvalidRequest, NotFound, PacelineError, Unaut
 from paceline.types.requests import Model, Request
 
 log = logging.getLogger(__name__)
+
+_EXPOSED_HEADERS = (
+    REQUEST_ID_HEADER,
+    "retry-after",
+    "retry-after-ms",
+    *RATE_LIMIT_HEADERS,
+    ROUTE_HEADER,
+    FALLBACK_HEADER,
+    BUDGET_RESET_HEADER,
+)
 
 
 def http_app(
@@ -111,7 +121,7 @@ def http_app(
             allow_origins=origins,
             allow_methods=("GET", "POST"),
             allow_headers=("*",),
-            expose_headers=(REQUEST_ID_HEADER, "retry-after", "retry-after-ms", *RATE_LIMIT_HEADERS),
+            expose_headers=_EXPOSED_HEADERS,
         )
     return app
 
@@ -246,13 +256,12 @@ class _Api:
         return HTMLResponse(docs_html(), headers={"content-security-policy": DOCS_CSP})
 
     async def models(self, request: HttpRequest) -> ASGIApp:
-        self._authenticate(request)
-        return Json({"object": "list", "data": [self._model_card(model) for model in self._backend.models()]})
+        models = self._authenticate(request).visible(self._backend.models())
+        return Json({"object": "list", "data": [self._model_card(model) for model in models]})
 
     async def model(self, request: HttpRequest) -> ASGIApp:
-        self._authenticate(request)
         model_id = request.path_params["model"]
-        for model in self._backend.models():
+        for model in self._authenticate(request).visible(self._backend.models()):
             if model.model_id == model_id:
                 return Json(self._model_card(model))
         raise NotFound(f"model {quoted(model_id)} is not served here")
@@ -272,7 +281,7 @@ class _Api:
     async def status(self, request: HttpRequest) -> ASGIApp:
         """Report status for the CLI and the web page. Replicas share the port, and each reports only its own."""
         caller = self._authenticate(request)
-        status: dict[str, object] = {"models": [self._model_card(model) for model in self._backend.models()]}
+        status: dict[str, object] = {"models": list(map(self._model_card, caller.visible(self._backend.models())))}
         if caller.admin:  # the counters cover all tenants and reveal worker addresses
             stats = dict(self._backend.stats())
             if "rounds" in stats:
@@ -302,6 +311,7 @@ class _Api:
             "engines": list(model.engines),
             "identical_text": model.identical_text,
             "unsupported_options": list(model.unsupported_options),
+            **({"routes_to": list(model.routes_to)} if model.routes_to else {}),
         }
         return {
             "id": model.model_id,

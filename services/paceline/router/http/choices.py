@@ -29,7 +29,8 @@ def expand_choices(base: Request, parsed: ParsedRequest) -> list[Request]:
         sampling = parsed.sampling
         if parsed.n > 1 and sampling.seed is None:
             sampling = replace(sampling, seed=secrets.randbits(SEED_BITS))
-        requests += [replace(base, text=text, tokens=tokens, sampling=sampling, choice=i) for i in range(parsed.n)]
+        first = replace(base, text=text, tokens=tokens, sampling=sampling, bills_output=not parsed.echo_only)
+        requests += [first, *(replace(first, choice=i, bills_prompt=False) for i in range(1, parsed.n))]
     return requests
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from paceline.types.messages import RoundStats, TokenSource
@@ -116,4 +116,5 @@ def record(started: Started, completed: Completed, models: ContributingModels) -
             "router": waits.router_us,
             "network": waits.network_us,
         },
+        **({} if started.route is None else {"route": asdict(started.route) | {"model": started.model}}),
     }

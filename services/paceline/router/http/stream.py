@@ -21,6 +21,8 @@ from paceline.types.requests import Event, Request, Started
 
 log = logging.getLogger(__name__)
 
+ROUTE_HEADER = "x-paceline-route"
+FALLBACK_HEADER = "x-paceline-fallback"  # why the selected model did not answer
 _SSE_HEADERS = {
     "content-type": "text/event-stream; charset=utf-8",
     "cache-control": "no-cache",
@@ -68,6 +70,7 @@ class GenerationResponse:
     error_response: ErrorResponse
     request_id_headers: Sequence[str]
     _unaudited: bool = field(default=False, init=False)
+    _route_headers: dict[str, str] = field(default_factory=dict, init=False)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         responding = asyncio.ensure_future(self._respond(scope, receive, send))
@@ -84,7 +87,8 @@ class GenerationResponse:
             await asyncio.gather(responding, disconnected, return_exceptions=True)
 
     def _headers(self) -> dict[str, str]:
-        return dict.fromkeys(self.request_id_headers, self.requests[0].request_id) | self.rate_limit.headers()
+        ids = dict.fromkeys(self.request_id_headers, self.requests[0].request_id)
+        return ids | self.rate_limit.headers() | self._route_headers
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with aclosing(generate_choices(self.backend, self.requests)) as events:
@@ -102,8 +106,12 @@ class GenerationResponse:
 
     def _add_event(self, index: int, event: Event) -> None:
         self.builder.add_event(index, event)
-        if not isinstance(event, Started) and event.unaudited:
-            self._unaudited = True
+        if not isinstance(event, Started):
+            self._unaudited |= event.unaudited
+        elif (route := event.route) is not None:
+            self._route_headers[ROUTE_HEADER] = route.alias
+            if route.failed:
+                self._route_headers[FALLBACK_HEADER] = route.failed[0].reason
 
     async def _collect(self, events: AsyncIterator[ChoiceEvent]) -> dict[str, Any]:
         async for index, event in events:  # exhaust it: closing it early would count as a cancellation

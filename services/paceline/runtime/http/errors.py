@@ -16,12 +16,14 @@ from paceline.types import errors
 
 log = logging.getLogger(__name__)
 
+BUDGET_RESET_HEADER = "x-paceline-budget-reset"
 _CODES: tuple[tuple[type[Exception], str], ...] = (
     (errors.Unsupported, "unsupported_parameter"),
     (errors.InvalidRequest, "invalid_value"),
     (errors.Unauthenticated, "invalid_api_key"),
     (errors.NotFound, "model_not_found"),
     (errors.StaleLease, "stale_lease"),
+    (errors.BudgetExceeded, "insufficient_quota"),
     (errors.Overloaded, "rate_limit_exceeded"),
     (errors.DeadlineExceeded, "timeout"),
     (errors.Unavailable, "service_unavailable"),
@@ -69,6 +71,9 @@ def error_headers(error: Exception) -> dict[str, str]:
     if isinstance(error, errors.PacelineError) and error.retry_after_s is not None:
         headers["retry-after"] = str(math.ceil(error.retry_after_s))  # whole seconds, says RFC 9110
         headers["retry-after-ms"] = str(math.ceil(error.retry_after_s * 1000))  # read by OpenAI's clients
+    if isinstance(error, errors.BudgetExceeded):
+        headers[BUDGET_RESET_HEADER] = error.reset_time
+        headers["x-should-retry"] = "false"  # OpenAI's and Anthropic's clients otherwise retry a 429 within seconds
     if isinstance(error, errors.Unauthenticated):
         headers["www-authenticate"] = "Bearer"
     return headers

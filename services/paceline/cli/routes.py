@@ -1,0 +1,91 @@
+"""``paceline routes``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+import click
+
+from paceline.cli.errors import BadInput, handle_cli_errors
+from paceline.cli.terminal.table import printable, table
+from paceline.datasets.folder import write_atomically
+from paceline.files.prompts import PromptFormat, load_prompts
+from paceline.routing import training
+from paceline.routing.classifier import read_classifier
+from paceline.routing.loading import load_routes, read_book
+from paceline.routing.schema import RouteRule
+from paceline.runtime.prompt_options import prompt_format_options
+from paceline.types.errors import InvalidRequest
+
+
+@click.group("routes")
+def command() -> None:
+    """Validate a routes file, or train a classifier for its rules."""
+
+
+@command.command("check")
+@click.argument("file")
+@handle_cli_errors
+def check(file: str) -> None:
+    """Validate FILE and its classifiers as a router would, and print its version, hash and routes."""
+    routes = load_routes(read_book(file))
+    rows = [("route", "rule", "conditions", "model", "fallbacks")]
+    for alias, route in routes.book.routes.items():
+        for rule in route.rules:
+            fallbacks = route.fallbacks if rule.fallbacks is None else rule.fallbacks
+            rows.append((alias, rule.name, _conditions(rule), rule.model, _others(fallbacks, rule.model)))
+        rows.append((alias, "-", "-", route.model, _others(route.fallbacks, route.model)))
+    click.echo(f"{routes.version}\n{table(rows)}")
+
+
+def _conditions(rule: RouteRule) -> str:
+    given = rule.model_dump(mode="json", exclude={"name", "model", "fallbacks"}, exclude_defaults=True)
+    return " ".join(f"{name}={value}" for name, value in given.items()) or "-"
+
+
+def _others(fallbacks: tuple[str, ...], selected: str) -> str:
+    return ", ".join(model for model in fallbacks if model != selected) or "-"
+
+
+@command.command("train")
+@click.argument("prompts", type=click.Path(path_type=Path))
+@click.option(
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    required=True,
+    metavar="FILE",
+    help="Where to write the classifier. An earlier classifier is replaced.",
+)
+@prompt_format_options
+@handle_cli_errors
+def train(*, prompts: Path, output: Path, prompt_format: PromptFormat) -> None:
+    """Train a classifier on PROMPTS. A prompt's class is its `category`, or else the name of its file.
+
+    Accuracy is measured on a fifth of the prompts, held out. The saved classifier is then trained on all of them.
+    """
+    _check_output(output)
+    examples = [training.Example(prompt.turns[-1], prompt.label) for prompt in load_prompts(prompts, prompt_format)]
+    counts = Counter(example.label for example in examples)
+    training.check_classes(counts)
+    classes = sorted(counts)
+    click.echo(printable(f"classes: {', '.join(f'{name} ({counts[name]})' for name in classes)}"))
+    seen, held_out = training.split(examples)
+    if seen and held_out:
+        accuracy = training.accuracy(training.train(seen, classes), held_out)
+        baseline = max(Counter(example.label for example in held_out).values()) / len(held_out)
+        click.echo(f"accuracy on {len(held_out)} held-out prompts: {accuracy:.1%}; commonest class: {baseline:.1%}")
+    else:
+        click.echo("too few distinct prompts to measure accuracy")
+    write_atomically(output, training.train(examples, classes).model_dump_json().encode())
+    click.echo(printable(f"written: {output}"), err=True)
+
+
+def _check_output(output: Path) -> None:
+    if not output.parent.is_dir():
+        raise BadInput(f"--output: the folder {output.parent} does not exist")
+    if output.exists():
+        try:
+            read_classifier(output)
+        except InvalidRequest:
+            raise BadInput(f"--output: {output} exists and is not a classifier; choose another name") from None

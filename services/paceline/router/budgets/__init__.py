@@ -1,0 +1,1 @@
+"""Daily and monthly budgets of tenants, shared between routers."""

@@ -1,0 +1,134 @@
+"""The model routes in force in a router: reloads their file, lists their aliases and runs their classifiers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+from paceline.rounds.workers import Workers
+from paceline.routing.loading import Routes, load_routes, read_book
+from paceline.routing.schema import Route
+from paceline.routing.selection import Predictions, applicable_rules, classifier_text, select, uses_token_ids
+from paceline.runtime.bounded_thread import BoundedThread
+from paceline.runtime.certificates import file_signature
+from paceline.runtime.rate_limited_log import RateLimitedLogger
+from paceline.types.errors import InvalidRequest, NotFound
+from paceline.types.requests import REPLAY_OF, Model, Request, RouteChoice
+
+log = logging.getLogger(__name__)
+
+RELOAD_INTERVAL_S = 0.5
+
+
+class RouteTable:
+    """Raises InvalidRequest for an invalid file. Later, an invalid edit leaves the previous routes in force."""
+
+    def __init__(self, path: str, workers: Workers) -> None:
+        self._path = path
+        self._workers = workers
+        self._signatures: dict[str, tuple[int, ...]] = {}  # of the files that were last read
+        self._routes = self._load()
+        self._refusal = ""  # why the file is invalid
+        self._thread = BoundedThread("classifier")
+        self._watcher: asyncio.Task[None] | None = None
+        self._warn = RateLimitedLogger(log)
+
+    def start(self) -> None:
+        self._watcher = asyncio.create_task(self._watch_files())
+
+    async def close(self) -> None:
+        if self._watcher is not None:
+            self._watcher.cancel()
+            await asyncio.gather(self._watcher, return_exceptions=True)
+        self._thread.close()
+
+    def status(self) -> dict[str, object]:
+        book = self._routes.book
+        return {"version": self._routes.version, "aliases": list(book.routes), "refusal": self._refusal}
+
+    def aliases(self, served: Sequence[Model]) -> list[Model]:
+        """Describe each route like its first model that is up. One named after a served model is listed as that."""
+        by_id = {model.model_id: model for model in served}
+        aliases = []
+        for alias, route in self._routes.book.routes.items():
+            known = [by_id[name] for name in route.models if name in by_id]
+            if known and alias not in by_id:
+                described = next((model for model in known if model.verifiers), known[0])
+                aliases.append(replace(described, model_id=alias, routes_to=route.models))
+        return aliases
+
+    def default_model(self, name: str) -> str:
+        """Return the default model of the route of this name, or else the name itself."""
+        book = self._routes.book
+        route = book.routes.get(name or book.default)
+        return name if route is None else route.model
+
+    def applies_to(self, request: Request) -> bool:
+        book = self._routes.book
+        route = book.routes.get(request.model or book.default)
+        if route is None or request.resume is not None:  # a resume names the model that began the response
+            return False
+        return not (REPLAY_OF in request.baggage and request.model in route.models)
+
+    async def choose(self, request: Request) -> tuple[RouteChoice, Route, tuple[str, ...]]:
+        """Return the route and its models to try. Call this right after ``applies_to``, before a reload can run."""
+        routes = self._routes
+        alias = request.model or routes.book.default
+        route = routes.book.routes[alias]
+        is_usable = partial(self._is_usable, request, route)
+        rules = applicable_rules(route, request, is_usable)
+        classifiers = {rule.classifier for rule in rules if rule.classifier}
+        selection = select(route, rules, await self._classify(routes, classifiers, request), is_usable)
+        # Without a usable model, the attempt on the default one reports and records the missing permission.
+        return RouteChoice(alias, routes.version, selection.rule), route, selection.models or (route.model,)
+
+    def _is_usable(self, request: Request, route: Route, model: str) -> bool:
+        if not request.quota.permits(model):
+            return False
+        if model == route.model or not uses_token_ids(request):
+            return True
+        try:
+            ours, default = (self._workers.resolve(name).tokenizer_fingerprint for name in (model, route.model))
+        except NotFound:
+            return False
+        return bool(ours) and ours == default
+
+    async def _classify(self, routes: Routes, names: set[str], request: Request) -> Predictions:
+        predictions = {}
+        text = classifier_text(request) if names else ""
+        for name in sorted(names) if text else ():
+            classify = partial(routes.classifiers[name], text)
+            try:
+                found = await self._thread.run(classify, routes.book.classifiers[name].timeout_s)
+                predictions[name] = {label: float(probability) for label, probability in found.items()}
+            except Exception as error:  # noqa: BLE001 - a plugin must not fail the request; its message may quote text
+                self._warn("classifier %s failed with %s, so its rules did not match", name, type(error).__name__)
+        return predictions
+
+    def _load(self) -> Routes:
+        """Signatures are taken before each read, so that an edit during it causes another."""
+        self._signatures = {self._path: file_signature(self._path)}
+        book = read_book(self._path)
+        weight_files = (source.weights_file for source in book.classifiers.values() if source.weights_file)
+        self._signatures |= {path: file_signature(path) for path in weight_files}
+        return load_routes(book)
+
+    def _reload_if_changed(self) -> Routes | None:
+        changed = any(file_signature(path) != signature for path, signature in self._signatures.items())
+        return self._load() if changed else None
+
+    async def _watch_files(self) -> None:
+        while True:
+            await asyncio.sleep(RELOAD_INTERVAL_S)
+            try:
+                routes = await asyncio.to_thread(self._reload_if_changed)
+            except InvalidRequest as error:
+                self._refusal = str(error)
+                log.error("invalid routes file, keeping version %s: %s", self._routes.version, error)
+            else:
+                if routes is not None:
+                    self._routes, self._refusal = routes, ""
+                    log.info("loaded routes %s", routes.version)

@@ -1,0 +1,1 @@
+"""Model routes: their file, the choice of a model, and classifiers."""
