@@ -39,6 +39,7 @@ class Search:
     on_unreadable: Callable[[Path, Exception], object] | None = None  # Called for a file that is then skipped.
     since: float = 0.0
     request_ids: tuple[str, ...] = ()  # The last is a suffix of the others.
+    on_finding: Callable[[str], object] | None = None  # Called for each fault found in a chain.
 
 
 EVERYTHING = Search()
@@ -129,9 +130,9 @@ def read_events(
     for name, path in require_files(folder).items():
         if _can_skip(path, search, by_router):
             continue
-        reader = _FileReader(name, by_router, wanted, rounds=rounds)
+        reader = _FileReader(name, by_router, wanted, search, rounds=rounds)
         try:
-            yield from reader.read(path, search)
+            yield from reader.read(path)
         except (OSError, InvalidRequest) as error:
             if search.on_unreadable is None:
                 raise
@@ -161,19 +162,22 @@ class _FileReader:
         name: str,
         by_router: dict[str, dict[str, AuditedResponse]],
         wanted: Callable[[Record], bool],
+        search: Search,
         *,
         rounds: bool,
     ) -> None:
         self._name = name
         self._by_router = by_router
         self._wanted = wanted
+        self._search = search
         self._rounds = rounds
         self._header: Record = {}
         self._header_findings: list[str] = []
         self._running: dict[str, AuditedResponse] = {}
         self._unconfirmed = [self._header_findings]  # The findings of whatever ended after the latest anchor.
 
-    def read(self, path: Path, search: Search) -> Iterator[tuple[AuditedResponse, Record]]:
+    def read(self, path: Path) -> Iterator[tuple[AuditedResponse, Record]]:
+        search = self._search
         folder = anchor_folder(path.parent, search.anchors)
         is_open = is_being_written(path)  # Then its latest records are about to be anchored.
         try:
@@ -208,6 +212,8 @@ class _FileReader:
 
     def distrust(self, finding: str) -> None:
         """A forger can move a break in the chain to any later record, so it taints everything not yet confirmed."""
+        if self._search.on_finding is not None:
+            self._search.on_finding(f"{self._name}: {finding}")
         for findings in (*self._unconfirmed, *(response.findings for response in self._running.values())):
             if len(findings) < MAX_FINDINGS:
                 findings.append(f"{self._name}: {finding}")

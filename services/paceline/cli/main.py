@@ -34,13 +34,14 @@ COMMANDS = {
     "trace": "Show a request's per-token provenance from its Jaeger trace.",
     "guardrails": "Validate drafter guardrails and test them against recorded traffic.",
     "routes": "Validate model routes and train their classifiers.",
+    "usage": "Report tokens and cost by tenant, model, query type and prompt version.",
     "simulate": "Estimate latency and cost on a simulated cluster.",
     "autoscale": "Autoscale verifier and draft worker pools on Kubernetes.",
     "models": "Fetch and list models on this machine.",
     "doctor": "Check that this machine can run Paceline.",
 }
 _PACKAGES = dict.fromkeys(("simulate", "autoscale"), "planning.")
-_PACKAGES |= dict.fromkeys(("audit", "replay", "failures", "trace", "guardrails"), "provenance.")
+_PACKAGES |= dict.fromkeys(("audit", "replay", "failures", "trace", "guardrails", "usage"), "provenance.")
 
 
 class LazyGroup(click.Group):
