@@ -18,6 +18,7 @@ from paceline.audit.records import hash_tokens
 from paceline.audit.verification import STATUSES, verify
 from paceline.cli.errors import BadInput, Failure, handle_cli_errors
 from paceline.cli.provenance import render
+from paceline.cli.provenance.export import export
 from paceline.cli.terminal.progress import count_progress
 from paceline.cli.terminal.table import printable
 
@@ -42,6 +43,13 @@ from paceline.cli.terminal.table import printable
 @click.option(
     "--html", type=click.Path(path_type=Path), metavar="FILE", help="Write the request to FILE as an HTML page."
 )
+@click.option(
+    "--export",
+    "export_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Write requests that were recorded with text to a new FILE, as prompts and references for `paceline eval`.",
+)
 @render.json_option
 @handle_cli_errors
 def command(
@@ -54,11 +62,16 @@ def command(
     anchors: str | None,
     token_ids: str | None,
     html: Path | None,
+    export_file: Path | None,
     as_json: bool,
 ) -> None:
     """Show which model and version produced each token of a request. Without REQUEST_ID, list requests."""
     if not request_id and (html is not None or token_ids is not None):
         raise BadInput("--html and --token-ids require a REQUEST_ID")
+    if export_file is not None:
+        _require_export_alone(verify_log, as_json, html is not None, token_ids is not None)
+        export(export_file, folder, anchors=anchors, request_id=request_id, since=since, tenant=tenant)
+        return
     if verify_log:
         _verify(folder, anchor_folder(folder, anchors), render.parse_since(since), as_json=as_json)
     elif not request_id:
@@ -74,6 +87,11 @@ def command(
     render.require_verified(response.findings for response in found)
     if token_ids is not None:
         _compare_output(found, token_ids)
+
+
+def _require_export_alone(*other_outputs: bool) -> None:
+    if any(other_outputs):
+        raise BadInput("--export cannot be combined with --verify, --json, --html or --token-ids")
 
 
 def _write_page(responses: Sequence[AuditedResponse], path: Path) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import click
 from paceline_client import TokenSource
 
-from paceline.audit.reading import AuditedResponse, AuditedToken, Search, find_responses, read_events
+from paceline.audit.reading import AuditedResponse, AuditedToken, Search, find_responses, read_events, read_responses
 from paceline.cli.errors import Failure
 from paceline.cli.terminal.controls import escape_controls
 from paceline.cli.terminal.paint import COLORS, legend
@@ -79,7 +79,20 @@ def _search(anchors: str | None, since: float = 0.0) -> Search:
 
 def look_up(folder: Path, anchors: str | None, request_id: str, tenant: str | None) -> list[AuditedResponse]:
     """Find a request's responses, and warn about anything that casts doubt on them."""
-    found = find_responses(folder, request_id, tenant, _search(anchors))
+    return _with_warnings(find_responses(folder, request_id, tenant, _search(anchors)))
+
+
+def look_up_all(folder: Path, anchors: str | None, since: str | None, tenant: str | None) -> list[AuditedResponse]:
+    """Load the responses that ``print_list`` would list, and warn as ``look_up`` does."""
+    since_s = parse_since(since)
+    return _with_warnings(read_responses(folder, _filter(since_s, tenant), _search(anchors, since_s)))
+
+
+def _filter(since_s: float, tenant: str | None) -> Callable[[dict[str, Any]], bool]:
+    return lambda request: request["time"] >= since_s and tenant in {None, request["tenant"]}
+
+
+def _with_warnings(found: list[AuditedResponse]) -> list[AuditedResponse]:
     for message in dict.fromkeys(text for response in found for text in (*response.findings, *response.warnings)):
         _warn(message)
     return found
@@ -113,7 +126,7 @@ def print_list(
 
     for response, record in read_events(
         folder,
-        lambda request: request["time"] >= since_s and tenant in {None, request["tenant"]},
+        _filter(since_s, tenant),
         rounds=False,
         search=_search(anchors, since_s),
     ):

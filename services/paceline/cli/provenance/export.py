@@ -1,0 +1,69 @@
+"""``paceline audit --export``."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from paceline.audit.evaluation_set import build_evaluation_set
+from paceline.audit.records import Record
+from paceline.cli.errors import BadInput, Failure
+from paceline.cli.provenance import render
+from paceline.cli.terminal.table import printable
+
+
+def export(
+    path: Path, folder: Path, *, anchors: str | None, request_id: str | None, since: str | None, tenant: str | None
+) -> None:
+    """Write the selected requests to a new file as an evaluation set, and say what was left out."""
+    if os.path.lexists(path):
+        raise BadInput(printable(f"--export: {path} exists; delete it or choose another name"))
+    if not path.parent.is_dir():
+        raise BadInput(printable(f"--export: {path.parent} is not a folder"))
+    if request_id:
+        responses = render.look_up(folder, anchors, request_id, tenant)
+    else:
+        responses = render.look_up_all(folder, anchors, since, tenant)
+    found = build_evaluation_set(responses)
+    for reason, count in found.skipped.most_common():
+        click.echo(printable(f"skipped {count}: {reason}"), err=True)
+    if found.records:
+        _write_private(path, found.records)
+        click.echo(printable(f"exported {len(found.records)} of {len(responses)} requests to {path}"), err=True)
+        _print_caveats(found.records)
+    render.require_verified(response.findings for response in responses)
+    if not found.records:
+        cause = "every request was skipped" if responses else "no request matches"
+        raise Failure(f"nothing was exported, because {cause}")
+
+
+def _write_private(path: Path, records: Sequence[Record]) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        with open(descriptor, "w", encoding="ascii") as file:
+            # Escaped to ASCII, so that printing the file cannot control a terminal.
+            file.writelines(json.dumps(record) + "\n" for record in records)
+    except BaseException:
+        path.unlink()  # a partial set would look complete
+        raise
+
+
+def _print_caveats(records: Sequence[Record]) -> None:
+    num_tenants = len({record["audit"]["tenant"] for record in records})
+    counts = {
+        "answers that were cut off by the token limit": sum(
+            record["audit"]["finish"] == "length" for record in records
+        ),
+        "raw prompts, which eval sends as chat messages": sum("prompt" in record for record in records),
+        "chats of several turns, which need eval's --turns": sum(
+            sum(message["role"] == "user" for message in record.get("messages", ())) > 1 for record in records
+        ),
+        "tenants whose text is in the file": num_tenants if num_tenants > 1 else 0,
+    }
+    for caveat, count in counts.items():
+        if count:
+            click.echo(f"note: {caveat}: {count}", err=True)
