@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 FAILED = 1
 BAD_INPUT = 2
+REGRESSED = 3
 INTERRUPTED = 130
 
 _DISK_FULL_HINT = "free disk space, or choose a folder on another disk: PACELINE_HOME for models, TMPDIR for logs"
@@ -57,6 +58,12 @@ class BadInput(_EscapedError):
     """The user's input is invalid (exit code 2)."""
 
     exit_code = BAD_INPUT
+
+
+class Regression(_EscapedError):
+    """A run finished, but its results are worse than its baseline's (exit code 3)."""
+
+    exit_code = REGRESSED
 
 
 def handle_cli_errors(command: Callable[P, T]) -> Callable[P, T]:

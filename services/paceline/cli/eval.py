@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
-import json
+import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal, cast
+from typing import Any, Literal, cast
 
 import click
 from paceline_client import AsyncClient, Model, Speculation
 
-from paceline.cli.errors import INTERRUPTED, BadInput, handle_cli_errors
+from paceline.cli.errors import INTERRUPTED, BadInput, Failure, Regression, handle_cli_errors
+from paceline.cli.evaluation.baseline import Report, check_drafters, load_baseline
+from paceline.cli.evaluation.gate import Comparison, Tolerances, compare
+from paceline.cli.evaluation.grading import Grader, Scores, load_answered_prompts
 from paceline.cli.evaluation.report import PLAIN, Case, Evaluation
+from paceline.cli.evaluation.report_file import check_destination, write_report
 from paceline.cli.ingress_tls import IngressTls, tls_options
 from paceline.cli.options import MAX_CONCURRENCY, address_option, api_key_option, model_option
 from paceline.cli.prompts import ConversationResult, PromptOptions, run_conversation
@@ -25,6 +29,18 @@ from paceline.cli.terminal.table import printable
 from paceline.files.prompts import PromptFormat, load_prompts
 from paceline.runtime.prompt_options import prompt_format_options
 from paceline.types.errors import InvalidRequest
+
+_DEFAULTS = Tolerances()
+
+
+def _tolerance_option(name: str, description: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    default = getattr(_DEFAULTS, name)
+    return click.option(
+        f"--max-{name}-drop",
+        type=click.FloatRange(0, 1),
+        metavar="FRACTION",
+        help=f"{description} [default: {'not checked' if default is None else default}]",
+    )
 
 
 @click.command("eval")
@@ -69,6 +85,29 @@ from paceline.types.errors import InvalidRequest
     metavar="FOLDER",
     help="Write PNG plots of acceptance by draft position to FOLDER.",
 )
+@click.option(
+    "--scorer",
+    metavar="NAME",
+    help="Score the answers: exact, numeric, json-schema, or your own as module:function or file.py:function.",
+)
+@click.option(
+    "--answers",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Reference answers, one for each prompt in order. [default: those in PROMPTS]",
+)
+@click.option("--schema", type=click.Path(path_type=Path), metavar="FILE", help="Schema for --scorer json-schema.")
+@click.option(
+    "--baseline",
+    "baseline_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Compare with FILE, the --json report of an earlier run; exit 3 on a regression.",
+)
+@_tolerance_option("score", "Largest absolute drop in the mean score, which is from 0 to 1.")
+@_tolerance_option("acceptance", "Largest relative drop in acceptance rate, τ and tokens per step.")
+@_tolerance_option("speedup", "Largest relative drop in the measured speed-up over plain decoding.")
+@_tolerance_option("throughput", "Largest relative drop in tokens per second; for runs on the same idle machine.")
 @handle_cli_errors
 def command(
     prompts: Path,
@@ -89,11 +128,21 @@ def command(
     markdown: bool,
     json_file: Path | None,
     plots: Path | None,
+    scorer: str | None,
+    answers: Path | None,
+    schema: Path | None,
+    baseline_file: Path | None,
+    max_score_drop: float | None,
+    max_acceptance_drop: float | None,
+    max_speedup_drop: float | None,
+    max_throughput_drop: float | None,
 ) -> None:
     """Evaluate a running cluster's drafters on PROMPTS, a file or a folder of JSON, CSV or text files.
 
     Each file of a folder is a domain, as is each category of a single file. Each prompt runs without speculation, then
     with each drafter. Ctrl-C stops early and reports on the prompts that have finished.
+
+    With --baseline, exits 3 if the task score, acceptance or speed has regressed.
     """
     if plots is not None:
         _require_plotting()
@@ -103,30 +152,92 @@ def command(
         raise InvalidRequest("--speculation", expected="auto or a whole number K", got=speculation)
     parse_speculation(speculation, "")  # validates the value
     evaluation = Evaluation(speculation=speculation, concurrency=concurrency, options=options)
-    by_file = prompts.is_dir()
-    evaluation.prompts = [
-        Case(prompt.source if by_file else prompt.label, prompt)
-        for prompt in load_prompts(prompts, prompt_format, limit=limit)
-    ]
-    interrupted = False
-    try:
-        asyncio.run(_run(evaluation, address, api_key, tls, drafters))
-    except KeyboardInterrupt:
-        interrupted = True
-    except ExceptionGroup as failed:
-        raise failed.exceptions[0] from None  # report the first failed request
+    tolerances = _tolerances(
+        baseline_file,
+        score=max_score_drop,
+        acceptance=max_acceptance_drop,
+        speedup=max_speedup_drop,
+        throughput=max_throughput_drop,
+    )
+    if scorer is None and (answers is not None or schema is not None):
+        raise BadInput("--answers and --schema require --scorer")
+    if json_file is not None:
+        check_destination(json_file, (prompts, answers, schema))
+    evaluation.prompts = _load_cases(prompts, prompt_format, answers, limit)
+    grader = None if scorer is None else Grader(scorer, schema, evaluation)
+    baseline = None if baseline_file is None else load_baseline(baseline_file, evaluation, grader)
+
+    interrupted = _run_until_interrupted(_run(evaluation, address, api_key, tls, drafters, baseline=baseline))
     if not evaluation.complete:
         raise KeyboardInterrupt
     click.echo(printable(evaluation.text(markdown=markdown), "\n"))
+    record = evaluation.record()
+    scores = None if grader is None else grader.grade()
+    record["scores"] = _show(scores, markdown=markdown)
+    comparison = None if baseline is None else compare(baseline, Report.model_validate(record), tolerances)
+    record["gate"] = _show(comparison, markdown=markdown)
     if json_file is not None:
-        json_file.write_text(json.dumps(evaluation.record(), ensure_ascii=False, indent=1) + "\n", encoding="utf-8")
+        written = write_report(record, json_file, baseline_file, passed=comparison is not None and comparison.passed)
+        if written != json_file:
+            click.echo(printable(f"the baseline is unchanged; this run's report is {written}"), err=True)
     if plots is not None:
-        from paceline.cli.evaluation.plots import draw  # noqa: PLC0415  # matplotlib takes a second, and is optional
+        _draw(evaluation, plots)
+    _exit_unless_passed(scores, comparison, interrupted=interrupted)
 
-        for path in draw(evaluation, plots):
-            click.echo(path, err=True)
+
+def _tolerances(baseline_file: Path | None, **drops: float | None) -> Tolerances:
+    given = {name: drop for name, drop in drops.items() if drop is not None}
+    for name, drop in given.items():
+        if baseline_file is None:
+            raise BadInput(f"--max-{name}-drop requires --baseline")
+        if math.isnan(drop):  # click's range lets it through
+            raise InvalidRequest(f"--max-{name}-drop", expected="a number from 0 to 1", got=drop)
+    return Tolerances(**given)
+
+
+def _load_cases(path: Path, prompt_format: PromptFormat, answers: Path | None, limit: int) -> list[Case]:
+    if answers is None:
+        prompts = load_prompts(path, prompt_format, limit=limit)
+    else:
+        prompts = load_answered_prompts(path, prompt_format, answers, limit=limit)
+    by_file = path.is_dir()
+    return [Case(prompt.source if by_file else prompt.label, prompt) for prompt in prompts]
+
+
+def _run_until_interrupted(run: Coroutine[None, None, None]) -> bool:
+    """Return whether Ctrl-C ended the run. A failed request raises, so that it cannot count towards any figure."""
+    try:
+        asyncio.run(run)
+    except KeyboardInterrupt:
+        return True
+    except ExceptionGroup as failed:
+        raise failed.exceptions[0] from None  # report the first failed request
+    return False
+
+
+def _show(section: Scores | Comparison | None, *, markdown: bool) -> dict[str, Any] | None:
+    """Print an optional section of the report, and return its JSON."""
+    if section is None:
+        return None
+    click.echo(printable(f"\n{section.text(markdown=markdown)}", "\n"))
+    return section.record()
+
+
+def _draw(evaluation: Evaluation, folder: Path) -> None:
+    from paceline.cli.evaluation.plots import draw  # noqa: PLC0415  # matplotlib takes a second, and is optional
+
+    for path in draw(evaluation, folder):
+        click.echo(path, err=True)
+
+
+def _exit_unless_passed(scores: Scores | None, comparison: Comparison | None, *, interrupted: bool) -> None:
     if interrupted:
         sys.exit(INTERRUPTED)
+    if scores is not None and scores.errors:
+        raise Failure(f"the scorer failed on {len(scores.errors)} answers, which score 0; first on {scores.errors[0]}")
+    if comparison is not None and not comparison.passed:
+        names = ", ".join(f"{check.variant} {check.metric}" for check in comparison.regressions)
+        raise Regression(f"worse than the baseline: {names}")
 
 
 def _require_plotting() -> None:
@@ -135,7 +246,13 @@ def _require_plotting() -> None:
 
 
 async def _run(
-    evaluation: Evaluation, address: str | None, api_key: str | None, tls: IngressTls, drafters: Sequence[str]
+    evaluation: Evaluation,
+    address: str | None,
+    api_key: str | None,
+    tls: IngressTls,
+    drafters: Sequence[str],
+    *,
+    baseline: Report | None,
 ) -> None:
     async with AsyncClient(address, api_key=api_key, credentials=tls.credentials) as client:
         model = _model(await client.models(), evaluation.options.model)
@@ -144,6 +261,8 @@ async def _run(
             offered = ", ".join(model.drafters) or "none available"
             raise InvalidRequest("--drafter", expected=f"drafters of {model.id} ({offered})", got=", ".join(unknown))
         evaluation.begin(model, tuple(dict.fromkeys(drafters)) or model.drafters)
+        if baseline is not None:
+            check_drafters(baseline, evaluation.drafters, chosen=bool(drafters))
         slots = asyncio.Semaphore(evaluation.concurrency)
         with count_progress("completions", len(evaluation.prompts) * len(evaluation.variants)) as step:
             async with asyncio.TaskGroup() as group:

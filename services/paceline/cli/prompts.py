@@ -6,7 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from paceline_client import AsyncClient, Speculation
+from paceline_client import AsyncClient, FinishReason, Speculation
 
 from paceline.files.prompts import Prompt
 from paceline.rounds.figures import AcceptanceStats, ObservedRound
@@ -25,12 +25,19 @@ class PromptOptions:
 
 
 @dataclass(frozen=True, slots=True)
+class Reply:
+    text: str
+    truncated: bool  # by max_tokens or the context length
+
+
+@dataclass(frozen=True, slots=True)
 class ConversationResult:
     token_ids: tuple[int, ...]
     rounds: tuple[ObservedRound, ...]
     seconds: float
     draft_wait_s: float
     verify_wait_s: float
+    replies: tuple[Reply, ...] = ()
 
     @property
     def figures(self) -> AcceptanceStats:
@@ -45,7 +52,7 @@ async def run_conversation(
     client: AsyncClient, prompt: Prompt, speculation: Speculation, prompt_options: PromptOptions
 ) -> ConversationResult:
     """Run one conversation, sending each turn with the preceding turns and their completions."""
-    replies: list[str] = []
+    replies: list[Reply] = []
     tokens: list[int] = []
     rounds: list[ObservedRound] = []
     draft_wait_us = verify_wait_us = 0
@@ -53,7 +60,7 @@ async def run_conversation(
     for _ in prompt.turns[: prompt_options.turns]:
         options: dict[str, Any] = {"model": prompt_options.model} if prompt_options.model else {}
         stream = client.stream(
-            messages=prompt.messages(replies),
+            messages=prompt.messages([reply.text for reply in replies]),
             temperature=prompt_options.temperature,
             max_tokens=prompt_options.max_tokens,
             seed=prompt_options.seed,
@@ -74,9 +81,11 @@ async def run_conversation(
                 async for chunk in stream
             ]
             result = await stream.result()
-        replies.append(result.text)
+        replies.append(Reply(result.text, result.finish.reason is FinishReason.LENGTH))
         tokens += result.token_ids
         draft_wait_us += result.speculation.draft_wait_us
         verify_wait_us += result.speculation.verify_wait_us
     seconds = time.perf_counter() - start_s
-    return ConversationResult(tuple(tokens), tuple(rounds), seconds, draft_wait_us / 1e6, verify_wait_us / 1e6)
+    return ConversationResult(
+        tuple(tokens), tuple(rounds), seconds, draft_wait_us / 1e6, verify_wait_us / 1e6, tuple(replies)
+    )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -71,6 +73,11 @@ class Evaluation:
     def domains(self) -> list[str]:
         return list(dict.fromkeys(prompt.domain for prompt in self.complete))
 
+    @property
+    def prompts_digest(self) -> str:
+        """Identifies the text that is sent and its order, which sets the seeds. File names and formats do not count."""
+        return digest([(case.prompt.system, case.prompt.turns[: self.options.turns]) for case in self.prompts])
+
     # Figures ----------------------------------------------------------------------------------------------------
 
     def rounds(self, variant: str, domain: str | None = None) -> list[ObservedRound]:
@@ -92,6 +99,11 @@ class Evaluation:
         predicted = None if draft is None or step is None else _ratio(per_step, draft + step)
         seconds = sum(result.seconds for result in drafted)
         return Cost(draft, step, predicted, _ratio(sum(result.seconds for result in plain), seconds))
+
+    def tokens_per_second(self, variant: str) -> float | None:
+        """Return output tokens per second of request time, which includes prefill."""
+        results = self._results(variant, None)
+        return _ratio(sum(len(result.token_ids) for result in results), sum(result.seconds for result in results))
 
     def calibration(self, variant: str) -> tuple[float | None, float | None, tuple[float, ...]]:
         """Return the ECE before and after temperature scaling, and the temperatures.
@@ -137,9 +149,9 @@ class Evaluation:
         differing = self.differing()
         parts = [
             self._header(),
-            _table(self.accepted_lengths(), markdown=markdown),
-            _table(self.totals(), markdown=markdown),
-            _table(self.by_position(), markdown=markdown),
+            format_table(self.accepted_lengths(), markdown=markdown),
+            format_table(self.totals(), markdown=markdown),
+            format_table(self.by_position(), markdown=markdown),
         ]
         if differing is not None:
             results = len(self.complete) * len(self.drafters)
@@ -164,7 +176,7 @@ class Evaluation:
             found = [self.figures(variant, domain) for domain in self.domains]
             both = [(stats.tau, stats.committed_per_step) for stats in found]
             both.append((mean([tau for tau, _ in both]), mean([step for _, step in both])))
-            rows.append([variant, *(f"{_number(tau)} ({_number(step)})" for tau, step in both)])
+            rows.append([variant, *(f"{format_number(tau)} ({format_number(step)})" for tau, step in both)])
         return rows
 
     def totals(self) -> Table:
@@ -187,7 +199,9 @@ class Evaluation:
             before, after, _ = self.calibration(variant)
             values = (cost.draft, cost.step, cost.predicted, cost.measured)
             rates = [_percent(figures.over_drafted), _percent(figures.over_verified)]
-            rows.append([variant, *rates, *map(_number, values), _number(before, 3), _number(after, 3)])
+            rows.append(
+                [variant, *rates, *map(format_number, values), format_number(before, 3), format_number(after, 3)]
+            )
         return rows
 
     def by_position(self) -> Table:
@@ -209,6 +223,9 @@ class Evaluation:
             "speculation": self.speculation,
             "together": self.concurrency,
             "prompts": {domain: sum(prompt.domain == domain for prompt in self.complete) for domain in self.domains},
+            "prompts_digest": self.prompts_digest,
+            "interrupted": len(self.complete) < len(self.prompts),
+            "tokens_per_second": {variant: self.tokens_per_second(variant) for variant in self.variants},
             "differing_answers": self.differing(),
             "drafters": {variant: self._record(variant) for variant in self.drafters},
         }
@@ -236,12 +253,17 @@ class Evaluation:
         }
 
 
+def digest(value: object) -> str:
+    """Return the SHA-256 of a JSON value."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
+
+
 def _ratio(numerator: float | None, denominator: float | None) -> float | None:
     """A very fast model has steps that are measured as taking no time."""
     return numerator / denominator if numerator is not None and denominator else None
 
 
-def _number(value: float | None, digits: int = 2) -> str:
+def format_number(value: float | None, digits: int = 2) -> str:
     return MISSING if value is None else f"{value:.{digits}f}"
 
 
@@ -249,7 +271,7 @@ def _percent(value: float | None) -> str:
     return MISSING if value is None else f"{100 * value:.0f} %"
 
 
-def _table(rows: Table, *, markdown: bool) -> str:
+def format_table(rows: Table, *, markdown: bool) -> str:
     if markdown:
         lines = [f"| {' | '.join(row)} |" for row in rows]
         return "\n".join([lines[0], f"| --- |{' ---: |' * (len(rows[0]) - 1)}", *lines[1:]])
