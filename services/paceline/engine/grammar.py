@@ -30,7 +30,8 @@ from paceline.types.errors import InvalidRequest, Preformatted, Unsupported
 from paceline.types.params import Grammar, GrammarKind
 
 _MAX_MESSAGE_CHARS = 250
-_LARK_CONTEXT = re.compile(r"\Aat \d+\(\d+\): (failed to compile JSON schema: )?|\n +\d+ \| .*", re.DOTALL)
+_LARK_CONTEXT = re.compile(r"\Aat \d+\(\d+\): (failed to compile JSON schema: )?|\s+\d+ \| .*", re.DOTALL)
+_EMBEDDED_SCHEMA_ERROR = "failed to compile JSON schema"
 _UNSATISFIABLE = "no output satisfies it"
 
 
@@ -303,6 +304,8 @@ def _field(grammar: Grammar) -> str:
 
 def _compile_error(grammar: Grammar, reason: str) -> InvalidRequest:
     """The source is not quoted, because the router may have generated it."""
+    if _EMBEDDED_SCHEMA_ERROR in reason:  # the position and excerpt would be those of a generated grammar
+        reason = _LARK_CONTEXT.sub("", reason)
     got = Preformatted(f"an error: {_shorten(reason)}")
     return InvalidRequest(_field(grammar), expected="a grammar that compiles", got=got)
 

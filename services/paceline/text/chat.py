@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from paceline.text.system_messages import SystemMessages
+from paceline.text.message_merging import MessageMerger
 from paceline.text.templates import CompiledTemplate
 from paceline.text.tokenizer_config import DEFAULT_TEMPLATE, TOOL_TEMPLATE, chat_templates, short_message
 from paceline.text.tools.formats import JSON, detect_format
@@ -97,13 +97,13 @@ class ChatTemplate:
                 "messages", expected="input that the chat template accepts", got=short_message(error)
             ) from error
 
-    def merge_system_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Merge system messages that the template would reject or drop. ``render`` itself does as transformers does."""
-        return self._system_messages.merge(messages)
+    def merge_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Merge messages that the template would reject or drop. ``render`` itself does as transformers does."""
+        return self._merger.merge(messages)
 
     @cached_property
-    def _system_messages(self) -> SystemMessages:
-        return SystemMessages(self._try_render)
+    def _merger(self) -> MessageMerger:
+        return MessageMerger(self._try_render)
 
     def _try_render(self, messages: Sequence[Message]) -> str:
         try:

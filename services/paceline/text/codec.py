@@ -86,8 +86,8 @@ class TextCodec:
     ) -> str:
         return self._chat.render(messages, tools, kwargs)
 
-    def merge_system_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
-        return self._chat.merge_system_messages(messages)
+    def merge_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
+        return self._chat.merge_messages(messages)
 
     @cached_property
     def chat_format(self) -> ChatFormat:

@@ -62,7 +62,7 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> Encode
         require_text_fits(codec, texts.prompt, context_length)
         prompt = codec.encode(texts.prompt)
     elif texts.messages is not None:
-        messages = codec.merge_system_messages([to_template_message(role, body) for role, body in texts.messages])
+        messages = codec.merge_messages([to_template_message(role, body) for role, body in texts.messages])
         text = codec.render_chat(messages, texts.tools, json.loads(texts.template_kwargs or "{}"))
         if texts.close_reasoning is not None:
             text = texts.close_reasoning.close(text)

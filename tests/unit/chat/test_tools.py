@@ -66,6 +66,7 @@ async def test_a_strict_tool_that_cannot_be_enforced_is_refused_by_its_field():
         for fields in ({}, {"tools": [tool()]}):
             error = await refusal(served, response_format=schema, **fields)
             assert (error["param"], "uniqueItems" in error["message"]) == ("response_format", True)
+            assert "%json" not in error["message"]
 
 
 @pytest.mark.parametrize("files", TOKENIZERS.values(), ids=TOKENIZERS)

@@ -187,5 +187,7 @@ def test_options_match_the_parameters_of_their_commands() -> None:
         signature = inspect.signature(command.callback)
         if "tls" in signature.parameters:  # tls_options merges three more options into this argument
             names ^= {"ca_file", "cert_file", "key_file"}
+        if "prompt_format" in signature.parameters:  # likewise for prompt_format_options
+            names ^= {"input_format", "input_field", "prompt_format"}
         signature.bind(**dict.fromkeys(names, 0))
         pending += command.commands.values() if isinstance(command, click.Group) else ()

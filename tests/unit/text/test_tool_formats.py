@@ -101,3 +101,15 @@ def test_format_is_detected_from_the_template(template: str, family: str) -> Non
 
 def test_every_format_can_be_configured() -> None:
     assert set(get_args(RouterConfig.model_fields["tool_format"].annotation)) == {"", *FORMATS}
+
+
+def test_text_on_both_sides_of_a_call_stays_apart() -> None:
+    call = '<tool_call>{"name": "get_weather", "arguments": {}}</tool_call>'
+    assert read("hermes", [f"Let me check.\n{call}\nOne moment."])[0] == "Let me check.\nOne moment."
+    assert read("hermes", [f"{call}\nOne moment."])[0] == "One moment."
+
+
+@pytest.mark.parametrize("rest", [",", ', {"na', ', {"name": "get_weather"'])
+def test_the_cut_off_rest_of_a_list_of_calls_is_not_content(rest: str) -> None:
+    content, calls = read("json", ['[{"name": "get_weather", "arguments": {}}' + rest])
+    assert (content, len(calls)) == ("", 1)

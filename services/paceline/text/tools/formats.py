@@ -77,10 +77,13 @@ def _parse_all(parse: Callable[[Scanner], Parse[None]], scanner: Scanner) -> Par
 
 
 def _try_parse(scanner: Scanner, parse: Callable[[Scanner], Parse[None]]) -> Parse[None]:
-    """Try to parse calls. On failure, emit the pending input as text."""
+    """Try to parse calls. On failure, emit the pending input as text, unless it is the cut-off rest of a list."""
+    num_calls = scanner.num_calls
     try:
         yield from parse(scanner)
     except NotACall:
+        if scanner.num_calls > num_calls and scanner.needed_more_input:
+            scanner.drop_pending()
         scanner.emit_pending()
     else:
         yield from scanner.skip_space()

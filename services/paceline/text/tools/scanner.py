@@ -40,11 +40,17 @@ class Scanner:
         self._names = frozenset(names)
         self._next: str | None = None  # peeked but not consumed
         self._pending = ""  # consumed; becomes text unless it belongs to a call
-        self._num_calls = 0
+        self.num_calls = 0
+        self._has_text = False
         self.in_arguments = False  # the latest call's arguments have begun and not ended
         self._deltas: list[ToolDelta] = []
         self._current_call: int | None = None  # the call that the pieces belong to, or None for text
         self._pieces: list[str] = []
+
+    @property
+    def needed_more_input(self) -> bool:
+        """Whether a parser has read past the end of the output."""
+        return self._next == ""
 
     # Characters
 
@@ -141,9 +147,9 @@ class Scanner:
         """Start a call, optionally with its complete arguments. Raises NotACall for an unknown tool."""
         self._require_known(name)
         self.drop_pending()
-        self._deltas = [*self.drain(), ParsedCall(self._num_calls, name)]
-        self._num_calls += 1
-        self._emit(self._num_calls - 1, arguments)
+        self._deltas = [*self.drain(), ParsedCall(self.num_calls, name)]
+        self.num_calls += 1
+        self._emit(self.num_calls - 1, arguments)
 
     def _require_known(self, name: str) -> str:
         if name not in self._names:
@@ -183,9 +189,14 @@ class Scanner:
 
     def _emit(self, call_index: int | None, text: str) -> None:
         """Append to the arguments of a call, or to the text if ``call_index`` is None."""
+        if call_index is None and not text:
+            return
         if call_index != self._current_call:
             self._deltas = self.drain()
             self._current_call = call_index
+            if call_index is None and self._has_text and text[0] not in _SPACE:
+                self._pieces.append("\n")  # the whitespace on both sides of the calls was dropped
+        self._has_text |= call_index is None
         self._pieces.append(text)
 
 

@@ -173,6 +173,9 @@ def _to_response_format(value: Mapping[str, Any] | None) -> dict[str, Any] | Non
 def _to_chat_tool(tool: Mapping[str, Any], field: str) -> dict[str, Any]:
     if tool.get("type") != "function":
         raise Unsupported(f"{field}.type", got=tool.get("type"), hint="only function tools are supported")
+    if "function" in tool or "name" not in tool:
+        expected = '{"type": "function", "name": …, "parameters": …}'
+        raise InvalidRequest(field, expected=expected, got=tool, hint="this API's tools have no `function` level")
     return {"type": "function", "function": {name: value for name, value in tool.items() if name != "type"}}
 
 

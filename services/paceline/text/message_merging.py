@@ -1,17 +1,18 @@
-"""Merges system messages for chat templates that allow only one, or none."""
+"""Merges system messages for chat templates that allow only one or none, and user messages if roles must alternate."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
+from itertools import groupby, pairwise
 
 from paceline.text.tools.prompts import Message, message_text
 
 _SEPARATOR = "\n\n"
 
 
-class SystemMessages:
-    """Adapts conversations to one template, which is probed once for each arrangement of system messages.
+class MessageMerger:
+    """Adapts conversations to one template, which is probed once for each arrangement of roles.
 
     Args:
         render: Renders messages, or returns an empty string if the template rejects them.
@@ -22,10 +23,23 @@ class SystemMessages:
         self._renders_all = cache(self._probe)
 
     def merge(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Return the messages unchanged if the template renders them all.
+        """Return the messages unchanged if the template renders them all."""
+        return self._merge_user_messages(self._merge_system_messages(messages))
 
-        Otherwise the system messages become one at the start, or a prefix of the first user message.
-        """
+    def _merge_user_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
+        is_repeated = any(first["role"] == second["role"] == "user" for first, second in pairwise(messages))
+        if not is_repeated or self._renders_all("user", "user"):
+            return messages
+        merged: list[Message] = []
+        for role, group in groupby(messages, key=lambda message: message["role"]):
+            run = list(group)
+            if role == "user" and len(run) > 1:
+                run = [{**run[0], "content": _SEPARATOR.join(filter(None, map(message_text, run)))}]
+            merged += run
+        return merged
+
+    def _merge_system_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """They become one at the start, or else a prefix of the first user message."""
         positions = [index for index, message in enumerate(messages) if message["role"] == "system"]
         if not positions:
             return messages
@@ -42,7 +56,7 @@ class SystemMessages:
         return [{**others[0], "content": _SEPARATOR.join(filter(None, (text, message_text(others[0]))))}, *others[1:]]
 
     def _probe(self, *roles: str) -> bool:
-        """Return whether every system message of a conversation with these roles appears in the prompt."""
+        """Return whether a conversation with these roles is accepted, with every system message in the prompt."""
         messages = [{"role": role, "content": f"probe{index}"} for index, role in enumerate(roles)]
         text = self._render(messages)
-        return all(message["content"] in text for message in messages if message["role"] == "system")
+        return bool(text) and all(message["content"] in text for message in messages if message["role"] == "system")
