@@ -10,6 +10,7 @@ from paceline_client import AsyncClient, FinishReason, Speculation
 
 from paceline.files.prompts import Prompt
 from paceline.rounds.figures import AcceptanceStats, ObservedRound
+from paceline.types.errors import Unavailable
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +82,9 @@ async def run_conversation(
                 async for chunk in stream
             ]
             result = await stream.result()
+        if (route := result.started.route) is not None and route.failed:  # its figures would pass for the route's
+            model, reason = route.failed[0]
+            raise Unavailable(f"a prompt was answered by the fallback {result.started.model}, not {model} ({reason})")
         replies.append(Reply(result.text, result.finish.reason is FinishReason.LENGTH))
         tokens += result.token_ids
         draft_wait_us += result.speculation.draft_wait_us

@@ -193,6 +193,8 @@ def route_and_budget_lines(counters: Any) -> Iterator[str]:
             yield f"routes: {routes['version']}; {', '.join(routes['aliases']) or 'none'}"
             if routes["refusal"]:
                 yield printable(f"  the routes file is REFUSED: {routes['refusal']}")
+            if routes["unavailable_models"]:
+                yield printable(f"  no verifier is up for {', '.join(routes['unavailable_models'])}")
     match counters:
         case {"stats": {"unavailable_budget_stores": [_, *_] as stores}}:
             yield f"budgets: cannot save usage to {' or '.join(stores)}, so a budget may be exceeded"

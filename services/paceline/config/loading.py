@@ -96,7 +96,9 @@ def _validate(kind: type[ConfigT], values: Mapping[str, Any], source: str, locat
     try:
         return kind.model_validate(rename_keys(kind.alias_scope, values))
     except ValidationError as error:
-        first = error.errors()[0]
+        first, *others = error.errors()
+        if first["type"] == "missing":  # a misspelt name is both missing and unknown, and the latter says more
+            first = next((other for other in others if other["type"] == "extra_forbidden"), first)
         field = _field_name(first["loc"]) or source
         hint = f"in {locate(first['loc'])}"
         if first["type"] == "extra_forbidden":

@@ -35,7 +35,8 @@ def resolve_model(request: Request, workers: Workers) -> VerifierInfo:
         name = next(iter(permitted)) if not name and len(permitted) == 1 else name
         if name not in permitted:
             listed = ", ".join(sorted(permitted)) or "it has none"
-            raise NotFound(f"model: expected one that this tenant may use ({listed}), got {quoted(name)}")
+            requested = name if request.route is None else request.route.alias
+            raise NotFound(f"model: expected one that this tenant may use ({listed}), got {quoted(requested)}")
     try:
         return workers.resolve(name)
     except NotFound:

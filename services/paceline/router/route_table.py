@@ -47,7 +47,13 @@ class RouteTable:
 
     def status(self) -> dict[str, object]:
         book = self._routes.book
-        return {"version": self._routes.version, "aliases": list(book.routes), "refusal": self._refusal}
+        named = {model for route in book.routes.values() for model in route.models}
+        return {
+            "version": self._routes.version,
+            "aliases": list(book.routes),
+            "refusal": self._refusal,
+            "unavailable_models": sorted(model for model in named if not self._workers.serves(model, ())),
+        }
 
     def aliases(self, served: Sequence[Model]) -> list[Model]:
         """Describe each route like its first model that is up. One named after a served model is listed as that."""

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Self, get_args
 from pydantic import Field, model_validator
 
 from paceline.config.base import StrictConfig
+from paceline.types.errors import InvalidRequest
 from paceline.types.format_version import check_format_version
 from paceline.types.requests import FallbackReason
 
@@ -116,13 +117,14 @@ class RouteBook(StrictConfig):
     @model_validator(mode="after")
     def _references_resolve(self) -> Self:
         if self.default and self.default not in self.routes:
-            raise ValueError("a `default` that is one of the routes")
+            raise InvalidRequest("default", expected=f"one of the routes ({', '.join(self.routes)})", got=self.default)
         for alias, route in self.routes.items():
             for rule in route.rules:
                 if rule.classifier and rule.classifier not in self.classifiers:
-                    raise ValueError(f"the classifier of rule {rule.name} among `classifiers`")
+                    field = f"routes.{alias}.rules.{rule.name}.classifier"
+                    raise InvalidRequest(field, expected="one among `classifiers`", got=rule.classifier)
             for model in route.models:
                 # A route may have the name of one of its own models, so that existing clients get its fallbacks.
                 if model in self.routes and model not in self.routes[model].models:
-                    raise ValueError(f"model ids in route {alias}, but {model} is a route")
+                    raise InvalidRequest(f"routes.{alias}", expected="model ids", got=model, hint=f"{model} is a route")
         return self

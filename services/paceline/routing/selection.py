@@ -48,8 +48,6 @@ def select(
         if not rule.classifier or predictions.get(rule.classifier, {}).get(rule.predicts, -1) >= rule.min_probability:
             name, model, fallbacks = rule.name, rule.model, fallbacks if rule.fallbacks is None else rule.fallbacks
             break
-    if not is_usable(model):
-        return Selection(name, ())
     return Selection(name, tuple(filter(is_usable, dict.fromkeys((model, *fallbacks)))))
 
 

@@ -126,6 +126,18 @@ def test_speed_is_relative_to_plain_decoding_unless_throughput_is_asked_for(clus
     assert not compare(report(2, 100), report(2, 100, interrupted=True), Tolerances()).passed
 
 
+@pytest.mark.parametrize(("drafter", "passed"), [("ngram", False), ("continuation", True)])
+def test_acceptance_is_not_checked_for_the_drafter_that_remembers_earlier_runs(cluster, drafter, passed):
+    reports = []
+    for accepted in (3, 1):
+        cluster.accepted = accepted
+        cluster.run("--json run.json")
+        record = read(Path("run.json"))
+        record["drafters"] = {drafter: next(iter(record["drafters"].values()))}
+        reports.append(Report.model_validate(record))
+    assert compare(*reports, Tolerances(speedup=1)).passed is passed
+
+
 def test_a_failed_request_cannot_pass_or_touch_the_baseline(cluster):
     before = BASE.read_bytes()
     del cluster.replies["c"]  # the wrong answer, without which the score would rise

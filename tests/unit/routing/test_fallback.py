@@ -5,7 +5,9 @@ import json
 
 import pytest
 from paceline.audit.reading import find_responses
+from paceline.cli.prompts import PromptOptions, run_conversation
 from paceline.cli.status import route_and_budget_lines
+from paceline.files.prompts import Prompt
 from paceline.router.metrics import RouterMetrics
 from paceline.telemetry import names
 from paceline.telemetry.provider import setup
@@ -14,6 +16,7 @@ from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline.types.errors import Unavailable
 from paceline.types.facts import RequestFact
 from paceline.types.requests import Committed, FailedModel, Request, Resume, RouteChoice, Started
+from paceline_client import Speculation
 
 from tests.unit.provenance.kit import run
 from tests.unit.router.router_kit import PROMPT, ask, collect
@@ -104,7 +107,8 @@ async def test_routes_and_fallbacks_respect_a_tenants_models(tmp_path):
     async with verifiers() as (big, small), router(tmp_path, (big, small), WITH_FALLBACK, tenants) as served:
         big.script.overloaded = True
         statuses = {tenant: (await complete(served, tenant)).status_code for tenant in tenants}
-        assert statuses == {"large": 429, "cheap": 404, "none": 404, "any": 200}
+        assert statuses == {"large": 429, "cheap": 200, "none": 404, "any": 200}
+        assert "big" not in (await complete(served, "none")).text
         assert (await complete(served, "large", model="small")).status_code == 404
         assert answered_by(await complete(served, "cheap", model="")) == ("small", None)
         listed = await served.http.get("/v1/models", headers={"x-api-key": key_of("large")})
@@ -141,6 +145,16 @@ async def test_an_edit_applies_without_a_restart_and_an_invalid_one_is_ignored(t
         write_routes(tmp_path / "routes.yaml", {"model": "never-started"}, "v4")
         await until(lambda: not served.router.stats()["routes"]["refusal"])
         assert (await complete(served)).status_code == 503
+        assert "no verifier is up for never-started" in "".join(
+            route_and_budget_lines({"stats": served.router.stats()})
+        )
+
+
+async def test_eval_refuses_to_measure_a_fallback(tmp_path):
+    async with verifiers() as (big, small), router(tmp_path, (big, small), WITH_FALLBACK) as served:
+        big.script.overloaded = True
+        with pytest.raises(Unavailable, match="answered by the fallback small"):
+            await run_conversation(served.sdk, Prompt(("a",)), Speculation("off"), PromptOptions(2, model="assistant"))
 
 
 def test_only_fallbacks_that_answered_are_counted():

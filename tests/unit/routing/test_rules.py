@@ -36,7 +36,8 @@ CHAT = {"paceline.domain": "chat"}
         ({"tokens": (1,) * 5}, "long", ("long", "small")),
         ({"text": "a" * 21}, "", ("big", "small")),
         ({"text": "a" * 10, "quota": Quota(models=frozenset({"big"}))}, "", ("big",)),
-        ({"quota": Quota(models=frozenset({"small"}))}, "", ()),
+        ({"quota": Quota(models=frozenset({"small"}))}, "", ("small",)),
+        ({"quota": Quota(models=frozenset({"agent"}))}, "", ()),
     ],
 )
 def test_the_first_rule_that_matches_selects_the_model(fields, rule, models):
@@ -51,7 +52,7 @@ def test_the_first_rule_that_matches_selects_the_model(fields, rule, models):
         ({"model": "big"}, {"version": ""}, "version"),
         ({"model": "big"}, {"format_version": 2}, "upgrade Paceline"),
         ({"model": "big"}, {"default": "other"}, "one of the routes"),
-        ({"model": "big", "fallback": ["small"]}, {}, "fallbacks"),
+        ({"modle": "big"}, {}, "modle: expected a known field"),
         ({"model": "big", "first_token_timeout_s": 1}, {}, "only with `fallbacks`"),
         ({"model": "big", "rules": RULES[:1] * 2}, {}, "unique rule names"),
         ({}, {"routes": {"a": {"model": "b"}, "b": {"model": "big"}}}, "b is a route"),

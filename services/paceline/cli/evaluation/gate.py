@@ -11,6 +11,7 @@ from paceline.cli.evaluation.report import MISSING, PLAIN, format_number, format
 
 SCORE = "score"
 _ROUNDING = 1e-9  # a drop of exactly the tolerance passes
+_HISTORY_DEPENDENT = "continuation"  # drafts from earlier responses, including those of the baseline's run
 _MAX_LISTED_PROMPTS = 20
 
 
@@ -87,7 +88,9 @@ def compare(baseline: Report, current: Report, tolerances: Tolerances) -> Compar
     checks = []
     for (metric, variant), (value, tolerance) in before.items():
         if value is not None and (variant == PLAIN or variant in current.drafters):
-            minimum = None if tolerance is None else max(0.0, value - tolerance * (1 if metric == SCORE else value))
+            minimum = None
+            if tolerance is not None and (metric == SCORE or variant != _HISTORY_DEPENDENT):
+                minimum = max(0.0, value - tolerance * (1 if metric == SCORE else value))
             checks.append(Check(metric, variant, value, now.get((metric, variant), (None, None))[0], minimum))
     return Comparison(tuple(checks), tuple(_notes(baseline, current, tolerances)))
 
