@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance.clients.__main__ import EXAMPLES, CheckResult, client_packages, run_client
+from tests.acceptance.clients.__main__ import EXAMPLES, TOOL_LOOPS, CheckResult, client_packages, run_client
 
 REQUIREMENTS = EXAMPLES.with_name("requirements.txt")
 EXAMPLE = """
@@ -30,7 +30,7 @@ async def run_source(folder: Path, source: str, deadline_s: float) -> list[Check
 def test_every_example_has_its_package() -> None:
     lines = REQUIREMENTS.read_text().splitlines()
     packages = {line.partition("==")[0].partition("[")[0] for line in lines if not line.startswith("#")}
-    assert packages - {"torch"} == set(client_packages())
+    assert packages - {"torch"} == {*client_packages(), *client_packages(TOOL_LOOPS)} - {"paceline"}
 
 
 async def test_every_public_function_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
