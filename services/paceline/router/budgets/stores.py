@@ -29,13 +29,16 @@ log = logging.getLogger(__name__)
 
 OPEN_ATTEMPTS = 3  # routers that create the file at the same moment can fail without waiting for each other
 OPEN_RETRY_S = 0.05
-RETENTION_S = 35 * 86_400  # after an account's last use; longer than any period
+RETENTION_S = 35 * 86_400  # longer than any period
 FILE_NAME = "budgets-v1.sqlite"
 _CREATE = (
     "CREATE TABLE IF NOT EXISTS counters (tenant TEXT, period TEXT, name TEXT, value INTEGER, expires_at REAL, "
     "PRIMARY KEY (tenant, period, name))"
 )
-_MERGE = "INSERT INTO counters VALUES (?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET value = max(value, excluded.value)"
+_MERGE = (
+    "INSERT INTO counters VALUES (?, ?, ?, ?, ?) "
+    "ON CONFLICT (tenant, period, name) DO UPDATE SET value = max(value, excluded.value)"
+)
 _EXPIRE = "DELETE FROM counters WHERE tenant = ? AND expires_at < ?"
 _SELECT = "SELECT name, value FROM counters WHERE tenant = ? AND period = ?"
 
