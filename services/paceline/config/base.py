@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, model_validator
+
+from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 
 
 class StrictConfig(BaseModel):
@@ -13,3 +15,16 @@ class StrictConfig(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, allow_inf_nan=False)
 
     alias_scope: ClassVar[str] = ""  # selects this schema's deprecated keys in aliases.CONFIG_KEYS
+
+
+class VersionedConfig(StrictConfig):
+    """The schema of a stored file. It must declare ``format_version``, with the supported version as its default."""
+
+    format_name: ClassVar[str]  # names the file in errors
+
+    @model_validator(mode="before")
+    @classmethod
+    def _check_format_version(cls, fields: object) -> object:
+        if isinstance(fields, dict):
+            check_format_version(cls.format_name, fields, cls.model_fields[FORMAT_VERSION_KEY].default)
+        return fields

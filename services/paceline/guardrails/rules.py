@@ -8,11 +8,11 @@ from typing import Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from paceline.config.base import StrictConfig
+from paceline.config.base import StrictConfig, VersionedConfig
 from paceline.config.loading import expand_env, load, parse, read_config
 from paceline.rounds.steering import ANY
 from paceline.types.errors import InvalidRequest
-from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
+from paceline.types.format_version import FORMAT_VERSION_KEY
 
 FORMAT_VERSION = 1
 _NAME = r"^[\w.-]{1,64}$"
@@ -60,8 +60,10 @@ class Canary(StrictConfig):
     max_sessions: int = Field(2000, ge=10)  # The candidate is rolled back if it is not better after this many.
 
 
-class RuleBook(StrictConfig):
+class RuleBook(VersionedConfig):
     """The contents of a guardrails file."""
+
+    format_name = "guardrails"
 
     format_version: int = FORMAT_VERSION
     """Version of the file format. `version` is your own label for the rules."""
@@ -70,13 +72,6 @@ class RuleBook(StrictConfig):
     webhook: str = Field("", pattern=r"^(https?://\S+)?$")
     rules: tuple[Rule, ...] = Field((), max_length=64)
     canaries: tuple[Canary, ...] = Field((), max_length=8)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _check_format_version(cls, fields: object) -> object:
-        if isinstance(fields, dict):
-            check_format_version("guardrails", fields, FORMAT_VERSION)
-        return fields
 
     @field_validator("version", mode="before")
     @classmethod

@@ -18,7 +18,8 @@ from paceline.guardrails.rules import RuleBook, describe_refusal, read_rules, re
 from paceline.guardrails.state import SavedRules, state_keys
 from paceline.rounds.counters import GuardrailStatus
 from paceline.rounds.steering import Scope, Steering
-from paceline.router.guardrail_stores import FolderStore, RedisStore, Store, redis_url, state_folder
+from paceline.router.guardrail_stores import FolderStore, RedisStore, Store, state_folder
+from paceline.router.shared_state import redis_url
 from paceline.router.webhook import post_alert, webhook_client
 from paceline.runtime.certificates import file_signature
 from paceline.runtime.rate_limited_log import RateLimitedLogger

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import hmac
 import logging
 import os
@@ -14,8 +13,8 @@ from pathlib import Path
 from typing import Protocol
 
 from paceline.config.router import RouterConfig
-from paceline.engine.loader.resolver import cache_root
 from paceline.redis_client.client import Command, RedisClient
+from paceline.router.shared_state import local_folder, redis_url
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Trust
 
@@ -39,15 +38,10 @@ class Store(Protocol):
         ...
 
 
-def redis_url(config: RouterConfig) -> str:
-    return config.registry.redis or config.affinity_redis
-
-
 def state_folder(config: RouterConfig) -> Path:
-    if config.guardrails_state_folder:
-        return Path(os.path.expanduser(config.guardrails_state_folder))
-    identity = os.fsencode(f"{config.registry.name} {os.path.abspath(config.guardrails_file)}")
-    return cache_root() / "guardrails" / hashlib.sha256(identity).hexdigest()[:16]
+    return local_folder(
+        config, "guardrails", configured=config.guardrails_state_folder, source_file=config.guardrails_file
+    )
 
 
 class FolderStore:

@@ -24,7 +24,7 @@ RELOAD_INTERVAL_S = 0.5
 
 
 class RouteTable:
-    """Raises InvalidRequest for an invalid file. Later, an invalid edit leaves the previous routes in force."""
+    """The current routes. The constructor raises InvalidRequest for an invalid file; a failed reload is ignored."""
 
     def __init__(self, path: str, workers: Workers) -> None:
         self._path = path
@@ -72,18 +72,15 @@ class RouteTable:
         route = book.routes.get(name or book.default)
         return name if route is None else route.model
 
-    def applies_to(self, request: Request) -> bool:
-        book = self._routes.book
-        route = book.routes.get(request.model or book.default)
-        if route is None or request.resume is not None:  # a resume names the model that began the response
-            return False
-        return not (REPLAY_OF in request.baggage and request.model in route.models)
-
-    async def choose(self, request: Request) -> tuple[RouteChoice, Route, tuple[str, ...]]:
-        """Return the route and its models to try. Call this right after ``applies_to``, before a reload can run."""
+    async def choose(self, request: Request) -> tuple[RouteChoice, Route, tuple[str, ...]] | None:
+        """Return the route and its models to try, or None if the request is not routed."""
         routes = self._routes
         alias = request.model or routes.book.default
-        route = routes.book.routes[alias]
+        route = routes.book.routes.get(alias)
+        if route is None or request.resume is not None:  # a resume names the model that began the response
+            return None
+        if REPLAY_OF in request.baggage and request.model in route.models:  # and so does a replay
+            return None
         is_usable = partial(self._is_usable, request, route)
         rules = applicable_rules(route, request, is_usable)
         classifiers = {rule.classifier for rule in rules if rule.classifier}

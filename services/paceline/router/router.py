@@ -207,10 +207,10 @@ class Router:
 
     async def _generate_routed(self, request: Request, routes: RouteTable) -> AsyncGenerator[Event, None]:
         deadline = self._clock() + (request.timeout_s or self.config.request_timeout_s)
-        if routes.applies_to(request):
+        if (chosen := await routes.choose(request)) is not None:
             events = generate_with_fallbacks(
                 request,
-                *await routes.choose(request),
+                *chosen,
                 generate=self._generate,
                 is_up=lambda model: self._workers.serves(model, ()),
                 time_left_s=lambda: max(deadline - self._clock(), MIN_TIMEOUT_S),

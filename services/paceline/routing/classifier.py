@@ -16,10 +16,9 @@ from typing import Annotated, Protocol, Self
 
 from pydantic import Field, ValidationError, model_validator
 
-from paceline.config.base import StrictConfig
+from paceline.config.base import VersionedConfig
 from paceline.files.text import display_name, open_text
 from paceline.types.errors import InvalidRequest
-from paceline.types.format_version import check_format_version
 
 FORMAT_VERSION = 1
 NUM_FEATURES = 1 << 16
@@ -46,18 +45,13 @@ def features(text: str) -> list[int]:
     return sorted({zlib.crc32(name.encode("utf-8", "replace")) % NUM_FEATURES for name in names})
 
 
-class LinearClassifier(StrictConfig):
+class LinearClassifier(VersionedConfig):
+    format_name = "weights_file"
+
     format_version: int = FORMAT_VERSION
     classes: tuple[str, ...] = Field(min_length=2, max_length=MAX_CLASSES)
     bias: _Weights
     weights: dict[int, _Weights]
-
-    @model_validator(mode="before")
-    @classmethod
-    def _check_format_version(cls, fields: object) -> object:
-        if isinstance(fields, dict):
-            check_format_version("weights_file", fields, FORMAT_VERSION)
-        return fields
 
     @model_validator(mode="after")
     def _one_weight_per_class(self) -> Self:

@@ -6,9 +6,8 @@ from typing import Annotated, Any, Self, get_args
 
 from pydantic import Field, model_validator
 
-from paceline.config.base import StrictConfig
+from paceline.config.base import StrictConfig, VersionedConfig
 from paceline.types.errors import InvalidRequest
-from paceline.types.format_version import check_format_version
 from paceline.types.requests import FallbackReason
 
 FORMAT_VERSION = 1
@@ -95,8 +94,10 @@ class Route(StrictConfig):
         return tuple(dict.fromkeys((self.model, *self.fallbacks, *of_rules)))
 
 
-class RouteBook(StrictConfig):
+class RouteBook(VersionedConfig):
     """The contents of a routes file."""
+
+    format_name = "routes"
 
     format_version: int = FORMAT_VERSION
     """Version of the file format."""
@@ -106,13 +107,6 @@ class RouteBook(StrictConfig):
     """The route of requests that name no model."""
     routes: dict[Alias, Route] = Field({}, max_length=256)
     classifiers: dict[Name, ClassifierSource] = Field({}, max_length=16)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _check_format_version(cls, fields: object) -> object:
-        if isinstance(fields, dict):
-            check_format_version("routes", fields, FORMAT_VERSION)
-        return fields
 
     @model_validator(mode="after")
     def _references_resolve(self) -> Self:

@@ -19,7 +19,10 @@ class BoundedThread:
         self._backlog = threading.BoundedSemaphore(max_pending)
 
     async def run(self, function: Callable[[], T], timeout_s: float) -> T:
-        """Raises TimeoutError after ``timeout_s``, or at once if the backlog is full. An abandoned call is skipped."""
+        """Run ``function`` in the thread, unless its caller times out or is cancelled before it starts.
+
+        Raises TimeoutError after ``timeout_s``, or at once if too many calls are queued.
+        """
         if not self._backlog.acquire(blocking=False):
             raise TimeoutError("too many calls are waiting")
         abandoned = threading.Event()

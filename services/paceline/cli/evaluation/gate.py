@@ -43,11 +43,11 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The result of the gate. ``obstacle`` says why a run could not be compared; such a run does not pass."""
+    """The result of the gate. A run that could not be compared has a ``skip_reason``, and does not pass."""
 
     checks: tuple[Check, ...] = ()
     notes: tuple[str, ...] = ()
-    obstacle: str = ""
+    skip_reason: str = ""
 
     @property
     def regressions(self) -> list[Check]:
@@ -55,11 +55,11 @@ class Comparison:
 
     @property
     def passed(self) -> bool:
-        return not self.obstacle and not self.regressions
+        return not self.skip_reason and not self.regressions
 
     def text(self, *, markdown: bool) -> str:
-        if self.obstacle:
-            return f"Not compared with the baseline, because {self.obstacle}."
+        if self.skip_reason:
+            return f"Not compared with the baseline, because {self.skip_reason}."
         rows = [["against the baseline", "baseline", "now", "minimum", "result"]]
         for check in self.checks:
             values = (format_number(value, 3) for value in (check.baseline, check.current, check.minimum))
@@ -72,7 +72,7 @@ class Comparison:
     def record(self) -> dict[str, Any]:
         return {
             "passed": self.passed,
-            "not_compared": self.obstacle or None,
+            "not_compared": self.skip_reason or None,
             "checks": [asdict(check) | {"regressed": check.regressed} for check in self.checks],
             "notes": self.notes,
         }
@@ -81,9 +81,9 @@ class Comparison:
 def compare(baseline: Report, current: Report, tolerances: Tolerances) -> Comparison:
     """Compare every figure that the baseline has, for the variants that both runs have."""
     if current.interrupted:
-        return Comparison(obstacle="the run was interrupted")
+        return Comparison(skip_reason="the run was interrupted")
     if current.scores is not None and current.scores.errors:
-        return Comparison(obstacle="the scorer failed")
+        return Comparison(skip_reason="the scorer failed")
     before, now = _figures(baseline, tolerances), _figures(current, tolerances)
     checks = []
     for (metric, variant), (value, tolerance) in before.items():

@@ -85,10 +85,10 @@ def look_up(folder: Path, anchors: str | None, request_id: str, tenant: str | No
 def look_up_all(folder: Path, anchors: str | None, since: str | None, tenant: str | None) -> list[AuditedResponse]:
     """Load the responses that ``print_list`` would list, and warn as ``look_up`` does."""
     since_s = parse_since(since)
-    return _with_warnings(read_responses(folder, _filter(since_s, tenant), log_search(anchors, since_s)))
+    return _with_warnings(read_responses(folder, request_filter(since_s, tenant), log_search(anchors, since_s)))
 
 
-def _filter(since_s: float, tenant: str | None) -> Callable[[dict[str, Any]], bool]:
+def request_filter(since_s: float, tenant: str | None) -> Callable[[dict[str, Any]], bool]:
     return lambda request: request["time"] >= since_s and tenant in {None, request["tenant"]}
 
 
@@ -126,7 +126,7 @@ def print_list(
 
     for response, record in read_events(
         folder,
-        _filter(since_s, tenant),
+        request_filter(since_s, tenant),
         rounds=False,
         search=log_search(anchors, since_s),
     ):

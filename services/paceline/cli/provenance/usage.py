@@ -72,10 +72,10 @@ def command(
     start, end = render.parse_since(since), render.parse_since(until, "--until") if until else math.inf
     if end <= start:
         raise BadInput("--until must be later than --since")
-    caveats = UsageCaveats()
+    caveats, selected = UsageCaveats(), render.request_filter(start, tenant)
     responses = read_usage(
         folder,
-        lambda request: start <= request["time"] < end and tenant in {None, request["tenant"]},
+        lambda request: selected(request) and request["time"] < end,
         render.log_search(anchors, start),
         caveats,
     )

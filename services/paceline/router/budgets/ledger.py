@@ -1,4 +1,4 @@
-"""Counts and enforces the budgets of tenants. Tenants without one cost no I/O.
+"""Counts and enforces tenant budgets. Requests of tenants without a budget do not touch the stores.
 
 A request reads the shared counters before it starts, and writes them before its last event. So a budget is exceeded
 only by the requests that were running when it ran out. While no store is available, a router counts alone.
@@ -10,8 +10,9 @@ import asyncio
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 
 from paceline.router.budgets.stores import Account, Counters, CounterStore
 from paceline.types.errors import BudgetExceeded
@@ -21,12 +22,18 @@ from paceline.types.requests import Budget
 FLUSH_INTERVAL_S = 1.0  # bounds the usage that a crash loses
 REFRESH_EVERY = 60  # flushes; idle tenants are then exchanged too, which restores a store that lost them
 CLOSE_TIMEOUT_S = 3.0
+_DAY_S = 86_400
 _ADJECTIVES = {"day": "daily", "month": "monthly"}
 
 
-def current_periods(now: float) -> dict[str, tuple[str, float]]:
+def current_periods(now: float) -> Mapping[str, tuple[str, float]]:
     """Return the name and the end of the UTC day and month."""
-    day = datetime.fromtimestamp(now, UTC).replace(hour=0, minute=0, second=0, microsecond=0)
+    return _periods_of_day(now - now % _DAY_S)
+
+
+@lru_cache(maxsize=1)  # needed for every round of a tenant with a budget
+def _periods_of_day(midnight: float) -> Mapping[str, tuple[str, float]]:
+    day = datetime.fromtimestamp(midnight, UTC)
     next_month = (day.replace(day=28) + timedelta(days=4)).replace(day=1)
     return {
         "day": (f"{day:%Y-%m-%d}", (day + timedelta(days=1)).timestamp()),

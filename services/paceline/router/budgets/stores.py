@@ -6,7 +6,6 @@ order, and any router can restore what a store has lost.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import sqlite3
@@ -18,9 +17,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from paceline.config.router import RouterConfig
-from paceline.engine.loader.resolver import cache_root
 from paceline.redis_client.client import Command, RedisClient
-from paceline.router.guardrail_stores import redis_url
+from paceline.router.shared_state import local_folder, redis_url
 from paceline.runtime.bounded_thread import BoundedThread
 from paceline.runtime.rate_limited_log import RateLimitedLogger
 from paceline.runtime.trust import Trust
@@ -64,9 +62,7 @@ class CounterStore(Protocol):
 
 def open_stores(config: RouterConfig) -> list[CounterStore]:
     """Return the router's stores. They create no file or connection until they are used."""
-    identity = os.fsencode(f"{config.registry.name} {os.path.abspath(config.api_keys_file)}")
-    default_folder = cache_root() / "budgets" / hashlib.sha256(identity).hexdigest()[:16]
-    folder = Path(os.path.expanduser(config.budget_state_folder or default_folder))
+    folder = local_folder(config, "budgets", configured=config.budget_state_folder, source_file=config.api_keys_file)
     return [SqliteCounters(folder, config.budget_timeout_s), *([RedisCounters(config)] if redis_url(config) else [])]
 
 

@@ -1,0 +1,22 @@
+"""Locates the state that routers share: a folder on each machine, and Redis across machines."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from pathlib import Path
+
+from paceline.config.router import RouterConfig
+from paceline.engine.loader.resolver import cache_root
+
+
+def redis_url(config: RouterConfig) -> str:
+    return config.registry.redis or config.affinity_redis
+
+
+def local_folder(config: RouterConfig, feature: str, *, configured: str, source_file: str) -> Path:
+    """Return the ``configured`` folder, or else a default that is unique to the cluster and the feature's file."""
+    if configured:
+        return Path(os.path.expanduser(configured))
+    identity = os.fsencode(f"{config.registry.name} {os.path.abspath(source_file)}")
+    return cache_root() / feature / hashlib.sha256(identity).hexdigest()[:16]
