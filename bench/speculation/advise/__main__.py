@@ -90,11 +90,25 @@ def total_seconds(responses: Sequence[Response]) -> float:
     return sum(response.arrivals[-1] - response.sent_at for response in responses)
 
 
-def median_gain(plain: Sequence[Response], own: Sequence[Response], num_passes: int) -> float:
-    """The median, because a stall of the machine slows down a whole pass of one setting."""
+def gains_by_pass(plain: Sequence[Response], own: Sequence[Response], num_passes: int) -> list[float]:
     size = len(plain) // num_passes
     passes = [slice(start, start + size) for start in range(0, len(plain), size)]
-    return statistics.median(total_seconds(plain[one]) / total_seconds(own[one]) for one in passes)
+    return [total_seconds(plain[one]) / total_seconds(own[one]) for one in passes]
+
+
+def tokens_per_round(responses: Sequence[Response]) -> float:
+    """Without the prefill's round. The tokens of one round share an arrival time."""
+    num_tokens = sum(len(response.tokens) - 1 for response in responses)
+    return num_tokens / max(1, sum(len(set(response.arrivals)) - 1 for response in responses))
+
+
+def print_sampling_error(load: LoadCase, responses: Mapping[Setting | None, Sequence[Response]]) -> None:
+    """At a fixed K the rounds are predicted exactly, so any difference comes from the choice of prompts."""
+    lengths = {item.candidate: item.accepted_length_by_k for item in load.advice.candidates}
+    for setting, own in responses.items():
+        if setting and setting.k:
+            advised = lengths[setting.candidate][setting.k]
+            print(f"{setting}, tokens per round: advised prompts {advised:.3g}, served {tokens_per_round(own):.3g}")
 
 
 async def compare(case: Case, split: Split, arguments: Namespace) -> bool:
@@ -102,6 +116,8 @@ async def compare(case: Case, split: Split, arguments: Namespace) -> bool:
     options += [f"--temperature={arguments.temperature}", *(f"--streams={streams}" for streams in case.loads)]
     advice, _ = await asyncio.to_thread(run_advise, split.advised, options)
     print(f"{advice.target.model_id}; step costs {advice.costs.description}")
+    for note in advice.notes:
+        print(f"note: {note}")
     print(f"{len(split.served)} other prompts served, up to {arguments.max_tokens} tokens")
     met, losses, compared = [], [], []
     async with AsyncExitStack() as stack:
@@ -118,7 +134,13 @@ async def compare(case: Case, split: Split, arguments: Namespace) -> bool:
                 f"{load.streams} streams, plain tokens/s: predicted {capacity.tokens_per_second:.3g}, served {rate:.3g}"
             )
             num_passes = 1 if load.streams == 1 else arguments.passes
-            served = {side: median_gain(plain, own, num_passes) for side, own in responses.items() if side}
+            gains = {side: gains_by_pass(plain, own, num_passes) for side, own in responses.items() if side}
+            # The median, because a stall of the machine slows down a whole pass of one setting.
+            served = {side: statistics.median(passes) for side, passes in gains.items()}
+            print_sampling_error(load, responses)
+            if num_passes > 1:
+                for side, passes in gains.items():
+                    print(f"{side}, gain by pass: {', '.join(f'{gain:.3g}' for gain in passes)}")
             met.append(load.judge(served))
             losses += [f"{setting} at {load.streams} streams" for setting in load.correct_losses(served)]
             compared += [pair for own in responses.values() for pair in zip(plain, own, strict=True)]

@@ -6,6 +6,7 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from paceline.advisor.advice import Candidate, CandidatePrediction, Capacity, Estimate, KindSummary, LoadPrediction
 from paceline.advisor.recording import MAX_DRAFT_TOKENS
@@ -15,7 +16,7 @@ from paceline.advisor.workload import Exchange
 from paceline.engine.loader.footprint import Footprint
 
 # Standard deviations of the logarithm of a gain.
-MEASURED_COST_ERROR = 0.07  # from timing noise and what the simulation leaves out
+MEASURED_COST_ERROR = 0.07  # at least; from timing noise and what the simulation leaves out
 ESTIMATED_COST_ERROR = 0.2  # a guess
 PROMPT_SPREAD = 0.3  # between prompts; it counts as one observation, so that a few similar prompts do not look certain
 _Z = statistics.NormalDist().inv_cdf(0.975)
@@ -75,7 +76,7 @@ class Predictor:
         self._deployment = deployment
         self._target_size = target_size
         self._hourly_price = 1.0 if hourly_price is None else hourly_price
-        self._cost_error = cost_error
+        self._cost_error = max(cost_error, deployment.target_times.noise)
         self._baselines = {
             streams: _Baseline(streams, simulate(deployment, None, streams), FixedLengthModel(deployment, streams))
             for streams in sorted(set(loads))
@@ -90,15 +91,17 @@ class Predictor:
             k: [recording.count_rounds(index, k) for index in range(len(exchanges))]
             for k in range(1, recording.max_draft_tokens + 1)
         }
+        cost_error = max(self._cost_error, drafter.times.noise if drafter.times else 0.0)
+        gain_of = partial(estimate_gain, cost_error=cost_error)
         loads = []
         for streams, baseline in self._baselines.items():
             durations_s, fixed_plain_s = simulate(self._deployment, drafter, streams), baseline.fixed.plain()
             by_kind = {
-                kind: self._gain([baseline.durations_s[at] for at in indices], [durations_s[at] for at in indices])
+                kind: gain_of([baseline.durations_s[at] for at in indices], [durations_s[at] for at in indices])
                 for kind, indices in _indices_by_kind(exchanges).items()
             }
-            by_k = {k: self._gain(fixed_plain_s, baseline.fixed.speculative(drafter, counts[k])) for k in counts}
-            gain = self._gain(baseline.durations_s, durations_s)
+            by_k = {k: gain_of(fixed_plain_s, baseline.fixed.speculative(drafter, counts[k])) for k in counts}
+            gain = gain_of(baseline.durations_s, durations_s)
             loads.append(LoadPrediction(self._capacity(streams, durations_s, size), gain, by_kind, by_k))
         num_tokens = sum(len(exchange.output) - 1 for exchange in exchanges)
         lengths = {
@@ -112,9 +115,6 @@ class Predictor:
         return sum(fixed.plain()) / min(
             sum(fixed.hypothetical(ASSUMED_ACCEPTANCE, ASSUMED_COST_SHARE, k)) for k in lengths
         )
-
-    def _gain(self, plain_s: Sequence[float], speculative_s: Sequence[float]) -> Estimate:
-        return estimate_gain(plain_s, speculative_s, self._cost_error)
 
     def _capacity(self, streams: int, durations_s: Sequence[float], *drafter_sizes: Footprint) -> Capacity:
         exchanges = self._deployment.exchanges

@@ -24,6 +24,7 @@ from paceline.advisor.progress import RunProgress
 from paceline.advisor.recommendation import Constraints, recommend
 from paceline.advisor.recording import MAX_DRAFT_TOKENS
 from paceline.advisor.simulation.adaptive import Deployment
+from paceline.advisor.step_times import StepTimes
 from paceline.advisor.store import ResultStore
 from paceline.advisor.workload import Exchange
 from paceline.cli.terminal.sizes import format_bytes
@@ -34,6 +35,7 @@ from paceline.types.errors import PacelineError
 TRAINING_TOKENS = 10_000_000  # the shipped drafter had 1.4 million, and DeepSpec's have 1.2 billion
 _CUT_OFF_SHARE = 0.5
 _NOTABLE_ROUTER_SHARE = 0.2
+_NOTABLE_NOISE = 0.2
 _BROKEN_ACCEPTED_LENGTH = 1.05  # at K = 1
 
 
@@ -58,6 +60,7 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
     runner = ModelRunner(job.target, job.candidates, store, progress, device=job.device, threads=job.threads)
     exchanges = _answered(job, runner, progress)
     target_times = job.hardware.target_times(exchanges) or runner.time_target(exchanges)
+    note_noise(job.target.model_id, target_times, progress.note)
     target_size = job.files.target_footprint(job.target.weights)
     cost_error = ESTIMATED_COST_ERROR if job.hardware.costs.is_estimate else MEASURED_COST_ERROR
     with progress.phase("simulate", "simulating plain decoding"):
@@ -73,6 +76,7 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
                 raise
             skipped.append(SkippedCandidate(candidate, str(error)))
             continue
+        note_noise(candidate.name, drafter.times, progress.note)
         if drafter.times is not None and candidate.method in CHECKPOINT_METHODS:
             drafter = replace(drafter, times=deployment.overheads.with_features(drafter.times))
         with progress.phase("simulate", f"simulating {candidate.name}"):
@@ -110,6 +114,14 @@ def _answered(job: Job, runner: ModelRunner, progress: RunProgress) -> Sequence[
             "since prefill is a smaller share of their time"
         )
     return exchanges
+
+
+def note_noise(model: str, times: StepTimes | None, note: Callable[[str], None]) -> None:
+    if times is not None and times.noise > _NOTABLE_NOISE:
+        note(
+            f"the step times of {model} varied by {times.noise:.0%}, which widens the intervals; "
+            "run the command again when the machine is quiet"
+        )
 
 
 def _note_caveats(

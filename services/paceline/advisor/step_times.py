@@ -15,6 +15,7 @@ class StepTimes:
     points: tuple[tuple[int, float], ...] = ()  # (sampled rows, seconds); without any, steps take no time
     session_s: float = 0.0  # added by each session after the first, mostly to read its KV cache
     prefill_weight: float = 1.0  # the cost of a row without logits, in sampled rows
+    noise: float = 0.0  # standard deviation of the logarithms of repeated timings
 
     @cached_property
     def _curve(self) -> CostCurve:
@@ -58,5 +59,5 @@ class Overheads:
 
 
 # Fitted to serving over HTTP on two Zen 5 cores, which the services share with the models and the client.
-SHARED_CORES = Overheads(0.001, 0.00015, 0.0042, 0.0002, 0.00025)
+SHARED_CORES = Overheads(0.001, 0.00015, 0.0016, 0.00015, 0.0002)
 SPARE_CORES = Overheads(0.0005, 0.00008)  # assumed

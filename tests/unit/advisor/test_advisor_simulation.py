@@ -1,13 +1,17 @@
 """A replayed recording takes as long as serving the models that it was recorded from."""
 
+import math
 import random
 from dataclasses import replace
 
 import pytest
+from paceline.advisor.advice import Candidate
 from paceline.advisor.measurement.generation import generate
 from paceline.advisor.measurement.scoring import score_block_drafter, score_draft_model
 from paceline.advisor.measurement.timing import time_target
+from paceline.advisor.prediction import MEASURED_COST_ERROR, Predictor
 from paceline.advisor.recording import Prediction, Recording
+from paceline.advisor.run import note_noise
 from paceline.advisor.simulation.adaptive import ADAPTIVE, Deployment, ScoredDrafter, ngram_drafter, simulate
 from paceline.advisor.simulation.cluster import VirtualCluster
 from paceline.advisor.simulation.events import Device, EventQueue, StepClock
@@ -18,6 +22,7 @@ from paceline.advisor.workload import Exchange
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
+from paceline.engine.loader.footprint import Footprint
 from paceline.rounds.session import SessionSpec
 from paceline.types.params import SamplingParams, SpeculationMode, SpeculationParams
 from paceline.types.requests import Committed, Completed
@@ -145,6 +150,30 @@ def test_timing_recovers_the_cost_of_rows_sessions_and_prefill():
     times = time_target(FakeEngine(TARGET, sleep=None, duration=duration), answered(count=2))
     assert (times.session_s, times.prefill_weight) == pytest.approx((0.003, 0.5), rel=0.02)
     assert times.seconds(100, 20) == pytest.approx(0.04 + 0.2 + 19 * 0.003)
+
+
+@pytest.mark.parametrize(("noise", "is_noted"), [(0.0, False), (0.05, False), (0.4, True)])
+def test_noisy_timings_are_noted_and_widen_the_intervals(noise, is_noted):
+    rng, exchanges, notes = random.Random(2), answered(), []
+    noisy = FakeEngine(TARGET, sleep=None, duration=lambda plan: 0.04 * rng.lognormvariate(0, noise))
+    times = time_target(noisy, exchanges)
+    assert times.noise == pytest.approx(noise, rel=0.3)
+    note_noise("target", times, notes.append)
+    assert bool(notes) == is_noted
+
+    def margin(deployment, drafter):
+        size = Footprint(0, 0, 0, 0)
+        predictor = Predictor(deployment, [1], size, None, MEASURED_COST_ERROR)
+        (load,) = predictor.predict(Candidate("draft", "model", "draft"), drafter, size).loads
+        return math.log(load.gain_by_k[3].high / load.gain_by_k[3].value)
+
+    deployment, drafter = scored(exchanges)
+    margins = [
+        margin(replace(deployment, target_times=replace(deployment.target_times, noise=noise)), drafter),
+        margin(deployment, replace(drafter, times=replace(drafter.times, noise=noise))),
+    ]
+    expected = 1.96 * noise if is_noted else margin(deployment, drafter)
+    assert margins == pytest.approx([expected] * 2, rel=0.05)
 
 
 def test_jobs_share_a_device():

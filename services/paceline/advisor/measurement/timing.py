@@ -5,6 +5,7 @@ Shapes are timed in interleaved passes. The median counts rather than the minimu
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -46,10 +47,10 @@ def time_target(engine: Engine, exchanges: Sequence[Exchange]) -> StepTimes:
     shapes = {(1, rows) for rows in TARGET_ROWS} | {(count, rows) for rows in _BATCHED_ROWS}
     steps = {shape: partial(_step_s, engine, sessions, *shape) for shape in sorted(shapes)}
     steps[1, _PREFILL] = partial(_step_s, engine, sessions, 1, PREFILL_ROWS, is_sampled=False)
-    seconds = _medians(steps)
+    seconds, noise = _time_shapes(steps)
     for session_id in sessions:
         engine.free(session_id)
-    alone = StepTimes(tuple((rows, seconds[1, rows]) for rows in TARGET_ROWS))
+    alone = StepTimes(tuple((rows, seconds[1, rows]) for rows in TARGET_ROWS), noise=noise)
     extra_s = statistics.fmean(seconds[count, rows] - alone.seconds(count * rows) for rows in _BATCHED_ROWS)
     return _with_prefill(replace(alone, session_s=max(0.0, extra_s) / max(1, count - 1)), seconds[1, _PREFILL])
 
@@ -95,9 +96,9 @@ def time_block_drafter(drafter: FeatureDrafter, exchanges: Sequence[Exchange], m
 
 def _time_drafts(step_s: Callable[[int], float], prefill_s: Callable[[], float]) -> StepTimes:
     steps = {count: partial(step_s, count) for count in DRAFT_SESSIONS}
-    seconds = _medians({_PREFILL: prefill_s, **steps})
+    seconds, noise = _time_shapes({_PREFILL: prefill_s, **steps})
     points = tuple((count, seconds[count]) for count in DRAFT_SESSIONS)
-    return _with_prefill(StepTimes(points), seconds[_PREFILL])
+    return _with_prefill(StepTimes(points, noise=noise), seconds[_PREFILL])
 
 
 def _typical_contexts(
@@ -139,12 +140,16 @@ def _propose_s(drafter: Drafter, requests: Sequence[DraftRequest]) -> float:
     return time.perf_counter() - started_s
 
 
-def _medians(steps: Mapping[T, Callable[[], float]]) -> dict[T, float]:
+def _time_shapes(steps: Mapping[T, Callable[[], float]]) -> tuple[dict[T, float], float]:
+    """Return each shape's median duration, and the noise of all shapes together."""
     deadline_s = time.monotonic() + BUDGET_S
     passes: list[dict[T, float]] = []
     while len(passes) < MIN_PASSES or (len(passes) < MAX_PASSES and time.monotonic() < deadline_s):
         passes.append({shape: step() for shape, step in steps.items()})
-    return {shape: statistics.median(seconds[shape] for seconds in passes) for shape in steps}
+    samples = {shape: [seconds[shape] for seconds in passes] for shape in steps}
+    variances = [statistics.variance(map(math.log, values)) for values in samples.values() if min(values) > 0]
+    medians = {shape: statistics.median(values) for shape, values in samples.items()}
+    return medians, math.sqrt(statistics.fmean(variances or [0.0]))
 
 
 def _with_prefill(times: StepTimes, prefill_s: float) -> StepTimes:
