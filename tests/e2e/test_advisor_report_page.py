@@ -11,11 +11,10 @@ import pytest
 from paceline.advisor.advice import Advice
 from paceline.advisor.report.html import render_html
 
-from tests.e2e.test_web_page import CHROMIUM, PHONE, playwright
+from tests.e2e.browser import PHONE, blank_page, needs_chromium
 from tests.unit.advisor.sample_advice import HOSTILE_SHOWN, SAMPLES, SOURCE
-from tests.waiting import PATIENCE_S
 
-pytestmark = [pytest.mark.e2e, pytest.mark.skipif(CHROMIUM is None, reason="no chromium on this machine")]
+pytestmark = [pytest.mark.e2e, needs_chromium]
 
 DESKTOP = {"viewport": {"width": 1200, "height": 900}, "color_scheme": "dark"}
 MEASURE_PLOTS = """plots => plots.map(plot => {
@@ -40,21 +39,11 @@ async def open_page(**device: Any) -> AsyncIterator[Any]:
     """Open a blank page. Errors and any request but a navigation to a file fail the test."""
     errors: list[str] = []
 
-    def check(request: Any) -> None:
-        if not (request.is_navigation_request() and request.url.startswith("file:")):
-            errors.append(request.url)
+    def is_allowed(request: Any) -> bool:
+        return request.is_navigation_request() and request.url.startswith("file:")
 
-    async with playwright.async_playwright() as driver:
-        browser = await driver.chromium.launch(
-            executable_path=CHROMIUM, args=["--no-sandbox"], timeout=1e3 * PATIENCE_S
-        )
-        page = await browser.new_page(**device)
-        page.set_default_timeout(1e3 * PATIENCE_S)
-        page.on("pageerror", lambda error: errors.append(str(error)))
-        page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
-        page.on("request", check)
+    async with blank_page(errors, is_allowed, **device) as page:
         yield page
-        await browser.close()
     assert not errors
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import shutil
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -17,15 +16,11 @@ from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
 from paceline.types.params import SpeculationMode, SpeculationParams
 
+from tests.e2e.browser import PHONE, blank_page, needs_chromium
 from tests.unit.router.router_kit import ask, cluster, collect
 from tests.unit.router.router_workers import DraftScript, ScriptedDraft, ScriptedVerifier
-from tests.waiting import PATIENCE_S
 
-playwright = pytest.importorskip("playwright.async_api", reason="playwright is not installed")
-CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-PHONE = {"viewport": {"width": 390, "height": 780}, "has_touch": True, "is_mobile": True}
-
-pytestmark = [pytest.mark.e2e, pytest.mark.skipif(CHROMIUM is None, reason="no chromium on this machine")]
+pytestmark = [pytest.mark.e2e, needs_chromium]
 
 
 @asynccontextmanager
@@ -37,18 +32,9 @@ async def open_page(router: Router, keys: Keys = OPEN, **device: Any) -> AsyncIt
     await server.start()
     errors: list[str] = []
     try:
-        async with playwright.async_playwright() as driver:
-            browser = await driver.chromium.launch(
-                executable_path=CHROMIUM, args=["--no-sandbox"], timeout=1e3 * PATIENCE_S
-            )
-            page = await browser.new_page(**device)
-            page.set_default_timeout(1e3 * PATIENCE_S)
-            page.on("pageerror", lambda error: errors.append(str(error)))
-            page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
-            page.on("request", lambda request: None if request.url.startswith(url) else errors.append(request.url))
+        async with blank_page(errors, lambda request: request.url.startswith(url), **device) as page:
             await page.goto(url)
             yield page
-            await browser.close()
     finally:
         await server.stop()
     assert not [text for text in errors if "401 (Unauthorized)" not in text]
