@@ -35,6 +35,7 @@ class Overheads:
     delivery_s: float = 0.0  # taken from the models' cores by streaming a step's tokens to the clients
     delivery_session_s: float = 0.0
     delivery_token_s: float = 0.0
+    features_session_s: float = 0.0  # to read, send and unpack the context features of each session after the first
 
     def message(self, num_sessions: int) -> float:
         return self.message_s + num_sessions * self.message_session_s
@@ -44,7 +45,10 @@ class Overheads:
 
     def with_features(self, times: StepTimes) -> StepTimes:
         """Add to a hidden-state drafter's steps the message that brings their context features."""
-        points = tuple((sessions, seconds + self.message(sessions)) for sessions, seconds in times.points)
+        points = tuple(
+            (sessions, seconds + self.message(sessions) + (sessions - 1) * self.features_session_s)
+            for sessions, seconds in times.points
+        )
         return replace(times, points=points)
 
     def of_round(self, num_sessions: int, num_tokens: float, draft_s: float | None = None) -> float:
@@ -59,5 +63,5 @@ class Overheads:
 
 
 # Fitted to serving over HTTP on two Zen 5 cores, which the services share with the models and the client.
-SHARED_CORES = Overheads(0.001, 0.00015, 0.0016, 0.00015, 0.0002)
-SPARE_CORES = Overheads(0.0005, 0.00008)  # assumed
+SHARED_CORES = Overheads(0.001, 0.00015, 0.0016, 0.00015, 0.0002, 0.0005)
+SPARE_CORES = Overheads(0.0005, 0.00008, features_session_s=0.00025)  # assumed

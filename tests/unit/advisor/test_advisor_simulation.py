@@ -176,6 +176,12 @@ def test_noisy_timings_are_noted_and_widen_the_intervals(noise, is_noted):
     assert margins == pytest.approx([expected] * 2, rel=0.05)
 
 
+def test_features_cost_a_message_and_more_for_each_further_session():
+    overheads = Overheads(message_s=0.001, features_session_s=0.0005)
+    times = overheads.with_features(StepTimes(((1, 0.002), (8, 0.004))))
+    assert (times.seconds(1), times.seconds(8, 8)) == pytest.approx((0.003, 0.0085))
+
+
 def test_jobs_share_a_device():
     events, finished = EventQueue(), {}
     device = Device(events)
