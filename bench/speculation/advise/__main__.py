@@ -102,7 +102,7 @@ def tokens_per_round(responses: Sequence[Response]) -> float:
     return num_tokens / max(1, sum(len(set(response.arrivals)) - 1 for response in responses))
 
 
-def print_sampling_error(load: LoadCase, responses: Mapping[Setting | None, Sequence[Response]]) -> None:
+def print_tokens_per_round(load: LoadCase, responses: Mapping[Setting | None, Sequence[Response]]) -> None:
     """At a fixed K the rounds are predicted exactly, so any difference comes from the choice of prompts."""
     lengths = {item.candidate: item.accepted_length_by_k for item in load.advice.candidates}
     for setting, own in responses.items():
@@ -137,7 +137,7 @@ async def compare(case: Case, split: Split, arguments: Namespace) -> bool:
             gains = {side: gains_by_pass(plain, own, num_passes) for side, own in responses.items() if side}
             # The median, because a stall of the machine slows down a whole pass of one setting.
             served = {side: statistics.median(passes) for side, passes in gains.items()}
-            print_sampling_error(load, responses)
+            print_tokens_per_round(load, responses)
             if num_passes > 1:
                 for side, passes in gains.items():
                     print(f"{side}, gain by pass: {', '.join(f'{gain:.3g}' for gain in passes)}")

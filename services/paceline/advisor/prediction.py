@@ -16,7 +16,7 @@ from paceline.advisor.workload import Exchange
 from paceline.engine.loader.footprint import Footprint
 
 # Standard deviations of the logarithm of a gain.
-MEASURED_COST_ERROR = 0.07  # at least; from timing noise and what the simulation leaves out
+MEASURED_COST_ERROR = 0.07  # covers what the simulation leaves out; a higher measured timing noise replaces it
 ESTIMATED_COST_ERROR = 0.2  # a guess
 PROMPT_SPREAD = 0.3  # between prompts; it counts as one observation, so that a few similar prompts do not look certain
 _Z = statistics.NormalDist().inv_cdf(0.975)

@@ -63,5 +63,12 @@ class Overheads:
 
 
 # Fitted to serving over HTTP on two Zen 5 cores, which the services share with the models and the client.
-SHARED_CORES = Overheads(0.001, 0.00015, 0.0016, 0.00015, 0.0002, 0.0005)
-SPARE_CORES = Overheads(0.0005, 0.00008, features_session_s=0.00025)  # assumed
+SHARED_CORES = Overheads(
+    message_s=0.001,
+    message_session_s=0.00015,
+    delivery_s=0.0016,
+    delivery_session_s=0.00015,
+    delivery_token_s=0.0002,
+    features_session_s=0.0005,
+)
+SPARE_CORES = Overheads(message_s=0.0005, message_session_s=0.00008, features_session_s=0.00025)  # assumed

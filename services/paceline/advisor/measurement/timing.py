@@ -104,7 +104,7 @@ def _time_drafts(step_s: Callable[[int], float], prefill_s: Callable[[], float])
 def _typical_contexts(
     exchanges: Sequence[Exchange], max_len: int, vocab_size: int | None = None
 ) -> list[tuple[int, ...]]:
-    """Return token sequences of typical context length: a prompt and half its answer, closest to the mean first."""
+    """Return the NUM_TEXTS contexts closest to the mean length. A context is a prompt plus half of its output."""
     if max_len < 2:
         raise InvalidRequest("model", expected=f"a context of more than {PREFILL_ROWS + 1} tokens", got="a shorter one")
     texts = [item.tokens[: min(max_len, len(item.prompt) + (len(item.output) + 1) // 2)] for item in exchanges]
@@ -141,7 +141,7 @@ def _propose_s(drafter: Drafter, requests: Sequence[DraftRequest]) -> float:
 
 
 def _time_shapes(steps: Mapping[T, Callable[[], float]]) -> tuple[dict[T, float], float]:
-    """Return each shape's median duration, and the noise of all shapes together."""
+    """Return the median step time of each batch shape, and the pooled standard deviation of the log step times."""
     deadline_s = time.monotonic() + BUDGET_S
     passes: list[dict[T, float]] = []
     while len(passes) < MIN_PASSES or (len(passes) < MAX_PASSES and time.monotonic() < deadline_s):
