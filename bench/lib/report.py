@@ -12,7 +12,7 @@ import io
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, redirect_stdout
+from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TextIO
 
@@ -32,9 +32,14 @@ def benchmark_run(
     """Parse the arguments, print the header, and run the block. ``argv`` is the run's name and its arguments."""
     name, *given = argv or [_running_name(), *sys.argv[1:]]
     arguments = parse(options, name, given)
-    with tee_stdout(report_path(name, results)) if arguments.report else nullcontext():
+    with save_if_requested(name, arguments, results):
         print(header(name, given, getattr(arguments, "threads", None)), flush=True)
         yield arguments
+
+
+def save_if_requested(name: str, arguments: Namespace, results: Path = RESULTS) -> AbstractContextManager[None]:
+    """With ``--report``, save the block's output as the report ``name``."""
+    return tee_stdout(report_path(name, results)) if arguments.report else nullcontext()
 
 
 def _running_name() -> str:

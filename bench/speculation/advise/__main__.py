@@ -23,7 +23,7 @@ import sys
 from argparse import ArgumentParser, Namespace
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, nullcontext
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -202,7 +202,7 @@ def main(argv: Sequence[str]) -> int:
     passed = {}
     for name in arguments.cases:
         # Each case has its own report, so that one can be repeated without the others.
-        with report.tee_stdout(report.report_path(f"advise_{name}")) if arguments.report else nullcontext():
+        with report.save_if_requested(f"advise_{name}", arguments):
             print(
                 f"{report.header('advise', argv)}\n\ncase {name}: {len(split.advised)} prompts advised on", flush=True
             )

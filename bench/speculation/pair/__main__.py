@@ -31,7 +31,7 @@ import time
 import traceback
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, nullcontext
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
@@ -76,7 +76,7 @@ async def run_cases(target: str, arguments: Namespace, header: str, results: Pat
         for name in (name for name in CASES[target] if name in arguments.cases):
             started = time.monotonic()
             print()
-            with report.tee_stdout(report.report_path(f"pair_{name}", results)) if arguments.report else nullcontext():
+            with report.save_if_requested(f"pair_{name}", arguments, results):
                 print(f"{header}\n\ncase {name}, {target} target", flush=True)
                 try:
                     if bed is None:

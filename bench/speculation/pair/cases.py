@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import nullcontext
 from pathlib import Path
 
 from paceline.types.errors import InvalidRequest
@@ -77,7 +76,7 @@ async def run(
     passed = {}
     for case in arguments.cases:
         print()
-        with report.tee_stdout(report.report_path(f"{name}_{case}")) if arguments.report else nullcontext():
+        with report.save_if_requested(f"{name}_{case}", arguments):
             print(f"{report.header(name, argv)}\n\ncase {case}", flush=True)
             passed[case] = await cases[case](arguments)
     return exit_status(passed, check=arguments.check)
