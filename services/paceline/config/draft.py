@@ -56,6 +56,9 @@ class DraftConfig(WorkerConfig):
     engine: EngineConfig | None = EngineConfig(model="demo@layers=6")
     """The draft model of the `model` drafter. Null runs without one, which is the default with
     `hidden.checkpoint` unless another setting names `model`."""
+    target: str = ""
+    """The model that `engine` drafts for; only its tokenizer and configuration are read. If its vocabulary differs from
+    the draft model's, drafts are translated. Empty drafts only for targets with the draft model's own vocabulary."""
     drafters: tuple[str, ...] | None = None
     """Drafters offered. By default `ngram`, `continuation`, `model` if there is an `engine`, the drafter in
     `hidden.checkpoint` if there is one, and `auto`, which chooses between lookups and a model in every round."""
