@@ -151,6 +151,7 @@ class SessionOpen:
     trace: Trace = NO_TRACE
     continuations: bool = True  # see SpeculationParams
     tokenizer_fingerprint: str = ""  # identifies the target's tokenizer
+    prediction: tuple[int, ...] = ()  # the output that the client expects; for draft workers only
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -170,6 +171,7 @@ class DraftTask:
     ahead_us: int = 0  # time from the proposal to its expected verdict; 0 = do not draft ahead
     used_candidate: bool = False  # the sender already has the proposal, from the previous round's candidates
     max_leaves: int = 0
+    max_lookup_tokens: int = 0  # if greater than max_draft_tokens, the limit for the confident lookups of `auto`
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,6 +242,7 @@ class Proposal:
 EMPTY_PROPOSAL = Proposal(())
 
 GRAMMAR = "grammar"  # drafter and proposer name for tokens that a grammar forces
+PREDICTION = "prediction"  # the same for tokens from a request's predicted output
 
 
 class Candidate(NamedTuple):

@@ -18,6 +18,7 @@ MAX_BAD_WORD_TOKENS = 32
 MAX_LOGPROBS = 20
 MAX_GRAMMAR_CHARS = 65536
 MAX_DRAFT_TOKENS = 64
+MAX_PREDICTION_TOKENS = 65_536  # bounds the time of a search in a predicted output
 MIN_TEMPERATURE = 1e-5  # lower values mean greedy: only logit rounding could select another token
 # Lower penalties are raised to this. The distribution has long stopped changing, and logit / penalty / temperature
 # must stay finite in float32.

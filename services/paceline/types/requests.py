@@ -172,6 +172,7 @@ class Request:
     route: RouteChoice | None = None  # set by the router, together with ``model``
     bills_prompt: bool = True  # false for the further choices of one prompt
     bills_output: bool = True  # false if the frontend discards the output
+    prediction: str = ""  # text that much of the output is expected to repeat
 
     @property
     def domain(self) -> str:
@@ -249,6 +250,8 @@ class Completed:
     reasoning_tokens: int = 0  # part of ``completion_tokens``
     calls: tuple[ToolCall, ...] = ()  # the complete tool calls
     call_truncated: bool = False  # the output ended within the arguments of one more call
+    accepted_prediction_tokens: int = 0  # tokens of the prediction that appeared in the output
+    rejected_prediction_tokens: int = 0  # its other tokens, which are not billed
 
 
 Event = Started | Committed | Completed

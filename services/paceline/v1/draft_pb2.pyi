@@ -46,7 +46,7 @@ class DraftDescription(_message.Message):
     def __init__(self, protocol_version: _Optional[str] = ..., sampler_version: _Optional[str] = ..., incarnation: _Optional[str] = ..., limits: _Optional[_Union[_common_pb2.WorkerLimits, _Mapping]] = ..., drafters: _Optional[_Iterable[_Union[DrafterDescription, _Mapping]]] = ..., default_drafter: _Optional[str] = ..., preferred_drafter: _Optional[str] = ..., fallback_drafter: _Optional[str] = ..., resources: _Optional[_Union[_common_pb2.ComputeResources, _Mapping]] = ...) -> None: ...
 
 class DraftTask(_message.Message):
-    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves")
+    __slots__ = ("fence", "appended", "append_from", "max_draft_tokens", "trace", "deadline_us", "token_us", "row_us", "rows_us", "proposer_limits", "ahead_us", "used_candidate", "max_leaves", "max_lookup_tokens")
     FENCE_FIELD_NUMBER: _ClassVar[int]
     APPENDED_FIELD_NUMBER: _ClassVar[int]
     APPEND_FROM_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +60,7 @@ class DraftTask(_message.Message):
     AHEAD_US_FIELD_NUMBER: _ClassVar[int]
     USED_CANDIDATE_FIELD_NUMBER: _ClassVar[int]
     MAX_LEAVES_FIELD_NUMBER: _ClassVar[int]
+    MAX_LOOKUP_TOKENS_FIELD_NUMBER: _ClassVar[int]
     fence: _common_pb2.Fence
     appended: _containers.RepeatedScalarFieldContainer[int]
     append_from: int
@@ -73,7 +74,8 @@ class DraftTask(_message.Message):
     ahead_us: int
     used_candidate: bool
     max_leaves: int
-    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ..., max_leaves: _Optional[int] = ...) -> None: ...
+    max_lookup_tokens: int
+    def __init__(self, fence: _Optional[_Union[_common_pb2.Fence, _Mapping]] = ..., appended: _Optional[_Iterable[int]] = ..., append_from: _Optional[int] = ..., max_draft_tokens: _Optional[int] = ..., trace: _Optional[_Union[_common_pb2.TraceContext, _Mapping]] = ..., deadline_us: _Optional[int] = ..., token_us: _Optional[int] = ..., row_us: _Optional[int] = ..., rows_us: _Optional[_Iterable[int]] = ..., proposer_limits: _Optional[_Iterable[_Union[ProposerLimit, _Mapping]]] = ..., ahead_us: _Optional[int] = ..., used_candidate: _Optional[bool] = ..., max_leaves: _Optional[int] = ..., max_lookup_tokens: _Optional[int] = ...) -> None: ...
 
 class ProposerLimit(_message.Message):
     __slots__ = ("model_id", "max_draft_tokens")

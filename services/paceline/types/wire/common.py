@@ -27,7 +27,7 @@ from paceline.types.messages import (
     TokenLogprobs,
     Trace,
 )
-from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from paceline.types.params import MAX_PREDICTION_TOKENS, Grammar, GrammarKind, SamplingParams, VerificationMode
 from paceline.types.vocabulary import VocabularyDigest
 from paceline.types.workers import ComputeResources
 from paceline.v1 import common_pb2
@@ -235,6 +235,7 @@ def to_open(opening: SessionOpen) -> common_pb2.SessionOpen:
     return common_pb2.SessionOpen(
         **select(opening, _OPEN_FIELDS),
         tokens=opening.tokens,
+        prediction=opening.prediction,
         sampling=to_sampling(opening.sampling),
         trace=to_trace(opening.trace),
         without_continuations=not opening.continuations,
@@ -245,12 +246,15 @@ def from_open(message: common_pb2.SessionOpen) -> SessionOpen:
     count = len(message.tokens)
     require(bool(message.session_id), "session_id", "a session id", "")
     require(0 < message.prompt_len <= count, "prompt_len", f"1 to {count}, the number of tokens", message.prompt_len)
+    predicted = len(message.prediction)
+    require(predicted <= MAX_PREDICTION_TOKENS, "prediction", f"at most {MAX_PREDICTION_TOKENS} tokens", predicted)
     return SessionOpen(
         **select(message, _OPEN_FIELDS),
         tokens=tuple(message.tokens),
         sampling=from_sampling(message.sampling),
         trace=from_trace(message.trace),
         continuations=not message.without_continuations,
+        prediction=tuple(message.prediction),
     )
 
 

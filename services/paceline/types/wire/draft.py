@@ -48,6 +48,7 @@ def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> d
     message.row_us = task.row_us
     message.rows_us.extend(task.rows_us)
     message.max_leaves = task.max_leaves
+    message.max_lookup_tokens = task.max_lookup_tokens
     if task.ahead_us or task.used_candidate:
         message.ahead_us = task.ahead_us
         message.used_candidate = task.used_candidate
@@ -74,6 +75,7 @@ def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
         ahead_us=message.ahead_us,
         used_candidate=message.used_candidate,
         max_leaves=message.max_leaves,
+        max_lookup_tokens=message.max_lookup_tokens,
     )
 
 
