@@ -3,6 +3,7 @@
 A token's survival is the probability that it and all before it are accepted. Tokens of all rounds are admitted in order
 of survival, up to the point that maximises expected tokens minus those that the step's time commits at the current
 throughput. That throughput follows from earlier choices, so it converges to the highest that the step curve allows.
+Tokens of a fixed K and those that a grammar forces are never trimmed, so they take their part of the budget first.
 
 The search passes over steps in the curve, where one row is expensive and the next ones are free. It then looks ahead:
 a token is admitted because of its successors' confidences, which depend on that token. This would bias rejection
@@ -21,7 +22,7 @@ from numpy.typing import NDArray
 
 from paceline.rounds.cost import CostCurve, Ema
 
-ASSUMED_CONFIDENCE = 0.7  # orders tokens without confidences when the token budget is short
+ASSUMED_CONFIDENCE = 0.7  # orders the tokens of fixed-K rounds when the token budget is short
 SMOOTHING = 0.1  # weight of one step in the throughput estimate
 
 
@@ -31,6 +32,7 @@ class DraftOffer(NamedTuple):
     num_tokens: int
     confidence: Sequence[float] = ()  # at least ``num_tokens``; if empty, only the token budget limits them
     no_look_ahead: bool = False
+    forced: bool = False  # by a grammar, so they have no confidences and count as certain
 
 
 class Admission(NamedTuple):
@@ -44,11 +46,12 @@ def admit(offers: Sequence[DraftOffer], max_tokens: int, curve: CostCurve, token
     if not any(lengths):
         return Admission(lengths, 0.0)
     survival = np.fromiter(chain.from_iterable(map(_survival, offers)), np.float64)
-    order = np.argsort(-survival, kind="stable")[:max_tokens]  # stable, so that each round keeps a prefix
-    survival, owners = survival[order], np.repeat(np.arange(len(offers)), lengths)[order]
-    admitted = np.array([not offer.confidence for offer in offers])[owners]
+    owners = np.repeat(np.arange(len(offers)), lengths)
+    trimmable = np.array([bool(offer.confidence) for offer in offers])[owners]
+    order = np.lexsort((-survival, trimmable))[:max_tokens]  # stable, so that each round keeps a prefix
+    survival, owners, admitted = survival[order], owners[order], ~trimmable[order]
     optional = np.flatnonzero(~admitted)
-    rows = len(offers) + min(max_tokens, sum(offer.num_tokens for offer in offers if not offer.confidence))
+    rows = len(offers) + len(order) - len(optional)
     step_s = np.interp(np.arange(rows, rows + len(optional) + 1), *curve.points(rows + len(optional)))
     row_costs = tokens_per_s * np.diff(step_s)
     losing = np.flatnonzero(survival[optional] < row_costs)
@@ -63,7 +66,8 @@ def admit(offers: Sequence[DraftOffer], max_tokens: int, curve: CostCurve, token
 
 
 def _survival(offer: DraftOffer) -> accumulate[float]:
-    return accumulate(offer.confidence[: offer.num_tokens] or (ASSUMED_CONFIDENCE,) * offer.num_tokens, mul)
+    assumed = 1.0 if offer.forced else ASSUMED_CONFIDENCE
+    return accumulate(offer.confidence[: offer.num_tokens] or (assumed,) * offer.num_tokens, mul)
 
 
 def _best_prefix(gains: NDArray[np.float64]) -> int:

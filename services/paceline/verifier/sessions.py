@@ -245,8 +245,10 @@ class VerifierSession:
         """Describe a round's drafts for the scheduler. Tokens that a grammar forces are always verified."""
         if pending.tree is not None:
             return DraftOffer(pending.num_nodes, pending.tree.confidence)
+        if pending.from_grammar:
+            return DraftOffer(len(pending.drafts), forced=True)
         task = pending.task
-        confidence = task.proposal.confidence if task.trimmable and not pending.from_grammar else ()
+        confidence = task.proposal.confidence if task.trimmable else ()
         return DraftOffer(len(pending.drafts), confidence, bool(confidence) and self.ledger.opening.sampling.rejects)
 
     def drafts_to_judge(self, pending: PendingRound) -> tuple[Draft, ...]:

@@ -1,6 +1,7 @@
 """Which draft tokens a step verifies."""
 
 from dataclasses import replace
+from functools import partial
 from itertools import accumulate, product
 from operator import mul
 
@@ -17,6 +18,7 @@ from paceline.verifier.native.verifier import NativeVerifier
 from paceline.verifier.sessions import VerifierLimits
 
 from tests.unit.verifier.test_delegating_verifier import ScriptedRoundEngine
+from tests.unit.verifier.test_verifier_grammars import REGEX, Anything
 from tests.unit.verifier.verifier_kit import ScriptedEngine, Words, opening, plain, task
 
 
@@ -26,6 +28,13 @@ def curve_of(*seconds):
 
 def offer(*confidence, **options):
     return DraftOffer(len(confidence), confidence, **options)
+
+
+def verifier_of(delegating, **limits):
+    engine = ScriptedRoundEngine() if delegating else ScriptedEngine()
+    create = DelegatingVerifier if delegating else partial(NativeVerifier, engine)
+    options = {"incarnation": "inc-1", "detokenizer": Words, "cost_curve": ((1, 1), (9, 3))}
+    return create(engine.info, limits=VerifierLimits(**limits), **options), engine
 
 
 LINEAR = curve_of(*range(1, 40))
@@ -43,6 +52,18 @@ def test_a_fixed_k_is_verified_whatever_it_costs_and_makes_the_other_rows_dearer
     knee = curve_of(1, 1, 1, 1, 1, 2, 3, 4, 5)
     assert admit([offer(0.5, 0.5), offer()], 100, knee, 1.0).counts == [2, 0]
     assert admit([offer(0.5, 0.5), DraftOffer(4)], 100, knee, 1.0).counts == [0, 4]
+
+
+@pytest.mark.parametrize(("budget", "expected"), [(3, [3, 0]), (4, [4, 0]), (5, [4, 1])])
+def test_a_fixed_k_takes_its_part_of_the_budget_first(budget, expected):
+    offers = [DraftOffer(4), offer(0.6, 0.9, 0.9)]
+    assert admit(offers, budget, LINEAR, 0.0).counts == expected
+    assert admit(offers, budget, LINEAR, 0.8).counts == [expected[0], 0]
+
+
+def test_forced_tokens_count_as_certain():
+    offers = [offer(0.99, 0.99), DraftOffer(4), DraftOffer(3, forced=True)]
+    assert admit(offers, 3, LINEAR, 2.0) == ([0, 0, 3], 3.0)
 
 
 def test_only_agreement_mode_looks_past_a_step_in_the_curve():
@@ -83,11 +104,7 @@ def test_drafts_shrink_as_the_batch_grows(batch_size, expected):
 @pytest.mark.parametrize("delegating", [False, True], ids=["native", "vllm"])
 @pytest.mark.parametrize(("trimmable", "expected"), [(True, 2), (False, 4)], ids=["auto", "fixed"])
 def test_a_verifier_trims_unlikely_tokens_of_auto_requests(delegating, trimmable, expected):
-    options = {"limits": VerifierLimits(), "incarnation": "inc-1", "detokenizer": Words, "cost_curve": ((1, 1), (9, 3))}
-    engine = ScriptedRoundEngine() if delegating else ScriptedEngine()
-    verifier = (
-        DelegatingVerifier(engine.info, **options) if delegating else NativeVerifier(engine, engine.info, **options)
-    )
+    verifier, engine = verifier_of(delegating)
     source = opening(max_tokens=20)
     text, _ = plain(source)
     verifier.open(source, 0.0)
@@ -97,6 +114,36 @@ def test_a_verifier_trims_unlikely_tokens_of_auto_requests(delegating, trimmable
         plan = verifier.plan(0.0)
         (output,) = verifier.complete(plan, engine.step(plan), 0.0)
     assert (output.result.outcome.verify_len, output.result.outcome.tokens) == (expected, text[1 : expected + 2])
+
+
+class ForcesThreeTokens(Anything):
+    def forced(self, following):
+        return (1, 2, 3)
+
+
+@pytest.mark.parametrize(
+    ("delegating", "step_tokens", "expected"),
+    [(False, 6, [0, 0, 3]), (False, 10, [0, 4, 3]), (False, 11, [1, 4, 3]), (True, 6, [2, 4, 3])],
+)
+def test_rows_go_to_forced_tokens_then_a_fixed_k_then_the_rest(delegating, step_tokens, expected):
+    """vLLM has a token budget of its own, so ``step_tokens`` cuts nothing there."""
+    verifier, engine = verifier_of(delegating, step_tokens=step_tokens)
+    sources = [opening(name, (1,), max_tokens=20) for name in ("auto", "fixed", "grammar")]
+    for source, grammar in zip(sources, (None, None, ForcesThreeTokens()), strict=True):
+        sampling = replace(source.sampling, grammar=grammar and REGEX, ignore_eos=not grammar)
+        verifier.open(replace(source, sampling=sampling), 0.0, grammar)
+        verifier.submit("r1", task(source), 0.0)
+
+    def step():
+        plan = verifier.plan(0.0)
+        results = [output.result for output in verifier.complete(plan, engine.step(plan), 0.0)]
+        return [result.outcome for result in sorted(results, key=lambda result: result.fence.session_id)]
+
+    drafts = Proposal((1, 2, 3, 4), confidence=(0.99, 0.99, 0.1, 0.9))
+    for source, first, proposal in zip(sources, step(), (drafts, drafts, Proposal(())), strict=True):
+        second = task(source, first.tokens, round_id=2)
+        verifier.submit("r1", replace(second, proposal=proposal, trimmable=source.session_id != "fixed"), 0.0)
+    assert [verdict.verify_len for verdict in step()] == expected
 
 
 @pytest.mark.parametrize("confidence", [[0.5], [0.5, 1.5], [0.5, float("nan")]])

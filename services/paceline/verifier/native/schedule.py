@@ -40,8 +40,9 @@ class TokenAllocation:
     admit: Callable[[TokenAllocation], bool] | None = None
     num_scheduled_tokens: int = 0  # excludes drafts; at most num_uncomputed_tokens
     num_scheduled_drafts: int = 0
-    confidence: Sequence[float] = ()  # this and the next: see DraftOffer
+    confidence: Sequence[float] = ()  # this and the next two: see DraftOffer
     no_look_ahead: bool = False
+    forced: bool = False
 
     @property
     def is_decode(self) -> bool:
@@ -83,7 +84,7 @@ def schedule_step(
 
 
 def _schedule_drafts(pending: Sequence[TokenAllocation], token_budget: int, select: SelectDrafts) -> None:
-    offers = [DraftOffer(item.num_draft_tokens, item.confidence, item.no_look_ahead) for item in pending]
+    offers = [DraftOffer(item.num_draft_tokens, item.confidence, item.no_look_ahead, item.forced) for item in pending]
     for item, count in zip(pending, select(offers, token_budget), strict=True):
         item.num_scheduled_drafts = count
 

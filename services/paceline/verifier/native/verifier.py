@@ -168,13 +168,14 @@ class NativeVerifier(Verifier[StepPlan, StepResult]):
 
     def _batch_entry(self, session: VerifierSession, now: float) -> _BatchEntry:
         assert session.round is not None, session.session_id
-        num_drafts, confidence, no_look_ahead = session.draft_offer(session.round)
+        num_drafts, confidence, no_look_ahead, forced = session.draft_offer(session.round)
         allocation = TokenAllocation(
             session.num_uncomputed_tokens,
             num_drafts,
             session.arrival_index,
             confidence=confidence,
             no_look_ahead=no_look_ahead,
+            forced=forced,
         )
         if session.running:
             allocation.num_draft_tokens = self._admission.reserve_drafts(session, allocation.num_draft_tokens)
