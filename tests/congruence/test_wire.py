@@ -37,6 +37,7 @@ from paceline.types.messages import (
     TokenSource,
     Trace,
     Verdict,
+    VerifierLoad,
     VerifyResult,
     VerifyTask,
 )
@@ -156,11 +157,26 @@ def verdicts(draw: st.DrawFn) -> Verdict:
 
 proposer_limits = st.lists(st.tuples(st.text(), u32)).map(tuple)
 rows = st.lists(u64).map(tuple)
+loads = st.none() | st.builds(VerifierLoad, u32, u64, st.booleans(), u64)
 draft_tasks = st.builds(
-    DraftTask, fences, tokens, u32, u32, u64, u64, u64, traces, rows, proposer_limits, u64, st.booleans(), u32
+    DraftTask,
+    fences,
+    tokens,
+    u32,
+    u32,
+    u64,
+    u64,
+    u64,
+    traces,
+    rows,
+    proposer_limits,
+    u64,
+    st.booleans(),
+    u32,
+    load=loads,
 )
 candidates = st.builds(Candidates, st.dictionaries(tokens, st.builds(Candidate, proposals(), u32), max_size=3))
-draft_results = st.builds(DraftResult, fences, proposals() | candidates | resyncs, timings)
+draft_results = st.builds(DraftResult, fences, proposals() | candidates | resyncs, timings, u64, st.booleans())
 # Confidences are sent to the verifier only if it may trim the proposal.
 sent_proposals = proposals().map(lambda proposal: replace(proposal, confidence=(), leaves=()))
 feeds = st.builds(Feed, st.text(min_size=1), names, u64, names)

@@ -152,6 +152,25 @@ class SessionOpen:
     continuations: bool = True  # see SpeculationParams
     tokenizer_fingerprint: str = ""  # identifies the target's tokenizer
     prediction: tuple[int, ...] = ()  # the output that the client expects; for draft workers only
+    defer_prefill: bool = False  # a draft model must not prefill before a task asks for drafts
+
+
+@static_frozen_dataclass(frozen=True, slots=True)
+class VerifierLoad:
+    """The load on a session's verifier, against which a draft model weighs its prefill."""
+
+    batch_size: int  # including requests that are still prefilling
+    plain_token_us: int  # time per committed token of that batch without drafts; 0 = unknown
+    shares_processor: bool = False  # the draft model may prefill only while a round waits
+    prefill_wait_us: int = 0  # how long this round may wait for that, in addition to its deadline
+
+    @property
+    def plain_token_s(self) -> float:
+        return self.plain_token_us / 1e6
+
+    @property
+    def prefill_wait_s(self) -> float:
+        return self.prefill_wait_us / 1e6
 
 
 @static_frozen_dataclass(frozen=True, slots=True)
@@ -172,6 +191,7 @@ class DraftTask:
     used_candidate: bool = False  # the sender already has the proposal, from the previous round's candidates
     max_leaves: int = 0
     max_lookup_tokens: int = 0  # if greater than max_draft_tokens, the limit for the confident lookups of `auto`
+    load: VerifierLoad | None = None  # None = prefill whatever it costs
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,6 +297,8 @@ class DraftResult:
     fence: Fence
     outcome: Proposal | Candidates | Resync
     timing: Timing = Timing()
+    prefill_us: int = 0  # time that the task's batch waited for prefills
+    prefill_deferred: bool = False  # the draft model took no part, because it has not prefilled the session
 
 
 @static_frozen_dataclass(frozen=True, slots=True)

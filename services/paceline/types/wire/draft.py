@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from paceline.types.messages import Candidate, Candidates, DraftResult, DraftTask, Proposal, Resync
+from paceline.types.messages import Candidate, Candidates, DraftResult, DraftTask, Proposal, Resync, VerifierLoad
 from paceline.types.wire.common import (
     check_protocol,
     from_confidence,
@@ -52,6 +52,8 @@ def to_draft_task(task: DraftTask, into: draft_pb2.DraftTask | None = None) -> d
     if task.ahead_us or task.used_candidate:
         message.ahead_us = task.ahead_us
         message.used_candidate = task.used_candidate
+    if (load := task.load) is not None:
+        _to_load(load, message.load)
     for model_id, max_draft_tokens in task.proposer_limits:
         message.proposer_limits.add(model_id=model_id, max_draft_tokens=max_draft_tokens)
     if trace := to_trace(task.trace):
@@ -75,12 +77,24 @@ def from_draft_task(message: draft_pb2.DraftTask) -> DraftTask:
         ahead_us=message.ahead_us,
         used_candidate=message.used_candidate,
         max_leaves=message.max_leaves,
+        load=_from_load(message.load) if message.HasField("load") else None,
         max_lookup_tokens=message.max_lookup_tokens,
     )
 
 
+def _to_load(load: VerifierLoad, into: draft_pb2.VerifierLoad) -> None:
+    into.batch_size = load.batch_size
+    into.plain_token_us = load.plain_token_us
+    into.shares_processor = load.shares_processor
+    into.prefill_wait_us = load.prefill_wait_us
+
+
+def _from_load(message: draft_pb2.VerifierLoad) -> VerifierLoad:
+    return VerifierLoad(message.batch_size, message.plain_token_us, message.shares_processor, message.prefill_wait_us)
+
+
 def to_draft_result(result: DraftResult) -> draft_pb2.DraftResult:
-    message = draft_pb2.DraftResult()
+    message = draft_pb2.DraftResult(prefill_us=result.prefill_us, prefill_deferred=result.prefill_deferred)
     outcome = result.outcome
     to_fence(result.fence, message.fence)
     to_timing(result.timing, message.timing)
@@ -119,7 +133,8 @@ def from_draft_result(message: draft_pb2.DraftResult) -> DraftResult:
         )
     else:
         outcome = from_resync(message.resync)
-    return DraftResult(from_fence(message.fence), outcome, from_timing(message.timing))
+    timing = from_timing(message.timing)
+    return DraftResult(from_fence(message.fence), outcome, timing, message.prefill_us, message.prefill_deferred)
 
 
 def _from_proposal(message: draft_pb2.DraftProposal) -> Proposal:
