@@ -71,7 +71,7 @@ class DraftConfig(WorkerConfig):
     keeps its model id, and the output does not change."""
     hidden: HiddenDrafterConfig = HiddenDrafterConfig()
     """Settings of the `dspark`, `dflash` and `eagle3` drafters."""
-    max_draft_tokens: int = Field(32, ge=1, le=64)
+    max_draft_tokens: int = Field(64, ge=1, le=64)
     """Maximum number of draft tokens per round (K)."""
     max_ahead_outcomes: int = Field(16, ge=0, le=64)
     """Maximum number of verdicts for which a draft model drafts the next round in advance. The actual number adapts to

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from paceline.config.base import StrictConfig
 from paceline.config.common import RedisRegistry, ServiceConfig, Tls
@@ -92,6 +92,9 @@ class RouterConfig(ServiceConfig):
     """Upper limit and default for a request's max_tokens. Null means the remaining context length."""
     default_draft_tokens: int = Field(11, ge=0, le=64)
     """Maximum draft tokens per round (K) if the request sets none. The actual number adapts to measured speed."""
+    max_lookup_tokens: int = Field(63, ge=0, le=64)
+    """A higher maximum for confident lookups and predicted outputs, if the request sets no K. If only
+    `default_draft_tokens` is set, that limits them too."""
     default_drafter: str = ""
     """The drafter for requests that name none. Empty uses the draft worker's default."""
     tool_format: Literal["", "deepseek", "hermes", "json", "llama", "mistral"] = ""
@@ -152,3 +155,10 @@ class RouterConfig(ServiceConfig):
     `registry.redis`, or else `affinity_redis`. Defaults to one for each keys file under `$PACELINE_HOME/budgets`."""
     budget_timeout_s: float = Field(1.0, gt=0)
     """Maximum wait for the state folder or Redis. After it, a request proceeds on the usage that this router knows."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _limit_lookups_by_explicit_k(cls, values: object) -> object:
+        if isinstance(values, dict) and "default_draft_tokens" in values:
+            return {"max_lookup_tokens": 0} | values
+        return values

@@ -109,7 +109,7 @@ class VerifierConfig(WorkerConfig):
     """Checkpoint folders of the hidden-state drafters for which context features are kept for draft workers."""
     share_prefixes: bool = True
     """Enable prefix caching between the sessions of a tenant. Disable it to benchmark prefill."""
-    max_draft_tokens: int = Field(32, ge=0, le=64)
+    max_draft_tokens: int = Field(64, ge=0, le=64)
     """Maximum number of draft tokens verified per round."""
     capture: CaptureConfig = CaptureConfig()
     cache: CacheConfig = CacheConfig()

@@ -15,6 +15,7 @@ from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.continuation import CompletionHistory, ContinuationDrafter
 from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, LookupDrafter, SharedDrafter
 from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.prediction import PredictionDrafter
 from paceline.drafters.selection import auto_model, default_drafter, draft_weights, drafter_names
 from paceline.runtime.command import Progress
 from paceline.runtime.process import WARNING
@@ -122,7 +123,11 @@ def _with_auto(config: DraftConfig, offered: list[OfferedDrafter]) -> list[Offer
 
     def lookups() -> list[LookupDrafter]:
         # Each drafter runs in its own thread, so only the completion history is shared.
-        return [NgramDrafter(config.ngram_min, config.ngram_max), *map(ContinuationDrafter, histories)]
+        return [
+            NgramDrafter(config.ngram_min, config.ngram_max),
+            *map(ContinuationDrafter, histories),
+            PredictionDrafter(),
+        ]
 
     lookups_only = create_auto_drafter(None, *lookups())
     models = [entry for entry in offered if not isinstance(entry.drafter, NgramDrafter | ContinuationDrafter)]

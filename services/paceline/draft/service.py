@@ -274,7 +274,8 @@ def _run_record(batch: DrafterBatch, outcome: BatchOutcome | None, start_ns: int
 
 def _part(pending: PendingTask, drafted: int) -> DraftPart:
     fence = pending.task.fence
-    return DraftPart(pending.task.trace, fence.session_id, fence.round_id, pending.max_tokens, drafted)
+    asked = pending.max_lookup_tokens if drafted > pending.max_tokens else pending.max_tokens
+    return DraftPart(pending.task.trace, fence.session_id, fence.round_id, asked, drafted)
 
 
 def _observe_used_candidate(

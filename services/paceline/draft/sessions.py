@@ -31,6 +31,11 @@ class PendingTask:
     router_id: str  # the router that sent the task most recently
     arrived_s: float
     max_tokens: int  # K, capped by the worker's and the session's limits
+    max_lookup_tokens: int = 0  # capped likewise
+
+    @property
+    def max_proposal_tokens(self) -> int:
+        return max(self.max_tokens, self.max_lookup_tokens)
 
     @property
     def deadline_s(self) -> float:
@@ -50,6 +55,7 @@ class PendingTask:
             prices,
             proposer_limits=limits,
             max_leaves=task.max_leaves,
+            max_lookup_tokens=self.max_lookup_tokens,
         )
 
     def timing(self, started_s: float, ended_s: float, now: float) -> Timing:

@@ -20,6 +20,7 @@ from paceline.drafters.interface import AheadRequest, Drafter, SharedDrafter
 from paceline.types.errors import InvalidRequest, Overloaded, StaleLease
 from paceline.types.features import FeatureChunk
 from paceline.types.messages import DraftResult, DraftTask, Fence, Proposal, Resync, ResyncReason, SessionOpen
+from paceline.types.params import MAX_DRAFT_TOKENS
 
 RETRY_AFTER_S = 1.0
 
@@ -50,7 +51,7 @@ class DraftWorker:
         incarnation: str,
         max_sessions: int = 256,
         max_queue: int = 1024,
-        max_draft_tokens: int = 32,
+        max_draft_tokens: int = MAX_DRAFT_TOKENS,
         session_ttl_s: float = 300.0,
         max_ahead_outcomes: int = 16,
         feature_wait_s: float = WAIT_S,
@@ -165,10 +166,11 @@ class DraftWorker:
         lane.queue.pop(fence.session_id, None)
         lane.ahead_queue.pop(fence.session_id, None)
         # A round commits one token after the accepted drafts, so the final token needs no draft.
-        max_tokens = min(task.max_draft_tokens, self.max_draft_tokens, leased.num_remaining_tokens - 1)
-        pending = PendingTask(leased, task, router_id, now, max_tokens)
+        limit = min(self.max_draft_tokens, leased.num_remaining_tokens - 1)
+        max_tokens = min(task.max_draft_tokens, limit)
+        pending = PendingTask(leased, task, router_id, now, max_tokens, min(task.max_lookup_tokens, limit))
         if candidate is not None and max_tokens > 0:
-            proposal = candidate.proposal.prefix(max_tokens)
+            proposal = candidate.proposal.prefix(pending.max_proposal_tokens)
             self._queue_ahead(pending, proposal, now, was_candidate=True)
             if self.on_candidate_used is not None:
                 self.on_candidate_used(lane.drafter, pending, proposal)
@@ -256,7 +258,7 @@ class DraftWorker:
                 finished.append((lane.queue.pop(session_id), empty_proposal(lane.drafter)))
         results = []
         for pending, proposal in finished:
-            assert len(proposal.tokens) <= pending.max_tokens, (proposal, pending)
+            assert len(proposal.tokens) <= pending.max_proposal_tokens, (proposal, pending)
             routed = self._finish(pending, proposal, outcome.started_s, outcome.ended_s, now)
             if routed is not None:
                 results.append(routed)
@@ -311,6 +313,8 @@ class DraftWorker:
         lane = self._lane(leased.session.drafter)
         if not (ahead_us and self._max_ahead_outcomes) or lane.ahead_drafter is None:
             return
+        if len(proposal.tokens) > pending.max_tokens:
+            return  # a long lookup is costly for the model to read, and the next one takes no time to draft
         if not (leased.failed or leased.session.sampling.rejects):
             lane.ahead_queue[leased.session.session_id] = AheadRequest(
                 pending.to_request(now), proposal, now + ahead_us / US_PER_S, self._max_ahead_outcomes, was_candidate

@@ -230,8 +230,15 @@ class AheadDrafting:
     def _add_branch(self, job: _Job, parent: ModelDraft, outcome: tuple[int, ...], probability: float) -> None:
         current = job.request.round
         base_len = current.base_len + len(outcome)
-        max_tokens = min(current.max_tokens, _room(parent, base_len, self._engine.info.context_length))
-        request = replace(current, base_len=base_len, max_tokens=max_tokens, hint=(), alternative_gain=0.0)
+        room = _room(parent, base_len, self._engine.info.context_length)
+        request = replace(
+            current,
+            base_len=base_len,
+            max_tokens=min(current.max_tokens, room),
+            max_lookup_tokens=min(current.max_lookup_tokens, room),
+            hint=(),
+            alternative_gain=0.0,
+        )
         guess = None if job.request.guess is None else job.request.guess(outcome, request)
         max_tokens = max_tokens_of(request, self._engine.info.model_id)
         length = parent.state.length.branch(model_request(request, max_tokens or request.max_tokens, guess))
@@ -297,7 +304,7 @@ def _bonus_guess(request: AheadRequest) -> Proposal:
     drafts = request.proposal.tokens
     if request.guess is None:
         return EMPTY_PROPOSAL
-    after = replace(request.round, base_len=request.round.base_len + len(drafts), max_tokens=1)
+    after = replace(request.round, base_len=request.round.base_len + len(drafts), max_tokens=1, max_lookup_tokens=0)
     return request.guess(drafts, after).proposal
 
 

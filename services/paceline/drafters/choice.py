@@ -1,4 +1,4 @@
-"""The drafter ``auto``: combines lookups (``ngram``, ``continuation``) with a model in every round.
+"""The drafter ``auto``: combines lookups (``ngram``, ``continuation``, ``prediction``) with a model in every round.
 
 Lookups cost almost nothing, so they run first. The model runs only if it is expected to beat the best of them, and gets
 that guess as a hint: tokens on which both agree are more likely to be accepted, so it drafts further. The proposal with
@@ -30,11 +30,11 @@ from paceline.drafters.interface import (
     PrefillingDrafter,
 )
 from paceline.rounds.acceptance import AcceptanceTable, SessionAcceptance
-from paceline.types.messages import EMPTY_PROPOSAL, Proposal
+from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
 
 NAME = "auto"
-_MATCH_EDGES = (3, 4, 6, 9, 17)  # between buckets of a lookup's match length
-_MATCH_PRIORS = (0.3, 0.45, 0.55, 0.7, 0.8, 0.92)
+_MATCH_EDGES = (3, 4, 6, 9, 17, 32, 64, 128)  # between buckets of a lookup's match length
+_MATCH_PRIORS = (0.3, 0.45, 0.55, 0.7, 0.8, 0.92, 0.975, 0.99, 0.997)
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class ChoiceDrafter:
 
     Args:
         model: must report confidences, and is used by this drafter only. With None, only the lookups compete.
-        lookups: at least one.
+        lookups: at least one. That of predictions comes last.
     """
 
     name = NAME
@@ -145,21 +145,38 @@ class ChoiceDrafter:
     def _peek(self, outcome: tuple[int, ...], request: DraftRequest) -> Guess:
         """Return the best guess for ``request``, whose last tokens are the uncommitted ``outcome``."""
         session_id, base_len = request.session_id, request.base_len - len(outcome)
-        found = [lookup.peek(session_id, base_len, outcome, request.max_tokens) for lookup in self._lookups]
+        found = [lookup.peek(session_id, base_len, outcome, request.lookup_limit) for lookup in self._lookups]
         return _best_guess(request, found, [view.branch() for view in self._sessions[session_id].acceptance])
 
 
 def _best_guess(request: DraftRequest, found: Sequence[Lookup], views: Sequence[SessionAcceptance]) -> Guess:
-    guesses = []
+    best = None
     for lookup, acceptance in zip(found, views, strict=True):
-        proposal = lookup.proposal
-        if request.proposer_limits:
-            proposal = proposal.prefix(max_tokens_of(request, proposal.proposer_model_id))
-        # Every accepted token makes the match one longer.
-        matches = enumerate(proposal.tokens, lookup.match_len)
-        confidence = tuple(acceptance.add(token, bisect_right(_MATCH_EDGES, length)) for length, token in matches)
-        guesses.append(Guess(replace(proposal, confidence=confidence), *request.prices.best_prefix(confidence)))
-    return max(guesses, key=lambda guess: guess.gain)
+        if not lookup.proposal.tokens:
+            continue
+        guess = _score(request, lookup, acceptance)
+        if best is None or guess.gain > best.gain or _is_preferred(guess, lookup, found):
+            best = guess
+    return best or Guess(found[0].proposal, 0, 0.0)
+
+
+def _is_preferred(guess: Guess, lookup: Lookup, found: Sequence[Lookup]) -> bool:
+    """A prediction wins unless another lookup matches better: where it differs from the prompt, that is the edit."""
+    if guess.proposal.drafter != PREDICTION or not guess.length:
+        return False
+    return all(lookup.match_len >= other.match_len for other in found)
+
+
+def _score(request: DraftRequest, lookup: Lookup, acceptance: SessionAcceptance) -> Guess:
+    proposal, max_tokens = lookup.proposal, request.lookup_length(lookup.match_len)
+    if request.proposer_limits:
+        max_tokens = min(max_tokens, dict(request.proposer_limits).get(proposal.proposer_model_id, max_tokens))
+    if len(proposal.tokens) > max_tokens:
+        proposal = proposal.prefix(max_tokens)
+    # Every accepted token makes the match one longer.
+    matches = enumerate(proposal.tokens, lookup.match_len)
+    confidence = tuple(acceptance.add(token, bisect_right(_MATCH_EDGES, length)) for length, token in matches)
+    return Guess(replace(proposal, confidence=confidence), *request.prices.best_prefix(confidence))
 
 
 class FeatureChoiceDrafter(ChoiceDrafter):

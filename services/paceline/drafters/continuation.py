@@ -222,7 +222,7 @@ class ContinuationDrafter:
         match_len = 0
         rejects = cursor is not None and cursor.session.sampling.rejects
         if cursor is not None and not cursor.has_same_noise():
-            draft, match_len = cursor.look_up(cursor.session.tokens, request.base_len, request.max_tokens)
+            draft, match_len = cursor.look_up(cursor.session.tokens, request.base_len, request.lookup_limit)
             if cursor.has_same_noise():  # another thread stored it during the lookup
                 draft = ()
                 match_len = 0

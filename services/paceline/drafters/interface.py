@@ -35,6 +35,7 @@ class DraftSession:
     tenant: str = ""
     continuations: bool = True  # see SpeculationParams
     tokenizer: str = ""  # fingerprint of the target's tokenizer
+    prediction: tuple[int, ...] = ()  # the output that the client expects
 
     @classmethod
     def opened(cls, opening: SessionOpen, drafter: str) -> DraftSession:
@@ -50,6 +51,7 @@ class DraftSession:
             tenant=opening.tenant,
             continuations=opening.continuations,
             tokenizer=opening.tokenizer_fingerprint,
+            prediction=opening.prediction,
         )
 
 
@@ -66,10 +68,19 @@ class DraftRequest:
     alternative_gain: float = 0.0  # expected net gain of that guess, in tokens; a model that cannot beat it is not run
     proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
     max_leaves: int = 0
+    max_lookup_tokens: int = 0  # if greater than ``max_tokens``, the limit for confident lookups
 
     def __post_init__(self) -> None:
         assert self.base_len > 0, self
         assert self.max_tokens > 0, self
+
+    @property
+    def lookup_limit(self) -> int:
+        return max(self.max_tokens, self.max_lookup_tokens)
+
+    def lookup_length(self, match_len: int) -> int:
+        """Return the limit after a match of this length. Scoring a long draft after a short match would waste time."""
+        return max(self.max_tokens, min(self.max_lookup_tokens, 2 * match_len))
 
 
 class Guess(NamedTuple):

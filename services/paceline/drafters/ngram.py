@@ -4,6 +4,9 @@ It needs no model, so a draft costs microseconds and any acceptance is a gain. T
 strongest evidence of repetition. Its most recent occurrence is used, because evolving text (an edited list, a renamed
 variable) resembles its latest version, and a repeating pattern continues from its last period.
 
+In a file with similar lines, the latest occurrence is often the wrong one. Where long drafts are allowed, a session
+therefore stays with a passage that it is copying, and returns to it after an edit, unless another match is longer.
+
 A match may run past the end of the text into the draft itself, so "abab" continues as "abab…".
 """
 
@@ -11,6 +14,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Sequence
+from itertools import cycle, islice
+from operator import itemgetter
+from typing import NamedTuple
 
 from paceline.drafters.extended_text import ExtendedText
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
@@ -20,8 +26,18 @@ from paceline.types.messages import Proposal, SparseDistribution
 MODEL_ID = "ngram"
 WINDOW_TOKENS = 65_536  # per session; older occurrences are dropped
 MAX_INDEXED_TOKENS = 524_288  # across all sessions; about 150 bytes per token and n-gram size
-MAX_MATCH_TOKENS = 32  # longer matches are no stronger evidence
+MAX_MATCH_TOKENS = 128  # longer matches are no stronger evidence
+MIN_COPY_TOKENS = 24  # a match this long means that the output is copying a passage
+MAX_EDIT_TOKENS = 160  # how far a copy's continuation is looked for, in both its source and the output
+MAX_NEARBY_MATCHES = 16  # compared per round
 CATCH_UP_TOKENS = 16_384  # indexed per call (about 20 ms), so that a long prompt does not stall the batch
+
+
+class _Copy(NamedTuple):
+    """When the text had ``length`` tokens, it was repeating the passage before ``end``."""
+
+    end: int
+    length: int
 
 
 class NgramIndex:
@@ -103,6 +119,7 @@ class NgramDrafter:
         self._max_indexed_tokens = max_indexed_tokens
         self._catch_up_tokens = catch_up_tokens
         self._sessions: dict[str, DraftSession] = {}
+        self._copies: dict[str, _Copy] = {}
         self._indexes: OrderedDict[str, NgramIndex] = OrderedDict()  # least recently used first
         self._num_indexed = 0  # over all indexes, each capped at the window
 
@@ -112,6 +129,7 @@ class NgramDrafter:
 
     def close(self, session_id: str) -> None:
         self._sessions.pop(session_id, None)
+        self._copies.pop(session_id, None)
         self._drop_index(session_id)
 
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
@@ -132,7 +150,10 @@ class NgramDrafter:
             draft: tuple[int, ...] = ()
             match_len = 0
             if index.length == request.base_len:
-                draft, match_len = _draft_from_match(tokens, index.length, index, request.max_tokens)
+                end, match_len = _find_match(tokens, index.length, index, self._copies.get(request.session_id))
+                draft = _draft_after(tokens, end, index.length, request.lookup_length(match_len))
+                if match_len >= MIN_COPY_TOKENS and request.max_lookup_tokens:
+                    self._copies[request.session_id] = _Copy(end, index.length)
             # A lookup is deterministic, so its draft distribution is one-hot.
             one_hot = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if session.sampling.rejects else ()
             found.append(Lookup(Proposal(draft, self.name, self.model_id, distributions=one_hot), match_len))
@@ -144,7 +165,8 @@ class NgramDrafter:
         if index is None or index.length != base_len:
             return Lookup(Proposal((), self.name, self.model_id), 0)
         text = ExtendedText(self._sessions[session_id].tokens, base_len, outcome)
-        draft, match_len = _draft_from_match(text, len(text), index, max_tokens)
+        end, match_len = _find_match(text, len(text), index, self._copies.get(session_id))
+        draft = _draft_after(text, end, len(text), max_tokens)
         return Lookup(Proposal(draft, self.name, self.model_id), match_len)
 
     def _index(self, session_id: str) -> NgramIndex:
@@ -167,17 +189,25 @@ class NgramDrafter:
             self._drop_index(next(iter(self._indexes)))
 
 
-def _draft_from_match(
-    tokens: Sequence[int], length: int, index: NgramIndex, max_tokens: int
-) -> tuple[tuple[int, ...], int]:
-    end = index.find(tokens, length)
-    if end is None:
-        return (), 0
-    draft: list[int] = []
-    for source in range(end, end + max_tokens):
-        # Past the end of the text, copy from the draft; end < length, so that token already exists.
-        draft.append(tokens[source] if source < length else draft[source - length])
-    return tuple(draft), _match_length(tokens, end, length)
+def _find_match(tokens: Sequence[int], length: int, index: NgramIndex, copy: _Copy | None) -> tuple[int, int]:
+    """Return the end and length of the best earlier occurrence of the end of ``tokens[:length]``, or zeros."""
+    end = index.find(tokens, length) or 0
+    match_len = _match_length(tokens, end, length) if end else 0
+    if copy is None or length - copy.length > MAX_EDIT_TOKENS:
+        return end, match_len
+    num_new, last = length - copy.length, tokens[length - 1]
+    if tokens[copy.end : copy.end + num_new] == tokens[copy.length : length]:
+        nearby = [copy.end + num_new]
+    else:
+        source = tokens[copy.end : min(copy.end + MAX_EDIT_TOKENS, length - 1)]
+        nearby = [at for at, token in enumerate(source, copy.end + 1) if token == last][:MAX_NEARBY_MATCHES]
+    matches = [*((at, _match_length(tokens, at, length)) for at in nearby), (end, match_len)]
+    return max(matches, key=itemgetter(1))
+
+
+def _draft_after(tokens: Sequence[int], end: int, length: int, max_tokens: int) -> tuple[int, ...]:
+    """Copy from ``end``, where 0 means no match. Past ``length``, the draft repeats itself."""
+    return tuple(islice(cycle(tokens[end : min(end + max_tokens, length)]), max_tokens)) if end else ()
 
 
 def _match_length(tokens: Sequence[int], end: int, length: int) -> int:

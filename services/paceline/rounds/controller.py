@@ -21,6 +21,7 @@ from paceline.rounds.acceptance import AcceptanceTable
 from paceline.rounds.cost import Ema
 from paceline.rounds.pricing import FREE, Prices
 from paceline.types.messages import Proposal
+from paceline.types.params import MAX_DRAFT_TOKENS
 
 DECAY = 1 / 256  # of a request's measured gain, per round
 PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
@@ -28,7 +29,7 @@ MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
 STALL_LOSS = 1.0  # tokens charged for an isolated stall; below MIN_PRIOR, so that it cannot stop a request
 STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
 MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
-PRICED_POSITIONS = 8
+PRICED_POSITIONS = 8  # priced one by one; later positions share their mean price
 INITIAL_ACCEPTANCE = 0.6
 BEST_ACCEPTANCE = 0.9  # drafts that break even only above this rate gain less than requesting them costs
 INITIAL_GAIN = 0.7  # tokens per round
@@ -54,7 +55,9 @@ class StepCosts:
     def plain(self) -> Prices:
         """The time per token without speculation, and the time that each draft token adds."""
         shares = [self.per_request_s(count) for count in range(PRICED_POSITIONS + 1)]
-        return Prices(shares[0], tuple(max(0.0, after - before) for before, after in pairwise(shares)))
+        rows_s = [max(0.0, after - before) for before, after in pairwise(shares)]
+        later_s = (self.per_request_s(MAX_DRAFT_TOKENS) - shares[-1]) / (MAX_DRAFT_TOKENS - PRICED_POSITIONS)
+        return Prices(shares[0], (*rows_s, max(0.0, later_s)))
 
     @cached_property
     def compute_bound(self) -> bool:
@@ -131,6 +134,10 @@ class SpeculationController:
         if batch_size <= self._batch_size / 2:
             self._gain, self._batch_size = max(self._gain, 0.0), batch_size
 
+    def retry(self) -> None:
+        """Forget past losses, because the text has become predictable."""
+        self._gain = max(self._gain, 0.0)
+
     def next_round(self, max_tokens: int, prices: Prices) -> int:
         """Return how many draft tokens to request, from 0 to ``max_tokens``. Call it once per round."""
         speculates = self.speculates
@@ -168,7 +175,9 @@ class SpeculationController:
         self._verified.add(drafted.verified)
         # A batch waits for drafts whether or not one request stops, and the verifier trims that request's poor tokens.
         own_share = 1 / costs.batch_size
-        self._gain = min(MAX_GAIN, self._gain + own_share * gain + (1 - own_share) * self.stats.gain.get(0.0))
+        # One rejected long lookup can lose more than MAX_GAIN, so the gain of an accepted one is kept in full.
+        max_gain = max(MAX_GAIN, own_share * gain, self._gain)
+        self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * self.stats.gain.get(0.0))
 
 
 def _buckets(num_tokens: int) -> list[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from paceline.rounds.ahead import MAX_AHEAD_BATCH
 from paceline.rounds.cohorts import Cohorts
+from paceline.rounds.controller import SpeculationController
 from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.pricing import FREE
 from paceline.rounds.session import Lease, Session
@@ -31,7 +32,7 @@ def request_drafts(
         return None
     controller = session.controller
     assert controller is not None, "a draft lease always has a controller"
-    max_tokens = min(lease.limits.max_k, _max_draft_tokens(session, worker, policy))
+    max_tokens, max_lookup_tokens = _max_draft_tokens(session, lease, worker, policy)
     prices = FREE
     is_auto = session.spec.speculation.mode is SpeculationMode.AUTO
     if session.rounds_on_verifier == 0 and (is_auto or not session.model.capabilities.drafts_in_prefill):
@@ -40,6 +41,7 @@ def request_drafts(
         if cohorts.costs.compute_bound:
             return None
         controller.update_load(cohorts.costs.batch_size)
+        _retry_at_prediction(session, controller)
         prices = controller.prices(cohorts.costs)
         max_tokens = controller.next_round(max_tokens, prices)
     timeout_s = cohorts.draft_deadline_s
@@ -48,7 +50,7 @@ def request_drafts(
     fence = session.fence(lease)
     ahead_us = 0
     if pending.on_time and worker.breaker.closed:
-        session.num_requested_tokens = max_tokens
+        session.num_requested_tokens = max(max_tokens, max_lookup_tokens)
         session.ahead = ahead
         if ahead_us := _ahead_us(session, lease, cohorts, workers, policy):
             lease.candidates.expect(fence)
@@ -57,7 +59,7 @@ def request_drafts(
     if candidate is None:
         pending.start(fence, now, timeout_s)
     else:
-        session.proposal = usable_proposal(session, lease, candidate.proposal.prefix(max_tokens))
+        session.proposal = usable_proposal(session, lease, candidate.proposal.prefix(session.num_requested_tokens))
         session.hidden_draft_us = candidate.draft_us
     rows_us = tuple(int(row_s * 1e6) for row_s in prices.rows_s)
     return DraftTask(
@@ -65,6 +67,7 @@ def request_drafts(
         appended=tuple(session.tokens[lease.num_synced_tokens :]),
         append_from=lease.num_synced_tokens,
         max_draft_tokens=max_tokens,
+        max_lookup_tokens=max_lookup_tokens,
         deadline_us=int(timeout_s * DRAFT_BUDGET_FRACTION * 1e6),
         token_us=int(prices.token_s * 1e6),
         row_us=sum(rows_us) // len(rows_us),
@@ -102,13 +105,25 @@ def truncate_to_vocab(proposal: Proposal, vocab_size: int) -> Proposal:
     return proposal.prefix(keep)
 
 
-def _max_draft_tokens(session: Session, worker: KnownDraftWorker, policy: RoundPolicy) -> int:
-    """Return the requested draft length, capped by ``max_tokens``, the context length and both workers' limits."""
+def _max_draft_tokens(session: Session, lease: Lease, worker: KnownDraftWorker, policy: RoundPolicy) -> tuple[int, int]:
+    """Return the requested draft length, and that of confident lookups or 0.
+
+    Both are capped by ``max_tokens``, the context length, the guardrails and both workers' limits.
+    """
     model = session.model
-    limit = session.spec.speculation.max_draft_tokens
-    limit = policy.default_draft_tokens if limit is None else limit
     remaining = min(session.max_seq_len, model.context_length) - len(session.tokens) - 1  # for the bonus token
-    return max(0, min(limit, remaining, worker.info.max_draft_tokens or limit, model.max_draft_tokens or limit))
+    max_k = lease.limits.max_k
+    limit = max(0, min(max_k, remaining, worker.info.max_draft_tokens or max_k, model.max_draft_tokens or max_k))
+    if (requested := session.spec.speculation.max_draft_tokens) is not None:
+        return min(requested, limit), 0
+    has_lookups = lease.drafter is not None and worker.info.has_lookups(lease.drafter)
+    return min(policy.default_draft_tokens, limit), min(policy.max_lookup_tokens, limit) if has_lookups else 0
+
+
+def _retry_at_prediction(session: Session, controller: SpeculationController) -> None:
+    watch = session.prediction_watch
+    if watch is not None and not controller.speculates and watch.reached(session.tokens):
+        controller.retry()
 
 
 def _verifies_trees(session: Session) -> bool:

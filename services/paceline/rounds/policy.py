@@ -19,3 +19,4 @@ class RoundPolicy:
     affinity: bool = True  # prefer verifiers that probably have the prompt's prefix cached
     max_draft_leaves: int = 8
     draft_ahead: AheadMode = "auto"
+    max_lookup_tokens: int = 0  # if greater than ``default_draft_tokens``, the limit for confident lookups

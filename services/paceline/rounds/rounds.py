@@ -85,7 +85,7 @@ from paceline.types.messages import (
 )
 from paceline.types.params import SpeculationMode
 from paceline.types.requests import Committed, Completed, Started, Waits
-from paceline.types.workers import AUTO, DrafterInfo, DraftInfo, Side, VerifierInfo
+from paceline.types.workers import DrafterInfo, DraftInfo, Side, VerifierInfo
 
 log = logging.getLogger(__name__)
 
@@ -444,8 +444,8 @@ class Rounds:
 
     def _limits(self, session: Session, address: str, drafter: DrafterInfo) -> DraftLimits:
         scope = Scope(drafter.model_id, session.model.model_id, session.spec.tenant, session.spec.domain)
-        lookups_only = self.workers.draft_workers[address].info.fallback_drafter
-        return self._steering.limits(scope, with_lookups=drafter.name in (AUTO, lookups_only))
+        with_lookups = self.workers.draft_workers[address].info.has_lookups(drafter)
+        return self._steering.limits(scope, with_lookups=with_lookups, with_prediction=bool(session.spec.prediction))
 
     def steer(self, steering: Steering, now: float) -> None:
         """Apply new guardrail decisions from each session's next round on, switching drafters where necessary."""
@@ -494,6 +494,7 @@ class Rounds:
             trace=spec.trace,
             continuations=spec.speculation.continuations,
             tokenizer_fingerprint=self._model_of(session).tokenizer_fingerprint if side is Side.DRAFT else "",
+            prediction=spec.prediction if side is Side.DRAFT else (),
         )
         worker.sessions.add(spec.session_id)
         self.counters.opened(side)

@@ -10,6 +10,7 @@ from paceline.rounds.affinity import prefix_hashes
 from paceline.rounds.ahead import ExpectedCandidates
 from paceline.rounds.controller import SpeculationController
 from paceline.rounds.pending_draft import PendingDraft
+from paceline.rounds.prediction import PredictionWatch
 from paceline.rounds.steering import UNLIMITED, DraftLimits
 from paceline.types.capabilities import required_options
 from paceline.types.errors import PacelineError
@@ -61,6 +62,7 @@ class SessionSpec:
     arrived_at: float | None = None  # None means the time of submission
     cached_tokens: Mapping[str, int] = field(default_factory=dict)  # by verifier, as reported by other routers
     domain: str = ""
+    prediction: tuple[int, ...] = ()  # the output that the client expects
 
 
 @dataclass(slots=True)
@@ -129,6 +131,7 @@ class Session:
         self.pairing_epochs = (0, 0)  # of the verifier and draft leases that ``pairing`` describes
         self.pending_draft = PendingDraft()
         self.controller: SpeculationController | None = None  # set once it has a drafter
+        self.prediction_watch = PredictionWatch(spec.prediction) if spec.prediction else None
         # Totals over all rounds, reported as ``waits``.
         self.total_draft_us = self.total_verify_us = self.total_network_us = 0
         self.total_router_us = 0.0

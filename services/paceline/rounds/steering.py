@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass, replace
 
+from paceline.types.messages import PREDICTION
 from paceline.types.params import MAX_DRAFT_TOKENS
 
 ANY = "*"
@@ -80,11 +81,12 @@ class Steering:
         covering = (limit for limit in self.restrictions if limit.scope.covers(session))
         return min(covering, key=lambda limit: (limit.max_k, not limit.fallback), default=None)
 
-    def limits(self, session: Scope, *, with_lookups: bool) -> DraftLimits:
+    def limits(self, session: Scope, *, with_lookups: bool, with_prediction: bool = False) -> DraftLimits:
         """Return the limits on the session's draft model and, for ``auto``, on its lookups."""
         if not self.restrictions:
             return UNLIMITED
-        proposers = dict.fromkeys((session.drafter, *(LOOKUP_MODELS if with_lookups else ())))
+        lookups = (*LOOKUP_MODELS, PREDICTION) if with_prediction else LOOKUP_MODELS
+        proposers = dict.fromkeys((session.drafter, *(lookups if with_lookups else ())))
         found = {model: limit for model in proposers if (limit := self.strictest(replace(session, drafter=model)))}
         max_k = max(found[model].max_k if model in found else MAX_DRAFT_TOKENS for model in proposers)
         return DraftLimits(

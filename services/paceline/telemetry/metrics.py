@@ -43,7 +43,7 @@ _histogram = partial(Metric, Kind.HISTOGRAM)
 
 SHORT_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 LONG_BUCKETS_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
-LENGTH_BUCKETS = (0, 1, 2, 3, 4, 6, 8, 12, 16, 32)
+LENGTH_BUCKETS = (0, 1, 2, 3, 4, 6, 8, 12, 16, 32, 64)
 
 BUILD_INFO = _gauge(
     "paceline_build_info",

@@ -113,6 +113,10 @@ class DraftInfo:
     fallback_drafter: str = ""  # `auto` without its model; older workers have none
     resources: ComputeResources | None = None  # None if not reported
 
+    def has_lookups(self, drafter: DrafterInfo) -> bool:
+        """Whether a drafter is `auto`, with or without its model."""
+        return drafter.name in (AUTO, self.fallback_drafter)
+
     def drafter_for(self, wanted: str, verifier: VerifierInfo) -> DrafterInfo | None:
         """A drafter for sessions of that target: the one wanted, else the default; None if unfit.
 
@@ -150,7 +154,7 @@ class DraftInfo:
         chosen = self.drafter_for(default, verifier)
         if chosen is None:
             return f"the default drafter is {default or self.default_drafter}, which is not available"
-        if chosen.name in {AUTO, self.fallback_drafter}:
+        if self.has_lookups(chosen):
             included = drafter.fingerprint in {"", chosen.fingerprint}
             return "" if included else f"auto uses {chosen.model_id}; name it in a request or in `auto_model`"
         return "" if chosen is drafter else f"the default drafter is {chosen.name}; name it in a request"

@@ -65,6 +65,7 @@ class VirtualCluster:
         policy = RoundPolicy(
             heartbeat_timeout_s=_NEVER_S,
             default_draft_tokens=RouterConfig.model_fields["default_draft_tokens"].default,
+            max_lookup_tokens=RouterConfig.model_fields["max_lookup_tokens"].default,
             cohorts=1 if shares_device else 0,
             draft_ahead=draft_ahead,
         )
