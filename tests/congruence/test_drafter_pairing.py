@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from click.testing import CliRunner
-from paceline.cli.main import paceline
 from paceline.cli.status import STATUS_PATH, unused_drafter_lines
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
@@ -79,12 +77,11 @@ async def test_lookup_drafters_take_over_when_the_draft_model_is_incompatible(
     assert caplog.text.count(reason) == 1
 
 
-def test_up_refuses_a_draft_model_with_other_ids(tmp_path: Path) -> None:
-    result = CliRunner().invoke(
-        paceline, ["up", "--model", TARGET, "--draft-model", draft_model(tmp_path, swapped=True)]
-    )
-    assert result.exit_code == 2
-    assert "id 97 is 'b' in the draft model and 'a' in the target" in result.stderr
+@pytest.mark.parametrize("swapped", [False, True])
+def test_up_says_whether_it_translates_a_draft_model(tmp_path: Path, swapped: bool) -> None:
+    lines: list[str] = []
+    LocalWorkers(ClusterSpec(model=TARGET, draft_model=draft_model(tmp_path, swapped=swapped))).prepare(lines.append)
+    assert any("its drafts are translated" in line for line in lines) == swapped
 
 
 def digest(size: int) -> VocabularyDigest:

@@ -87,5 +87,7 @@ def test_a_local_cluster_divides_memory(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match=r"3\.00 GiB for models.*7\.00 GiB available"):
         plan(7, verifiers=3, drafts=0)
     assert plan(1, "verifier.engine.kv_tokens=4096") == {}
-    assert plan(6.8125, "verifier.engine.kv_tokens=8192", draft_model="m") == {"draft": {"engine.kv_max_bytes": GIB}}
+    fixed = "verifier.engine.kv_tokens=8192"
+    assert plan(6.8125, fixed, "draft.auto_weights=false", draft_model="m") == {"draft": {"engine.kv_max_bytes": GIB}}
+    assert plan(6.8125, fixed, draft_model="m") == plan(6.8125, fixed, draft_model="m", draft_weights="int8")
     assert plan(1, "verifier.engine.device=cuda", verifiers=2) == {"verifier": {"engine.kv_memory_fraction": 0.4}}

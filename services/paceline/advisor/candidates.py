@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import cast
 
 from paceline.advisor.advice import CHECKPOINT_METHODS, Candidate, Method, SkippedCandidate, Target
-from paceline.advisor.catalogue import suggestions
 from paceline.drafters.hidden.loading import read_projector
 from paceline.drafters.selection import checkpoint_kind
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.local.preflight import check_draft_model, locate_models
+from paceline.local.catalogue import siblings
+from paceline.local.preflight import locate_models, needs_translation
 from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS, SHIPPED
 from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
 
@@ -47,7 +47,8 @@ class ModelFiles:
     def add_draft_model(self, name: str) -> None:
         """Raises InvalidRequest if the model cannot draft for the target, and Unavailable if it cannot be reached."""
         self._located |= locate_models([name], self._progress)
-        check_draft_model(name, self._target, self._located)
+        if needs_translation(name, self._target, self._located):
+            raise InvalidRequest("draft_model", expected=f"a model with the vocabulary of {self._target}", got=name)
 
     def target_footprint(self, weights: str) -> Footprint:
         return footprint(self.target, _DTYPE, weights) if self.target else _NO_FOOTPRINT
@@ -71,7 +72,8 @@ def given_candidates(draft_models: Sequence[str], checkpoints: Sequence[str]) ->
 
 def suggested_candidates(target: Target, *, shipped: bool) -> list[Candidate]:
     checkpoints = [_checkpoint(str(SHIPPED[target.model]))] if shipped and target.model in SHIPPED else []
-    return [*suggestions(target.model), *checkpoints, SELF_DRAFT]
+    models = [Candidate(entry.name, "model", entry.model, entry.source) for entry in siblings(target.model)]
+    return [*models, *checkpoints, SELF_DRAFT]
 
 
 def select_candidates(

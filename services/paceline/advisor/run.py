@@ -16,7 +16,6 @@ from paceline.advisor.advice import (
     TrainingPlan,
 )
 from paceline.advisor.candidates import ModelFiles
-from paceline.advisor.catalogue import published_drafters
 from paceline.advisor.hardware import Hardware
 from paceline.advisor.measurement.runner import ModelRunner
 from paceline.advisor.prediction import ESTIMATED_COST_ERROR, MEASURED_COST_ERROR, Predictor, summarise_kinds
@@ -30,6 +29,7 @@ from paceline.advisor.workload import Exchange
 from paceline.cli.terminal.sizes import format_bytes
 from paceline.datasets.layout import SampleShape
 from paceline.datasets.plan import DEEPSPEC_LAYERS, DatasetPlan
+from paceline.local.catalogue import published_drafters
 from paceline.types.errors import PacelineError
 
 TRAINING_TOKENS = 10_000_000  # the shipped drafter had 1.4 million, and DeepSpec's have 1.2 billion

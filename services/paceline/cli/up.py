@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 from rich.console import Console
 
 from paceline.cli.errors import FAILED, INTERRUPTED, handle_cli_errors, require
@@ -30,6 +31,7 @@ from paceline.runtime.command import exit_now
 from paceline.runtime.process import NOTE, handled_signals
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import Unavailable
+from paceline.types.workers import AUTO
 
 # The first output is hard to predict and the second is easy, which shows the range of speed-ups.
 DEMO_PROMPTS = (
@@ -58,7 +60,11 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 )
 @click.option(
     "--draft-model",
-    help="Draft model to run beside the other drafters, or `self` for a 4-bit copy of the target. [default: none]",
+    default=AUTO,
+    show_default=True,
+    help="Draft model to run beside the other drafters, with any tokenizer. `self` is a 4-bit copy of the target, and "
+    "`none` runs without one. `auto` chooses by speed and free memory; for a local target it downloads a model only if "
+    "you pass it explicitly.",
 )
 @click.option(
     "--drafter-checkpoint",
@@ -118,7 +124,8 @@ def command(*, restart: bool, demo: bool, measure: bool | None, no_color: bool, 
     --tensor-parallel-size 2`. Several verifiers divide the visible GPUs among them.
     """
     require("torch", "transformers", "ray", extra="all")
-    spec = ClusterSpec(**fields, restart=Restart() if restart else NEVER)
+    is_default = click.get_current_context().get_parameter_source("draft_model") is ParameterSource.DEFAULT
+    spec = ClusterSpec(**fields, draft_model_is_default=is_default, restart=Restart() if restart else NEVER)
     measure = sys.stderr.isatty() if measure is None else measure
     sys.exit(asyncio.run(run(spec, demo=demo, color=stdout_uses_color(not no_color), measure=measure)))
 
@@ -147,7 +154,8 @@ async def run(spec: ClusterSpec, *, demo: bool, color: bool, measure: bool = Fal
                 ready = True
                 click.echo(f"paceline ready http={cluster.http_url} grpc={cluster.grpc_address} logs={cluster.log_dir}")
                 if cluster.drafts:
-                    click.echo(f"drafters       {active_drafters(configs.draft, router.default_drafter)}", err=True)
+                    draft = Configurations(cluster.spec).draft
+                    click.echo(f"drafters       {active_drafters(draft, router.default_drafter)}", err=True)
                     if demo or measure:
                         await wait_for_drafters(cluster.grpc_address)
                 if demo:

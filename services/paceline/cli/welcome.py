@@ -42,7 +42,8 @@ def active_drafters(config: DraftConfig, router_default: str) -> str:
     if default not in names:
         return f"none: the default drafter {default} is not among {', '.join(names)}"
     active = [name for name in names if name in {*LOOKUPS, auto_model(config)}] if default == AUTO else [default]
-    line = ", ".join(f"model ({config.engine.model})" if name == "model" and config.engine else name for name in active)
+    model = config.engine and (config.engine.model_id or config.engine.model)
+    line = ", ".join(f"model ({model})" if name == "model" and model else name for name in active)
     others = ", ".join(name for name in names if name not in {*active, AUTO})
     return ("auto: " if default == AUTO else "") + line + (f"; only on request: {others}" if others else "")
 

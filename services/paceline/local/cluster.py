@@ -15,7 +15,7 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self, cast
 
@@ -24,12 +24,14 @@ import yaml
 from paceline.config.router import RouterConfig
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader.footprint import file_bytes
+from paceline.engine.loader.resolver import LocalModel
 from paceline.local import vllm_launch
+from paceline.local.auto_draft import choose_draft, is_choice_open, without_draft_model
 from paceline.local.cache import CacheSection, SharedCache
 from paceline.local.child import ChildState, Observer, ProcessSpec
 from paceline.local.memory import MemoryPlan, plan_memory
-from paceline.local.preflight import check_draft_model, fetch_weights, locate_models, warn_about_large_draft
-from paceline.local.spec import ClusterSpec, Configurations
+from paceline.local.preflight import fetch_weights, locate_models, needs_translation, warn_about_large_draft
+from paceline.local.spec import NO_MODEL, ClusterSpec, Configurations
 from paceline.local.supervisor import Supervisor
 from paceline.runtime import trust
 from paceline.runtime.command import Progress
@@ -85,35 +87,60 @@ class LocalWorkers:
     def prepare(self, progress: Progress) -> None:
         """Download and check the models, and divide memory among the workers. Blocks; optional before ``start``.
 
+        If the draft model is `auto`, this replaces it in ``spec`` by the chosen one.
+
         Raises:
-            InvalidRequest: the specification is wrong, the draft model does not fit the target, memory or GPUs are
-                short, or the supported vLLM release is needed and missing.
+            InvalidRequest: the specification is wrong, memory or GPUs are short, or the supported vLLM release is
+                needed and missing.
             Unavailable: a model cannot be downloaded.
         """
         self._configurations.check()
-        if self._configurations.uses_vllm:
-            self._plan_vllm(progress)
-        located = locate_models(self.models, progress)
-        engines = self._configurations.engines()
-        if "draft" in engines:
-            check_draft_model(engines["draft"].model, engines["verifier"].model, located)
-            if not self._configurations.uses_vllm:
-                warn_about_large_draft(engines["draft"], engines["verifier"], located, progress)
-        self._memory = plan_memory(self.spec, located, available_bytes())
-        if self._configurations.uses_vllm:
-            del engines["verifier"]
-        fetched = fetch_weights(located, [engine.model for engine in engines.values()], progress)
+        requested = self.spec
+        if is_choice_open(requested):
+            # The target comes first, so that no draft is downloaded for one that is refused.
+            fetched = self._fetch_models(without_draft_model(requested), progress)
+            available = available_bytes()
+            choice = choose_draft(requested, fetched.get(self.models[0]), available, progress)
+            self._use(choice.spec)
+            progress(f"draft: {choice.summary}")
+            fetched |= choice.fetched
+            self._memory = plan_memory(self.spec, fetched, available)
+        else:
+            if requested.has_auto_draft:
+                self._use(replace(requested, draft_model=NO_MODEL))
+            fetched = self._fetch_models(self.spec, progress)
         load_bytes = sum(map(file_bytes, fetched.values())) * max(self.spec.verifiers, self.spec.drafts)
         self.start_timeout_s = self.spec.start_timeout_s + load_bytes // _SLOWEST_LOAD_BYTES_PER_S
 
-    def _plan_vllm(self, progress: Progress) -> None:
+    def _use(self, spec: ClusterSpec) -> None:
+        configurations = Configurations(spec)
+        configurations.check()
+        self.spec, self._configurations = spec, configurations
+
+    def _fetch_models(self, spec: ClusterSpec, progress: Progress) -> dict[str, LocalModel]:
+        """Check everything that can be checked without weights, then download them. Blocks."""
+        configs = Configurations(spec)
+        if configs.uses_vllm:
+            self._plan_vllm(configs, progress)
+        located = locate_models(configs.models(), progress)
+        engines = configs.engines()
+        if "draft" in engines:
+            if needs_translation(engines["draft"].model, engines["verifier"].model, located):
+                progress(f"draft: {engines['draft'].model} has another tokenizer, so its drafts are translated")
+            if not configs.uses_vllm:
+                warn_about_large_draft(engines["draft"], engines["verifier"], located, progress)
+        self._memory = plan_memory(spec, located, available_bytes())
+        if configs.uses_vllm:
+            del engines["verifier"]
+        return fetch_weights(located, [engine.model for engine in engines.values()], progress)
+
+    def _plan_vllm(self, configs: Configurations, progress: Progress) -> None:
         """Check vLLM's release and divide the GPUs among the verifiers. Blocks."""
         installed = release.installed_release()
         release.require_supported(installed)
         if vllm_launch.runs_on_cpu(installed):
             return
         gpus = vllm_launch.visible_gpus()
-        configs = self._configurations
         shares = vllm_launch.divide_gpus(
             gpus, self.spec.verifiers, configs.verifier.engine.vllm.args, configs.draft_devices()
         )
@@ -131,8 +158,10 @@ class LocalWorkers:
             StartFailed: a process did not become ready; the others are stopped.
         """
         self._configurations.check()
-        if self._configurations.uses_vllm and not self._environments:
-            await asyncio.to_thread(self._plan_vllm, lambda line: None)
+        if self.spec.has_auto_draft:
+            await asyncio.to_thread(self.prepare, lambda line: None)
+        elif self._configurations.uses_vllm and not self._environments:
+            await asyncio.to_thread(self._plan_vllm, self._configurations, lambda line: None)
         try:
             self._make_log_dir()
             self._write_token()

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import cast
 
 from paceline.config.common import EngineConfig
+from paceline.drafters.selection import draft_weights
 from paceline.engine.kv_cache.capacity import DEVICE_FRACTION, HOST_FRACTION, MIN_TOKENS, format_bytes
-from paceline.engine.loader.footprint import footprint
+from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.resolver import LocalModel
 from paceline.local.cache import OWN, CacheSection
 from paceline.local.spec import ClusterSpec, Configurations
@@ -22,6 +23,7 @@ from paceline.types.errors import InvalidRequest
 
 _PROCESS_BYTES = 256 << 20  # an interpreter with its libraries
 _VLLM_PROCESS_BYTES = 2 << 30  # a rough allowance for vLLM's and CUDA's libraries
+_MIN_TOKENS_WITH_DRAFT = 8192  # KV capacity limits the context length, which matters more than speed
 MemoryPlan = dict[str, dict[str, float]]  # default settings, by service
 
 
@@ -41,15 +43,13 @@ class _Pool:
 def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available: int) -> MemoryPlan:
     """KV limits for the workers, given the host's available bytes. Raises InvalidRequest if they cannot all fit."""
     configs = Configurations(spec)
-    pools = []
-    for service, engine in configs.engines().items():
-        managed_by_vllm = service == "verifier" and configs.uses_vllm
-        if engine.model in fetched and not managed_by_vllm:
-            size = footprint(fetched[engine.model], engine.dtype, engine.weights if engine.device == "cpu" else "")
-            count = spec.drafts if service == "draft" else spec.verifiers
-            projectors = () if service == "draft" else configs.verifier.projectors
-            token_bytes = size.kv_per_token + len(projectors) * size.features_per_token
-            pools.append(_Pool(service, count, engine, size.weights, token_bytes))
+    weights = {"verifier": configs.verifier.engine.weights, "draft": draft_weights(configs.draft)}
+    sizes = {
+        service: footprint(fetched[engine.model], engine.dtype, weights[service] if engine.device == "cpu" else "")
+        for service, engine in configs.engines().items()
+        if engine.model in fetched and not (service == "verifier" and configs.uses_vllm)
+    }
+    pools = _pools(spec, configs, sizes)
     plan = _divide_host([pool for pool in pools if pool.device == "cpu"], available, _overhead(spec, configs))
     for pool in pools:
         if pool.device != "cpu":
@@ -57,6 +57,27 @@ def plan_memory(spec: ClusterSpec, fetched: Mapping[str, LocalModel], available:
             total = sum(other.count * other.weight_bytes for other in pools if other.device == pool.device)
             plan[pool.service] = {"engine.kv_memory_fraction": max(0.01, DEVICE_FRACTION * pool.weight_bytes / total)}
     return plan
+
+
+def has_room_for_draft(spec: ClusterSpec, target: Footprint, draft: Footprint, available: int) -> bool:
+    """Whether both models fit on the host, with KV caches for the configured context length or else a useful one."""
+    configs = Configurations(spec)
+    tokens = max(MIN_TOKENS, configs.verifier.engine.context_length or _MIN_TOKENS_WITH_DRAFT)
+    needed: float = _overhead(spec, configs)
+    for pool in _pools(spec, configs, {"verifier": target, "draft": draft}):
+        reserved_tokens = pool.engine.kv_tokens or tokens / (pool.engine.kv_memory_fraction or HOST_FRACTION)
+        needed += pool.count * (pool.weight_bytes + reserved_tokens * pool.token_bytes)
+    return needed <= available
+
+
+def _pools(spec: ClusterSpec, configs: Configurations, sizes: Mapping[str, Footprint]) -> list[_Pool]:
+    engines, pools = configs.engines(), []
+    for service, size in sizes.items():
+        count = spec.drafts if service == "draft" else spec.verifiers
+        projectors = () if service == "draft" else configs.verifier.projectors
+        token_bytes = size.kv_per_token + len(projectors) * size.features_per_token
+        pools.append(_Pool(service, count, engines[service], size.weights, token_bytes))
+    return pools
 
 
 def _divide_host(pools: Sequence[_Pool], available: int, overhead: int) -> MemoryPlan:

@@ -1,4 +1,4 @@
-"""Downloads a local cluster's models and checks that they fit each other, before any process starts."""
+"""Downloads a local cluster's models and checks them, before any process starts."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.text.codec import fingerprint, token_table
-from paceline.types.errors import InvalidRequest
-from paceline.types.vocabulary import VocabularyDigest
+from paceline.text.codec import fingerprint, vocabulary_digest
 
 _MAX_USEFUL_DRAFT_SHARE = 0.5
 
@@ -37,24 +35,14 @@ def fetch_weights(
     return fetched
 
 
-def check_draft_model(draft: str, target: str, fetched: Mapping[str, resolver.LocalModel]) -> None:
-    """Raise InvalidRequest if a router would not pair the two models."""
+def needs_translation(draft: str, target: str, fetched: Mapping[str, resolver.LocalModel]) -> bool:
+    """Whether two models' vocabularies differ. Raises InvalidRequest if a tokenizer cannot be read."""
     draft_files, target_files = (
         tokenizer_files(fetched[name].folder) if name in fetched else fake_tokenizer_files() for name in (draft, target)
     )
     if fingerprint(draft_files) == fingerprint(target_files):
-        return
-    draft_tokens = token_table(draft_files)
-    target_tokens = token_table(target_files)
-    reason = VocabularyDigest.of(draft_tokens).mismatch(VocabularyDigest.of(target_tokens))
-    if not reason:
-        return
-    shared_ids = draft_tokens.keys() & target_tokens.keys()
-    first = min((index for index in shared_ids if draft_tokens[index] != target_tokens[index]), default=None)
-    if first is not None:
-        reason += f" (id {first} is {draft_tokens[first]!r} in the draft model"
-        reason += f" and {target_tokens[first]!r} in the target)"
-    raise InvalidRequest("draft_model", expected=f"a model with the vocabulary of {target}", got=draft, hint=reason)
+        return False
+    return bool(vocabulary_digest(draft_files).mismatch(vocabulary_digest(target_files)))
 
 
 def warn_about_large_draft(

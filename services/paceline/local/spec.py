@@ -26,6 +26,7 @@ from paceline.local.vllm_launch import num_processes
 from paceline.runtime.resources import available_cpus
 from paceline.types.capabilities import NATIVE, VLLM
 from paceline.types.errors import InvalidRequest
+from paceline.types.workers import AUTO
 
 KINDS: dict[str, type[StrictConfig]] = {
     "verifier": VerifierConfig,
@@ -54,8 +55,8 @@ class ClusterSpec:
     """Router processes, which share one HTTP port and one gRPC port."""
     model: str = "demo"
     draft_model: str | None = None
-    """Draft model offered in addition to the other drafters. None or `none` runs without one, and `self` uses a
-    4-bit copy of the target."""
+    """Draft model offered in addition to the other drafters. None or `none` runs without one, `self` uses a 4-bit
+    copy of the target, and `auto` chooses when the cluster is prepared."""
     drafter_checkpoint: str | Path | None = None
     """Checkpoint folder of a hidden-state drafter. Defaults to the one bundled for the model; `none` disables it."""
     dtype: str | None = None
@@ -94,6 +95,12 @@ class ClusterSpec:
     """The verifiers' engine: `native` or `vllm`. The file and the settings win over it."""
     engine_args: tuple[str, ...] = ()
     """vLLM's own engine arguments. They follow any in ``verifier.engine.vllm.args``, and so win over them."""
+    draft_model_is_default: bool = False
+    """The user did not ask for `auto`, so it downloads nothing for a local target, and never means a folder."""
+
+    @property
+    def has_auto_draft(self) -> bool:
+        return self.draft_model == AUTO and (self.draft_model_is_default or not os.path.isdir(AUTO))
 
     def __post_init__(self) -> None:
         for name, minimum in (("drafts", 0), ("verifiers", 1), ("routers", 1)):
@@ -154,7 +161,13 @@ class Configurations:
             raise InvalidRequest(name, expected=error.expected, got=error.got, hint=error.hint) from error
         if isinstance(config, VerifierConfig):
             return self._with_engine_args(config)
-        return self._prefer_draft_model(self._resolve_self(config)) if isinstance(config, DraftConfig) else config
+        if isinstance(config, DraftConfig):
+            return self._with_target(self._prefer_draft_model(self._resolve_self(config)))
+        return config
+
+    def overrides(self, service: str, *keys: str) -> bool:
+        """Whether the file or the settings give any of these keys."""
+        return any(override.key in keys for override in self._overrides[service])
 
     @property
     def verifier(self) -> VerifierConfig:
@@ -235,6 +248,8 @@ class Configurations:
         cores = _cores() - (self.num_vllm_processes if service == "draft" else 0)
         threads = spec.threads or max(1, cores // max(1, self._pool_sizes[service]))
         extra = self._hidden_drafter_settings(service, threads)
+        if service == "draft" and spec.has_auto_draft:  # not chosen yet
+            return {"engine": None, **extra}
         if model == NO_MODEL:
             if spec.draft_weights is not None:
                 raise InvalidRequest("draft_weights", expected="a draft model to quantise", got=spec.draft_weights)
@@ -283,6 +298,12 @@ class Configurations:
         context_length = engine.context_length or target.context_length
         copy = {"model": target.model, "weights": engine.weights or SELF_WEIGHTS, "context_length": context_length}
         return config.model_copy(update={"engine": engine.model_copy(update=copy)})
+
+    def _with_target(self, config: DraftConfig) -> DraftConfig:
+        """Tell a draft model its target, so that it translates its drafts if their tokenizers differ."""
+        if config.loaded_engine is None or self.overrides("draft", "target"):
+            return config
+        return config.model_copy(update={"target": self.verifier.engine.model})
 
     def _prefer_draft_model(self, config: DraftConfig) -> DraftConfig:
         """A draft model that the user asked for takes precedence over a shipped drafter that they did not ask for."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from paceline.advisor.catalogue import published_drafters, suggestions
 from paceline.advisor.gpus import DATA_SHEETS
 from paceline.engine.loader.hub import HubId
+from paceline.local.catalogue import published_drafters, siblings
 
 SMOL = ["SmolLM2-135M-Instruct", "SmolLM2-360M-Instruct"]
 LLAMA = ["Llama-3.2-1B-Instruct", "Llama-3.2-3B-Instruct"]
@@ -36,14 +36,12 @@ QWEN3 = ["Qwen3-0.6B", "Qwen3-1.7B"]
     ],
 )
 def test_smaller_models_of_the_family_are_suggested(model: str, names: list[str]) -> None:
-    found = suggestions(model)
+    found = siblings(model)
     assert [one.name for one in found] == names
     for one in found:
-        assert one.method == "model"
-        assert HubId.parse(one.model)
-        assert one.model.endswith(f"/{one.name}")
+        assert one.model == "demo" if one.name == SMOL[0] else HubId.parse(one.model).repository.endswith(one.name)
         assert one.source.startswith("https://")
-        assert one not in suggestions(one.model)
+        assert one not in siblings(one.model)
 
 
 @pytest.mark.parametrize(
@@ -60,13 +58,13 @@ def test_smaller_models_of_the_family_are_suggested(model: str, names: list[str]
     ],
 )
 def test_nothing_is_suggested_for_the_smallest_or_an_unknown_model(model: str) -> None:
-    assert suggestions(model) == published_drafters(model) == []
+    assert siblings(model) == published_drafters(model) == []
 
 
 def test_published_drafters_are_for_exactly_the_target(tmp_path: Path) -> None:
     found = published_drafters("Qwen/Qwen3-8B")
-    assert {one.method for one in found} == {"dspark", "dflash", "eagle3"}
-    assert len({one.name for one in found}) == len(found)
+    assert {one.kind for one in found} == {"dspark", "dflash", "eagle3"}
+    assert len({one.model for one in found}) == len(found)
     assert all(HubId.parse(one.model) and one.source.startswith("https://") for one in found)
     assert published_drafters(str(tmp_path / "Qwen3-8B")) == found
     assert published_drafters("Qwen/Qwen3-8B-Base") == published_drafters("someone/Qwen3-8B") == []

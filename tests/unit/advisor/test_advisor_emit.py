@@ -16,6 +16,7 @@ from paceline.advisor.emit import SYSTEMS, up_command
 from paceline.cli import up
 from paceline.drafters.selection import auto_model, draft_weights, drafter_names
 from paceline.engine.loader.resolver import DEMO_REPOSITORY, DEMO_REVISION
+from paceline.local.auto_draft import is_choice_open
 from paceline.local.spec import SHIPPED, ClusterSpec, Configurations
 from paceline.types.errors import InvalidRequest
 
@@ -83,6 +84,7 @@ def test_paceline_serves_the_candidate(form: str, target: Target, method: Method
     engine, draft = configs.verifier.engine, configs.draft
     assert (engine.model, engine.weights, engine.name) == (target.model, target.weights, target.engine)
     assert spec.drafts == (1 if candidate else 0)
+    assert not is_choice_open(spec)
     assert "ngram" in drafter_names(draft)
     assert auto_model(draft) == {None: "", "ngram": "", "self": "model"}.get(method, method)
     checkpoints = (str(tmp_path / method),) if method in CHECKPOINTS and method else ()
@@ -223,5 +225,5 @@ def test_an_unknown_system_is_refused() -> None:
 
 
 def test_torch_is_not_imported() -> None:
-    modules = ", ".join(f"paceline.advisor.{name}" for name in ("catalogue", "emit", "gpus"))
+    modules = "paceline.local.catalogue, paceline.advisor.emit, paceline.advisor.gpus"
     subprocess.run([sys.executable, "-c", f"import sys, {modules}; assert 'torch' not in sys.modules"], check=True)

@@ -169,12 +169,9 @@ def test_a_gguf_model_that_cannot_load_is_refused_before_its_download(hub, run):
     assert hub.downloads == []
 
 
-def test_an_incompatible_draft_model_is_refused_before_any_weights(hub, run):
+def test_a_draft_model_with_a_damaged_tokenizer_is_refused_before_any_weights(hub, run):
     tokenizer = fake_tokenizer_files()
-    swapped = json.loads(tokenizer["tokenizer.json"])
-    vocabulary = swapped["model"]["vocab"]
-    vocabulary["a"], vocabulary["b"] = vocabulary["b"], vocabulary["a"]
     hub.add("a/target", SINGLE | tokenizer)
-    hub.add("a/draft", SINGLE | tokenizer | {"tokenizer.json": json.dumps(swapped).encode()})
-    assert "expected a model with the vocabulary of a/target" in run("a/target", UP.format("a/draft"))
+    hub.add("a/draft", SINGLE | tokenizer | {"tokenizer.json": b"{}"})
+    assert "tokenizer.json" in run("a/target", UP.format("a/draft"))
     assert "model.safetensors" not in hub.downloads

@@ -25,6 +25,8 @@ def up_command(target: Target, candidate: Candidate | None) -> str:
         words += ["--drafts", "0"]
     elif candidate.method in {"model", "self"}:
         words += ["--draft-model", SELF if candidate.method == "self" else candidate.model]
+    elif candidate.method == "ngram":
+        words += ["--draft-model", NO_MODEL]
     if candidate and candidate.method in CHECKPOINT_METHODS:
         words += ["--drafter-checkpoint", candidate.model]
     elif target.model in SHIPPED:
@@ -38,9 +40,9 @@ def up_command(target: Target, candidate: Candidate | None) -> str:
 def write(target: Target, candidate: Candidate | None) -> Settings:
     """Write a file for ``paceline up --config``. Raises Inexpressible."""
     engine = {"model": portable(target.model), **engine_options(target, candidate)}
-    # Without --model, `up` would add the demo model's drafter, unless the file clears these keys.
+    # `up` would add the demo model's drafter or choose a draft model, unless the file clears these keys.
     verifier: dict[str, Any] = {"engine": engine, "projectors": []}
-    draft: dict[str, Any] = {"hidden": {"checkpoint": ""}}
+    draft: dict[str, Any] = {"engine": None, "hidden": {"checkpoint": ""}}
     device = {"device": "cuda"} if target.engine == VLLM else {}
     if candidate and candidate.method != "ngram":
         if candidate.method in CHECKPOINT_METHODS:

@@ -20,6 +20,9 @@ class Footprint:
     kv_per_token: int
     features_per_token: int  # for each projector
     layers: int
+    parameters: int = 0
+    expert_share: float = 0.0  # of the weights, in routed experts
+    active_expert_share: float = 1.0  # of those experts, used by one token
 
 
 def file_bytes(model: LocalModel) -> int:
@@ -33,7 +36,7 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
     """Estimate a language model or drafter checkpoint. Unrecognised dimensions default to those of an 8B model."""
     config = read_json(model.folder / CONFIG)
     parameters = file_bytes(model) / _item_bytes(config.get("dtype") or config.get("torch_dtype"))
-    weight_bytes = _QUANTISED_BYTES.get(quantisation, _item_bytes(dtype))
+    weight_bytes = bytes_per_value(dtype, quantisation)
     if NUM_PARAMETERS in config:  # a quantised GGUF file
         parameters = _dimension(config, NUM_PARAMETERS, default=1)
         weight_bytes = _QUANTISED_BYTES.get(quantisation, _PACKING_OVERHEAD * file_bytes(model) / parameters)
@@ -50,12 +53,23 @@ def footprint(model: LocalModel, dtype: str, quantisation: str = "") -> Footprin
         kv_width = heads * sum(_dimension(config, name, default=128) for name in dims)
     num_layers = min(model.layers or layers, layers)
     item_bytes = _item_bytes(dtype)
+    experts = _dimension(config, "num_local_experts", "num_experts", "n_routed_experts", default=0)
+    expert_width = _dimension(config, "moe_intermediate_size", "intermediate_size", default=hidden)
+    expert_layers = layers - min(layers, _dimension(config, "first_k_dense_replace", default=0))
+    expert_parameters = expert_layers * experts * 3 * hidden * expert_width
     return Footprint(
         weights=int(parameters * num_layers / layers * weight_bytes),
         kv_per_token=num_layers * kv_width * item_bytes,
         features_per_token=hidden * item_bytes,
         layers=num_layers,
+        parameters=int(parameters * num_layers / layers),
+        expert_share=min(expert_parameters, parameters) / max(1, parameters),
+        active_expert_share=min(experts, _dimension(config, "num_experts_per_tok", default=experts)) / max(1, experts),
     )
+
+
+def bytes_per_value(dtype: str, quantisation: str = "") -> float:
+    return _QUANTISED_BYTES.get(quantisation, _item_bytes(dtype))
 
 
 def _item_bytes(dtype: object) -> int:

@@ -168,6 +168,18 @@ def fetch_gguf(hub_id: HubId, progress: Progress, memory_bytes: int | None = Non
     return folder / names[0]
 
 
+def complete_copy(repository: str) -> Path | None:
+    """Return the cached folder of a repository's main branch if it has a whole model. Never contacts the hub."""
+    folder = _cached_folder(repository, None)
+    is_complete = folder and _has_files(folder, (model_files.CONFIG, "tokenizer.json")) and _has_weights(folder)
+    return folder if is_complete else None
+
+
+def was_unreachable(error: Exception) -> bool:
+    """Whether a fetch failed without an answer from the hub, so that other models would fail too."""
+    return isinstance(error.__cause__, _hub_errors()) and getattr(error.__cause__, "response", None) is None
+
+
 def _check_gguf(weights: PendingWeights, memory_bytes: int | None) -> None:
     """Raise InvalidRequest if the hub's description of a GGUF model shows that it could not be loaded."""
     architecture, repository = weights.commit.gguf_architecture, weights.commit.hub_id.repository

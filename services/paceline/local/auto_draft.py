@@ -1,0 +1,158 @@
+"""Resolves ``--draft-model auto`` to the best draft of the catalogue that fits in memory and can be fetched."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import cast
+
+from paceline.config.common import EngineConfig
+from paceline.config.draft import DraftConfig
+from paceline.config.router import RouterConfig
+from paceline.drafters.selection import draft_weights
+from paceline.engine.loader import hub, resolver
+from paceline.engine.loader.footprint import Footprint, footprint
+from paceline.engine.loader.resolver import LocalModel, Progress
+from paceline.local import catalogue
+from paceline.local.draft_ranking import DraftOption, RankedDraft, rank_drafts
+from paceline.local.memory import has_room_for_draft
+from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS, ClusterSpec, Configurations
+from paceline.types.errors import PacelineError
+from paceline.types.workers import AUTO
+
+_MIN_SELF_PARAMETERS = 10**9  # a smaller model changes too much at 4 bits
+_DESCRIPTIONS: dict[catalogue.DraftKind, str] = {
+    "sibling": "a smaller model of the target's family",
+    "general": "a small general model",
+    "self": "a 4-bit copy of the target",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class DraftChoice:
+    spec: ClusterSpec  # with the choice in place of `auto`
+    summary: str  # the choice and its reason
+    fetched: Mapping[str, LocalModel] = field(default_factory=dict)
+
+
+def is_choice_open(spec: ClusterSpec) -> bool:
+    """Whether the draft model is `auto`, and no other option names a drafter or rules a draft model out."""
+    if not spec.has_auto_draft or not spec.drafts or str(spec.drafter_checkpoint or NO_MODEL) != NO_MODEL:
+        return False
+    configs = Configurations(spec)
+    draft, router = configs.draft, cast(RouterConfig, configs.of("router", {}))
+    return not (
+        configs.overrides("draft", "engine", "engine.model")
+        or (configs.overrides("draft", "hidden.checkpoint") and draft.hidden.checkpoint)
+        or (draft.drafters is not None and "model" not in draft.drafters)
+        or (router.default_drafter or draft.default_drafter) not in {"", AUTO, "model"}
+        or not router.default_draft_tokens
+    )
+
+
+def without_draft_model(spec: ClusterSpec) -> ClusterSpec:
+    """Also drops the settings of the draft's engine, which on their own would load the default model."""
+    return replace(spec, draft_model=NO_MODEL, draft_weights=None, settings=(*spec.settings, "draft.engine=null"))
+
+
+def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, progress: Progress) -> DraftChoice:
+    """Choose a draft, and download it if need be. Blocks. A draft that cannot be used is reported and passed over.
+
+    ``target`` is None for a fake model, and ``available`` is the host's free memory in bytes.
+    """
+    configs = Configurations(spec)
+    plain = replace(spec, draft_model=NO_MODEL)
+    shipped_summary = "the shipped drafter, which was trained for this model"
+    if configs.draft.hidden.checkpoint:
+        return DraftChoice(plain, shipped_summary)
+    if target is None:
+        return DraftChoice(plain, "lookups only, since no model predicts a fake one")
+    if configs.uses_vllm or {configs.verifier.engine.device, *configs.draft_devices()} != {"cpu"}:
+        return _lookups(spec, "a draft model's step takes longer than that of most targets on a GPU")
+    if target.layers is not None:
+        return _lookups(spec, "no model predicts a truncated one")
+    shipped = catalogue.shipped_drafter(target)
+    if shipped and spec.drafter_checkpoint is None and not configs.overrides("draft", "hidden.checkpoint"):
+        return DraftChoice(replace(plain, drafter_checkpoint=shipped), shipped_summary)
+    return _best_draft_model(spec, target, available, progress)
+
+
+def _best_draft_model(spec: ClusterSpec, target: LocalModel, available: int, progress: Progress) -> DraftChoice:
+    with_draft = replace(spec, draft_model=resolver.DEMO)  # every draft model gets the same settings
+    configs = Configurations(with_draft)
+    engine, draft_engine = configs.engines()["verifier"], configs.engines()["draft"]
+    size = footprint(target, engine.dtype, engine.weights)
+    options = _options(engine, target, size, configs.draft)
+    ranked = rank_drafts(size, options, target_threads=engine.threads or 1, draft_threads=draft_engine.threads or 1)
+    if not ranked:
+        return _lookups(spec, "the target's steps are too short for any known draft model to pay off")
+    is_local = os.path.exists(os.path.expanduser(engine.model))
+    fetcher = _Fetcher(progress, may_download=not (is_local and spec.draft_model_is_default))
+    for item in ranked:
+        name = item.option.model
+        try:
+            if not has_room_for_draft(with_draft, size, item.option.size, available):
+                raise _Unusable("it would leave too little memory for the KV caches")
+            if name == SELF:
+                return DraftChoice(replace(spec, draft_model=SELF), _summary(item))
+            model = fetcher.fetch(name)
+        except _Unusable as reason:
+            progress(f"draft: skipping {_title(name)}: {reason}")
+            continue
+        # Given the folder, the workers neither wait for the hub nor download a newer revision.
+        settings = (f"draft.engine.model_id={json.dumps(draft_engine.model_id or model.model_id)}", *spec.settings)
+        folder = str(model.folder.absolute())
+        return DraftChoice(replace(spec, draft_model=folder, settings=settings), _summary(item), {folder: model})
+    return _lookups(spec, "no draft model can be used")
+
+
+def _options(engine: EngineConfig, target: LocalModel, size: Footprint, draft: DraftConfig) -> Iterator[DraftOption]:
+    assert draft.engine is not None
+    dtype = draft.engine.dtype
+    for entry in catalogue.draft_models(engine.model):
+        yield DraftOption(entry.model, entry.kind, entry.shape.footprint(dtype, draft_weights(draft)))
+    if dtype == "bfloat16" and size.parameters >= _MIN_SELF_PARAMETERS and not os.path.isdir(SELF):
+        yield DraftOption(SELF, "self", footprint(target, dtype, draft.engine.weights or SELF_WEIGHTS))
+
+
+def _lookups(spec: ClusterSpec, reason: str) -> DraftChoice:
+    unused = "; --draft-weights has no effect" if spec.draft_weights else ""
+    return DraftChoice(without_draft_model(spec), f"lookups only, since {reason}{unused}")
+
+
+def _title(name: str) -> str:
+    return resolver.parse(name).model_id
+
+
+def _summary(item: RankedDraft) -> str:
+    return (
+        f"{_title(item.option.model)}, {_DESCRIPTIONS[item.option.kind]}: its step takes about {item.step_share:.0%} "
+        f"of the target's, for an estimated {item.gain:.1f} times the speed of plain decoding"
+    )
+
+
+class _Unusable(Exception):
+    """The message tells the user why a draft is passed over."""
+
+
+class _Fetcher:
+    def __init__(self, progress: Progress, *, may_download: bool) -> None:
+        self._progress = progress
+        self._obstacle = "" if may_download else "a local target downloads it only with --draft-model auto"
+
+    def fetch(self, name: str) -> LocalModel:
+        """Return a catalogue model, without contacting the hub if it is on disk. Raises _Unusable."""
+        folder = resolver.demo_folder() if name == resolver.DEMO else hub.complete_copy(name)
+        if folder is not None and os.path.isdir(folder):
+            return LocalModel(folder, _title(name))
+        if self._obstacle:
+            raise _Unusable(f"it is not on disk, and {self._obstacle}")
+        self._progress(f"draft: downloading {_title(name)}; --draft-model none starts without it")
+        try:
+            return resolver.resolve(name, self._progress)
+        except (PacelineError, OSError) as error:
+            if hub.was_unreachable(error):  # each further attempt could wait for a timeout
+                self._obstacle = "the hub cannot be reached"
+            raise _Unusable(str(error)) from error

@@ -1,0 +1,77 @@
+"""Ranks draft models for a target on a CPU by their estimated gain for one request, without loading anything.
+
+A step reads the weights once and multiplies them by each row, so its time follows from a model's size. The rates were
+fitted on two cores. Other machines change both models' steps alike, and only the ratio of the two matters much.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from paceline.engine.loader.footprint import Footprint
+from paceline.local.catalogue import DraftKind
+
+MIN_GAIN = 1.2  # less is within the error of the estimate
+_LARGER_DRAFT_MARGIN = 1.1  # a larger draft also takes longer to download, load and prefill
+# Measured on SmolLM models: 0.8 for a sibling, and 0.55 to 0.77 for the general draft. 0.9 explains the gain of `self`.
+_ACCEPTANCE: dict[DraftKind, float] = {"sibling": 0.78, "general": 0.6, "self": 0.9}
+_MAX_DRAFT_TOKENS = 7
+
+_THREAD_BYTES_PER_S = 9.3e9
+_MAX_BYTES_PER_S = 80e9  # where more threads no longer read faster
+_THREAD_MULTIPLICATIONS_PER_S = 280e9
+_LAYER_S = 70e-6
+_ROUND_TRIP_S = 0.0025  # from the router to a worker and back
+
+
+@dataclass(frozen=True, slots=True)
+class DraftOption:
+    model: str  # as --draft-model takes it
+    kind: DraftKind
+    size: Footprint
+
+
+@dataclass(frozen=True, slots=True)
+class RankedDraft:
+    option: DraftOption
+    step_share: float  # its step time divided by the target's
+    gain: float  # speed divided by that of plain decoding
+
+
+def step_seconds(size: Footprint, threads: int, rows: int = 1) -> float:
+    """Each row of a mixture of experts chooses its own experts, so there more rows read more weights."""
+
+    def used_share(num_rows: int) -> float:
+        return 1 - size.expert_share * (1 - size.active_expert_share) ** num_rows
+
+    read_s = size.weights * used_share(rows) / min(threads * _THREAD_BYTES_PER_S, _MAX_BYTES_PER_S)
+    row_s = size.parameters * used_share(1) / (threads * _THREAD_MULTIPLICATIONS_PER_S)
+    return size.layers * _LAYER_S + read_s + (rows - 1) * row_s
+
+
+def rank_drafts(
+    target: Footprint, options: Iterable[DraftOption], *, target_threads: int, draft_threads: int
+) -> list[RankedDraft]:
+    """Return the options that are worth running, in order of preference."""
+    estimates = (_estimate(target, option, target_threads, draft_threads) for option in options)
+    remaining = [item for item in estimates if item.gain >= MIN_GAIN]
+    ranked = []
+    while remaining:
+        best_gain = max(item.gain for item in remaining)
+        close = (item for item in remaining if item.gain * _LARGER_DRAFT_MARGIN >= best_gain)
+        ranked.append(min(close, key=lambda item: item.option.size.weights))
+        remaining.remove(ranked[-1])
+    return ranked
+
+
+def _estimate(target: Footprint, option: DraftOption, target_threads: int, draft_threads: int) -> RankedDraft:
+    plain_s, draft_s = step_seconds(target, target_threads), step_seconds(option.size, draft_threads)
+
+    def tokens_per_s(num_draft_tokens: int) -> float:
+        tokens = sum(_ACCEPTANCE[option.kind] ** position for position in range(num_draft_tokens + 1))
+        verify_s = step_seconds(target, target_threads, 1 + num_draft_tokens)
+        return tokens / (num_draft_tokens * draft_s + verify_s + 2 * _ROUND_TRIP_S)
+
+    best = max(map(tokens_per_s, range(1, _MAX_DRAFT_TOKENS + 1)))
+    return RankedDraft(option, draft_s / plain_s, best * (plain_s + _ROUND_TRIP_S))

@@ -1,0 +1,215 @@
+"""``--draft-model auto``. The models are sparse files with the sizes of real ones, and are never loaded."""
+
+import json
+import os
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+import yaml
+from paceline.engine.loader import resolver
+from paceline.engine.loader.footprint import footprint
+from paceline.local.auto_draft import choose_draft, is_choice_open
+from paceline.local.catalogue import GENERAL_DRAFT, Shape, draft_models
+from paceline.local.cluster import ClusterSpec, LocalCluster
+from paceline.local.draft_ranking import DraftOption, rank_drafts, step_seconds
+from paceline.local.memory import plan_memory
+from paceline.local.spec import SHIPPED, Configurations
+
+from tests.mock_hub import mock_hub
+from tests.unit.cli.cli_scripted import service_commands
+
+GIB = 1 << 30
+SMOLLM3 = Shape(3075, 36, 512)
+SMALL_FILES = {"config.json": b"{}", "tokenizer.json": b"{}", "model.safetensors": b"weights"}
+
+
+def write_model(folder, shape, **config):
+    folder.mkdir(parents=True)
+    dimensions = {"num_hidden_layers": shape.layers, "num_key_value_heads": 1, "head_dim": shape.key_width}
+    (folder / "config.json").write_text(json.dumps(dimensions | config))
+    with (folder / "model.safetensors").open("wb") as sparse:
+        sparse.truncate(2 * shape.millions * 10**6)
+    return str(folder)
+
+
+@pytest.fixture
+def spec(tmp_path, monkeypatch):
+    """The defaults of `paceline up` for a local 3B model, on a machine that has no other model."""
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
+    model = write_model(tmp_path / "SmolLM3-3B", SMOLLM3)
+    return ClusterSpec(model=model, draft_model="auto", draft_model_is_default=True, threads=2)
+
+
+@pytest.fixture
+def general(spec):
+    return write_model(resolver.demo_folder(), GENERAL_DRAFT.shape)
+
+
+def choose(spec, gib=64):
+    """Return the draft worker's configuration and everything that the user is told."""
+    lines, target = [], resolver.locate(spec.model)
+    assert is_choice_open(spec)
+    choice = choose_draft(spec, target, int(gib * GIB), lines.append)
+    plan_memory(choice.spec, {spec.model: target, **choice.fetched}, int(gib * GIB))
+    return Configurations(choice.spec).draft, "\n".join([*lines, choice.summary])
+
+
+@pytest.mark.parametrize(
+    ("shape", "weights", "rows", "measured_ms"),
+    [
+        (SMOLLM3, "", 1, 357),
+        (SMOLLM3, "w8a8", 16, 263),
+        (SMOLLM3, "int4", 1, 127),
+        (GENERAL_DRAFT.shape, "int8", 1, 10),
+    ],
+)
+def test_step_times_are_near_those_measured_on_two_cores(shape, weights, rows, measured_ms):
+    assert 1e3 * step_seconds(shape.footprint("bfloat16", weights), 2, rows) == pytest.approx(measured_ms, rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("model", "shape", "weights", "best"),
+    [
+        ("HuggingFaceTB/SmolLM2-1.7B-Instruct", Shape(1711, 24, 2048), "", ["demo"]),
+        ("HuggingFaceTB/SmolLM2-360M-Instruct", Shape(362, 32, 320), "int4", []),
+        ("Qwen/Qwen3-8B", Shape(8191, 36, 1024), "", ["Qwen/Qwen3-0.6B"]),
+        ("meta-llama/Llama-3.3-70B-Instruct", Shape(70554, 80, 1024), "int4", ["meta-llama/Llama-3.2-1B-Instruct"]),
+        ("meta-llama/Llama-3.2-3B-Instruct", Shape(3213, 28, 1024), "int4", ["demo"]),  # its sibling is too slow
+        ("openai-community/gpt2", Shape(124, 12, 768), "", []),
+    ],
+)
+def test_the_best_draft_depends_on_both_sizes(model, shape, weights, best):
+    options = [DraftOption(one.model, one.kind, one.shape.footprint("bfloat16", "int8")) for one in draft_models(model)]
+    ranked = rank_drafts(shape.footprint("bfloat16", weights), options, target_threads=2, draft_threads=2)
+    assert [item.option.model for item in ranked[:1]] == best
+
+
+def test_the_catalogue_and_the_files_give_the_same_size(general):
+    from_files = footprint(resolver.locate(general), "float32", "int8")
+    listed = GENERAL_DRAFT.shape.footprint("float32", "int8")
+    assert (listed.weights, listed.kv_per_token) == (from_files.weights, from_files.kv_per_token)
+
+
+@pytest.mark.parametrize("threads", [1, 2, 8, 64])
+@pytest.mark.parametrize("weights", [None, "w8a8", "int4"])
+def test_a_model_without_siblings_gets_the_general_draft(spec, general, weights, threads):
+    draft, told = choose(replace(spec, weights=weights, threads=threads))
+    assert (draft.engine.model, draft.engine.model_id, draft.target) == (general, resolver.DEMO_MODEL_ID, spec.model)
+    assert told.startswith("SmolLM2-135M-Instruct, a small general model: its step takes about")
+
+
+def test_a_sparse_mixture_of_the_same_size_gets_none(spec, general, tmp_path):
+    experts = {"hidden_size": 1024, "num_experts": 64, "num_experts_per_tok": 4, "moe_intermediate_size": 416}
+    draft, told = choose(replace(spec, model=write_model(tmp_path / "mixture", SMOLLM3, **experts)))
+    assert draft.engine is None
+    assert "pay off" in told
+
+
+def test_a_local_model_downloads_nothing_by_default(spec):
+    draft, told = choose(spec)
+    assert (draft.engine.model, draft.engine.weights) == (spec.model, "int4")
+    assert "only with --draft-model auto" in told
+    assert choose(replace(spec, weights="int4"))[0].engine is None
+
+
+def test_short_memory_leaves_lookups(spec, general):
+    draft, told = choose(replace(spec, draft_weights="w8a8", settings=("draft.engine.threads=1",)), gib=8.5)
+    assert draft.engine is None
+    assert "too little memory" in told
+    assert "--draft-weights has no effect" in told
+    assert choose(spec, gib=12)[0].engine
+    assert not choose(replace(spec, drafts=8), gib=12)[0].engine
+    assert not choose(replace(spec, settings=("verifier.engine.context_length=32768",)), gib=12)[0].engine
+
+
+def test_engine_settings_apply_to_the_chosen_draft(spec, general):
+    engine = choose(replace(spec, draft_weights="w8a8", settings=("draft.engine.kv_tokens=512",)))[0].engine
+    assert (engine.model, engine.weights, engine.kv_tokens) == (general, "w8a8", 512)
+
+
+@pytest.mark.parametrize("setting", ["verifier.engine.name=vllm", "verifier.engine.device=cuda"])
+def test_a_target_on_a_gpu_gets_lookups(spec, general, setting):
+    draft, told = choose(replace(spec, settings=(setting,)))
+    assert draft.engine is None
+    assert "GPU" in told
+
+
+def test_the_shipped_drafter_is_for_the_demo_weights_under_any_name(spec, general, tmp_path):
+    snapshots = tmp_path / "models--HuggingFaceTB--SmolLM2-135M-Instruct" / "snapshots"
+    pinned, newer = (write_model(snapshots / name, GENERAL_DRAFT.shape) for name in (resolver.DEMO_REVISION, "0" * 40))
+    for model in ("demo", pinned, newer, f"{pinned}@layers=2"):
+        draft, _ = choose(replace(spec, model=model))
+        assert draft.engine is None
+        assert draft.hidden.checkpoint == (str(SHIPPED["demo"]) if model in {"demo", pinned} else "")
+        assert not choose(replace(spec, model=model, drafter_checkpoint="none"))[0].hidden.checkpoint
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"drafts": 0},
+        {"draft_model": None},
+        {"draft_model": "none"},
+        {"drafter_checkpoint": SHIPPED["demo"]},
+        {"settings": (f"draft.hidden.checkpoint={SHIPPED['demo']}",)},
+        {"settings": ("draft.engine.model=other",)},
+        {"settings": ("draft.engine=null",)},
+        {"settings": ("draft.drafters=[ngram]",)},
+        {"settings": ("router.default_drafter=ngram",)},
+        {"settings": ("router.default_draft_tokens=0",)},
+    ],
+)
+def test_other_options_take_precedence(spec, fields):
+    assert not is_choice_open(replace(spec, **fields))
+
+
+def test_a_folder_named_auto_is_a_model_only_if_it_is_named(spec, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "auto").mkdir()
+    assert is_choice_open(spec)
+    assert Configurations(replace(spec, draft_model_is_default=False)).draft.engine.model == "auto"
+
+
+async def test_a_cluster_chooses_when_it_starts(spec, general, tmp_path):
+    model = write_model(tmp_path / "small", Shape(500, 2, 64))
+    async with LocalCluster(replace(spec, model=model, commands=service_commands(tmp_path))) as cluster:
+        draft = yaml.safe_load((cluster.log_dir / "draft-0.yaml").read_text())
+    assert (draft["engine"]["model"], draft["target"]) == (general, model)
+    assert draft["engine"]["kv_max_bytes"]
+
+
+CHOOSE = """
+import sys
+from paceline.engine.loader import resolver
+from paceline.local.auto_draft import choose_draft
+from paceline.local.spec import ClusterSpec
+spec = ClusterSpec(model=sys.argv[1], draft_model="auto", weights="int4", threads=2)
+print(choose_draft(spec, resolver.locate(spec.model), 1 << 40, print).summary)
+"""
+
+
+def test_a_draft_that_cannot_be_downloaded_is_passed_over(spec, tmp_path):
+    model = write_model(tmp_path / "Qwen3-32B", Shape(32762, 64, 1024))
+
+    def told():  # in a subprocess, since the hub client reads its environment on import
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}
+        environment |= {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(tmp_path / "hf"), "NO_PROXY": "127.0.0.1"}
+        return subprocess.check_output([sys.executable, "-c", CHOOSE, model], env=environment, text=True)
+
+    with mock_hub() as hub:
+        hub.add("Qwen/Qwen3-0.6B", SMALL_FILES, gated=True)
+        hub.add("Qwen/Qwen3-1.7B", SMALL_FILES)
+        hub.is_down = True
+        offline = told()
+        hub.is_down = False
+        online = told()
+        hub.is_down = True
+        cached = told()
+    assert offline.count("draft: downloading") == 1
+    assert offline.splitlines()[-1].startswith("lookups only")
+    assert "Qwen3-0.6B is gated" in online
+    assert "draft: downloading Qwen/Qwen3-1.7B" in online
+    for output in (online, cached):
+        assert output.splitlines()[-1].startswith("Qwen/Qwen3-1.7B, a smaller model")
