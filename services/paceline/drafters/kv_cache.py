@@ -19,6 +19,7 @@ class _Entry:
     computed: list[int]  # tokens whose KV the engine holds, drafts included
     num_committed: int  # the prefix that matches committed text; it is shared and cannot be rolled back
     num_reserved: int
+    num_final: int | None = None  # see ``prepare``
 
     def continues_as(self, session: DraftSession, base_len: int) -> bool:
         """Whether the shared part is still a proper prefix of the text, which a new lease may have changed."""
@@ -45,20 +46,30 @@ class DraftKvCache:
         self._entries: OrderedDict[str, _Entry] = OrderedDict()  # least recently used first
 
     def prepare(
-        self, session: DraftSession, base_len: int, max_len: int, protected: Collection[str]
+        self,
+        session: DraftSession,
+        base_len: int,
+        max_len: int,
+        protected: Collection[str],
+        num_final: int | None = None,
     ) -> list[int] | None:
         """Roll a session back to its text and reserve ``max_len`` positions, evicting any but the ``protected`` ones.
+
+        Args:
+            num_final: if given, the session's later tokens may still be replaced, so their pages are not shared.
 
         Returns:
             The tokens already computed, fewer than ``base_len``; the caller appends those it computes. None if the
             KV cache is full.
         """
         session_id = session.session_id
-        if session_id in self._entries and not self._entries[session_id].continues_as(session, base_len):
+        # The last of these tokens is always computed, so only those before it can be in shared pages.
+        lookup_len = base_len if num_final is None else min(base_len, num_final + 1)
+        if session_id in self._entries and not self._entries[session_id].continues_as(session, lookup_len):
             self.release(session_id)
         if max_len > self._engine.info.kv_tokens:
             return None
-        while (entry := self._reserve(session, base_len, max_len)) is None:
+        while (entry := self._reserve(session, lookup_len, max_len)) is None:
             if self._reclaim():
                 continue
             victim = next((other for other in self._entries if other not in protected), None)
@@ -66,7 +77,7 @@ class DraftKvCache:
                 return None
             self.release(victim)
         self._entries.move_to_end(session_id)
-        entry.session = session
+        entry.session, entry.num_final = session, num_final
         self._commit(entry, base_len - 1)
         return entry.computed
 
@@ -104,6 +115,6 @@ class DraftKvCache:
         end = min(len(entry.computed), limit)
         while count < end and entry.computed[count] == tokens[count]:
             count += 1
-        entry.num_committed = count
+        entry.num_committed = count if entry.num_final is None else min(count, entry.num_final)
         del entry.computed[count:]
-        self._engine.publish(entry.session.session_id, tokens, count)
+        self._engine.publish(entry.session.session_id, tokens, entry.num_committed)

@@ -141,6 +141,15 @@ class DraftLength:
         self._confidences.append(self._acceptance.add(token, lookup * len(_LEVELS) + level))
         self._survival *= self._confidences[-1]
 
+    def retract(self, length: int) -> None:
+        """Take back the drafted tokens after the first ``length``."""
+        del self.drafted[length:], self._confidences[length:]
+        self._acceptance.retract(length)
+        self._survival = math.prod(self._confidences)
+        hint = self._request.hint
+        follows_hint = not self._rejects and hint[:length] == tuple(drafted.token for drafted in self.drafted)
+        self._hint = hint[length:] if follows_hint else ()
+
     def trim(self, proposal: Proposal) -> Proposal:
         """Keep the tokens that are worth verifying, and attach calibrated confidences."""
         if proposal.confidence and not self._request.prices.token_s:

@@ -52,6 +52,14 @@ class ModelDraft:
     def wants_runners_up(self) -> bool:
         return self.state.length.wants_runners_up and not self.needs_full_sampler
 
+    @property
+    def max_steps(self) -> int:
+        return self.max_tokens
+
+    def next_step_value_s(self) -> float:
+        """Return the time that one more step is expected to save."""
+        return self.state.length.next_token_value_s() if self.active else 0.0
+
     def next_slice(self, rows: int) -> Slice:
         sequence = self.sequence
         logits_processor = self.state.logits_processor
@@ -85,6 +93,9 @@ class ModelDraft:
             runners_up = _runners_up(result) if step_slice.alternatives and result.distributions else ()
             self.append(result.samples[0], result.confidence, runners_up)
             self.append_forced()
+
+    def apply_fast_step(self) -> None:
+        self.append(self.sequence.sampled, self.sequence.confidence, self.sequence.runners_up)
 
     def advance(self, rows: int) -> None:
         """Mark the first ``rows`` pending tokens as computed."""
@@ -155,10 +166,9 @@ def fast_step(stepper: DraftStepper, runs: Sequence[ModelDraft]) -> float:
         run.sequence.wants_runners_up = run.wants_runners_up
     duration_s = stepper.step([run.sequence for run in runs])
     for run in runs:
-        sequence = run.sequence
-        run.advance(len(sequence.pending))
-        if sequence.sampled < 0:
+        run.advance(len(run.sequence.pending))
+        if run.sequence.sampled < 0:
             run.fail_not_finite()
         else:
-            run.append(sequence.sampled, sequence.confidence, sequence.runners_up)
+            run.apply_fast_step()
     return duration_s

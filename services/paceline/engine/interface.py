@@ -57,6 +57,7 @@ class Slice:
     confidence: bool = False  # return the last row's highest probability
     alternatives: int = 0  # return this many of each sampled row's likeliest tokens; see ``sampling.alternatives``
     leaves: tuple[Leaf, ...] = ()
+    logits: bool = False  # return the last sampled row's raw logits
 
     def __post_init__(self) -> None:
         assert self.start >= 0, self
@@ -149,6 +150,7 @@ class SliceResult:
     error: Exception | None = None
     confidence: float | None = None
     accepted_leaf: int | None = None  # its index in the ``leaves`` of the plan that the engine ran
+    logits: Tensor | None = None  # [V], on the engine's device
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +166,7 @@ class StepResult:
     errors: tuple[Exception | None, ...] = ()
     confidences: tuple[float | None, ...] = ()
     accepted_leaves: tuple[int | None, ...] = ()
+    logits: tuple[Tensor | None, ...] = ()
 
     @classmethod
     def of(cls, parts: Sequence[SliceResult], duration_s: float) -> StepResult:
@@ -177,6 +180,7 @@ class StepResult:
             errors=tuple(part.error for part in parts),
             confidences=tuple(part.confidence for part in parts),
             accepted_leaves=tuple(part.accepted_leaf for part in parts),
+            logits=tuple(part.logits for part in parts),
         )
 
     def by_slice(self) -> list[SliceResult]:
@@ -190,6 +194,7 @@ class StepResult:
             self.errors or (None,) * count,
             self.confidences or (None,) * count,
             self.accepted_leaves or (None,) * count,
+            self.logits or (None,) * count,
         )
         return [SliceResult(*values) for values in zip(*columns, strict=True)]
 
@@ -304,6 +309,7 @@ class DraftSequence:
     confidence: float = 0.0  # the model's own, uncalibrated
     wants_runners_up: bool = False
     runners_up: tuple[tuple[int, float], ...] = ()  # the next likeliest tokens, with their odds against ``sampled``
+    logits: Tensor | None = None  # [V], raw; valid until the next step
 
 
 class DraftStepper(Protocol):

@@ -49,7 +49,20 @@ def draw(plan: StepPlan, logits: Tensor, fast: FastSampler | None = None) -> Ste
         relaxed=_split(plan, drawn.relaxed) if any(drawn.relaxed) else (),
         errors=_errors(plan, drawn.tokens, failures) if failures else (),
         confidences=_confidences(plan, logits),
+        logits=_last_logits(plan, logits),
     )
+
+
+def _last_logits(plan: StepPlan, logits: Tensor) -> tuple[Tensor | None, ...]:
+    if not any(piece.logits for piece in plan.slices):
+        return ()
+    return tuple(logits[row] if piece.logits else None for piece, row in _last_rows(plan))
+
+
+def _last_rows(plan: StepPlan) -> list[tuple[Slice, int]]:
+    """Pair each slice with the index of its last row of logits."""
+    ends = accumulate(len(piece.scored) + piece.samples for piece in plan.slices)
+    return [(piece, end - 1) for piece, end in zip(plan.slices, ends, strict=True)]
 
 
 def _confidences(plan: StepPlan, logits: Tensor) -> tuple[float | None, ...]:
@@ -57,8 +70,7 @@ def _confidences(plan: StepPlan, logits: Tensor) -> tuple[float | None, ...]:
     if not any(piece.confidence for piece in plan.slices):
         return ()
     highest = logits.float().softmax(1).amax(1).tolist()
-    ends = accumulate(len(piece.scored) + piece.samples for piece in plan.slices)
-    return tuple(highest[end - 1] if piece.confidence else None for piece, end in zip(plan.slices, ends, strict=True))
+    return tuple(highest[row] if piece.confidence else None for piece, row in _last_rows(plan))
 
 
 def _draw(

@@ -71,6 +71,10 @@ class SessionAcceptance:
         self._drafts.append((token, bucket))
         return self.probability(bucket)
 
+    def retract(self, length: int) -> None:
+        """Forget this round's draft tokens after the first ``length``."""
+        del self._drafts[length:]
+
     def probability(self, bucket: int) -> float:
         rate = self._table.rate(bucket)
         return rate / (rate + (1 - rate) * math.exp(-self._offset))

@@ -20,8 +20,10 @@ has 53 bits, level 1 has 32. All arithmetic on integers is exact and the same on
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from functools import cache
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -36,6 +38,8 @@ _MASK = 0xFFFFFFFF
 _MULTIPLIERS = (0xD2511F53, 0xCD9E8D57)
 _WEYL = (0x9E3779B9, 0xBB67AE85)
 _ROUNDS = 10
+
+Word = TypeVar("Word", int, Tensor)
 
 
 @cache
@@ -66,15 +70,26 @@ def philox(counter: Tensor, key: Tensor) -> Tensor:
     return torch.stack((even, odd), dim=1).flatten(0, 1)
 
 
-def _philox_unpacked(counter: Sequence[Tensor], key: Sequence[Tensor]) -> Tensor:
-    """``philox`` with one tensor per word. That doubles the eager operations, but a compiler can fuse all of them."""
+def _philox_unpacked(counter: Sequence[Word], key: Sequence[Word]) -> tuple[Word, Word, Word, Word]:
+    """``philox`` on separate words. For tensors that doubles the eager operations, but a compiler can fuse them all."""
     a, b, c, d = counter
     for index in range(_ROUNDS):
         low_key, high_key = (key[0] + index * _WEYL[0]) & _MASK, (key[1] + index * _WEYL[1]) & _MASK
         first, second = a * _MULTIPLIERS[0], c * _MULTIPLIERS[1]
         a, c = ((second >> 32) & _MASK) ^ b ^ low_key, ((first >> 32) & _MASK) ^ d ^ high_key
         b, d = second & _MASK, first & _MASK
-    return torch.stack((a, b, c, d))
+    return a, b, c, d
+
+
+def target_exponential(seed: int, choice: int, position: int, token: int) -> float:
+    """Return one token's noise in the target's stream. For a few tokens this is much faster than ``Noise``."""
+    key, tag = (seed & _MASK, seed >> 32), 2 * STREAM_TARGET
+    high, low, offset, _ = _philox_unpacked((token // BLOCK, position, choice, tag), key)
+    minimum = -math.log1p(-min((((high << 21) | (low >> 11)) + 0.5) * 2.0**-53, 1 - 2.0**-53)) / BLOCK
+    if token % BLOCK == offset % BLOCK:
+        return minimum
+    word = _philox_unpacked((token >> 2, position, choice, tag + 1), key)[token & 3]
+    return minimum - math.log1p(-(word + 0.5) * 2.0**-32)
 
 
 def _uniform32(words: Tensor) -> Tensor:
@@ -106,7 +121,7 @@ class TensorNoise:
         tag = torch.full_like(position, 2 * self._stream + level)
         counter = (index + torch.zeros_like(position), position, choice, tag)
         if torch.compiler.is_compiling():
-            return _philox_unpacked(counter, self._key[:, rows].unbind())
+            return torch.stack(_philox_unpacked(counter, self._key[:, rows].unbind()))
         return philox(torch.stack(counter), self._key[:, rows])
 
     def uniforms(self) -> Tensor:

@@ -39,14 +39,8 @@ class TextCodec:
     """
 
     def __init__(self, files: Mapping[str, bytes]) -> None:
-        if TOKENIZER_FILE not in files:
-            raise InvalidRequest("tokenizer", expected=f"a {TOKENIZER_FILE}", got=sorted(files))
-        self._tokenizer = _load(files[TOKENIZER_FILE])
-        self.special_tokens = add_configured_tokens(self._tokenizer, files)  # token text by name, such as eos_token
-        apply_prefix_space(read_object(files, CONFIG_FILE), self._tokenizer)
+        self._tokenizer, self.special_tokens = load_tokenizer(files)
         self._chat = ChatTemplate(files, self.special_tokens)
-        self._tokenizer.no_truncation()
-        self._tokenizer.no_padding()
         self._token_bytes = TokenBytes(self._tokenizer)
         self.fingerprint = fingerprint(files)
         self.files = files
@@ -99,10 +93,21 @@ class TextCodec:
         return Detokenizer(self._token_bytes, prompt, special=special)
 
 
+def load_tokenizer(files: Mapping[str, bytes]) -> tuple[Tokenizer, dict[str, str]]:
+    """Return the configured tokenizer, and the text of its special tokens by name, such as ``eos_token``."""
+    if TOKENIZER_FILE not in files:
+        raise InvalidRequest("tokenizer", expected=f"a {TOKENIZER_FILE}", got=sorted(files))
+    tokenizer = _load(files[TOKENIZER_FILE])
+    special_tokens = add_configured_tokens(tokenizer, files)
+    apply_prefix_space(read_object(files, CONFIG_FILE), tokenizer)
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
+    return tokenizer, special_tokens
+
+
 def token_table(files: Mapping[str, bytes]) -> dict[int, str]:
     """Return all tokens by id, including added ones. Raises InvalidRequest if a file is malformed."""
-    tokenizer = _load(files[TOKENIZER_FILE])
-    add_configured_tokens(tokenizer, files)
+    tokenizer, _ = load_tokenizer(files)
     # Sorted, so that every process picks the same token where two share an id.
     return {token_id: token for token, token_id in sorted(tokenizer.get_vocab(with_added_tokens=True).items())}
 

@@ -75,6 +75,10 @@ class TokenBytes:
             return text.encode(), [token]
         return _bytes_of(self._tokenizer.id_to_token(token) or "") or text.encode(), self._anchor
 
+    def within_text(self, token: int) -> bytes:
+        """Return the bytes that a token appends after other text. A special token appends its name."""
+        return self.added(token, self._anchor)[0] if self.is_text(token) else self.special.get(token, "").encode()
+
     def _decode(self, tokens: Sequence[int]) -> str:
         with panics_as_errors():
             return str(self._tokenizer.decode(tokens, skip_special_tokens=True))

@@ -53,6 +53,7 @@ class DraftBuffers:
             "logits": vocab_size,
         }
         self._activations = {name: torch.empty(max_rows, width, dtype=dtype) for name, width in widths.items()}
+        self.logits = self._activations["logits"].unbind()
         self._step = DraftStepArguments(
             tokens=ctypes.addressof(self._tokens),
             positions=ctypes.addressof(self._positions),
@@ -136,6 +137,7 @@ class NativeDraftStepper:
         self._kernels.draft_step(ctypes.addressof(self._model), buffers.address)
         for index, sequence in enumerate(sequences):
             sequence.sampled, sequence.confidence = buffers.sampled[index], buffers.confidences[index]
+            sequence.logits = buffers.logits[index]
             if sequence.wants_runners_up:
                 sequence.runners_up = tuple(zip(buffers.runners_up[index], buffers.odds[index], strict=True))
         return time.perf_counter() - started
