@@ -35,6 +35,7 @@ class MockHub(ThreadingHTTPServer):
         self.repositories = {}
         self.downloads = []  # file names
         self.is_down = False
+        self.scripted_status = {}  # sent in place of the real response, by endpoint: info, tree or resolve
 
     def add(self, name, files, **options):
         repository = self.repositories[name] = Repository(**options)
@@ -51,6 +52,13 @@ class _Handler(BaseHTTPRequestHandler):
         repository = self.server.repositories.get(match[1]) if match else None
         if repository is None:
             return self._refuse(401, "RepoNotFound")
+        if status := self.server.scripted_status.get(match[2] or "info"):
+            return self._send(status, b"", {"X-Error-Message": "scripted"})
+        return self._serve(repository, match)
+
+    do_HEAD = do_GET  # noqa: N815
+
+    def _serve(self, repository, match):
         revision = unquote(match[3] or "main")
         sha = repository.branches.get(revision, revision)
         if sha not in repository.commits:
@@ -65,8 +73,6 @@ class _Handler(BaseHTTPRequestHandler):
         siblings = [{"rfilename": name} for name in files]
         info = {"id": match[1], "sha": sha, "siblings": siblings, "cardData": {"license": "llama3.2"}}
         return self._send(200, json.dumps(info | {"gguf": repository.gguf}).encode())
-
-    do_HEAD = do_GET  # noqa: N815
 
     def _send_file(self, repository, sha, name):
         if repository.gated and self.headers["Authorization"] != f"Bearer {TOKEN}":

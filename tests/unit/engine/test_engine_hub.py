@@ -104,6 +104,29 @@ def test_an_update_that_does_not_fit_the_disk_leaves_the_old_commit_in_use(hub, 
     assert run("a/b", HF_HUB_OFFLINE="1") == folder
 
 
+@pytest.mark.parametrize(
+    ("endpoint", "status", "message"),
+    [
+        ("tree", 404, "answered 404 Not Found ('scripted') for /api/models/a/b/tree/"),
+        ("info", 503, "answered 503 Service Unavailable ('scripted') for /api/models/a/b; try again later"),
+        ("resolve", 403, "/config.json; check that HF_TOKEN"),
+        ("info", 200, "the hub's response is invalid"),
+        ("resolve", 200, "the hub's response is invalid"),
+    ],
+)
+def test_an_error_says_what_the_hub_answered(endpoint, status, message, hub, run):
+    hub.add("a/b", SINGLE)
+    hub.scripted_status[endpoint] = status
+    assert message in run("a/b")
+
+
+def test_local_faults_are_not_blamed_on_the_network(hub, run, tmp_path):
+    hub.add("a/b", SINGLE)
+    (tmp_path / "hf").write_text("not a folder")
+    assert "must be writable" in run("a/b")
+    assert run("a/b--c").startswith("cannot fetch model a/b--c: ")
+
+
 def test_a_gated_model_names_its_licence_and_the_token(hub, run):
     hub.add("a/b", SINGLE, gated=True)
     error = run("a/b")

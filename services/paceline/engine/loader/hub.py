@@ -7,6 +7,7 @@ files come from one commit. If the hub cannot be reached, a complete copy in the
 from __future__ import annotations
 
 import contextlib
+import errno
 import gc
 import glob
 import re
@@ -27,6 +28,10 @@ _HUB_ID = re.compile(  # ./here and ../there are folders
     r"(\w[\w.-]*/\w[\w.-]*)(?::([\w-]+))?(?:@([\w-]+(?:[./][\w-]+)*))?", re.ASCII
 )
 _LOOKUP_TIMEOUT_S = 30.0
+_MAX_MESSAGE_CHARS = 200
+_CHECK_ENDPOINT = "check HF_ENDPOINT and any proxy, or pass a local folder"
+_CHECK_ACCESS = "check that HF_TOKEN and any proxy give access to it"
+_REMEDIES = {401: _CHECK_ACCESS, 403: _CHECK_ACCESS, 429: "try again later, or set HF_TOKEN for a higher rate limit"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,6 +272,8 @@ def _explain(hub_id: HubId, error: BaseException, licence: str = "") -> Paceline
     from huggingface_hub import errors  # noqa: PLC0415  # slow to import
 
     repository = hub_id.repository
+    if isinstance(error.__cause__, errors.HfHubHTTPError):  # the client reports some refusals as a lost connection
+        error = error.__cause__
     if isinstance(error, errors.GatedRepoError):
         terms = f"its licence ({licence})" if licence else "its licence"
         return Unavailable(
@@ -279,10 +286,33 @@ def _explain(hub_id: HubId, error: BaseException, licence: str = "") -> Paceline
         )
     if isinstance(error, errors.RevisionNotFoundError):
         return Unavailable(f"model {repository} has no branch, tag or commit named {hub_id.revision or 'main'}")
-    reason = str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
-    if isinstance(error, errors.OfflineModeIsEnabled):
-        reason = "HF_HUB_OFFLINE is set"
+    if failure := _describe_failure(error):
+        return Unavailable(f"cannot fetch model {repository}: {failure}")
+    reason = "HF_HUB_OFFLINE is set" if isinstance(error, errors.OfflineModeIsEnabled) else _first_line(error)
     return Unavailable(
         f"model {repository} is neither in the local Hugging Face cache nor reachable on the hub ({reason}); "
         "download it on a machine with network access, or pass a local folder"
     )
+
+
+def _describe_failure(error: BaseException) -> str | None:
+    """Return the cause and a remedy, or None if the hub was not reached."""
+    from huggingface_hub import errors  # noqa: PLC0415  # slow to import
+
+    if isinstance(error, errors.HfHubHTTPError):
+        response = error.response
+        remedy = "try again later" if response.is_server_error else _REMEDIES.get(response.status_code, _CHECK_ENDPOINT)
+        message = f" ({error.server_message[:_MAX_MESSAGE_CHARS]!r})" if error.server_message else ""
+        path = response.url.path  # the rest of the URL may hold credentials
+        return f"the hub answered {response.status_code} {response.reason_phrase}{message} for {path}; {remedy}"
+    if isinstance(error, errors.HFValidationError):
+        return _first_line(error)
+    if isinstance(error, ValueError) or isinstance(error.__cause__, errors.FileMetadataError):
+        return f"the hub's response is invalid ({_first_line(error.__cause__ or error)}); {_CHECK_ENDPOINT}"
+    if isinstance(error, OSError) and (error.filename or error.errno in {errno.ENOSPC, errno.EDQUOT}):
+        return f"{error}; HF_HOME and PACELINE_HOME must be writable and have free space"
+    return None
+
+
+def _first_line(error: BaseException) -> str:
+    return str(error).strip().partition("\n")[0] or type(error).__name__
