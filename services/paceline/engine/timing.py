@@ -4,6 +4,9 @@ Interference comes in bursts: a neighbour that loads its model makes steps sever
 therefore measured in interleaved passes, and the minimum time counts. A row count is settled, and left out of later
 passes, when two runs after the warm-up are close to its minimum and that minimum is plausible: more rows are never
 faster, and twice the rows never take longer than two steps.
+
+Load can also last for a whole measurement, so the times that an earlier start stored are checked briefly. A faster step
+disproves them. A slower one does not, since the machine may be busy now.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import math
 from collections.abc import Callable, Sequence
 
 BUDGET_S = 1.5
+CHECK_BUDGET_S = 0.5  # while no step has disproved the stored times
 CLOSE_RATIO = 1.1  # a run within this factor of the minimum confirms it
 JITTER_RATIO = 1.05  # tolerance of the plausibility bound
 CONFIRMATIONS = 2
@@ -19,11 +23,17 @@ CONFIRMATIONS_IF_IMPLAUSIBLE = 4  # after this many, an implausible time is acce
 NUM_REQUIRED = 2  # this many of the smallest row counts run this many times, even over budget
 
 Step = Callable[[], object]
+Curve = tuple[tuple[int, float], ...]
 
 
 def measure(
-    step_of: Callable[[int], Step], counts: Sequence[int], clock: Callable[[], float], *, budget_s: float = BUDGET_S
-) -> tuple[tuple[int, float], ...]:
+    step_of: Callable[[int], Step],
+    counts: Sequence[int],
+    clock: Callable[[], float],
+    *,
+    budget_s: float = BUDGET_S,
+    stored: Curve = (),
+) -> Curve:
     """Return (rows, seconds per step) pairs, by ascending rows.
 
     A quiet machine needs three passes. A busy one stops at most one step after ``budget_s``, except that the two
@@ -32,12 +42,17 @@ def measure(
     Args:
         step_of: Prepares a repeatable, synchronous step with the given number of rows.
         counts: Ascending row counts. The larger ones are omitted if time runs out.
+        stored: An earlier result, which is returned unless a step is clearly faster.
     """
-    deadline = clock() + budget_s
+    started_at = clock()
     timings = _Timings(counts)
     steps: dict[int, Step] = {}
 
+    def stored_holds() -> bool:
+        return bool(stored) and not any(0 < CLOSE_RATIO * timings.min_s(rows) < seconds for rows, seconds in stored)
+
     def may_run(rows: int) -> bool:
+        deadline = started_at + (CHECK_BUDGET_S if stored_holds() else budget_s)
         return timings.required(rows) or clock() + timings.min_s(rows) <= deadline
 
     while due := [rows for rows in timings.unsettled() if may_run(rows)]:
@@ -46,7 +61,10 @@ def measure(
             start = clock()
             step()
             timings.add(rows, clock() - start)
-    return timings.curve()
+    if stored_holds():
+        return stored
+    stored_s = dict(stored)
+    return tuple((rows, min(seconds, stored_s.get(rows, seconds))) for rows, seconds in timings.curve())
 
 
 class _Timings:
@@ -57,7 +75,7 @@ class _Timings:
     def add(self, rows: int, seconds: float) -> None:
         self._times_s[rows].append(seconds)
 
-    def curve(self) -> tuple[tuple[int, float], ...]:
+    def curve(self) -> Curve:
         """Return the measured points. An unsettled time is capped by the bound that the others imply."""
         known = [rows for rows, times in self._times_s.items() if times]
         return tuple(

@@ -132,7 +132,8 @@ class TorchEngine:
             tile = max(layout.row_tile, _PROBE_ROWS if layout.ragged else options.query_tile)
             span = None if layout.ragged else probe.LONG_SPAN  # only torch attention pads a row's span
             probe.check_invariance(self._forward, self.scratch, row_tile=tile, vocab_size=config.vocab_size, span=span)
-        self._cost_curve = warm.cost_curve
+        self._stored_curve = warm.cost_curve
+        self._cost_curve: timing.Curve = ()
 
     def _kv_capacity(self, wanted: int | KvBudget, context: int | None) -> int:
         if isinstance(wanted, int):
@@ -256,13 +257,14 @@ class TorchEngine:
         self._synthetic_step(self.scratch(probe.cost_tokens(1)), 1)()
 
     def cost_curve(self) -> tuple[tuple[int, float], ...]:
-        """Measured at the first call, unless an earlier start has."""
+        """The first call measures it, or checks the one that an earlier start stored."""
         if not self._cost_curve:
             tile = max(_PROBE_ROWS, self._layout.row_tile)
             # Kernels compute rows in blocks, so one row past a full block can cost as much as the whole next one.
             row_counts = (1, tile // 2, tile // 2 + 1, tile, 2 * tile, 4 * tile, 8 * tile)
             scratch = self.scratch(probe.cost_tokens(row_counts[-1]))
-            self._cost_curve = timing.measure(partial(self._synthetic_step, scratch), row_counts, time.perf_counter)
+            step_of = partial(self._synthetic_step, scratch)
+            self._cost_curve = timing.measure(step_of, row_counts, time.perf_counter, stored=self._stored_curve)
         return self._cost_curve
 
     def _synthetic_step(self, scratch: probe.Scratch, num_rows: int) -> Callable[[], Tensor]:

@@ -7,11 +7,10 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 import pytest
-from paceline.engine.timing import BUDGET_S, CONFIRMATIONS_IF_IMPLAUSIBLE, Step, measure
+from paceline.engine.timing import BUDGET_S, CHECK_BUDGET_S, CONFIRMATIONS_IF_IMPLAUSIBLE, Curve, Step, measure
 
 COUNTS = (1, 8, 16, 32, 64, 128)
 WARM_UP = 1.5  # slowdown of the first step of each row count
-Curve = tuple[tuple[int, float], ...]
 
 
 def usual(rows: int) -> float:
@@ -120,6 +119,30 @@ def test_a_model_too_large_for_the_budget_has_two_points() -> None:
     assert [rows for rows, _ in curve] == [1, 8]
     assert machine.error(curve) == pytest.approx(1)
     assert machine.ran == [1, 8, 1, 8]
+
+
+@pytest.mark.parametrize("takes", [usual, lambda rows: 0.75 + 0.01 * rows], ids=["small", "large"])
+@pytest.mark.parametrize("factor", [1.2, 1.7, 30])
+def test_times_stored_on_a_busy_machine_are_replaced(takes: Callable[[int], float], factor: float) -> None:
+    busy, quiet, fresh = Machine(takes, [(0, 1e6)], factor), Machine(takes), Machine(takes)
+    stored = measure(busy.step_of, COUNTS, busy.clock)
+    curve = measure(quiet.step_of, COUNTS, quiet.clock, stored=stored)
+    assert dict(curve) == pytest.approx(dict(measure(fresh.step_of, COUNTS, fresh.clock)))
+
+
+@pytest.mark.parametrize("wrong", COUNTS)
+def test_one_wrong_stored_time_is_replaced(wrong: int) -> None:
+    machine = Machine()
+    stored = tuple((rows, usual(rows) * (2 if rows == wrong else 1)) for rows in COUNTS)
+    assert machine.error(measure(machine.step_of, COUNTS, machine.clock, stored=stored)) == pytest.approx(1)
+
+
+@pytest.mark.parametrize("factor", [1, 4], ids=["quiet", "busy"])
+def test_correct_stored_times_are_kept_after_a_brief_check(factor: float) -> None:
+    machine = Machine(bursts=[(0, 1e6)], factor=factor)
+    stored = tuple((rows, usual(rows)) for rows in COUNTS)
+    assert measure(machine.step_of, COUNTS, machine.clock, stored=stored) == stored
+    assert machine.now < CHECK_BUDGET_S + factor * WARM_UP * usual(128)
 
 
 def test_row_counts_are_left_out_as_time_runs_out() -> None:
