@@ -12,7 +12,7 @@ import pytest
 import torch
 import transformers
 from paceline.engine.backends.cpu.native import KERNELS_ENV, Kernels, find
-from paceline.engine.backends.interface import FallbackReason
+from paceline.engine.backends.interface import MATMUL_ENV, FallbackReason
 from paceline.engine.interface import Slice, StepPlan
 from paceline.engine.layers.projection import Projector
 from paceline.engine.prepare import TorchOptions
@@ -86,8 +86,8 @@ def tiny_engine(
 ) -> TorchEngine:
     """Build an engine for ``tiny_model``.
 
-    ``native=False`` selects the torch backend. ``native_matmul=False`` keeps the CPU kernels but uses oneDNN matmuls,
-    as on a CPU with matrix units. ``variant`` selects a kernel variant.
+    ``native=False`` selects the torch backend. ``native_matmul=False`` keeps the CPU kernels but uses torch's matmuls.
+    ``variant`` selects a kernel variant.
     """
     options = {"kv_tokens": 8192, **options}
     model = tiny_model(config, dtype)
@@ -95,7 +95,7 @@ def tiny_engine(
         if not native or variant:
             patch.setenv(KERNELS_ENV, variant or "torch")
         if not native_matmul:
-            patch.setattr(Kernels, "preferred_for_matmul", False)
+            patch.setenv(MATMUL_ENV, "torch")
         return TorchEngine(
             model, model_id="tiny", fingerprint="tiny", options=TorchOptions(**options), projectors=projectors
         )

@@ -159,12 +159,12 @@ def test_backend_is_part_of_the_numerics_class() -> None:
 
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_llamas_layers_are_fused(dtype: torch.dtype) -> None:
-    kernels = kernels_or_skip(dtype)
+    kernels_or_skip(dtype)
     engine = tiny_engine(configs()["llama"], dtype)
     assert engine.info.numerics["fused_layers"] == "2"
     kinds = {type(layer) for layer in engine._model.model.layers}
-    assert kinds == {FusedStack if kernels.preferred_for_matmul else FusedLayer}
-    assert type(engine._model.lm_head) is (NativeLinear if kernels.preferred_for_matmul else TiledLinear)
+    assert kinds == {FusedStack}
+    assert type(engine._model.lm_head) is NativeLinear
 
 
 def test_fused_layers_work_with_torch_matmuls() -> None:
@@ -173,6 +173,8 @@ def test_fused_layers_work_with_torch_matmuls() -> None:
     mixed = tiny_engine(configs()["llama"], torch.bfloat16, native_matmul=False)
     assert mixed.info.numerics["matmul"] != "native"
     assert mixed.info.numerics["fused_layers"] == "2"
+    assert {type(layer) for layer in mixed._model.model.layers} == {FusedLayer}
+    assert type(mixed._model.lm_head) is TiledLinear
     logits = []
     for engine in (cpu, mixed):
         assert engine.reserve("a", 100)
@@ -184,8 +186,7 @@ def test_fused_layers_work_with_torch_matmuls() -> None:
 @pytest.mark.parametrize("intermediate_size", [80, 96])
 def test_stack_matches_its_layers_bitwise(intermediate_size: int, rows: int) -> None:
     """Covers few rows, and widths at which gate and up are and are not multiplied together."""
-    if not kernels_or_skip(torch.bfloat16).preferred_for_matmul:
-        pytest.skip("matmuls use oneDNN here")
+    kernels_or_skip(torch.bfloat16)
     config = configs()["llama"]
     config.intermediate_size = intermediate_size
     engine = tiny_engine(config, torch.bfloat16)

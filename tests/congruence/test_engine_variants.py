@@ -174,7 +174,9 @@ def test_portable_numerics_are_refused_if_torch_computes() -> None:
             tiny_engine(configs()[arch], torch.float32, numerics="portable", **options)
 
 
-def test_rotary_fingerprint_is_independent_of_dtype() -> None:
-    """Torch computes the rotary frequencies, so their hash is part of the numerics class."""
-    facts = {tiny_engine(configs()["llama"], dtype).info.numerics["rotary"] for dtype in DTYPES}
-    assert len(facts) == 1
+@pytest.mark.parametrize("native_matmul", [True, False])
+def test_rotary_fingerprint_is_independent_of_dtype(native_matmul: bool) -> None:
+    """Torch computes the rotary frequencies, so their hash is part of a fused model's numerics class."""
+    engines = [tiny_engine(configs()["llama"], dtype, native_matmul=native_matmul) for dtype in DTYPES]
+    (fingerprint,) = {engine.info.numerics["rotary"] for engine in engines}
+    assert (fingerprint == "torch") == (engines[0].prepared.fused_model is None)

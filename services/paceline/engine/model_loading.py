@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from paceline.engine import probe
+from paceline.engine.backends.interface import torch_matmuls_requested
 from paceline.engine.backends.registry import select_backend
 from paceline.engine.hardware import processor
 from paceline.engine.layers.attention import use_attention
@@ -67,7 +68,7 @@ class ModelLoader:
                 progress=self.progress,
             )
             if known is not None:
-                engine.check()  # warms it up
+                engine.cost_curve()  # also warms it up
                 return engine, known["quality"] and Quality(**known["quality"])
             quality = compare(engine, expected, quantised=quantised)
             cache.commit(
@@ -89,9 +90,10 @@ class ModelLoader:
         options = replace(self.options, kv_tokens=0, context_length=None)  # they affect neither packing nor fusion
         backend = select_backend(self.dtype, torch.device("cpu"), options.numerics).backend.name if self._on_cpu else ""
         key = (model_fingerprint, self.dtype, options, backend, sorted(processor().flags))
+        suffix = "-torch" if torch_matmuls_requested() else ""
         return WeightCache(
             resolver.cache_root() / "packed",
-            hashlib.sha256(repr(key).encode()).hexdigest()[:32],
+            hashlib.sha256(repr(key).encode()).hexdigest()[:32] + suffix,
             _code_version(),
             expected_bytes=footprint(self.local, str(self.dtype).removeprefix("torch."), options.weights).weights,
             max_bytes=self.weight_cache_bytes if self._on_cpu else 0,

@@ -59,7 +59,7 @@ class WarmStart:
     weights: PackedCache | None = None
     trace: probe.ModelTrace | None = None
     checked_class: str = ""  # a numerics class that passed the batch-invariance check
-    cost_curve: tuple[tuple[int, float], ...] = ()  # if measured with as many threads; it is corrected while serving
+    cost_curve: tuple[tuple[int, float], ...] = ()  # if measured with as many threads; it is checked before use
 
 
 COLD_START = WarmStart()
@@ -147,7 +147,7 @@ def prepare(model: Any, options: TorchOptions, warm: WarmStart, progress: Callab
         raise Unsupported(
             "numerics",
             got=f"portable, for a model that runs on {prepared}",
-            hint="portable numerics need a Llama-shaped model in deterministic mode; use numerics=auto",
+            hint="portable numerics need a Llama-shaped model and native, deterministic matmuls; use numerics=auto",
         )
     return prepared
 

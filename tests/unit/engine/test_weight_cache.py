@@ -9,6 +9,9 @@ import torch
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.fake.engine import fake_tokenizer_files
 from paceline.engine.loader.weight_cache import WeightCache
+from paceline.engine.prepare import TorchOptions, WarmStart
+from paceline.engine.torch_engine import TorchEngine
+from paceline.types.errors import InvalidRequest
 
 from tests.congruence.engine_tiny import configs, greedy_slice, plan, random_tokens, tiny_model
 
@@ -120,13 +123,37 @@ def test_a_limit_of_zero_disables_the_cache(tmp_path):
     assert names(tmp_path) == []
 
 
-@pytest.mark.parametrize(("family", "weights"), [("llama", ""), ("llama", "int4"), ("qwen3", "int8"), ("gpt2", "w8a8")])
-def test_a_cached_start_gives_the_same_engine_without_packing_or_checks(family, weights, tmp_path):
+def save_model(family, folder):
     model = tiny_model(configs()[family], torch.bfloat16)
     model.config._unique = uuid.uuid4().hex  # the cache folder is shared, for its compiled kernels
-    model.save_pretrained(tmp_path)
+    model.save_pretrained(folder)
     for name, content in fake_tokenizer_files().items():
-        (tmp_path / name).write_bytes(content)
+        (folder / name).write_bytes(content)
+
+
+def test_each_choice_of_matmuls_has_its_own_entry(tmp_path, monkeypatch):
+    def starts_from_cache(matmul):
+        monkeypatch.setenv("PACELINE_MATMUL", matmul)
+        lines = []
+        load_engine(EngineSpec(str(tmp_path), kv_tokens=128), lines.append)
+        return "using cached packed weights" in lines
+
+    save_model("llama", tmp_path)
+    assert [starts_from_cache(matmul) for matmul in ("native", "torch", "")] == [False, False, True]
+    with pytest.raises(InvalidRequest, match="PACELINE_MATMUL: expected native or torch, got 'amx'"):
+        starts_from_cache("amx")
+
+
+@pytest.mark.parametrize(("stored_s", "kept"), [(1e-9, True), (1e9, False)])
+def test_an_engine_checks_stored_step_times(stored_s, kept):
+    model, warm = tiny_model(configs()["llama"], torch.float32), WarmStart(cost_curve=((1, stored_s), (8, stored_s)))
+    engine = TorchEngine(model, model_id="tiny", fingerprint="tiny", options=TorchOptions(), warm=warm)
+    assert (engine.cost_curve() == warm.cost_curve) == kept
+
+
+@pytest.mark.parametrize(("family", "weights"), [("llama", ""), ("llama", "int4"), ("qwen3", "int8"), ("gpt2", "w8a8")])
+def test_a_cached_start_gives_the_same_engine_without_packing_or_checks(family, weights, tmp_path):
+    save_model(family, tmp_path)
 
     def start():
         lines = []
@@ -135,7 +162,7 @@ def test_a_cached_start_gives_the_same_engine_without_packing_or_checks(family, 
         logits = engine.forward(plan(greedy_slice("a", 0, random_tokens(1, 40))))
         quality = [line for line in lines if line.startswith("note: quality")]
         assert len(quality) == bool(weights)
-        return (engine.info, engine.cost_curve(), str(engine.prepared), quality, logits.tolist()), "\n".join(lines)
+        return (engine.info, str(engine.prepared), quality, logits.tolist()), "\n".join(lines)
 
     (first, first_log), (second, second_log) = start(), start()
     assert first == second

@@ -5,6 +5,7 @@ Shapes use N for the number of rows (tokens) in a step, H for the hidden size an
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
@@ -19,9 +20,19 @@ from paceline.engine.layers.attention import AttentionBackend
 from paceline.engine.layers.linear import Linear, LinearOptions, Linears
 from paceline.engine.probe import ModelTrace
 from paceline.sampling.sampler import FastSampler
+from paceline.types.errors import InvalidRequest
 
 T = TypeVar("T")
 AUTO = "auto"  # the default of engine.numerics
+MATMUL_ENV = "PACELINE_MATMUL"
+
+
+def torch_matmuls_requested() -> bool:
+    """Whether torch multiplies unquantised weights. With AMX, it prefills faster and decodes slower."""
+    value = os.environ.get(MATMUL_ENV) or "native"
+    if value not in {"native", "torch"}:
+        raise InvalidRequest(MATMUL_ENV, expected="native or torch", got=value)
+    return value == "torch"
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,14 @@ from paceline.engine.backends.cpu.block_model import NativeBlockModel
 from paceline.engine.backends.cpu.linear import NativeLinear
 from paceline.engine.backends.cpu.sampler import NativeSampler
 from paceline.engine.backends.cpu.variants import BLOCK_MATMUL_REVISION
-from paceline.engine.backends.interface import Backend, BlockWeights, DrafterKernels, FallbackReason, FusedModel
+from paceline.engine.backends.interface import (
+    Backend,
+    BlockWeights,
+    DrafterKernels,
+    FallbackReason,
+    FusedModel,
+    torch_matmuls_requested,
+)
 from paceline.engine.backends.torch.linear import simulate_quantisation, torch_linears
 from paceline.engine.batch import Batch, Layout
 from paceline.engine.kv_cache.pages import BlockTable
@@ -55,7 +62,7 @@ class CpuBackend:
             make_layer, make_head = (partial(cached, quantise_to=weight_format) for weight_format in formats)
             name = "native int8" if formats[0] == PER_OUTPUT_INT8 else f"native blocks {BLOCK_MATMUL_REVISION}"
             return Linears(name, options.min_row_tile, make, make_layer, make_head, quantises=True)
-        if options.deterministic and self._kernels.preferred_for_matmul and inputs_divisible(model, 2):
+        if options.deterministic and not torch_matmuls_requested() and inputs_divisible(model, 2):
             return simulate_quantisation(Linears("native", options.min_row_tile, make, cached, cached), scheme)
         return torch_linears(self._kernels.dtype, torch.device("cpu"), options)
 
@@ -75,7 +82,6 @@ class CpuBackend:
         return fusion.fuse_model(self._kernels, model, trace, layout)
 
     def drafter_kernels(self, widths: Iterable[int], head_dim: int = 0) -> DrafterKernels | None:
-        # Unlike a target, a drafter uses these matmuls even with AMX: it has few rows, so it is memory-bound.
         return self if head_dim <= self.max_head_dim and all(width % 2 == 0 for width in widths) else None
 
     def block_model(self, weights: BlockWeights, table: BlockTable, *, max_blocks: int, int8: bool) -> NativeBlockModel:
@@ -87,5 +93,5 @@ class CpuBackend:
 
     def report(self) -> dict[str, Any]:
         kernels = self._kernels
-        rates = asdict(roofline.measure(kernels)) if kernels.preferred_for_matmul else None
+        rates = asdict(roofline.measure(kernels))
         return {"kernels": kernels.variant.name, "numerics": kernels.variant.numerics, "rates": rates}

@@ -155,11 +155,6 @@ class Kernels:
         """Whether matmuls use the hardware's bfloat16 pair dot product, which needs its own integer weight packing."""
         return self.dtype == torch.bfloat16 and not self.portable
 
-    @property
-    def preferred_for_matmul(self) -> bool:
-        """Whether the target should use these matmuls. With AMX, oneDNN is faster for many rows, but not portable."""
-        return self.portable or "amx_bf16" not in processor().flags
-
     def matmul(self, rows: Tensor, linear: LinearArguments, residual: Tensor | None, out: Tensor) -> None:
         """out = residual + (rows · weightsᵀ + bias). rows: [N, k]; linear: packed weights; out: [N, n]."""
         assert rows.is_contiguous(), rows.stride()
