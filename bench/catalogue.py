@@ -15,7 +15,7 @@ class Run:
 
 GROUPS: dict[str, dict[str, Run]] = {
     "Speculation": {
-        "pair": Run("bench.speculation.pair", "Speedup of a 1.7B target with a 135M draft model"),
+        "pair": Run("bench.speculation.pair", "Speedup of a 1.7B target with a draft model, or of a 3B with --auto"),
         "ahead": Run("bench.speculation.ahead", "Hit rate and speedup of drafting during verification"),
         "load": Run("bench.speculation.load", "Per-request speed against throughput, by number of streams"),
         "advise": Run("bench.speculation.advise", "Gains that `paceline advise` predicts, against served ones"),

@@ -21,28 +21,27 @@ passes --check. --report stores one file per case, so rerunning a case replaces 
 
 --quick also tries fewer values of K and fewer llama.cpp settings, and gives the slowest cases one prompt. Its outputs
 are too short for reliable speed figures.
+
+--auto runs other cases, on a 3B target for which no draft model is named; see --auto --help.
 """
 
 from __future__ import annotations
 
-import asyncio
 import sys
-import time
-import traceback
-from argparse import ArgumentParser, Namespace
+from argparse import ArgumentParser
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
-from bench.lib import report, stats
+from bench.lib import report
 from bench.lib.arguments import SampleSize, base_parser
 from bench.speculation.pair.assisted import compare_with_transformers
-from bench.speculation.pair.cases import add_options, exit_status, parse_options, positive
+from bench.speculation.pair.auto import scenario as auto
+from bench.speculation.pair.cases import add_options, parse_options, positive
 from bench.speculation.pair.draft_cost import measure_draft_cost
 from bench.speculation.pair.grid import compare_with_fixed_k
 from bench.speculation.pair.llama_cpp import compare_with_llama_cpp
-from bench.speculation.pair.memory import cluster_peaks
+from bench.speculation.pair.runner import Scenario, run_scenario
 from bench.speculation.pair.speedups import long_prompts, short_prompts
 from bench.speculation.pair.testbed import Testbed, start_testbed
 
@@ -65,46 +64,19 @@ CASES: dict[str, dict[str, Callable[[Testbed], Awaitable[bool]]]] = {
     },
     "demo": {"demo": partial(short_prompts, bar=1.3, kind_bar=0.97)},
 }
-NAMES = [name for cases in CASES.values() for name in cases]
-
-
-async def run_cases(target: str, arguments: Namespace, header: str, results: Path) -> dict[str, bool]:
-    """Run the selected cases of one cluster, which is restarted only after a crash. Return which passed."""
-    passed: dict[str, bool] = {}
-    bed: Testbed | None = None
-    async with AsyncExitStack() as stack:
-        for name in (name for name in CASES[target] if name in arguments.cases):
-            started = time.monotonic()
-            print()
-            with report.save_if_requested(f"pair_{name}", arguments, results):
-                print(f"{header}\n\ncase {name}, {target} target", flush=True)
-                try:
-                    if bed is None:
-                        bed = await stack.enter_async_context(start_testbed(target, arguments))
-                    models = " + ".join(Path(model).name for model in bed.cluster.models)
-                    print(f"{models}; {bed.cluster.cpu_allocation}")
-                    passed[name] = await CASES[target][name](bed)
-                    print(f"peak memory since the cluster started, MB: {cluster_peaks(bed.cluster)}")
-                except Exception as error:  # noqa: BLE001  # the other cases still run
-                    traceback.print_exc()
-                    passed[name] = stats.bars({f"the case completes: {type(error).__name__}": False})
-                    await stack.aclose()  # its requests may still be running
-                    bed = None
-                minutes = (time.monotonic() - started) / 60
-                print(f"case {name} {'passed' if passed[name] else 'FAILED'} in {minutes:.1f} minutes", flush=True)
-    return passed
+SCENARIO = Scenario("pair", start_testbed, CASES)
 
 
 def parser() -> ArgumentParser:
     options = base_parser(__doc__)
-    add_options(options, NAMES, per_kind=SampleSize(4, quick=1), max_tokens=SampleSize(64, quick=8))
+    add_options(options, SCENARIO.names, per_kind=SampleSize(4, quick=1), max_tokens=SampleSize(64, quick=8))
     add = options.add_argument
     add(
         "--long-words",
         type=positive,
         default=SampleSize(800, quick=80),
         metavar="N",
-        help="words of background in a long prompt, at most 800 (default: %(default)s)",
+        help="words of background in a long prompt (default: %(default)s)",
     )
     add(
         "--batches",
@@ -118,12 +90,9 @@ def parser() -> ArgumentParser:
 
 
 def main(argv: Sequence[str], results: Path = report.RESULTS) -> int:
-    arguments = parse_options("pair", parser(), NAMES, argv)
-    header = report.header("pair", argv)
-    passed: dict[str, bool] = {}
-    for target in CASES:
-        passed |= asyncio.run(run_cases(target, arguments, header, results))
-    return exit_status(passed, check=arguments.check)
+    if auto.FLAG in argv:
+        return run_scenario(auto.SCENARIO, auto.parse_command(argv), argv, results)
+    return run_scenario(SCENARIO, parse_options("pair", parser(), SCENARIO.names, argv), argv, results)
 
 
 if __name__ == "__main__":

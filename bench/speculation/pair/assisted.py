@@ -21,20 +21,30 @@ from bench.speculation.pair.pairs import alternating, log_progress
 from bench.speculation.pair.testbed import Testbed
 
 
-async def compare_with_transformers(bed: Testbed) -> bool:
-    """transformers runs in its own process, which keeps its memory and thread pool out of later cases."""
+async def compare_with_transformers(bed: Testbed, *, stop_cluster: bool = False) -> bool:
+    """transformers runs in its own process, which keeps its memory and thread pool out of later cases.
+
+    The engines take turns. For a target too large to load twice, ``stop_cluster`` runs Paceline first and ends it.
+    """
+    if (draft := bed.draft_config.loaded_engine) is None:
+        return stats.bars({"the cluster has a draft model": False})
     # Without bfloat16 dot products, torch's bfloat16 is slow on the several rows of a verify step.
     dtype = "bfloat16" if machine.has_bf16_dots() else "float32"
     threads = bed.engine_config("verifier")["threads"]
     generate = partial(_generate, model=bed.arguments.model, dtype=dtype, threads=threads)
-    drafts = {"transformers plain": None, "transformers assisted": bed.arguments.draft_model}
+    drafts = {"transformers plain": None, "transformers assisted": draft.model}
     rates: dict[str, list[float]] = {side: [] for side in (*drafts, "Paceline")}
+    inputs = [(await bed.client.complete(prompt, PLAIN, 1)).prompt_tokens for prompt in bed.few_prompts]
+    if stop_cluster:
+        for prompt in bed.few_prompts:
+            rates["Paceline"].append((await bed.client.complete(prompt, DEFAULT, bed.short_tokens)).rate)
+        await bed.cluster.stop()
+        print("Paceline ran first, and was stopped to free its memory")
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         log_progress("loading transformers")
-        await asyncio.wrap_future(pool.submit(generate, bed.arguments.draft_model, [1], 3))
-        for turn, prompt in enumerate(bed.few_prompts):
-            ids = (await bed.client.complete(prompt, PLAIN, 1)).prompt_tokens
-            for side in alternating(turn, rates):
+        await asyncio.wrap_future(pool.submit(generate, draft.model, inputs[0], 3))
+        for turn, (prompt, ids) in enumerate(zip(bed.few_prompts, inputs, strict=True)):
+            for side in alternating(turn, drafts if stop_cluster else rates):
                 if side in drafts:
                     response = await asyncio.wrap_future(pool.submit(generate, drafts[side], ids, bed.short_tokens))
                 else:
@@ -69,6 +79,16 @@ def _load(name: str, dtype: str) -> Any:
     return transformers.AutoModelForCausalLM.from_pretrained(resolver.fetch(name), dtype=getattr(torch, dtype))
 
 
+@cache
+def _assistant_options(model: str, draft: str, dtype: str) -> dict[str, Any]:
+    """transformers needs both tokenizers if the vocabularies differ in size, and refuses them otherwise."""
+    options = {"assistant_model": _load(draft, dtype)}
+    if _load(model, dtype).config.vocab_size != _load(draft, dtype).config.vocab_size:
+        for option, name in (("tokenizer", model), ("assistant_tokenizer", draft)):
+            options[option] = transformers.AutoTokenizer.from_pretrained(resolver.fetch(name))
+    return options
+
+
 def _generate(draft: str | None, prompt: list[int], tokens: int, *, model: str, dtype: str, threads: int) -> Response:
     torch.set_num_threads(threads)
     ids = torch.tensor([prompt])
@@ -77,9 +97,9 @@ def _generate(draft: str | None, prompt: list[int], tokens: int, *, model: str, 
     _load(model, dtype).generate(
         ids,
         attention_mask=torch.ones_like(ids),
-        assistant_model=_load(draft, dtype) if draft else None,
         max_new_tokens=tokens,
         do_sample=False,
         streamer=streamer,
+        **(_assistant_options(model, draft, dtype) if draft else {}),
     )
     return Response(sent_at, streamer.arrivals[len(prompt) :])

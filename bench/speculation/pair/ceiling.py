@@ -42,10 +42,18 @@ def oracle_rate(hits: Sequence[bool], verify_s: Mapping[int, float], draft_s: fl
     return len(hits) / best[-1]
 
 
+def print_costs(verify_s: Mapping[int, float]) -> None:
+    print("verify wait by rows, ms: " + ", ".join(f"{rows}: {1e3 * cost:.1f}" for rows, cost in verify_s.items()))
+
+
+def print_ceiling(reached: float, ceiling: float, bar: float) -> None:
+    reach = "out of" if ceiling < bar else "within"
+    print(f"  ceiling {ceiling:.3g}, {reached / ceiling:.2f} of it reached; the bar is {reach} reach", flush=True)
+
+
 def near_ceiling(reached: float, ceiling: float, bar: float) -> bool:
     """Print the ceiling for a missed bar. Return whether it is below the bar and enough of it is reached."""
-    reach = "out of" if ceiling < bar else "within"
-    print(f"  ceiling {ceiling:.3g}, {reached / ceiling:.2f} of it reached; the bar is {reach} reach")
+    print_ceiling(reached, ceiling, bar)
     return ceiling < bar and stats.at_least("share of the ceiling", reached / ceiling, SHARE_BAR)
 
 

@@ -48,6 +48,14 @@ class Response:
         return self.arrivals[0] - self.sent_at
 
     @property
+    def total_s(self) -> float:
+        return self.arrivals[-1] - self.sent_at
+
+    @property
+    def num_uncached_tokens(self) -> int:
+        return len(self.prompt_tokens) - self.cached_tokens
+
+    @property
     def rate(self) -> float:
         return decode_rate([self])
 
@@ -164,6 +172,7 @@ class Client:
         body = {
             "model": self._model,
             "messages": prompt.messages,
+            "chat_template_kwargs": prompt.template_kwargs,
             "max_tokens": max_tokens,
             "temperature": 0,
             "seed": prompt.seed,

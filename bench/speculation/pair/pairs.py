@@ -55,6 +55,38 @@ def round_summary(responses: Iterable[Response]) -> str:
     )
 
 
+def log_pair(label: str, pair: Pair) -> None:
+    warning = "" if pair.plain.tokens == pair.default.tokens else "; TOKENS DIFFER"
+    log_progress(f"{label} {pair}; {round_summary([pair.default])}{warning}")
+
+
+def print_rates(pairs: Sequence[Pair]) -> None:
+    """Print each side's decode rate, and the speedup of the whole requests whose prompts were cached alike."""
+    for side in ("plain", "default"):
+        responses = [getattr(pair, side) for pair in pairs]
+        rates = stats.spread([response.rate for response in responses])
+        print(f"{side:10} {rates} tokens/s; {round_summary(responses)}")
+    if alike := [pair for pair in pairs if pair.plain.cached_tokens == pair.default.cached_tokens]:
+        speedups = stats.spread([pair.plain.total_s / pair.default.total_s for pair in alike])
+        cached = sum(pair.plain.cached_tokens for pair in alike) / sum(len(pair.plain.prompt_tokens) for pair in alike)
+        print(
+            f"whole-request speedup {speedups} in {len(alike)} pairs, {cached:.0%} of the prompt cached on both sides"
+        )
+
+
+def by_kind(pairs: Sequence[Pair]) -> dict[str, list[Pair]]:
+    kinds: dict[str, list[Pair]] = {}
+    for pair in pairs:
+        kinds.setdefault(pair.prompt.kind, []).append(pair)
+    return kinds
+
+
+def print_kinds(pairs: Sequence[Pair]) -> None:
+    for kind, group in by_kind(pairs).items():
+        speedup = stats.spread([pair.speedup for pair in group])
+        print(f"{kind:10} speedup {speedup}; {round_summary(pair.default for pair in group)}", flush=True)
+
+
 def check_identical(compared: Sequence[tuple[Response, Response]]) -> bool:
     """Judge the bar that no token differs. A missing token counts as different, and an empty comparison fails."""
     differs = [a != b for plain, other in compared for a, b in zip_longest(plain.tokens, other.tokens)]

@@ -5,7 +5,16 @@ from __future__ import annotations
 from bench.lib import stats
 from bench.speculation.pair import ceiling
 from bench.speculation.pair.client import PLAIN
-from bench.speculation.pair.pairs import Pair, alternating, check_identical, log_progress, round_summary
+from bench.speculation.pair.pairs import (
+    Pair,
+    alternating,
+    by_kind,
+    check_identical,
+    log_progress,
+    print_kinds,
+    print_rates,
+    round_summary,
+)
 from bench.speculation.pair.testbed import SIDES, Testbed
 from bench.speculation.pair.workload import with_background
 
@@ -18,21 +27,14 @@ async def short_prompts(bed: Testbed, *, bar: float, kind_bar: float | None = No
     pairs = [await bed.pair(prompt, temperature) for prompt in bed.prompts]
     num_short = sum(len(pair.plain.tokens) < bed.max_tokens for pair in pairs)
     print(f"{len(pairs)} prompts x {bed.max_tokens} tokens ({num_short} ended early), temperature {temperature:g}")
-    for side in SIDES:
-        responses = [getattr(pair, side) for pair in pairs]
-        rates = stats.spread([response.rate for response in responses])
-        print(f"{side:10} {rates} tokens/s; {round_summary(responses)}")
-    kinds = {prompt.kind: [pair for pair in pairs if pair.prompt.kind == prompt.kind] for prompt in bed.one_per_kind}
-    for kind, group in kinds.items():
-        speedup = stats.spread([pair.speedup for pair in group])
-        print(f"{kind:10} speedup {speedup}; {round_summary(pair.default for pair in group)}", flush=True)
+    print_rates(pairs)
+    print_kinds(pairs)
     met = check_identical([(pair.plain, pair.default) for pair in pairs])
     if not bed.arguments.no_ceiling:
-        costs = await bed.verify_costs()
-        print("verify wait by rows, ms: " + ", ".join(f"{rows}: {1e3 * cost:.1f}" for rows, cost in costs.items()))
+        ceiling.print_costs(await bed.verify_costs())
     bars = [("median speedup over plain decoding", pairs, bar)]
     if kind_bar is not None:
-        bars += [(f"median speedup on {kind}", group, kind_bar) for kind, group in kinds.items()]
+        bars += [(f"median speedup on {kind}", group, kind_bar) for kind, group in by_kind(pairs).items()]
     for name, group, minimum in bars:
         speedups = {pair.prompt: pair.speedup for pair in group}
         met &= await ceiling.judge(bed, name, speedups, minimum, temperature=temperature)

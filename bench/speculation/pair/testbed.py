@@ -20,10 +20,11 @@ from paceline.local.cluster import ClusterSpec, LocalCluster
 
 from bench.speculation.pair import workload
 from bench.speculation.pair.client import DEFAULT, PLAIN, Client
-from bench.speculation.pair.pairs import Pair, alternating, log_progress
+from bench.speculation.pair.pairs import Pair, alternating, log_pair, log_progress
 from bench.speculation.pair.workload import WARM_UP, Prompt
 
 SIDES = {"plain": PLAIN, "default": DEFAULT}
+QUANTISED = ("int8", "w8a8", "int4")
 _TIMEOUT_S = 600.0
 _MAX_SHORT_TOKENS = 32
 
@@ -42,14 +43,16 @@ _QUICK_CURVE = CostCurvePlan(ks=(0, 5, 7), num_rounds=2, num_passes=1)  # 5 and 
 
 
 class Testbed:
-    """One running cluster. ``target`` is ``bf16``, ``int8``, ``gguf`` or ``demo``."""
+    """One running cluster. ``target`` is its name, such as ``bf16``, ``int8`` or ``demo``."""
 
-    def __init__(self, target: str, cluster: LocalCluster, client: Client, arguments: Namespace) -> None:
+    def __init__(
+        self, target: str, cluster: LocalCluster, client: Client, arguments: Namespace, *, thinking: bool | None = None
+    ) -> None:
         self.target = target
         self.cluster = cluster
         self.client = client
         self.arguments = arguments
-        self.prompts = workload.load(arguments.prompts, arguments.per_kind)
+        self.prompts = workload.load(arguments.prompts, arguments.per_kind, thinking=thinking)
         self.one_per_kind = self.prompts[: len(self.prompts) // arguments.per_kind]
         self.few_prompts = self.one_per_kind[:1] if arguments.quick else self.one_per_kind[::2]  # for slow cases
         self.max_tokens: int = arguments.max_tokens
@@ -77,7 +80,7 @@ class Testbed:
                 for side, speculation in alternating(len(self._pairs), SIDES.items())
             }
             self._pairs[key] = Pair(prompt, **responses)
-            log_progress(f"{self.prompts.index(prompt) + 1}/{len(self.prompts)} {self._pairs[key]}")
+            log_pair(f"{self.prompts.index(prompt) + 1}/{len(self.prompts)}", self._pairs[key])
         return self._pairs[key]
 
     async def draft_hits(self, prompt: Prompt, temperature: float) -> list[bool]:
@@ -106,14 +109,10 @@ class Testbed:
 
 
 @asynccontextmanager
-async def start_testbed(target: str, arguments: Namespace) -> AsyncIterator[Testbed]:
-    """Start and warm up a cluster. Its disk cache starts empty, so that earlier runs cannot help a prefill."""
-    log_progress(f"starting the {target} cluster")
+async def start_cluster(spec: ClusterSpec) -> AsyncIterator[tuple[LocalCluster, Client]]:
+    """Start a cluster whose disk cache is empty, so that earlier runs cannot help a prefill."""
     with tempfile.TemporaryDirectory(prefix="paceline-pair-") as folder:
-        spec = ClusterSpec(cache=OWN, settings=(f"cache.folder={json.dumps(folder)}", *arguments.set))
-        if target != "demo":
-            weights = "int8" if target == "int8" else None
-            spec = replace(spec, model=arguments.model, draft_model=arguments.draft_model, weights=weights)
+        spec = replace(spec, cache=OWN, settings=(f"cache.folder={json.dumps(folder)}", *spec.settings))
         # Without keep-alive, no request can race with the server closing an idle connection.
         limits = httpx.Limits(max_keepalive_connections=0)
         cluster = LocalCluster(spec)
@@ -123,7 +122,19 @@ async def start_testbed(target: str, arguments: Namespace) -> AsyncIterator[Test
             httpx.AsyncClient(base_url=cluster.http_url, timeout=_TIMEOUT_S, limits=limits, trust_env=False) as http,
         ):
             assert cluster.router is not None
-            bed = Testbed(target, cluster, Client(http, cluster.router.model_id), arguments)
-            for speculation in SIDES.values():
-                await bed.client.complete(WARM_UP, speculation, bed.short_tokens)
-            yield bed
+            yield cluster, Client(http, cluster.router.model_id)
+
+
+@asynccontextmanager
+async def start_testbed(target: str, arguments: Namespace) -> AsyncIterator[Testbed]:
+    """Start and warm up a cluster."""
+    log_progress(f"starting the {target} cluster")
+    spec = ClusterSpec(settings=tuple(arguments.set))
+    if target != "demo":
+        weights = target if target in QUANTISED else None
+        spec = replace(spec, model=arguments.model, draft_model=arguments.draft_model, weights=weights)
+    async with start_cluster(spec) as (cluster, client):
+        bed = Testbed(target, cluster, client, arguments)
+        for speculation in SIDES.values():
+            await client.complete(WARM_UP, speculation, bed.short_tokens)
+        yield bed

@@ -1,0 +1,126 @@
+"""The speedup of default settings on short prompts, beside the ceiling of ``bench.speculation.pair.ceiling``."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from paceline.config.draft import DraftConfig
+from paceline.types.params import SamplingParams
+
+from bench.lib import stats
+from bench.lib.arguments import prompts
+from bench.lib.progress import track
+from bench.speculation.pair import ceiling
+from bench.speculation.pair.auto.draft_replay import THREAD, Replay, load_codec, load_drafter, replay
+from bench.speculation.pair.auto.testbed import AutoTestbed
+from bench.speculation.pair.pairs import Pair, alternating, by_kind, check_identical, log_pair, print_kinds, print_rates
+from bench.speculation.pair.testbed import SIDES
+from bench.speculation.pair.workload import Prompt
+
+NO_LOSS_BAR = 0.97
+
+
+async def greedy(bed: AutoTestbed, *, bar: float, kind_bar: float | None = None) -> bool:
+    return await _compare(bed, bed.prompts, bed.max_tokens, bar, kind_bar=kind_bar)
+
+
+async def sampled(bed: AutoTestbed, *, bar: float) -> bool:
+    thinking = [replace(prompt, thinking=True) for prompt in bed.prompts]
+    return await _compare(bed, thinking, bed.max_tokens, bar, is_sampled=True)
+
+
+async def chinese(bed: AutoTestbed) -> bool:
+    texts = prompts(bed.texts / "chinese.jsonl")["chinese"][: len(bed.prompts)]
+    chosen = [Prompt("chinese", text, thinking=False) for text in texts]
+    return await _compare(bed, chosen, bed.arguments.no_loss_tokens, NO_LOSS_BAR)
+
+
+async def unrelated(bed: AutoTestbed) -> bool:
+    return await _compare(bed, bed.prompts, bed.arguments.no_loss_tokens, NO_LOSS_BAR)
+
+
+def judge(name: str, pairs: Sequence[Pair], bar: float, ceilings: Mapping[Prompt, float]) -> bool:
+    """Judge the median speedup, and print the median ceiling if there are any."""
+    speedups = [pair.speedup for pair in pairs]
+    met = stats.at_least(name, stats.median(speedups), bar)
+    if not ceilings:
+        return met
+    reached, limit = statistics.median(speedups), statistics.median(ceilings[pair.prompt] for pair in pairs)
+    if met:
+        ceiling.print_ceiling(reached, limit, bar)
+    return met or ceiling.near_ceiling(reached, limit, bar)
+
+
+async def _compare(
+    bed: AutoTestbed,
+    chosen: Sequence[Prompt],
+    max_tokens: int,
+    bar: float,
+    *,
+    kind_bar: float | None = None,
+    is_sampled: bool = False,
+) -> bool:
+    options: dict[str, Any] = load_codec(bed.arguments.model).sampling if is_sampled else {"temperature": 0}
+    sampling = SamplingParams(max_tokens=max_tokens, **options)
+    complete = partial(bed.client.complete, max_tokens=max_tokens, counters=True, temperature=None if is_sampled else 0)
+    started_ns = time.time_ns()
+    pairs = []
+    for turn, prompt in enumerate(chosen):
+        await bed.prefill(prompt)
+        responses = {side: await complete(prompt, SIDES[side]) for side in alternating(turn, SIDES)}
+        pairs.append(Pair(prompt, **responses))
+        log_pair(f"{turn + 1}/{len(chosen)}", pairs[-1])
+    num_short = sum(len(pair.plain.tokens) < max_tokens for pair in pairs)
+    print(
+        f"{len(pairs)} prompts x {max_tokens} tokens ({num_short} ended early), temperature {sampling.temperature:g}, "
+        f"top_p {sampling.top_p:g}, thinking {'on' if chosen[0].thinking else 'off'}"
+    )
+    print_rates(pairs)
+    print_kinds(pairs)
+    met = check_identical([(pair.plain, pair.default) for pair in pairs])
+    ceilings = {}
+    try:
+        ceilings = await _ceilings(bed, pairs, sampling, started_ns)
+    finally:  # the speedups took minutes to measure, so they are reported even without a ceiling
+        met &= judge("median speedup", pairs, bar, ceilings)
+        if kind_bar is not None:
+            for kind, group in by_kind(pairs).items():
+                met &= judge(f"median speedup on {kind}", group, kind_bar, ceilings)
+    return met
+
+
+async def _ceilings(
+    bed: AutoTestbed, pairs: Sequence[Pair], sampling: SamplingParams, since_ns: int
+) -> dict[Prompt, float]:
+    if bed.arguments.no_ceiling:
+        return {}
+    if bed.draft_config.loaded_engine is None:
+        print("no ceiling: the cluster has no draft model")
+        return {}
+    curve = await bed.step_curve(since_ns)
+    replays = await THREAD.run(partial(_replay_outputs, bed.draft_config, pairs, sampling))
+    num_drafted = sum(result.num_drafted for result in replays)
+    if not num_drafted:
+        print("no ceiling: the draft model proposed nothing")
+        return {}
+    draft_s = sum(result.propose_s for result in replays) / num_drafted
+    acceptance = statistics.fmean(hit for result in replays for hit in result.hits)
+    print(f"the draft model alone predicts {acceptance:.0%} of the tokens, at {1e3 * draft_s:.1f} ms per draft token")
+    print("ceilings: an oracle picks the best chain of the draft model in every round, without lookups or leaves")
+    return {
+        pair.prompt: curve[1] * ceiling.oracle_rate(result.hits[1:], curve, draft_s)
+        for pair, result in zip(pairs, replays, strict=True)
+    }
+
+
+def _replay_outputs(config: DraftConfig, pairs: Sequence[Pair], sampling: SamplingParams) -> list[Replay]:
+    drafter = load_drafter(config)
+    return [
+        replay(drafter, pair.plain.prompt_tokens, pair.plain.tokens, replace(sampling, seed=pair.prompt.seed))
+        for pair in track(pairs, "draft acceptance for the ceiling")
+    ]

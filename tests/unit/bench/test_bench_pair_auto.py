@@ -1,0 +1,100 @@
+"""The ceilings, texts and options of ``bench pair --auto``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from paceline.config.common import EngineConfig
+from paceline.config.draft import DraftConfig
+from paceline.engine.assembly import EngineSpec, load_engine
+from paceline.engine.interface import Slice, StepPlan
+from paceline.telemetry import names
+from paceline.types.params import SamplingParams
+
+from bench.lib import report
+from bench.lib.arguments import PROMPTS, prompts
+from bench.speculation.pair.__main__ import main
+from bench.speculation.pair.auto import edit, speedups
+from bench.speculation.pair.auto.draft_replay import load_drafter, replay
+from bench.speculation.pair.auto.scenario import parse_command
+from bench.speculation.pair.auto.step_curve import extended, measured_curve
+from bench.speculation.pair.auto.testbed import HELD_OUT, TUNING
+from bench.speculation.pair.client import Response
+from bench.speculation.pair.pairs import Pair, print_rates
+from bench.speculation.pair.workload import WARM_UP
+
+
+def test_the_step_curve_counts_leaves_and_leaves_out_prefills() -> None:
+    keys = (names.COMMITTED_POSITIONS, names.VERIFIED, names.LEAVES, names.VERIFY_WAIT_US)
+    rounds = [([0], 0, 0, 9e6), ([1], 0, 0, 1e6), ([2], 3, 0, 2e6), ([3, 4], 1, 2, 3e6), ([5], 2, 1, 8e6)]
+    assert measured_curve(dict(zip(keys, values, strict=True)) for values in rounds) == {1: 1, 4: 3}
+
+
+def test_short_drafts_do_not_lower_their_own_ceiling() -> None:
+    curve = extended({1: 1, 2: 1.5}, prefill_row_s=0.125)
+    assert [curve[rows] for rows in (1, 2, 8, 64)] == [1, 1.5, 1.5, 8]
+    assert extended({1: 1, 8: 2}, prefill_row_s=0.5)[16] == 4
+
+
+@pytest.mark.parametrize("temperature", [0, 0.8])
+def test_a_replay_misses_exactly_where_the_output_departs_from_the_draft_model(temperature: float) -> None:
+    sampling = SamplingParams(temperature=temperature, seed=3, ignore_eos=True)
+    hits = [position not in (0, 5, 6) for position in range(14)]
+    engine = load_engine(EngineSpec(model="fake:")).engine
+    engine.reserve("target", 32)
+    tokens, start = [40, 41, 42], 0
+    for hit in hits:
+        ((token,),) = engine.step(StepPlan(0, (Slice("target", start, tuple(tokens[start:]), 1, sampling, 3),))).samples
+        start = len(tokens)
+        tokens.append(token if hit else token ^ 1)
+    drafter = load_drafter(DraftConfig(engine=EngineConfig(model="fake:")))
+    assert replay(drafter, tokens[:3], tokens[3:], sampling).hits == hits
+
+
+@pytest.mark.parametrize(
+    ("bar", "limit", "verdict", "passes"), [(1.8, 4, "met", True), (3, 2.1, "MISSED", True), (3, 2.5, "MISSED", False)]
+)
+def test_every_speedup_has_its_ceiling_and_a_miss_stays_a_miss(
+    bar: float, limit: float, verdict: str, passes: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pair = Pair(WARM_UP, Response(0, [1, 3]), Response(0, [1, 2]))
+    assert speedups.judge("speedup", [pair], bar, {WARM_UP: limit}) == passes
+    assert f": 2 {verdict}\n  ceiling {limit}," in capsys.readouterr().out
+
+
+def test_an_edit_passes_by_its_speedup_or_by_its_share_of_the_ceiling() -> None:
+    cases = [(5, 20), (4.8, 5.5), (4.8, 6), (4.8, None)]
+    assert [edit.judge("speedup", *case) for case in cases] == [True, True, False, False]
+
+
+def test_whole_requests_are_compared_only_if_cached_alike(capsys: pytest.CaptureFixture[str]) -> None:
+    plain = Response(0, [1, 3], prompt_tokens=[1] * 20)
+    print_rates(
+        [Pair(WARM_UP, plain, Response(0, [1, 2])), Pair(WARM_UP, plain, Response(0, [0, 1], cached_tokens=16))]
+    )
+    assert "whole-request speedup 1.5 (1.5–1.5)" in capsys.readouterr().out
+
+
+def test_held_out_texts_have_the_documented_sizes() -> None:
+    held_out, tuning = (set(prompts(folder / "chinese.jsonl")["chinese"]) for folder in (HELD_OUT, TUNING))
+    assert len(held_out - tuning) == 20
+    assert len((HELD_OUT / "edit.txt").read_text().splitlines()) == 100
+
+
+def test_tuning_changes_defaults_only() -> None:
+    arguments = parse_command(["--auto", "--tuning"])
+    assert (arguments.prompts, arguments.per_kind) == (PROMPTS, 1)
+    assert parse_command(["--auto", "--per-kind=6", "--tuning"]).per_kind == 6
+
+
+@pytest.mark.parametrize("options", ["--tuning --report", "--cases=llama_f16", "--edit-lines=0", "--per-kind=5"])
+def test_bad_options_are_refused(options: str) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["--auto", *options.split()])
+
+
+def test_each_failed_case_stores_its_own_report(tmp_path: Path) -> None:
+    options = ["--auto", "--check", "--report", "--cases=greedy,int4", "--model=fake:", "--set=router.unknown=1"]
+    assert main(options, tmp_path) == 1
+    assert set(tmp_path.iterdir()) == {report.report_path(f"pair_auto_{name}", tmp_path) for name in ("greedy", "int4")}
