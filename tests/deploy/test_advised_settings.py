@@ -64,6 +64,7 @@ def test_the_chart_serves_the_candidate(target: Target, method: Method | None, t
     assert auto_model(draft) == {"ngram": "", "self": "model"}.get(method, method)
     assert (draft.loaded_engine and draft.loaded_engine.model) == {"model": DRAFT, "self": target.model}.get(method)
     assert (draft_weights(draft) == "int4") == (method == "self")
+    assert draft.target == (target.model if draft.loaded_engine else "")
     if method in CHECKPOINTS:
         assert (draft.hidden.checkpoint, draft.hidden.target) == (*verifier.projectors, target.model)
     assert ((draft.engine or draft.hidden).device == "cuda") == (target.engine == "vllm" and method != "ngram")
@@ -88,7 +89,11 @@ def test_the_shipped_drafter_comes_from_the_image() -> None:
 
 def test_helm_refuses_a_wrong_key(tmp_path: Path) -> None:
     with pytest.raises(ToolError, match="'weight' not allowed"):
-        render(emitted("helm", candidate_of("self", tmp_path)).text.replace("weights:", "weight:"))
+        render(
+            emitted("helm", candidate_of("self", tmp_path), replace(TARGET, weights="int8")).text.replace(
+                "weights:", "weight:"
+            )
+        )
 
 
 def llama_server(text: str, *more: str, folder: Path) -> subprocess.CompletedProcess[str]:

@@ -118,7 +118,11 @@ class Models(Group):
 
 class Pool(Pods):
     model: str = "demo"
-    """Target model: a Hugging Face id or a folder under /models. A draft pool needs it only for a `drafter`."""
+    """Target model: a Hugging Face id or a folder under /models. A draft pool needs it for a `drafter`, and for a
+    `draftModel` if the verifiers serve several models."""
+    draft_model: str = ""
+    """Draft model of a draft pool, with any tokenizer: a Hugging Face id, a folder under /models, `demo` for the small
+    general draft, or `self` for a 4-bit copy of the target. Empty or `none` runs without one."""
     drafter: Drafter = Drafter()
     device: str = ""
     """Device resource, such as nvidia.com/gpu or nvidia.com/mig-3g.40gb. Empty runs on CPUs. A pod gets one, or with
@@ -278,7 +282,7 @@ class Values(Group):
     For GPUs, set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args."""
     drafts: dict[PoolName, DraftPool | None] = Field({"main": {}})  # type: ignore[dict-item]
     """Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or
-    config.engine."""
+    `draftModel`."""
     pool: Pool = Pool()
     """Defaults for all pools."""
     router: Router = Router()

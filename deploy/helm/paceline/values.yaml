@@ -15,8 +15,7 @@ image:
 # set config.engine.name to `vllm` and put vLLM's arguments in config.engine.vllm.args.
 verifiers: {"main": {}}
 
-# Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or
-# config.engine.
+# Draft pools, likewise; `main: null` removes the default pool. They draft by lookup, or with `drafter` or `draftModel`.
 drafts: {"main": {}}
 
 # Defaults for all pools.
@@ -63,8 +62,12 @@ pool:
   volumes: []
   # Extra volume mounts.
   volumeMounts: []
-  # Target model: a Hugging Face id or a folder under /models. A draft pool needs it only for a `drafter`.
+  # Target model: a Hugging Face id or a folder under /models. A draft pool needs it for a `drafter`, and for a
+  # `draftModel` if the verifiers serve several models.
   model: "demo"
+  # Draft model of a draft pool, with any tokenizer: a Hugging Face id, a folder under /models, `demo` for the small
+  # general draft, or `self` for a 4-bit copy of the target. Empty or `none` runs without one.
+  draftModel: ""
   drafter:
     # Folder of a hidden-state drafter, such as /models/eagle3. Set it for both verifiers and drafts.
     checkpoint: ""

@@ -45,6 +45,11 @@ Most of these templates take a *unit*, a dict that describes a group of identica
 {{- end -}}
 {{- end -}}
 {{- end -}}
+{{- range $units -}}
+{{- if and (eq .component "draft") (ne (.values.draftModel | default "none") "none") -}}
+{{- $_ := set .values "config" (mergeOverwrite (include "paceline.draftModel" (list . $units) | fromJson) .values.config) -}}
+{{- end -}}
+{{- end -}}
 {{ toJson $units }}
 {{- end }}
 

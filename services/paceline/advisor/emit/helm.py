@@ -10,7 +10,7 @@ from paceline.advisor.emit.names import absolute, local_path
 from paceline.advisor.emit.settings import Command, Note, Settings, as_yaml
 from paceline.advisor.emit.up import engine_options
 from paceline.engine.loader import resolver
-from paceline.local.spec import SELF_WEIGHTS, SHIPPED
+from paceline.local.spec import SELF, SHIPPED
 from paceline.types.capabilities import VLLM
 
 _CLAIM = "models"
@@ -31,9 +31,9 @@ def write(target: Target, candidate: Candidate | None) -> Settings:
     if candidate and candidate.method in CHECKPOINT_METHODS:
         pool["drafter"] = {"kind": candidate.method, "checkpoint": _checkpoint_in_pod(candidate.model, copies)}
     elif candidate and candidate.method == "model":
-        draft["config"] = {"engine": {"model": _in_pod(candidate.model, _DRAFTERS, copies)}}
-    elif candidate and candidate.method == "self":  # only `paceline up` resolves that name
-        draft["config"] = {"engine": {"model": pool["model"], "weights": SELF_WEIGHTS}}
+        draft["draftModel"] = _in_pod(candidate.model, _DRAFTERS, copies)
+    elif candidate and candidate.method == "self":
+        draft["draftModel"] = SELF
 
     notes: list[Note] = ["Install it with:", Command([*_INSTALL, "--values", "FILE"])]
     notes.append("Set each pool's `resources` to fit its model, and pool.models.tokenSecret if a model is gated.")
