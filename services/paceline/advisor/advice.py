@@ -119,3 +119,4 @@ class Advice:
     notes: tuple[str, ...]  # caveats of this run
     seconds: dict[str, float]  # wall time by phase
     format_version: int = FORMAT_VERSION
+    memory_bytes: int | None = None  # of the machine or GPU, if known

@@ -34,10 +34,11 @@ class Constraints:
 def recommend(
     target: Target, predictions: Sequence[CandidatePrediction], constraints: Constraints, training: TrainingPlan
 ) -> Recommendation:
-    options = _at_load(predictions, constraints.streams)
-    limit = constraints.memory_bytes
-    fitting = [option for option in options if limit is None or option[1].capacity.memory_bytes <= limit]
-    candidate, load = max(fitting or options, key=lambda option: option[1].gain.value)
+    fitting = _fitting(predictions, constraints)
+    if not fitting:
+        reason = "No candidate fits in memory at this load. Use fewer streams, or a smaller or quantised model."
+        return Recommendation("do not speculate", constraints.streams, reason, (up_command(target, None),))
+    candidate, load = max(fitting, key=lambda option: option[1].gain.value)
     serving = _serve(target, candidate, load)
     has_checkpoint = any(item.candidate.method in CHECKPOINT_METHODS for item in predictions)
     gain = max(1.0, load.gain.value)
@@ -57,13 +58,12 @@ def settings_for(system: str, advice: Advice) -> Emitted:
     """Write the recommendation for a system. If that lacks its method, say so and use the best one that it has."""
     target, recommendation = advice.target, advice.recommendation
     emitted = emit(system, target, recommendation)
-    if emitted.supported or recommendation.candidate is None or recommendation.gain is None:
+    if emitted.supported or recommendation.candidate is None:
         return emitted
-    options = _at_load(advice.candidates, recommendation.streams)
+    options = _fitting(advice.candidates, Constraints(recommendation.streams, advice.memory_bytes))
     for candidate, load in sorted(options, key=lambda option: -option[1].gain.value):
         second = _serve(target, candidate, load)
-        # A better one was passed over because it does not fit in memory.
-        if second.num_draft_tokens and load.gain.value <= recommendation.gain.value:
+        if second.num_draft_tokens:
             fallback = emit(system, target, second)
             if fallback.supported:
                 lacks = (
@@ -74,8 +74,16 @@ def settings_for(system: str, advice: Advice) -> Emitted:
     return emitted
 
 
-def _at_load(predictions: Sequence[CandidatePrediction], streams: int) -> list[tuple[Candidate, LoadPrediction]]:
-    return [(item.candidate, load) for item in predictions for load in item.loads if load.capacity.streams == streams]
+def _fitting(
+    predictions: Sequence[CandidatePrediction], constraints: Constraints
+) -> list[tuple[Candidate, LoadPrediction]]:
+    limit = constraints.memory_bytes
+    return [
+        (item.candidate, load)
+        for item in predictions
+        for load in item.loads
+        if load.capacity.streams == constraints.streams and (limit is None or load.capacity.memory_bytes <= limit)
+    ]
 
 
 def _serve(target: Target, candidate: Candidate, load: LoadPrediction) -> Recommendation:
@@ -100,9 +108,12 @@ def _serve(target: Target, candidate: Candidate, load: LoadPrediction) -> Recomm
 def _training_commands(target: Target) -> tuple[str, ...]:
     model = ("--model", target.model)
     device = ("--device", "cuda") if target.engine == "vllm" else ()
+    # `train` has no --weights: it learns the quantised target from the captured answers and hidden states.
+    weights = ("--weights", target.weights) if target.weights else ()
+    capture = ("paceline", "dataset", "capture", *model, *weights, *device)
     trained = Candidate("trained", "dspark", f"{_RUN_FOLDER}/drafter")
     return (
-        shlex.join(("paceline", "dataset", "capture", *model, *device, "--prompts", "PROMPTS", "--out", _CACHE_FOLDER)),
+        shlex.join((*capture, "--prompts", "PROMPTS", "--out", _CACHE_FOLDER)),
         shlex.join(("paceline", "train", *model, *device, "--cache", _CACHE_FOLDER, "--out", _RUN_FOLDER)),
         up_command(target, trained),
     )

@@ -99,6 +99,7 @@ def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
         recommendation=recommend(job.target, predictions, Constraints(streams, memory_bytes), training),
         notes=tuple(progress.notes),
         seconds=dict(progress.seconds),
+        memory_bytes=memory_bytes,
     )
 
 

@@ -19,6 +19,7 @@ from paceline.advisor.advice import (
 from paceline.advisor.prediction import estimate_gain
 from paceline.advisor.recommendation import Constraints, recommend, settings_for
 from paceline.advisor.workload import stratified_sample
+from paceline.cli import up
 from paceline.training import __main__ as train
 from paceline.training.capture import options as capture
 
@@ -59,6 +60,19 @@ def test_a_candidate_that_does_not_fit_is_not_recommended():
     assert [choose(*predictions, memory_bytes=limit).candidate for limit in (20, 19)] == [LARGE, SMALL]
 
 
+def test_if_nothing_fits_the_advice_is_neither_to_speculate_nor_to_train():
+    chosen = choose(prediction(LARGE, {1: 1.4}, memory_bytes=20), memory_bytes=19, trained=3.0)
+    assert (chosen.action, chosen.candidate) == ("do not speculate", None)
+    assert "memory" in chosen.reason
+
+
+def test_another_system_gets_no_candidate_that_does_not_fit():
+    predictions = prediction(Candidate("self", "self"), {1: 2.0}), prediction(LARGE, {1: 1.6}, memory_bytes=20)
+    advice = replace(sample_advice(), candidates=predictions, recommendation=choose(*predictions))
+    texts = [settings_for("vllm", replace(advice, memory_bytes=limit)).text for limit in (20, 19)]
+    assert [LARGE.model in text for text in texts] == [True, False]
+
+
 def test_no_fixed_length_is_named_if_all_lose():
     assert choose(prediction(NGRAM, {1: 1.2}, by_k=(0.99, 0.9))).num_draft_tokens == 0
 
@@ -79,8 +93,13 @@ def test_training_is_proposed_only_if_it_would_gain_much_more(candidate, gain, t
     assert (chosen.action, chosen.training is not None) == (action, action == "train a drafter")
 
 
-def test_the_training_commands_parse():
-    capturing, training, _ = map(shlex.split, choose(prediction(NGRAM, {1: 1.0}), trained=2.0).commands)
+@pytest.mark.parametrize("weights", [None, "w8a8"])
+def test_the_training_commands_parse_and_agree(weights):
+    target, predictions = replace(TARGET, weights=weights or ""), [prediction(NGRAM, {1: 1.0})]
+    commands = recommend(target, predictions, Constraints(1), TrainingPlan(2.0, 10, 1000)).commands
+    capturing, training, serving = map(shlex.split, commands)
+    assert capture.command.make_context("capture", capturing[3:]).params["weights"] == weights
+    assert up.command.make_context("up", serving[2:]).params["weights"] == weights
     assert capture.command.make_context("capture", capturing[3:]).params["model"] == TARGET.model
     assert train.command.make_context("train", training[2:]).params["model"] == TARGET.model
 
