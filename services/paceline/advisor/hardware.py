@@ -13,7 +13,7 @@ from paceline.advisor.gpu_costs import GpuReport, estimate_step_times
 from paceline.advisor.gpus import DataSheet
 from paceline.advisor.recording import MAX_DRAFT_TOKENS
 from paceline.advisor.step_times import SHARED_CORES, SPARE_CORES, Overheads, StepTimes
-from paceline.advisor.workload import Exchange
+from paceline.advisor.workload import Exchange, traffic_weights
 from paceline.engine.hardware import processor
 from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
@@ -98,7 +98,8 @@ class DataSheetGpu(Hardware):
 
 
 def _mean_context(exchanges: Sequence[Exchange]) -> float:
-    return statistics.fmean(len(exchange.prompt) + len(exchange.output) / 2 for exchange in exchanges)
+    lengths = [len(exchange.prompt) + len(exchange.output) / 2 for exchange in exchanges]
+    return statistics.fmean(lengths, traffic_weights(exchanges))
 
 
 def _is_same_model(one: str, other: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from paceline.advisor.advice import Target
 from paceline.advisor.candidates import ModelFiles, given_candidates, select_candidates, suggested_candidates
@@ -12,7 +13,7 @@ from paceline.advisor.hardware import DataSheetGpu, Hardware, LocalCpu, Reported
 from paceline.advisor.options import DEFAULT_MAX_TOKENS, Options
 from paceline.advisor.progress import RunProgress
 from paceline.advisor.run import Job
-from paceline.advisor.workload import Exchange, encode_prompt, read_audited, stratified_sample
+from paceline.advisor.workload import Exchange, count_kinds, encode_prompt, read_audited, stratified_sample
 from paceline.audit.reading import Search
 from paceline.cli.provenance import render
 from paceline.engine.devices import require_device
@@ -34,7 +35,8 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
     model_id = resolver.parse(options.model).model_id
     target = Target(options.model, model_id, options.weights or "", "vllm" if on_gpu else "native")
     given = given_candidates(options.draft_models, options.checkpoints)
-    prompts, exchanges = _sample_prompts(options, progress), _read_audit_log(options, model_id, progress)
+    prompts, counts = _sample_prompts(options, progress)
+    exchanges = _read_audit_log(options, model_id, progress)
     with progress.phase("check", "checking models and tokenizers"):
         files = ModelFiles(options.model, progress.on_loader_line)
         hardware: Hardware = LocalCpu(options.threads)
@@ -49,11 +51,14 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
         candidates, skipped = select_candidates(target, files, given, suggested, hardware.check)
         codec = TextCodec(files.target_tokenizer())
     origin = f"generated at temperature {sampling.temperature:g}, up to {sampling.max_tokens} tokens"
+    encoded = [
+        replace(encode_prompt(kind, prompt, codec, sampling), kind_count=counts[kind]) for kind, prompt in prompts
+    ]
     return Job(
         target,
         files,
         hardware,
-        exchanges or [encode_prompt(kind, prompt, codec, sampling) for kind, prompt in prompts],
+        exchanges or encoded,
         "from the audit log" if exchanges else origin,
         candidates,
         skipped,
@@ -65,9 +70,10 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
     )
 
 
-def _sample_prompts(options: Options, progress: RunProgress) -> Sequence[tuple[str, Prompt]]:
+def _sample_prompts(options: Options, progress: RunProgress) -> tuple[Sequence[tuple[str, Prompt]], dict[str, int]]:
+    """Return a sample with its kinds, and the number of prompts of each kind that it was drawn from."""
     if options.prompts is None:
-        return ()
+        return (), {}
     by_file = options.prompts.is_dir()
     prompts = [
         (prompt.source if by_file else prompt.label, prompt)
@@ -78,7 +84,7 @@ def _sample_prompts(options: Options, progress: RunProgress) -> Sequence[tuple[s
         progress.note(f"sampled {len(sample)} of {len(prompts)} prompts; a higher --limit narrows the intervals")
     if any(len(prompt.turns) > 1 for _, prompt in sample):
         progress.note("only the first turn of each conversation is used")
-    return sample
+    return sample, count_kinds(prompts)
 
 
 def _read_audit_log(options: Options, model_id: str, progress: RunProgress) -> Sequence[Exchange]:

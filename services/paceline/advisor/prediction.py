@@ -12,7 +12,7 @@ from paceline.advisor.advice import Candidate, CandidatePrediction, Capacity, Es
 from paceline.advisor.recording import MAX_DRAFT_TOKENS
 from paceline.advisor.simulation.adaptive import Deployment, ScoredDrafter, simulate
 from paceline.advisor.simulation.fixed_length import FixedLengthModel
-from paceline.advisor.workload import Exchange
+from paceline.advisor.workload import Exchange, traffic_weights
 from paceline.engine.loader.footprint import Footprint
 
 # Standard deviations of the logarithm of a gain.
@@ -26,12 +26,15 @@ ASSUMED_ACCEPTANCE = 0.55
 ASSUMED_COST_SHARE = 0.15  # of a verify step, for two layers and the LM head
 
 
-def estimate_gain(plain_s: Sequence[float], speculative_s: Sequence[float], cost_error: float) -> Estimate:
+def estimate_gain(
+    plain_s: Sequence[float], speculative_s: Sequence[float], cost_error: float, weights: Sequence[float] = ()
+) -> Estimate:
     """Return the ratio of total times. Its interval covers the choice of prompts (delta method) and the step costs."""
-    count = len(plain_s)
-    plain_mean, speculative_mean = statistics.fmean(plain_s), statistics.fmean(speculative_s)
-    squares = sum((a / plain_mean - b / speculative_mean) ** 2 for a, b in zip(plain_s, speculative_s, strict=True))
-    margin = _Z * math.sqrt((squares + PROMPT_SPREAD**2) / count**2 + cost_error**2)
+    weights = weights or [1.0] * len(plain_s)
+    plain_mean, speculative_mean = statistics.fmean(plain_s, weights), statistics.fmean(speculative_s, weights)
+    prompts = zip(weights, plain_s, speculative_s, strict=True)
+    squares = sum((weight * (a / plain_mean - b / speculative_mean)) ** 2 for weight, a, b in prompts)
+    margin = _Z * math.sqrt((squares + (max(weights) * PROMPT_SPREAD) ** 2) / sum(weights) ** 2 + cost_error**2)
     gain = plain_mean / speculative_mean
     return Estimate(gain, gain * math.exp(-margin), gain * math.exp(margin))
 
@@ -93,6 +96,7 @@ class Predictor:
         }
         cost_error = max(self._cost_error, drafter.times.noise if drafter.times else 0.0)
         gain_of = partial(estimate_gain, cost_error=cost_error)
+        overall_gain = partial(gain_of, weights=traffic_weights(exchanges))
         loads = []
         for streams, baseline in self._baselines.items():
             durations_s, fixed_plain_s = simulate(self._deployment, drafter, streams), baseline.fixed.plain()
@@ -100,26 +104,27 @@ class Predictor:
                 kind: gain_of([baseline.durations_s[at] for at in indices], [durations_s[at] for at in indices])
                 for kind, indices in _indices_by_kind(exchanges).items()
             }
-            by_k = {k: gain_of(fixed_plain_s, baseline.fixed.speculative(drafter, counts[k])) for k in counts}
-            gain = gain_of(baseline.durations_s, durations_s)
+            by_k = {k: overall_gain(fixed_plain_s, baseline.fixed.speculative(drafter, counts[k])) for k in counts}
+            gain = overall_gain(baseline.durations_s, durations_s)
             loads.append(LoadPrediction(self._capacity(streams, durations_s, size), gain, by_kind, by_k))
-        num_tokens = sum(len(exchange.output) - 1 for exchange in exchanges)
+        total = self._deployment.total
+        num_tokens = total(len(exchange.output) - 1 for exchange in exchanges)
         lengths = {
-            k: max(1.0, num_tokens / max(1, sum(item.rounds for item in rounds))) for k, rounds in counts.items()
+            k: max(1.0, num_tokens / max(1, total(item.rounds for item in rounds))) for k, rounds in counts.items()
         }
         return CandidatePrediction(candidate, lengths, tuple(loads))
 
     def trained_drafter_gain(self, streams: int) -> float:
-        fixed = self._baselines[streams].fixed
+        fixed, total = self._baselines[streams].fixed, self._deployment.total
         lengths = range(1, MAX_DRAFT_TOKENS)
-        return sum(fixed.plain()) / min(
-            sum(fixed.hypothetical(ASSUMED_ACCEPTANCE, ASSUMED_COST_SHARE, k)) for k in lengths
+        return total(fixed.plain()) / min(
+            total(fixed.hypothetical(ASSUMED_ACCEPTANCE, ASSUMED_COST_SHARE, k)) for k in lengths
         )
 
     def _capacity(self, streams: int, durations_s: Sequence[float], *drafter_sizes: Footprint) -> Capacity:
-        exchanges = self._deployment.exchanges
-        rate = streams * sum(len(exchange.output) for exchange in exchanges) / sum(durations_s)  # Little's law
+        exchanges, total = self._deployment.exchanges, self._deployment.total
+        rate = streams * total(len(exchange.output) for exchange in exchanges) / total(durations_s)  # Little's law
         lengths = [len(exchange.tokens) for exchange in exchanges]
-        kv_tokens = max(lengths) + (streams - 1) * statistics.fmean(lengths)
+        kv_tokens = max(lengths) + (streams - 1) * statistics.fmean(lengths, traffic_weights(exchanges))
         memory = sum(size.weights + kv_tokens * size.kv_per_token for size in (self._target_size, *drafter_sizes))
         return Capacity(streams, rate, self._hourly_price * 1e6 / (3600 * rate), int(memory))

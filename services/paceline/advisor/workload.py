@@ -43,6 +43,7 @@ class Exchange:
     prompt: tuple[int, ...]
     sampling: SamplingParams
     output: tuple[int, ...] = ()
+    kind_count: int = 0  # requests of its kind in the traffic that was sampled; 0 if it stands only for itself
 
     @property
     def tokens(self) -> tuple[int, ...]:
@@ -55,17 +56,32 @@ def stratified_sample(items: Sequence[tuple[str, T]], limit: int) -> list[tuple[
     The rarest kinds are merged if there are too many. A sample is a prefix of every larger one, so that raising the
     limit reuses the stored answers.
     """
+    ranked = []
+    for kind, group in _by_kind(items).items():
+        random.Random(0).shuffle(group)  # noqa: S311
+        ranked += [(index / len(group), (kind, item)) for index, item in enumerate(group)]
+    return [entry for _, entry in sorted(ranked, key=lambda entry: entry[0])[:limit]]
+
+
+def count_kinds(items: Sequence[tuple[str, T]]) -> dict[str, int]:
+    """Count the items of each kind, under the names that a sample gives the kinds."""
+    return {kind: len(group) for kind, group in _by_kind(items).items()}
+
+
+def traffic_weights(exchanges: Sequence[Exchange]) -> list[float]:
+    """Return how many requests each exchange stands for. A sample has every kind, and so too many of the rare ones."""
+    sampled = Counter(exchange.kind for exchange in exchanges)
+    return [exchange.kind_count / sampled[exchange.kind] or 1.0 for exchange in exchanges]
+
+
+def _by_kind(items: Sequence[tuple[str, T]]) -> dict[str, list[T]]:
     counts = Counter(kind for kind, _ in items)
     named = dict(counts.most_common(MAX_KINDS if len(counts) <= MAX_KINDS else MAX_KINDS - 1))
     by_kind: dict[str, list[T]] = defaultdict(list)
     for kind, item in items:
         name = kind if len(kind) <= MAX_KIND_CHARS else kind[: MAX_KIND_CHARS - 1] + "…"
         by_kind[name if kind in named else OTHER_KINDS].append(item)
-    ranked = []
-    for kind, group in by_kind.items():
-        random.Random(0).shuffle(group)  # noqa: S311
-        ranked += [(index / len(group), (kind, item)) for index, item in enumerate(group)]
-    return [entry for _, entry in sorted(ranked, key=lambda entry: entry[0])[:limit]]
+    return by_kind
 
 
 def encode_prompt(kind: str, prompt: Prompt, codec: TextCodec, sampling: SamplingParams) -> Exchange:
@@ -99,7 +115,8 @@ def read_audited(
                 skipped[reason] += 1
             else:
                 usable[record["session"]] = response.request["domain"] or DEFAULT_KIND
-    sample = stratified_sample([(kind, session) for session, kind in usable.items()], limit)
+    traffic = [(kind, session) for session, kind in usable.items()]
+    sample, counts = stratified_sample(traffic, limit), count_kinds(traffic)
     sessions = {session for _, session in sample}
     found = read_responses(folder, lambda request: request["session"] in sessions and wanted(request), search)
     responses = {response.request["session"]: response for response in found}
@@ -108,7 +125,7 @@ def read_audited(
         if session not in responses or (exchange := _audited_exchange(kind, responses[session])) is None:
             skipped["damaged or incomplete records"] += 1
             continue
-        exchanges.append(exchange)
+        exchanges.append(replace(exchange, kind_count=counts[kind]))
         for warning in responses[session].warnings:
             note(warning)
         if _has_logits_processors(responses[session].request["options"]):

@@ -70,6 +70,21 @@ def test_a_slow_draft_model_is_not_recommended(tmp_path, steps, action):
     assert (recommendation["action"], recommendation["candidate"]) == (action, None)
 
 
+def test_rare_kinds_count_by_their_share_of_the_traffic(tmp_path):
+    def predict(records):
+        (tmp_path / "prompts.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
+        (load,) = run(tmp_path, "--limit", "8")["candidates"][1]["loads"]
+        return load["gain"]["value"], load["gain_by_k"]["3"]["value"], load["capacity"]["tokens_per_second"], load
+
+    write_report(tmp_path, ((1, 0.03), (16, 0.03), (256, 0.5)))
+    common = [{"prompt": "question", "category": "common"}] * 2000
+    rare = [{"prompt": f"{n} long" * 100, "category": f"rare {n}"} for n in range(4)]  # mostly prefill
+    *mixed, load = predict(common + rare)
+    *alone, _ = predict(common)
+    assert load["gain_by_kind"]["rare 0"]["value"] < 0.6 * alone[0]
+    assert mixed == pytest.approx(alone, rel=0.15)
+
+
 def test_a_system_that_lacks_the_method_says_so(capsys):
     assert main([*ARGUMENTS, "--emit", "tgi"]) == 1
     output = capsys.readouterr()

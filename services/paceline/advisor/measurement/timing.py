@@ -17,7 +17,7 @@ from paceline.advisor.measurement.prefill import GREEDY, max_length, prefill
 from paceline.advisor.measurement.scoring import open_session
 from paceline.advisor.recording import MAX_DRAFT_TOKENS
 from paceline.advisor.step_times import StepTimes
-from paceline.advisor.workload import Exchange
+from paceline.advisor.workload import Exchange, traffic_weights
 from paceline.drafters.interface import FEATURE_BYTES, Drafter, DraftRequest, FeatureDrafter, Features
 from paceline.drafters.model import ModelDrafter
 from paceline.engine.interface import Engine, Slice, StepPlan
@@ -108,7 +108,7 @@ def _typical_contexts(
     if max_len < 2:
         raise InvalidRequest("model", expected=f"a context of more than {PREFILL_ROWS + 1} tokens", got="a shorter one")
     texts = [item.tokens[: min(max_len, len(item.prompt) + (len(item.output) + 1) // 2)] for item in exchanges]
-    mean_length = statistics.fmean(map(len, texts))
+    mean_length = statistics.fmean(map(len, texts), traffic_weights(exchanges))
     texts.sort(key=lambda tokens: abs(len(tokens) - mean_length))
     chosen = [texts[index % len(texts)] for index in range(NUM_TEXTS)]
     return [tuple(token % vocab_size for token in tokens) for tokens in chosen] if vocab_size else chosen

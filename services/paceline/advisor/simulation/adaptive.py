@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from paceline.advisor.recording import MAX_DRAFT_TOKENS, Recording
@@ -17,7 +17,7 @@ from paceline.advisor.simulation.workers import (
     simulated_verifier,
 )
 from paceline.advisor.step_times import Overheads, StepTimes
-from paceline.advisor.workload import Exchange
+from paceline.advisor.workload import Exchange, traffic_weights
 from paceline.config.draft import DraftConfig
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter
@@ -40,6 +40,10 @@ class Deployment:
     target_times: StepTimes
     overheads: Overheads
     on_gpu: bool = False
+
+    def total(self, values: Iterable[float]) -> float:
+        """Estimate a sum over the whole traffic from one value for each exchange."""
+        return sum(weight * value for weight, value in zip(traffic_weights(self.exchanges), values, strict=True))
 
 
 @dataclass(frozen=True, slots=True)

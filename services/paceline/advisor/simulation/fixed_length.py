@@ -25,12 +25,13 @@ class FixedLengthModel:
 
     def speculative(self, drafter: ScoredDrafter, counts: Sequence[RoundCounts]) -> list[float]:
         streams, times = self._num_streams, drafter.times or StepTimes()
-        num_rounds = max(1, sum(count.rounds for count in counts))
-        mean_drafted = sum(count.drafted_tokens for count in counts) / num_rounds
+        total = self._deployment.total
+        num_rounds = max(1, total(count.rounds for count in counts))
+        mean_drafted = total(count.drafted_tokens for count in counts) / num_rounds
         if drafter.recording.is_autoregressive:
             draft_s = mean_drafted * times.seconds(streams, streams)
         else:
-            num_features = sum(len(item.output) for item in self._deployment.exchanges) / num_rounds
+            num_features = total(len(item.output) for item in self._deployment.exchanges) / num_rounds
             draft_s = times.seconds(streams, streams, streams * num_features)
         seconds = self._machine_seconds([count.rounds for count in counts], mean_drafted, draft_s)
         return [own + times.seconds(0, 1, tokens) for own, tokens in zip(seconds, self._prefill_tokens, strict=True)]
@@ -48,7 +49,8 @@ class FixedLengthModel:
         streams, target = self._num_streams, self._deployment.target_times
         rows = streams * (1 + mean_drafted)
         verify_s = target.seconds(rows, streams)
-        tokens_per_round = sum(len(item.output) - 1 for item in self._deployment.exchanges) / max(1, sum(rounds))
+        total = self._deployment.total
+        tokens_per_round = total(len(item.output) - 1 for item in self._deployment.exchanges) / max(1, total(rounds))
         round_s = verify_s + self._deployment.overheads.of_round(streams, streams * tokens_per_round, draft_s)
         # A prefill shares its steps with the other requests' rounds, if there are any.
         other_rows = rows * (streams - 1) / streams
