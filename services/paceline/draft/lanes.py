@@ -10,15 +10,18 @@ from paceline.draft.intake import WAIT_S, QueuedFeatures, feature_deadline
 from paceline.draft.sessions import PendingTask
 from paceline.drafters.interface import (
     FEATURE_BYTES,
+    NO_PREFILL,
     AheadDrafter,
     AheadRequest,
     AheadResult,
+    DeferringDrafter,
     Drafter,
     DraftRequest,
     DraftSession,
     FeatureDrafter,
     Features,
     PrefillingDrafter,
+    PrefillReport,
 )
 from paceline.runtime.failure_isolation import isolate_failures, panics_as_errors
 from paceline.types.messages import DraftResult, DraftTask, PrefixDigest, Proposal
@@ -52,6 +55,7 @@ class DrafterBatch:
     feature_drafter: FeatureDrafter | None = None  # ``drafter``, if it uses features
     prefiller: PrefillingDrafter | None = None  # ``drafter``, if it prefills
     ahead: AheadWork | None = None
+    deferring: DeferringDrafter | None = None  # ``drafter``, if it defers prefills
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +67,7 @@ class BatchOutcome:
     failed: Mapping[str, Exception] = field(default_factory=dict)  # by session id
     ahead: Sequence[AheadResult] = ()
     ahead_error: Exception | None = None  # costs only the candidates
+    prefill: PrefillReport = NO_PREFILL
 
 
 @dataclass(slots=True)
@@ -82,6 +87,7 @@ class Lane:
     running: DrafterBatch | None = None
     feature_drafter: FeatureDrafter | None = None  # ``drafter``, if it uses features
     prefiller: PrefillingDrafter | None = None  # ``drafter``, if it prefills
+    deferring: DeferringDrafter | None = None  # ``drafter``, if it defers prefills
     ahead_drafter: AheadDrafter | None = None  # ``drafter``, if it drafts ahead
     ahead_queue: dict[str, AheadRequest] = field(default_factory=dict)
 
@@ -92,6 +98,8 @@ class Lane:
             self.feature_drafter = self.drafter
         if isinstance(self.drafter, PrefillingDrafter):
             self.prefiller = self.drafter
+        if isinstance(self.drafter, DeferringDrafter):
+            self.deferring = self.drafter
 
     @property
     def has_background_work(self) -> bool:
@@ -202,6 +210,7 @@ def run_batch(batch: DrafterBatch, clock: Callable[[], float]) -> BatchOutcome:
             proposals.append(empty_proposal(drafter))
         else:
             proposals += result
+    prefill = batch.deferring.take_prefill_report() if batch.deferring is not None else NO_PREFILL
     if failed:
         _probe(drafter)
         for session_id in failed:
@@ -209,7 +218,7 @@ def run_batch(batch: DrafterBatch, clock: Callable[[], float]) -> BatchOutcome:
     if batch.prefiller is not None and not batch.requests:
         batch.prefiller.prefill()
     evicted = feature_drafter.take_evicted() if feature_drafter is not None else frozenset()
-    return BatchOutcome(tuple(proposals), started_s, clock(), evicted, failed)
+    return BatchOutcome(tuple(proposals), started_s, clock(), evicted, failed, prefill=prefill)
 
 
 def _draft_ahead(work: AheadWork, drafter: Drafter, clock: Callable[[], float]) -> BatchOutcome:

@@ -56,6 +56,7 @@ class PendingTask:
             proposer_limits=limits,
             max_leaves=task.max_leaves,
             max_lookup_tokens=self.max_lookup_tokens,
+            load=task.load,
         )
 
     def timing(self, started_s: float, ended_s: float, now: float) -> Timing:

@@ -206,7 +206,9 @@ class DraftWorker:
         closed, opened = lane.take_changes()
         requests = tuple(pending.to_request(now) for pending in runnable)
         expired = tuple(
-            routed for pending in late if (routed := self._finish(pending, empty_proposal(lane.drafter), now, now, now))
+            routed
+            for pending in late
+            if (routed := self._finish(pending, empty_proposal(lane.drafter), BatchOutcome((), now, now), now))
         )
         features = tuple(lane.features)
         lane.features = []
@@ -221,6 +223,7 @@ class DraftWorker:
             lane.feature_drafter,
             lane.prefiller,
             ahead,
+            lane.deferring,
         )
         return lane.running
 
@@ -259,7 +262,7 @@ class DraftWorker:
         results = []
         for pending, proposal in finished:
             assert len(proposal.tokens) <= pending.max_proposal_tokens, (proposal, pending)
-            routed = self._finish(pending, proposal, outcome.started_s, outcome.ended_s, now)
+            routed = self._finish(pending, proposal, outcome, now)
             if routed is not None:
                 results.append(routed)
                 self._queue_ahead(pending, proposal, now)
@@ -334,11 +337,12 @@ class DraftWorker:
         self.intake.release(self._lane(leased.session.drafter).remove(session_id))
 
     def _finish(
-        self, pending: PendingTask, proposal: Proposal, started_s: float, ended_s: float, now: float
+        self, pending: PendingTask, proposal: Proposal, outcome: BatchOutcome, now: float
     ) -> RoutedResult | None:
         fence = pending.task.fence
         leased = self._sessions.get(fence.session_id)
         if leased is None or leased.pending is not pending:
             return None
-        timing = pending.timing(started_s, ended_s, now)
-        return pending.router_id, leased.finish_round(DraftResult(fence, proposal, timing))
+        timing = pending.timing(outcome.started_s, outcome.ended_s, now)
+        prefill_us, deferred = round(outcome.prefill.duration_s * US_PER_S), fence.session_id in outcome.prefill.deferred
+        return pending.router_id, leased.finish_round(DraftResult(fence, proposal, timing, prefill_us, deferred))

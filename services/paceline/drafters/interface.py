@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from paceline.rounds.pricing import FREE, Prices
-from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen
+from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, VerifierLoad
 from paceline.types.params import SamplingParams
 
 
@@ -36,6 +36,7 @@ class DraftSession:
     continuations: bool = True  # see SpeculationParams
     tokenizer: str = ""  # fingerprint of the target's tokenizer
     prediction: tuple[int, ...] = ()  # the output that the client expects
+    defer_prefill: bool = False  # see SessionOpen
 
     @classmethod
     def opened(cls, opening: SessionOpen, drafter: str) -> DraftSession:
@@ -52,6 +53,7 @@ class DraftSession:
             continuations=opening.continuations,
             tokenizer=opening.tokenizer_fingerprint,
             prediction=opening.prediction,
+            defer_prefill=opening.defer_prefill,
         )
 
 
@@ -69,6 +71,7 @@ class DraftRequest:
     proposer_limits: tuple[tuple[str, int], ...] = ()  # guardrail limits within `auto`, as (model id, draft tokens)
     max_leaves: int = 0
     max_lookup_tokens: int = 0  # if greater than ``max_tokens``, the limit for confident lookups
+    load: VerifierLoad | None = None
 
     def __post_init__(self) -> None:
         assert self.base_len > 0, self
@@ -213,6 +216,24 @@ class PrefillingDrafter(Protocol):
 
     def prefill(self) -> None:
         """Compute one bounded chunk. Blocks."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillReport:
+    duration_s: float = 0.0  # the part of a ``propose`` call that was spent on prefills
+    deferred: frozenset[str] = frozenset()  # its sessions that got no drafts because their prefill is not done
+
+
+NO_PREFILL = PrefillReport()
+
+
+@runtime_checkable
+class DeferringDrafter(Protocol):
+    """A drafter that may defer prefills, and run them within ``propose`` as far as ``DraftRequest.load`` allows."""
+
+    def take_prefill_report(self) -> PrefillReport:
+        """Return the report of the last ``propose`` call, once."""
         ...
 
 

@@ -5,9 +5,11 @@ their distributions mostly agree. A draft ends where the options allow no token.
 top tokens with independent noise, and returns the distributions.
 
 A call runs at most K engine steps, one per draft position, for all sessions at once. A step takes the sessions whose
-next tokens are together worth its cost (``length``). Prompts are prefilled in chunks between calls, starting from the
-engine's prefix cache. A session that is slightly behind catches up inside the draft steps. One that is far behind gets
-no drafts until its prefill is done, unless its request fixes K.
+next tokens are together worth its cost (``length``). A session that is slightly behind catches up inside the draft
+steps. One that is far behind gets no drafts until its prefill is done, unless its request fixes K.
+
+Prefills start from the engine's prefix cache and run in chunks between calls. On a processor shared with the verifier
+they run at the start of a call instead, while the verifier waits, and only if they pay (``prefill_policy``).
 
 On a GPU the steps run as one loop on the device (``engine.draft_loop``). Their number is then chosen in advance, and
 drafts are cut afterwards. Sessions with logits processors or rejection sampling still go step by step.
@@ -24,11 +26,12 @@ from contextlib import contextmanager
 from functools import partial
 
 from paceline.drafters.ahead import AheadDrafting
-from paceline.drafters.interface import AheadRequest, AheadResult, DraftRequest, DraftSession
+from paceline.drafters.interface import NO_PREFILL, AheadRequest, AheadResult, DraftRequest, DraftSession, PrefillReport
 from paceline.drafters.kv_cache import DraftKvCache
 from paceline.drafters.length import DraftedToken, LengthPolicy
 from paceline.drafters.logits_processing import DraftProcessors
 from paceline.drafters.model_drafts import MAX_CATCH_UP_TOKENS, ModelDraft, ModelSession, engine_step, fast_step
+from paceline.drafters.prefill_policy import PrefillPolicy
 from paceline.drafters.step_budget import StepBudget
 from paceline.engine.grammar import Grammars
 from paceline.engine.interface import DraftEngine, DraftLoop, DraftSequence, DraftStepper, Engine, ForkingEngine
@@ -73,6 +76,8 @@ class ModelDrafter:
         self._states: dict[str, ModelSession] = {}
         self._prefill_queue: dict[str, ModelSession] = {}
         self._prefill_budget_s = math.inf
+        self._prefill_policy = PrefillPolicy(self._step_budget.measured_step_s, step_tokens)
+        self._prefill_report = NO_PREFILL
         self._warn = RateLimitedLogger(log)
 
     @property
@@ -82,12 +87,17 @@ class ModelDrafter:
     def open(self, session: DraftSession) -> None:
         self._forget_ahead(session.session_id)
         state = ModelSession(session, self._lengths.new_session(session))
-        self._states[session.session_id] = self._prefill_queue[session.session_id] = state
+        self._states[session.session_id] = state
+        self._prefill_policy.open(session)
+        self._prefill_queue.pop(session.session_id, None)
+        if not session.defer_prefill:
+            self._prefill_queue[session.session_id] = state
 
     def close(self, session_id: str) -> None:
         self._forget_ahead(session_id)
         self._states.pop(session_id, None)
         self._prefill_queue.pop(session_id, None)
+        self._prefill_policy.close(session_id)
         self._cache.release(session_id)
 
     @property
@@ -123,6 +133,10 @@ class ModelDrafter:
             if run.sequence.pending and not run.stopped:
                 self._prefill_queue[run.sequence.session_id] = run.state
 
+    def take_prefill_report(self) -> PrefillReport:
+        report, self._prefill_report = self._prefill_report, NO_PREFILL
+        return report
+
     def propose(self, requests: Sequence[DraftRequest]) -> list[Proposal]:
         """Draft for a batch. A session that makes a step fail gets no more drafts under its lease.
 
@@ -136,19 +150,31 @@ class ModelDrafter:
         budget_s = self._step_budget.budget_s(request.budget_s for request in requests)
         self._prefill_budget_s = PREFILL_DEADLINE_SHARE * budget_s
         batch = {request.session_id for request in requests}
-        runs = [
-            self._begin(request, batch, drafted.get(request.session_id, ())) if request.budget_s >= budget_s else None
-            for request in requests
+        timely = [request for request in requests if request.budget_s >= budget_s]
+        prepared = [
+            (request, run)
+            for request in timely
+            if (run := self._begin(request, batch, has_drafts=bool(drafted.get(request.session_id))))
         ]
-        started = [run for run in runs if run is not None]
-        if not any(request.budget_s >= budget_s for request in requests):
-            self._step_budget.refuse()
-        elif not started:
-            self._step_budget.skip()
-        with self._discarding_failures(started):
-            self._draft(started, budget_s)
+        with self._discarding_failures([run for _, run in prepared]):
+            # Sessions outside the batch may have another router, whose rounds do not expect to wait.
+            max_wait_s = self._prefill_budget_s if len(self._states) > len(batch) else math.inf
+            self._prefill_report = self._catch_up(prepared, max_wait_s)
+            runs = {
+                request.session_id: self._start(request, run, drafted.get(request.session_id, ()))
+                for request, run in prepared
+                if request.session_id not in self._prefill_report.deferred
+            }
+            if not timely:
+                self._step_budget.refuse()
+            elif not prepared:
+                self._step_budget.skip()
+            self._draft(list(runs.values()), budget_s)
+        proposals = {session_id: run.proposal(self.name, self.model_id) for session_id, run in runs.items()}
+        for session_id, run in runs.items():
+            self._prefill_policy.record_drafts(session_id, [draft.token for draft in run.state.length.drafted])
         empty = Proposal((), self.name, self.model_id)
-        return [run.proposal(self.name, self.model_id) if run else empty for run in runs]
+        return [proposals.get(request.session_id, empty) for request in requests]
 
     @property
     def drafts_ahead(self) -> bool:
@@ -212,24 +238,46 @@ class ModelDrafter:
                 self._cache.discard(name)
                 self._warn("draft model step failed for session %s: %r", name, cause, cause=cause)
 
-    def _begin(
-        self, request: DraftRequest, batch: Collection[str], drafted: Sequence[DraftedToken]
-    ) -> ModelDraft | None:
-        """Start a run with the tokens ``drafted`` ahead, or return None if the session gets no drafts in this round."""
+    def _begin(self, request: DraftRequest, batch: Collection[str], *, has_drafts: bool) -> ModelDraft | None:
+        """Begin a session's round. Returns None if the model is not worth running for it, or cannot run."""
         state = self._states[request.session_id]
         state.length.begin(request)
+        self._prefill_policy.begin_round(request)
         token_s = self._step_budget.per_row_s(len(batch))
-        if not drafted and not state.length.worth_starting(request.max_tokens, token_s=token_s):
+        if not has_drafts and not state.length.worth_starting(request.max_tokens, token_s=token_s):
             return None
-        run = self._prepare(state, request.base_len, request.max_tokens, protected=batch)
-        if run is None:
-            return None
-        if len(run.sequence.pending) <= MAX_CATCH_UP_TOKENS:
-            self._prefill_queue.pop(request.session_id, None)
-        else:
-            self._prefill_queue[request.session_id] = state
-            if request.prices.token_s:
-                return None
+        return self._prepare(state, request.base_len, request.max_tokens, protected=batch)
+
+    def _catch_up(self, prepared: Sequence[tuple[DraftRequest, ModelDraft]], max_wait_s: float) -> PrefillReport:
+        """Run or queue the prefills that pay, shortest first."""
+        duration_s, deferred = 0.0, set()
+        for request, run in sorted(prepared, key=lambda pair: len(pair[1].sequence.pending)):
+            session_id, load = request.session_id, request.load
+            admitted = self._prefill_policy.admits(request, len(run.sequence.pending), far_behind=_is_far_behind(run))
+            if not admitted or not _is_far_behind(run):
+                self._prefill_queue.pop(session_id, None)
+            elif load is not None and load.shares_processor:
+                duration_s += self._prefill_within(run, min(load.prefill_wait_s, max_wait_s) - duration_s)
+            else:
+                self._prefill_queue[session_id] = run.state
+            if not admitted or (_is_far_behind(run) and request.prices.token_s):
+                deferred.add(session_id)
+        return PrefillReport(duration_s, frozenset(deferred))
+
+    def _prefill_within(self, run: ModelDraft, budget_s: float) -> float:
+        """Compute all but the last pending token, as far as the budget allows. Returns the seconds spent."""
+        spent_s = 0.0
+        while len(run.sequence.pending) > 1 and spent_s < budget_s and not run.stopped:
+            affordable = max(MIN_PREFILL_TOKENS, self._step_budget.rows(budget_s - spent_s, 1, 1))
+            rows = min(len(run.sequence.pending) - 1, affordable)
+            step_s = engine_step(self._engine, [run], rows)
+            self._prefill_policy.observe_prefill(rows, step_s)
+            spent_s += step_s
+        return spent_s
+
+    def _start(self, request: DraftRequest, run: ModelDraft, drafted: Sequence[DraftedToken]) -> ModelDraft:
+        """Start a run with the tokens that were ``drafted`` ahead and those that the grammar forces."""
+        state = run.state
         state.logits_processor = self._processors.at(state.session, state.logits_processor, request.base_len)
         for token in drafted[: run.max_tokens]:
             run.append(*token)
@@ -317,3 +365,7 @@ class ModelDrafter:
             duration_s = fast_step(stepper, active) if stepper and fits else engine_step(self._engine, active, rows)
             self._step_budget.observe(rows, duration_s)
             budget_s -= duration_s
+
+
+def _is_far_behind(run: ModelDraft) -> bool:
+    return len(run.sequence.pending) > MAX_CATCH_UP_TOKENS

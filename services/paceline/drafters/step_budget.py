@@ -46,6 +46,10 @@ class StepBudget:
         """Return the estimated time of a step of ``rows`` rows."""
         return rows * self.per_row_s(rows)
 
+    def measured_step_s(self, rows: int) -> float:
+        """Like ``step_s``, but without the optimism that grows while no steps run."""
+        return self.step_s(rows) * self._observed_scale / self._scale
+
     def per_row_s(self, rows: int) -> float:
         """Return the estimated time per row in a step of ``rows`` rows."""
         rows = max(1, min(rows, len(self._step_times_s)))

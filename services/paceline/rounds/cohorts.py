@@ -8,6 +8,8 @@ and drafting takes about as long. One wins when drafts are nearly free (n-gram) 
 A batch is dispatched when all its members are ready, or at the draft deadline; late members join the next batch. The
 first round of a verifier lease is a prefill, so it is dispatched separately and delays no cohort. The session joins
 the smaller cohort in its second round.
+
+A batch that waits for a draft model's prefill has later deadlines, and holds back new prefills (see ``draft_prefill``).
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ class _Cohort:
     verifying: set[str] = field(default_factory=set)
     gathering_since: float | None = None  # when the first member of the next batch began its round
     dispatched_at: float = float("-inf")
+    prefill_wait_s: float = 0.0  # extends the draft deadlines of the next batch
 
     @property
     def size(self) -> int:
@@ -45,6 +48,7 @@ class _Cohort:
         self.verifying.discard(session_id)
         if not self.drafting and not self.ready:
             self.gathering_since = None
+            self.prefill_wait_s = 0.0
 
 
 class Cohorts:
@@ -69,6 +73,7 @@ class Cohorts:
         self._prefills = _Cohort()
         self._cohort_of: dict[str, _Cohort] = {}
         self._switch_streak = 0
+        self._num_waiting = (0, 0)  # sessions without KV pages after the last two steps; one step may not admit them yet
         self._costs: StepCosts | None = None  # cached until a step ends or the membership changes
 
     def __len__(self) -> int:
@@ -96,6 +101,19 @@ class Cohorts:
         else:
             cohort.drafting[session_id] = draft_deadline
 
+    def wait_for_draft_prefill(self, session_id: str, wait_s: float) -> None:
+        """Extend the deadlines of a session's whole batch, since its drafts arrive together."""
+        cohort = self._cohort_of[session_id]
+        cohort.prefill_wait_s = max(cohort.prefill_wait_s, wait_s)
+
+    def has_other_prefills(self, session_id: str) -> bool:
+        return self._num_prefilling > (self._cohort_of.get(session_id) is self._prefills)
+
+    @property
+    def _num_prefilling(self) -> int:
+        """The sessions that will soon join a batch: none while the KV cache has no room for any of them."""
+        return self._prefills.size if self._prefills.size > min(self._num_waiting) else 0
+
     def mark_ready(self, session_id: str, now: float) -> None:
         cohort = self._cohort_of.get(session_id)
         if cohort is not None and cohort.drafting.pop(session_id, None) is not None:
@@ -120,7 +138,7 @@ class Cohorts:
 
     def expired(self, now: float) -> list[str]:
         cohorts = (*self._cohorts, self._prefills)
-        return [session_id for cohort in cohorts for session_id, deadline in cohort.drafting.items() if now >= deadline]
+        return [session_id for cohort in cohorts for session_id, deadline in cohort.drafting.items() if now >= deadline + cohort.prefill_wait_s]
 
     def pop_due_batches(self, now: float) -> list[list[str]]:
         """Return the batches to dispatch now, and mark their members as verifying."""
@@ -134,13 +152,15 @@ class Cohorts:
             cohort.ready.clear()
             cohort.dispatched_at = now
             cohort.gathering_since = now if cohort.drafting else None
+            if not cohort.drafting:
+                cohort.prefill_wait_s = 0.0
             batches.append(batch)
             if cohort is not self._prefills:
                 self._update_num_cohorts()
         return batches
 
     def next_deadline(self) -> float | None:
-        times = [deadline for cohort in (*self._cohorts, self._prefills) for deadline in cohort.drafting.values()]
+        times = [deadline + cohort.prefill_wait_s for cohort in (*self._cohorts, self._prefills) for deadline in cohort.drafting.values()]
         times += [at for cohort in (*self._cohorts, self._prefills) if (at := self._dispatch_time(cohort)) is not None]
         return min(times, default=None)
 
@@ -148,8 +168,8 @@ class Cohorts:
         if not cohort.ready or cohort.gathering_since is None:
             return None
         if cohort is self._prefills:
-            return cohort.gathering_since
-        latest = cohort.gathering_since + self.draft_deadline_s
+            return cohort.gathering_since + max(other.prefill_wait_s if other.drafting else 0.0 for other in self._cohorts)
+        latest = cohort.gathering_since + self.draft_deadline_s + cohort.prefill_wait_s
         if cohort.drafting:
             return latest
         at = max(cohort.ready.values())
@@ -176,9 +196,10 @@ class Cohorts:
 
     @property
     def costs(self) -> StepCosts:
+        """The costs at the imminent load, which includes the sessions that are prefilling."""
         if self._costs is None:
             network_s = self.network_s.get(0.0)
-            batch_size = max(1.0, sum(self.sizes) / self.num_cohorts)
+            batch_size = max(1.0, (sum(self.sizes) + self._num_prefilling) / self.num_cohorts)
             self._costs = StepCosts(lambda rows: self.curve.seconds(rows) + network_s, batch_size)
         return self._costs
 
@@ -188,7 +209,8 @@ class Cohorts:
             return self._draft_deadline_s
         return DEADLINE_STEPS * self.costs.plain.token_s * self.costs.batch_size + DEADLINE_SLACK_S
 
-    def observe_step(self, num_sessions: int, num_rows: int, duration_s: float) -> None:
+    def observe_step(self, num_sessions: int, num_rows: int, duration_s: float, num_waiting: int = 0) -> None:
+        self._num_waiting = self._num_waiting[1], num_waiting
         self._costs = None
         if num_sessions <= 0 or num_rows <= 0:
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 from paceline.rounds.ahead import MAX_AHEAD_BATCH
 from paceline.rounds.cohorts import Cohorts
 from paceline.rounds.controller import SpeculationController
+from paceline.rounds.draft_prefill import verifier_load
 from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.pricing import FREE
 from paceline.rounds.session import Lease, Session
@@ -74,6 +75,7 @@ def request_drafts(
         rows_us=rows_us,
         proposer_limits=lease.limits.by_proposer,
         trace=session.trace,
+        load=verifier_load(session, lease, cohorts, workers) if is_auto else None,
         ahead_us=ahead_us,
         used_candidate=candidate is not None,
         max_leaves=policy.max_draft_leaves if is_auto and _verifies_trees(session) else 0,

@@ -33,11 +33,11 @@ class PendingDraft:
         """Whether a reply belongs to the outstanding call."""
         return fence == self._fence
 
-    def finish(self, now: float) -> float:
-        """End the call with its reply. Returns the seconds it took."""
+    def finish(self, now: float, prefill_s: float = 0.0) -> float:
+        """End the call with its reply. Returns the seconds it took, without an agreed wait of ``prefill_s``."""
         self._fence = None
-        self.on_time = now <= self.deadline
-        return now - self.started_at
+        self.on_time = now - prefill_s <= self.deadline
+        return now - prefill_s - self.started_at
 
     def time_out(self) -> None:
         """End the call without a reply."""

@@ -50,6 +50,7 @@ from paceline.rounds.cohorts import Cohorts
 from paceline.rounds.controller import DraftedRound, DrafterStats, SpeculationController
 from paceline.rounds.cost import CostCurve
 from paceline.rounds.counters import LeaseState, RoundCounters
+from paceline.rounds.draft_prefill import defers_prefill
 from paceline.rounds.draft_requests import request_drafts, usable_proposal
 from paceline.rounds.pending_draft import PendingDraft
 from paceline.rounds.policy import RoundPolicy
@@ -431,7 +432,8 @@ class Rounds:
         if session.controller is None or session.controller.stats is not stats:
             session.controller = SpeculationController(stats)
         session.pending_draft = PendingDraft()
-        session.draft = self._open(session, worker, drafter.name)
+        deferred = defers_prefill(session, worker.address, self.cohorts, self.workers)
+        session.draft = self._open(session, worker, drafter.name, defer_prefill=deferred)
         session.draft.drafter = drafter
         session.draft.is_fallback = fallback is not None
         session.draft.limits = self._limits(session, worker.address, drafter)
@@ -475,7 +477,7 @@ class Rounds:
 
     # Leases -----------------------------------------------------------------------------------------------------------
 
-    def _open(self, session: Session, worker: KnownVerifier | KnownDraftWorker, drafter: str) -> Lease:
+    def _open(self, session: Session, worker: KnownVerifier | KnownDraftWorker, drafter: str, *, defer_prefill: bool = False) -> Lease:
         """Queue an open call under a new epoch, and return the pending lease."""
         session.epoch += 1
         side, spec = worker.side, session.spec
@@ -490,6 +492,7 @@ class Rounds:
             tenant=spec.tenant,
             request_id=spec.request_id,
             drafter=drafter,
+            defer_prefill=defer_prefill,
             numerics_class=worker.info.numerics_class if isinstance(worker, KnownVerifier) else "",
             trace=spec.trace,
             continuations=spec.speculation.continuations,
@@ -499,7 +502,7 @@ class Rounds:
         worker.sessions.add(spec.session_id)
         self.counters.opened(side)
         self._actions.opens.append(Open(side, worker.address, opening, self.policy.open_timeout_s))
-        return Lease(worker.address, session.epoch, len(session.tokens))
+        return Lease(worker.address, session.epoch, len(session.tokens), prefill_deferred=defer_prefill)
 
     def opened(self, call: Open, incarnation: str, now: float) -> None:
         """Handle a successful open. A superseded one is released again."""
@@ -639,6 +642,7 @@ class Rounds:
         session.round_id += 1
         session.began_at = now
         session.missed_draft = False
+        session.draft_prefill_s = 0.0
         session.proposal, session.ahead = EMPTY_PROPOSAL, None
         session.num_requested_tokens = session.network_us = session.hidden_draft_us = 0
         session.trace = round_trace(session.spec.trace, session.round_id) if self._traced else session.spec.trace
@@ -651,6 +655,8 @@ class Rounds:
         draft_deadline = session.pending_draft.deadline if awaits_draft else None
         cohorts.begin_round(session.session_id, now, draft_deadline, is_prefill=session.rounds_on_verifier == 0)
         if awaits_draft:
+            if task is not None and task.load is not None:
+                cohorts.wait_for_draft_prefill(session.session_id, task.load.prefill_wait_s)
             session.enter(Phase.DRAFTING)
         else:
             session.ready_at = now
@@ -675,7 +681,8 @@ class Rounds:
             self.counters.ignored_messages += 1
             self._count_late_drafts(result.outcome)
             return
-        elapsed_s = session.pending_draft.finish(now)
+        prefill_s = min(result.prefill_us / 1e6, now - session.pending_draft.started_at)
+        elapsed_s = session.pending_draft.finish(now, prefill_s)
         worker = self.workers.draft_workers.get(lease.worker)
         if worker is not None and session.pending_draft.on_time:
             worker.breaker.record_success()
@@ -688,8 +695,10 @@ class Rounds:
             self._switch_draft_worker(session, now, release=False)
             return
         lease.num_synced_tokens = max(lease.num_synced_tokens, result.fence.base_len)
+        lease.prefill_deferred = result.prefill_deferred
         if waited:
-            session.network_us += _network_us(elapsed_s, result.timing)
+            session.draft_prefill_s = prefill_s
+            session.network_us += _network_us(elapsed_s + prefill_s, result.timing)
             self._finish_drafting(session, usable_proposal(session, lease, result.outcome), now)
         else:
             self._count_late_drafts(result.outcome)
@@ -736,7 +745,7 @@ class Rounds:
             verifier.last_seen_at = now
             verifier.step = step
         if cohorts is not None and step.duration_us:
-            cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6)
+            cohorts.observe_step(step.sessions, step.tokens, step.duration_us / 1e6, step.waiting)
         for result in results:
             self._handle_isolated(self._on_verdict, result, now)
         self._dispatch(now)
@@ -847,7 +856,7 @@ class Rounds:
             return
         # The verifier's own drafts say nothing about the drafter.
         verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
-        wait_s = session.ready_at - session.began_at
+        wait_s = session.ready_at - session.began_at - session.draft_prefill_s
         session.controller.observe(DraftedRound(wait_s, verified + verdict.verified_leaves, accepted), cohorts.costs)
         if verified:
             proposal, last = session.proposal, min(accepted, len(verdict.tokens)) - 1

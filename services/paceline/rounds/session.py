@@ -77,6 +77,7 @@ class Lease:
     expected_cached_tokens: int = 0  # verifiers only: the prefix cache hit predicted at placement
     drafter: DrafterInfo | None = None  # draft workers only
     is_fallback: bool = False  # the drafter replaces one that a guardrail disabled
+    prefill_deferred: bool = False  # as far as is known, the draft model has not prefilled the session
     limits: DraftLimits = UNLIMITED  # set by guardrails
     candidates: ExpectedCandidates = field(default_factory=ExpectedCandidates)  # draft workers only
 
@@ -123,6 +124,7 @@ class Session:
         self.num_requested_tokens = 0  # draft tokens; 0 unless the round waits for them or has a candidate
         self.ahead: AheadOutcome | None = None
         self.hidden_draft_us = 0
+        self.draft_prefill_s = 0.0  # the part of the wait for drafts that went to prefills
         self.proposal = EMPTY_PROPOSAL
         self.missed_draft = False
         self.network_us = 0

@@ -80,7 +80,7 @@ class Workers:
         self._departed: dict[str, KnownVerifier] = {}  # the last verifier forgotten, by model
         self._draft_deadline_s = draft_deadline_s or DEADLINE_SLACK_S
         self._breaker_max_s = breaker_max_s
-        self._may_draft_ahead: dict[tuple[str, str], bool] = {}  # cached until a worker connects or disconnects
+        self._may_draft_ahead: dict[tuple[AheadMode, str, str], bool] = {}  # cached until the workers change
 
     def verifier_up(self, address: str, info: VerifierInfo, router_id: str, now: float) -> None:
         """Register a connected verifier. ``router_id`` identifies the connection."""
@@ -127,12 +127,18 @@ class Workers:
 
     def may_draft_ahead(self, mode: AheadMode, verifier: str, draft: str) -> bool:
         """Return whether a draft worker may compute during a verifier's steps. Both are given by address."""
-        allowed = self._may_draft_ahead.get((verifier, draft))
+        allowed = self._may_draft_ahead.get((mode, verifier, draft))
         if allowed is None:
             everyone = (worker.info.resources for side in Side for worker in self.by_side(side).values() if worker.up)
             pair = self.verifiers[verifier].info.resources, self.draft_workers[draft].info.resources
-            allowed = self._may_draft_ahead[verifier, draft] = may_draft_ahead(mode, *pair, everyone)
+            allowed = self._may_draft_ahead[mode, verifier, draft] = may_draft_ahead(mode, *pair, everyone)
         return allowed
+
+    def share_processor(self, verifier: str, draft: str) -> bool:
+        """Return whether a verifier and a draft model are known to compete for CPU cores or a GPU."""
+        if self.verifiers[verifier].info.resources is None or self.draft_workers[draft].info.resources is None:
+            return False
+        return not self.may_draft_ahead("auto", verifier, draft)
 
     # Load balancing ---------------------------------------------------------------------------------------------------
 
