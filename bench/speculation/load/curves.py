@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import chain, repeat
 from pathlib import Path
 from statistics import geometric_mean
 
@@ -20,6 +23,18 @@ CALIBRATION_BAR = 0.05
 
 def setting_name(k: int) -> str:
     return f"K = {k}" if k else PLAIN
+
+
+def mean_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> stats.Interval | float:
+    """Return the geometric mean of the pairwise ratios, with an interval if there are enough pairs."""
+    if len(numerators) >= stats.MIN_REPEATS:
+        return stats.ratio(numerators, denominators)
+    return geometric_mean(numerators) / geometric_mean(denominators)
+
+
+def samples_by_load(arguments: Namespace) -> Iterator[tuple[int, int]]:
+    """Pair each number of streams with its number of samples, of which the last repeats."""
+    return zip(arguments.streams, chain(arguments.samples, repeat(arguments.samples[-1])), strict=False)
 
 
 class LoadCurves:
@@ -70,7 +85,4 @@ class LoadCurves:
         return max((name for name in rates if name != DEFAULT), key=lambda name: geometric_mean(rates[name]))
 
     def _ratio(self, streams: int, baseline: str) -> stats.Interval | float:
-        ours, theirs = self._rates[streams][DEFAULT], self._rates[streams][baseline]
-        if len(ours) >= stats.MIN_REPEATS:
-            return stats.ratio(ours, theirs)
-        return geometric_mean(ours) / geometric_mean(theirs)
+        return mean_ratio(self._rates[streams][DEFAULT], self._rates[streams][baseline])

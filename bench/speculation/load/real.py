@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from argparse import Namespace
 from itertools import cycle, islice
+from pathlib import Path
 
 from paceline_client import AsyncClient
 
 from bench.lib import stats
-from bench.speculation.load.curves import CALIBRATION_BAR, DEFAULT, PLAIN, LoadCurves, setting_name
+from bench.speculation.load.curves import CALIBRATION_BAR, DEFAULT, PLAIN, LoadCurves, samples_by_load, setting_name
 from bench.speculation.load.scheduling import judge_scheduling_time
 from bench.speculation.pair import client
 from bench.speculation.pair.pairs import alternating
@@ -25,17 +26,17 @@ def fixed_ks(num_streams: int) -> tuple[int, ...]:
 
 
 async def measure(arguments: Namespace) -> tuple[LoadCurves, list[bool]]:
-    curves = LoadCurves("SmolLM2-1.7B with a 135M draft model on shared CPU cores")
+    curves = LoadCurves(f"{Path(arguments.model).name} with {Path(arguments.draft_model).name}")
     differs: list[bool] = []
-    async with start_testbed("bf16", arguments) as bed:
-        print(f"{bed.cluster.cpu_allocation}; {arguments.samples} samples of {bed.max_tokens} tokens per stream")
+    async with start_testbed(arguments.weights or "bf16", arguments) as bed:
+        print(f"{bed.cluster.cpu_allocation}; samples of {bed.max_tokens} tokens per stream")
         await asyncio.gather(*(bed.client.complete(prompt, client.fixed(1), 2) for prompt in bed.prompts))
-        for num_streams in arguments.streams:
+        for num_streams, num_samples in samples_by_load(arguments):
             ks = fixed_ks(num_streams)[: 1 if arguments.quick else None]
             settings = [(setting_name(k), client.fixed(k)) for k in (0, *ks)]
             settings.insert(1, (DEFAULT, client.DEFAULT))
             prompts = cycle(bed.prompts)
-            for turn in range(arguments.samples):
+            for turn in range(num_samples):
                 batch = list(islice(prompts, num_streams))
                 outputs = {}
                 for name, speculation in alternating(turn, settings):
