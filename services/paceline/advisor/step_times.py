@@ -36,6 +36,7 @@ class Overheads:
     delivery_session_s: float = 0.0
     delivery_token_s: float = 0.0
     features_session_s: float = 0.0  # to read, send and unpack the context features of each session after the first
+    contention: float = 1.0  # factor on the total time of steps that run on one device at once
 
     def message(self, num_sessions: int) -> float:
         return self.message_s + num_sessions * self.message_session_s

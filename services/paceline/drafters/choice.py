@@ -16,9 +16,11 @@ from dataclasses import dataclass, replace
 
 from paceline.drafters.guesses import better, max_tokens_of, model_request
 from paceline.drafters.interface import (
+    NO_PREFILL,
     AheadDrafter,
     AheadRequest,
     AheadResult,
+    DeferringDrafter,
     Drafter,
     DraftRequest,
     DraftSession,
@@ -28,6 +30,7 @@ from paceline.drafters.interface import (
     Lookup,
     LookupDrafter,
     PrefillingDrafter,
+    PrefillReport,
 )
 from paceline.rounds.acceptance import AcceptanceTable, SessionAcceptance
 from paceline.types.messages import EMPTY_PROPOSAL, PREDICTION, Proposal
@@ -58,6 +61,7 @@ class ChoiceDrafter:
         self._model = model
         self._lookups = lookups
         self._prefiller = model if isinstance(model, PrefillingDrafter) else None
+        self._deferring = model if isinstance(model, DeferringDrafter) else None
         self._ahead = model if isinstance(model, AheadDrafter) and model.drafts_ahead else None
         self.drafts_ahead = self._ahead is not None
         self._tables = tuple(AcceptanceTable(_MATCH_PRIORS) for _ in lookups)
@@ -80,6 +84,9 @@ class ChoiceDrafter:
     def prefill(self) -> None:
         if self._prefiller is not None:
             self._prefiller.prefill()
+
+    def take_prefill_report(self) -> PrefillReport:
+        return NO_PREFILL if self._deferring is None else self._deferring.take_prefill_report()
 
     def open(self, session: DraftSession) -> None:
         self._close_lookups(session.session_id)

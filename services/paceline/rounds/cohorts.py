@@ -73,7 +73,10 @@ class Cohorts:
         self._prefills = _Cohort()
         self._cohort_of: dict[str, _Cohort] = {}
         self._switch_streak = 0
-        self._num_waiting = (0, 0)  # sessions without KV pages after the last two steps; one step may not admit them yet
+        self._num_waiting = (
+            0,
+            0,
+        )  # sessions without KV pages after the last two steps; one step may not admit them yet
         self._costs: StepCosts | None = None  # cached until a step ends or the membership changes
 
     def __len__(self) -> int:
@@ -138,7 +141,12 @@ class Cohorts:
 
     def expired(self, now: float) -> list[str]:
         cohorts = (*self._cohorts, self._prefills)
-        return [session_id for cohort in cohorts for session_id, deadline in cohort.drafting.items() if now >= deadline + cohort.prefill_wait_s]
+        return [
+            session_id
+            for cohort in cohorts
+            for session_id, deadline in cohort.drafting.items()
+            if now >= deadline + cohort.prefill_wait_s
+        ]
 
     def pop_due_batches(self, now: float) -> list[list[str]]:
         """Return the batches to dispatch now, and mark their members as verifying."""
@@ -160,7 +168,11 @@ class Cohorts:
         return batches
 
     def next_deadline(self) -> float | None:
-        times = [deadline + cohort.prefill_wait_s for cohort in (*self._cohorts, self._prefills) for deadline in cohort.drafting.values()]
+        times = [
+            deadline + cohort.prefill_wait_s
+            for cohort in (*self._cohorts, self._prefills)
+            for deadline in cohort.drafting.values()
+        ]
         times += [at for cohort in (*self._cohorts, self._prefills) if (at := self._dispatch_time(cohort)) is not None]
         return min(times, default=None)
 
@@ -168,7 +180,9 @@ class Cohorts:
         if not cohort.ready or cohort.gathering_since is None:
             return None
         if cohort is self._prefills:
-            return cohort.gathering_since + max(other.prefill_wait_s if other.drafting else 0.0 for other in self._cohorts)
+            return cohort.gathering_since + max(
+                other.prefill_wait_s if other.drafting else 0.0 for other in self._cohorts
+            )
         latest = cohort.gathering_since + self.draft_deadline_s + cohort.prefill_wait_s
         if cohort.drafting:
             return latest

@@ -477,7 +477,9 @@ class Rounds:
 
     # Leases -----------------------------------------------------------------------------------------------------------
 
-    def _open(self, session: Session, worker: KnownVerifier | KnownDraftWorker, drafter: str, *, defer_prefill: bool = False) -> Lease:
+    def _open(
+        self, session: Session, worker: KnownVerifier | KnownDraftWorker, drafter: str, *, defer_prefill: bool = False
+    ) -> Lease:
         """Queue an open call under a new epoch, and return the pending lease."""
         session.epoch += 1
         side, spec = worker.side, session.spec

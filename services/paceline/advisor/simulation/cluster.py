@@ -17,6 +17,7 @@ from paceline.advisor.step_times import Overheads
 from paceline.config.router import RouterConfig
 from paceline.draft.lanes import BatchOutcome, DrafterBatch
 from paceline.engine.interface import StepPlan, StepResult
+from paceline.rounds.actions import Release
 from paceline.rounds.ahead import AheadMode
 from paceline.rounds.policy import RoundPolicy
 from paceline.rounds.rounds import Rounds
@@ -26,10 +27,11 @@ from paceline.types import wire
 from paceline.types.errors import PacelineError
 from paceline.types.messages import DraftResult, DraftTask, StepReport, Verdict, VerifyResult, VerifyTask
 from paceline.types.requests import Event
-from paceline.types.workers import Side
+from paceline.types.workers import ComputeResources, Side
 
 ROUTER, VERIFIER, DRAFT = "router", "verifier", "draft"
 _NEVER_S = 1e9
+_SHARED_DEVICE = ComputeResources("simulated", cpus=frozenset({0}), threads=1)
 
 
 class VirtualCluster:
@@ -57,7 +59,7 @@ class VirtualCluster:
         self._overheads = overheads
         self._on_event = on_event
         self._events = EventQueue()
-        self._target_device = Device(self._events)
+        self._target_device = Device(self._events, overheads.contention)
         self._draft_device = self._target_device if shares_device else Device(self._events)
         self._verifying = False
         self._hold_until: float | None = None
@@ -70,8 +72,13 @@ class VirtualCluster:
             draft_ahead=draft_ahead,
         )
         self.rounds = Rounds(policy, Workers(draft_deadline_s=None, breaker_max_s=policy.retry_max_s))
-        self.rounds.verifier_up(VERIFIER, wire.from_verifier_description(verifier.description), ROUTER, 0.0)
-        self.rounds.draft_worker_up(DRAFT, wire.from_draft_description(draft.description), ROUTER, 0.0)
+        verifier_info = wire.from_verifier_description(verifier.description)
+        draft_info = wire.from_draft_description(draft.description)
+        if shares_device:
+            verifier_info = replace(verifier_info, resources=_SHARED_DEVICE)
+            draft_info = replace(draft_info, resources=_SHARED_DEVICE)
+        self.rounds.verifier_up(VERIFIER, verifier_info, ROUTER, 0.0)
+        self.rounds.draft_worker_up(DRAFT, draft_info, ROUTER, 0.0)
 
     @property
     def now(self) -> float:
@@ -101,8 +108,7 @@ class VirtualCluster:
                 delay_s = 2 * self._overheads.message(1)
                 self._events.after(delay_s, partial(self.rounds.opened, call, worker.incarnation, self.now + delay_s))
             for release in actions.releases:
-                worker = self._verifier if release.side is Side.VERIFIER else self._draft
-                worker.release(release.session_id, release.lease_epoch)
+                self._release(release)
             for session_id, event in actions.events:
                 if isinstance(event, PacelineError):
                     raise event
@@ -112,6 +118,14 @@ class VirtualCluster:
         if deadline is not None and deadline != self._tick_at:
             self._tick_at = deadline
             self._events.at(max(deadline, self.now), self._tick)
+
+    def _release(self, release: Release) -> None:
+        if release.side is Side.VERIFIER:
+            self._verifier.release(release.session_id, release.lease_epoch)
+        else:
+            self._draft.release(
+                release.session_id, release.lease_epoch, append_from=release.append_from, appended=release.appended
+            )
 
     def _tick(self) -> None:
         self._tick_at = None

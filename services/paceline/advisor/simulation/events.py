@@ -45,9 +45,10 @@ class _Job:
 
 
 class Device:
-    """Divides its time equally among the jobs that are running."""
+    """Divides its time equally among the jobs that are running. Several jobs take ``contention`` times as long."""
 
-    def __init__(self, events: EventQueue) -> None:
+    def __init__(self, events: EventQueue, contention: float = 1.0) -> None:
+        self._contention = contention
         self._events = events
         self._jobs: list[_Job] = []
         self._updated_s = 0.0  # the time that the jobs' progress refers to; in the future during a pause
@@ -68,17 +69,21 @@ class Device:
         self._updated_s += duration_s
         self._schedule()
 
+    @property
+    def _slowdown(self) -> float:
+        return len(self._jobs) * self._contention if len(self._jobs) > 1 else 1.0
+
     def _account(self) -> None:
         elapsed_s = max(0.0, self._events.now - self._updated_s)
         for job in self._jobs:
-            job.remaining_s -= elapsed_s / len(self._jobs)
+            job.remaining_s -= elapsed_s / self._slowdown
         self._updated_s += elapsed_s
 
     def _schedule(self) -> None:
         self._generation += 1
         if self._jobs:
             self._jobs.sort(key=lambda job: job.remaining_s)
-            delay_s = max(0.0, self._jobs[0].remaining_s) * len(self._jobs)
+            delay_s = max(0.0, self._jobs[0].remaining_s) * self._slowdown
             self._events.at(self._updated_s + delay_s, partial(self._finish, self._generation))
 
     def _finish(self, generation: int) -> None:
