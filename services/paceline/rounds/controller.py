@@ -21,7 +21,6 @@ from paceline.rounds.acceptance import AcceptanceTable
 from paceline.rounds.cost import Ema
 from paceline.rounds.pricing import FREE, Prices
 from paceline.types.messages import Proposal
-from paceline.types.params import MAX_DRAFT_TOKENS
 
 DECAY = 1 / 256  # of a request's measured gain, per round
 PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
@@ -29,7 +28,8 @@ MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
 STALL_LOSS = 1.0  # tokens charged for an isolated stall; below MIN_PRIOR, so that it cannot stop a request
 STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
 MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
-PRICED_POSITIONS = 8  # priced one by one; later positions share their mean price
+PRICED_POSITIONS = 8  # priced one by one
+LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price up to one of these; verifiers trim
 INITIAL_ACCEPTANCE = 0.6
 BEST_ACCEPTANCE = 0.9  # drafts that break even only above this rate gain less than requesting them costs
 INITIAL_GAIN = 0.7  # tokens per round
@@ -56,7 +56,7 @@ class StepCosts:
         """The time per token without speculation, and the time that each draft token adds."""
         shares = [self.per_request_s(count) for count in range(PRICED_POSITIONS + 1)]
         rows_s = [max(0.0, after - before) for before, after in pairwise(shares)]
-        later_s = (self.per_request_s(MAX_DRAFT_TOKENS) - shares[-1]) / (MAX_DRAFT_TOKENS - PRICED_POSITIONS)
+        later_s = min((self.per_request_s(k) - shares[-1]) / (k - PRICED_POSITIONS) for k in LONG_DRAFT_LENGTHS)
         return Prices(shares[0], (*rows_s, max(0.0, later_s)))
 
     @cached_property
