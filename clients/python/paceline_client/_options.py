@@ -117,6 +117,8 @@ class RequestOptions(TypedDict, total=False):
     """Selects one of several different samples for the same seed, 0 to 127. For n completions, make n calls."""
     speculation: Speculation | None
     """The speculative decoding settings."""
+    prediction: str | None
+    """Text that much of the output is expected to repeat, such as a file to edit. The server drafts from it."""
     request_id: str
     """Identifies the request in traces and the audit log. The server generates one if it is empty."""
     timeout: float | None
@@ -186,6 +188,8 @@ def _build_common(options: RequestOptions) -> generation_pb2.GenerateRequest:
         request_id=_check_request_id(options.get("request_id", "")),
         choice=checks.integer("choice", options.get("choice", 0), 0, 127, "a whole number from 0 to 127"),
     )
+    if (prediction := options.get("prediction")) is not None:
+        request.prediction = checks.text("prediction", prediction)
     speculation = options.get("speculation")
     if speculation is not None:
         if not isinstance(speculation, Speculation):

@@ -177,6 +177,10 @@ class Usage:
     """The prompt tokens that were served from your prefix cache."""
     reasoning_tokens: int = 0
     """In a chat: the completion tokens that were reasoning."""
+    accepted_prediction_tokens: int = 0
+    """The tokens of the request's ``prediction`` that appeared in the completion."""
+    rejected_prediction_tokens: int = 0
+    """Its other tokens. They are not billed, and not part of ``completion_tokens``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,7 +69,14 @@ def parse_logprobs(messages: Iterable[common_pb2.TokenLogprobs]) -> tuple[TokenL
 
 
 def parse_usage(message: generation_pb2.Usage) -> Usage:
-    return Usage(message.prompt_tokens, message.completion_tokens, message.cached_tokens, message.reasoning_tokens)
+    return Usage(
+        message.prompt_tokens,
+        message.completion_tokens,
+        message.cached_tokens,
+        message.reasoning_tokens,
+        message.accepted_prediction_tokens,
+        message.rejected_prediction_tokens,
+    )
 
 
 def parse_metrics(message: generation_pb2.SpeculationMetrics, before: SpeculationMetrics) -> SpeculationMetrics:

@@ -109,6 +109,7 @@ class SessionRecords:
                 "text": request.text,
                 "messages": chat,
                 "tools": request.tools.functions if request.tools else "",
+                "prediction": request.prediction,
             }
         return {name: value for name, value in values.items() if value}
 

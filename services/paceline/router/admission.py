@@ -67,7 +67,8 @@ def estimate_max_work(request: Request, texts: RequestTexts, max_tokens: int) ->
     token_ids: Sequence[int] = request.resume.prompt_tokens if request.resume else request.tokens or ()
     requested = request.sampling.max_tokens  # a value out of range is rejected later
     output_tokens = max_tokens if requested is None else min(max(requested, 1), max_tokens)
-    return Work(len(token_ids) + texts.characters // CHARACTERS_PER_TOKEN, output_tokens)
+    prompt_chars = texts.characters - len(texts.prediction)
+    return Work(len(token_ids) + prompt_chars // CHARACTERS_PER_TOKEN, output_tokens)
 
 
 @dataclass(slots=True, eq=False)

@@ -66,10 +66,21 @@ def texts_to_encode(turn: ChatTurn, codec: TextCodec | None) -> RequestTexts:
     if codec is None and (words or given in (["text"], ["messages"])):
         hint = "this model's verifier provides no tokenizer; send token ids"
         raise Unsupported("bad_words" if words else given[0], got="text", hint=hint)
+    # A prediction only saves time, so it must not fail a request on a model that the client did not choose.
+    may_be_fallback = request.resume is not None or bool(request.route and request.route.failed)
+    if codec is None and request.prediction and not may_be_fallback:
+        raise Unsupported("prediction", got="text", hint="this model's verifier provides no tokenizer; leave it out")
     # A bad word is banned both with and without a leading space.
     forms = tuple(form for word in words for form in (word.lstrip(), " " + word.lstrip()))
     return RequestTexts(
-        request.text, request.messages, forms, request.tools, request.template_kwargs, turn.close_reasoning
+        request.text,
+        request.messages,
+        forms,
+        request.tools,
+        request.template_kwargs,
+        turn.close_reasoning,
+        request.prediction,
+        truncate_prediction=may_be_fallback,
     )
 
 
@@ -125,6 +136,7 @@ def resolve(
         request_id=request.request_id,
         tenant=request.tenant,
         domain=request.domain,
+        prediction=encoded.prediction,
     )
     return spec, _previous_finish(spec, model, codec)
 

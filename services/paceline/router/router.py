@@ -33,6 +33,7 @@ from paceline.router.event_queue import EventQueue, already_finished
 from paceline.router.fallback import generate_with_fallbacks
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.monitors import Monitors
+from paceline.router.prediction import count_usage, start_usage
 from paceline.router.resolve import engine_options, resolve, resolve_model, texts_to_encode
 from paceline.router.route_table import RouteTable
 from paceline.router.spans import NoSpans, RouterSpans
@@ -242,12 +243,13 @@ class Router:
             try:
                 spec, finish = await self._resolve(turn, model, codec, texts, deadline)
                 spec = replace(spec, deadline=deadline, trace=span.trace(), arrived_at=arrived_at)
+                prediction_usage = await start_usage(spec)
                 request.charge(len(spec.prompt))
                 self._start_session(fact, spec, codec)
                 self._spans.bind_session(span, spec.session_id, spec.sampling)
                 queue = self._submit(spec, model, finish)
                 while outcome is None:
-                    event = turn.parse(await queue.get())
+                    event = count_usage(prediction_usage, turn.parse(await queue.get()))
                     if auditor is not None:
                         event = await auditor.wait_recorded(spec.session_id, event, deadline - self._clock())
                     event = await self._before_delivery(fact, event)

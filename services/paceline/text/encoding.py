@@ -10,6 +10,7 @@ from paceline.text.chat import to_template_message
 from paceline.text.codec import TextCodec
 from paceline.text.reasoning import ReasoningMarkers
 from paceline.types.errors import CONTEXT_LENGTH_EXCEEDED, InvalidRequest
+from paceline.types.params import MAX_PREDICTION_TOKENS
 from paceline.types.requests import Content, MessageBody, Toolbox, ToolResult
 
 
@@ -21,6 +22,8 @@ class RequestTexts:
     tools: Toolbox | None = None  # only with messages
     template_kwargs: str = ""  # a JSON object; only with messages
     close_reasoning: ReasoningMarkers | None = None  # end the prompt with an empty reasoning block
+    prediction: str = ""
+    truncate_prediction: bool = False  # if it is too long, instead of rejecting it
 
     @property
     def characters(self) -> int:
@@ -28,9 +31,8 @@ class RequestTexts:
         messages = self.messages or ()
         message_chars = sum(len(role) + 64 + sum(map(len, _texts_in(content))) for role, content in messages)
         tool_chars = len(self.tools.functions) if self.tools else 0
-        return (
-            len(self.prompt or "") + message_chars + tool_chars + len(self.template_kwargs) + sum(map(len, self.words))
-        )
+        texts = (self.prompt or "", self.template_kwargs, self.prediction, *self.words)
+        return message_chars + tool_chars + sum(map(len, texts))
 
 
 def _texts_in(content: Content) -> Iterator[str]:
@@ -48,13 +50,14 @@ NO_TEXTS = RequestTexts()
 class EncodedTexts:
     prompt: tuple[int, ...] = ()
     words: tuple[tuple[int, ...], ...] = ()
+    prediction: tuple[int, ...] = ()
 
 
 def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> EncodedTexts:
     """Encode a request's texts.
 
     Raises:
-        InvalidRequest: the prompt does not fit into the context, or the chat template rejects it.
+        InvalidRequest: the prompt or the prediction is too long, or the chat template rejects the messages.
         Unsupported: the model has no chat template.
     """
     prompt: Sequence[int] = ()
@@ -71,7 +74,23 @@ def encode(codec: TextCodec, texts: RequestTexts, context_length: int) -> Encode
     if texts.prompt is not None or texts.messages is not None:
         # Fail before passing on an oversized token list.
         require_prompt_fits(len(prompt), context_length, "prompt" if texts.messages is None else "messages")
-    return EncodedTexts(tuple(prompt), tuple(tuple(codec.encode(word, special=False)) for word in texts.words))
+    words = tuple(tuple(codec.encode(word, special=False)) for word in texts.words)
+    prediction = _encode_prediction(codec, texts, context_length) if texts.prediction else ()
+    return EncodedTexts(tuple(prompt), words, prediction)
+
+
+def _encode_prediction(codec: TextCodec, texts: RequestTexts, context_length: int) -> tuple[int, ...]:
+    limit, text = min(context_length, MAX_PREDICTION_TOKENS), texts.prediction
+    max_chars = limit * (codec.characters_per_token or len(text))
+    if texts.truncate_prediction:
+        return tuple(codec.encode(text[:max_chars], special=False)[:limit])
+    expected, hint = f"at most {limit} tokens", "send only the text that the output should repeat"
+    if len(text) > max_chars:
+        raise InvalidRequest("prediction", expected=expected, got=f"a text of {len(text)} characters", hint=hint)
+    tokens = codec.encode(text, special=False)
+    if len(tokens) > limit:
+        raise InvalidRequest("prediction", expected=expected, got=len(tokens), hint=hint)
+    return tuple(tokens)
 
 
 def require_text_fits(codec: TextCodec, text: str, context_length: int, field: str = "prompt") -> None:

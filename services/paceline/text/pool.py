@@ -61,8 +61,8 @@ class TextPool:
         if texts.characters <= INLINE_CHARACTERS:
             return self._encode(int(self._clock()), codec, texts, context_length)
         work = lambda process: process.encode(codec, texts, context_length)  # noqa: E731
-        prompt, words = await self._run_shared((codec, texts, context_length), work)
-        return EncodedTexts(tuple(prompt), tuple(map(tuple, words)))
+        prompt, words, prediction = await self._run_shared((codec, texts, context_length), work)
+        return EncodedTexts(tuple(prompt), tuple(map(tuple, words)), tuple(prediction))
 
     async def json_within_limit(self, content: bytes, max_values: int) -> bool:
         """Return whether a JSON body has at most ``max_values`` values. Raises InvalidRequest for invalid JSON."""

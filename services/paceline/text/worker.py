@@ -36,10 +36,10 @@ class Jobs:
         messages = texts["messages"] and tuple((role, _content(content)) for role, content in texts["messages"])
         tools = texts["tools"] and Toolbox(**texts["tools"])
         markers = texts["close_reasoning"] and ReasoningMarkers(**texts["close_reasoning"])
-        words = tuple(texts["words"])
-        request_texts = RequestTexts(texts["prompt"], messages, words, tools, texts["template_kwargs"], markers)
+        restored = {"messages": messages, "words": tuple(texts["words"]), "tools": tools, "close_reasoning": markers}
+        request_texts = RequestTexts(**{**texts, **restored})
         encoded = encode(self._codecs[codec_id], request_texts, context_length)
-        return [encoded.prompt, encoded.words]
+        return [encoded.prompt, encoded.words, encoded.prediction]
 
     def json_within_limit(self, max_values: int) -> bool:
         """Return whether the JSON payload has at most ``max_values`` values. Containers count extra."""

@@ -27,7 +27,6 @@ CHAT_UNSUPPORTED: list[tuple[str, Any]] = [
     ("functions", [{"name": "f"}]),
     ("modalities", ["text", "audio"]),
     ("moderation", {"model": "x"}),
-    ("prediction", {"type": "content", "content": "x"}),
     ("verbosity", "high"),
     ("web_search_options", {}),
 ]

@@ -106,6 +106,7 @@ def _request_arguments(request: dict[str, Any], *, answered: bool) -> dict[str, 
         speculation = Speculation(
             request["speculation"], request["max_draft_tokens"], request.get("drafter", ""), continuations=False
         )
+        given["prediction"] = request.get("prediction")
     baggage = {REPLAY_OF: request["request_id"], REPLAY_CONTENT: request["content"]}
     routing = {"model": request["model"], "choice": request["choice"], "speculation": speculation, "baggage": baggage}
     return {**given, **options, **routing}

@@ -70,7 +70,7 @@ def _parse_message(message: Mapping[str, Any], path: str) -> tuple[str, Content]
     if "content" not in message:
         raise missing(f"{path}.content")
     returned_nothing = role == "tool" and message["content"] is None
-    text = "" if returned_nothing else _parse_content(message["content"], f"{path}.content")
+    text = "" if returned_nothing else parse_content(message["content"], f"{path}.content")
     if role == "tool":
         return role, ToolResult(text, _parse_call_id(message.get("tool_call_id"), f"{path}.tool_call_id"), name)
     return role, MessageBody(text, name=name) if name else text
@@ -93,7 +93,7 @@ def _parse_assistant(message: Mapping[str, Any], name: str, path: str) -> Messag
     ]
     reasoning = next(filter(None, (_parse_reasoning(value, field) for field, value in sources)), "")
     calls = _parse_calls(message.get("tool_calls") or [], f"{path}.tool_calls")
-    return MessageBody(_parse_content(text, f"{path}.content", from_assistant=True), calls, reasoning, name)
+    return MessageBody(parse_content(text, f"{path}.content", from_assistant=True), calls, reasoning, name)
 
 
 def _reasoning_parts(content: object) -> list[Any]:
@@ -114,7 +114,7 @@ def _parse_reasoning(value: object, field: str) -> str:
     return parse_text("".join(text for text in texts if isinstance(text, str)), field)
 
 
-def _parse_content(value: object, field: str, *, from_assistant: bool = False) -> Text:
+def parse_content(value: object, field: str, *, from_assistant: bool = False) -> Text:
     if not isinstance(value, list):
         return parse_text(value, field)
     check_count(field, len(value))

@@ -91,6 +91,7 @@ def from_generate(
         sampling=_sampling(message.sampling),
         speculation=_speculation(message.speculation),
         choice=message.choice,
+        prediction=message.prediction,
         resume=resume,
         tenant=caller.tenant,
         quota=caller.quota,
@@ -224,6 +225,8 @@ def _completed(event: Completed) -> generation.Completed:
             completion_tokens=event.completion_tokens,
             cached_tokens=stats.cached,
             reasoning_tokens=event.reasoning_tokens,
+            accepted_prediction_tokens=event.accepted_prediction_tokens,
+            rejected_prediction_tokens=event.rejected_prediction_tokens,
         ),
         speculation=generation.SpeculationMetrics(
             rounds=stats.rounds,

@@ -227,6 +227,11 @@ class CompletionBuilder:
         usage = self._usage(sum(r.prompt_tokens for r in per_prompt), sum(r.completion_tokens for r in results))
         if self._is_chat:
             usage["completion_tokens_details"] = {"reasoning_tokens": sum(r.reasoning_tokens for r in results)}
+        if self._request.prediction is not None:
+            usage.setdefault("completion_tokens_details", {}).update(
+                accepted_prediction_tokens=sum(r.accepted_prediction_tokens for r in results),
+                rejected_prediction_tokens=sum(r.rejected_prediction_tokens for r in results),
+            )
         records = [record(c.started, result, c.models) for c, result in zip(choices, results, strict=True)]
         return {
             "usage": usage | {"prompt_tokens_details": {"cached_tokens": sum(r.stats.cached for r in per_prompt)}},

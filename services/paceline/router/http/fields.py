@@ -55,7 +55,6 @@ CHAT_NEUTRAL: NeutralValues = {
     "mm_processor_kwargs": (None, {}),
     "modalities": (None, ["text"]),
     "moderation": (None,),
-    "prediction": (None,),
     "return_prompt_text": (None, False),
     "verbosity": (None, "medium"),
     "web_search_options": (None,),

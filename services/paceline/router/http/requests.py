@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, Field, FiniteFloat
 from pydantic_core import PydanticCustomError
 
-from paceline.router.chat.messages import Messages, parse_messages
+from paceline.router.chat.messages import Messages, parse_content, parse_messages
 from paceline.router.chat.options import dump_template_kwargs
 from paceline.router.chat.tools import parse_tools
 from paceline.router.http.fields import CHAT_NEUTRAL, COMPLETION_NEUTRAL, drop_neutral_fields
@@ -62,6 +62,7 @@ class ParsedRequest:
     template_kwargs: str = ""  # a JSON object
     request_id: str = ""
     grammar_field: str = ""
+    prediction: str | None = None
     client_field: Callable[[str], str] = str  # maps a field of a chat completion to that of the API that was called
 
     def to_request(self) -> Request:
@@ -75,6 +76,7 @@ class ParsedRequest:
             sampling=self.sampling,
             grammar_field=self.grammar_field,
             speculation=self.speculation,
+            prediction=self.prediction or "",
         )
 
     def client_error(self, error: Exception) -> Exception:
@@ -111,6 +113,11 @@ class _Speculation(StrictBody):
     continuations: bool | None = None
 
 
+class _Prediction(StrictBody):
+    type: Literal["content"]
+    content: Any
+
+
 class _Body(StrictBody):
     """The fields common to text and chat completions."""
 
@@ -137,6 +144,7 @@ class _Body(StrictBody):
     verification_mode: Literal["agreement", "rejection"] | None = None
     relaxed_acceptance: FiniteFloat | None = None
     speculation: _Speculation | None = None
+    prediction: dict[str, Any] | None = None
     response_format: dict[str, Any] | None = None
     structured_outputs: dict[str, Any] | None = None
     guided_json: Any = None
@@ -280,6 +288,7 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
             drafter=speculation.drafter or "",
             continuations=speculation.continuations is not False,
         ),
+        prediction=None if body.prediction is None else _parse_prediction(body.prediction),
         stream=bool(body.stream),
         include_usage=bool(options and options.include_usage),
         include_provenance=bool(options and options.include_provenance),
@@ -290,6 +299,11 @@ def _parse_common(body: _Body, max_tokens: int | None, logprobs: int | None) -> 
         return_prompt_logprobs=body.prompt_logprobs is not None,
         request_id=validate_id(body.request_id or "", "request_id"),
     )
+
+
+def _parse_prediction(value: Mapping[str, Any]) -> str:
+    content = parse_content(validate(_Prediction, value, "prediction.").content, "prediction.content")
+    return content if isinstance(content, str) else "".join(content)
 
 
 def _parse_prompts(value: object) -> tuple[Prompt, ...]:
