@@ -157,6 +157,7 @@ def compare_parts(checkouts: Mapping[str, Path], repeats: int) -> bool:
 def compare_throughput(checkouts: Mapping[str, Path], arguments: Namespace) -> bool:
     # Naming the folder gives both checkouts the same weights.
     options = ["--model", str(resolver.fetch(arguments.model)), "--threads", str(arguments.threads)]
+    options += ["--draft-model", "none"]  # the checkouts' defaults may differ
     num_tokens = QUICK_OUTPUT_TOKENS if arguments.quick else OUTPUT_TOKENS
     met = True
     with ExitStack() as stack:

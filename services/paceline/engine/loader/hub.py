@@ -182,7 +182,10 @@ def complete_copy(repository: str) -> Path | None:
 
 def was_unreachable(error: Exception) -> bool:
     """Whether a fetch failed without an answer from the hub, so that other models would fail too."""
-    return isinstance(error.__cause__, _hub_errors()) and getattr(error.__cause__, "response", None) is None
+    cause = error.__cause__
+    if not isinstance(cause, _hub_errors()):
+        return False
+    return all(getattr(one, "response", None) is None for one in (cause, cause.__cause__))  # a refusal may be wrapped
 
 
 def _check_gguf(weights: PendingWeights, memory_bytes: int | None) -> None:
