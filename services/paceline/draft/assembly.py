@@ -17,6 +17,9 @@ from paceline.drafters.interface import AheadDrafter, Drafter, FeatureDrafter, L
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.prediction import PredictionDrafter
 from paceline.drafters.selection import auto_model, default_drafter, draft_weights, drafter_names
+from paceline.engine.fake.tokenizer import fake_tokenizer_files
+from paceline.engine.loader import resolver
+from paceline.engine.loader.tokenizer import tokenizer_files
 from paceline.runtime.command import Progress
 from paceline.runtime.process import WARNING
 from paceline.runtime.server import MAX_MESSAGE_BYTES
@@ -172,32 +175,52 @@ def _build_model(config: DraftConfig, progress: Progress) -> OfferedDrafter:
         raise InvalidRequest("engine", expected="a model for the drafter `model`", got=None)
     # Importing torch takes seconds, and lookup-only workers do not need it.
     from paceline.drafters.model import ModelDrafter  # noqa: PLC0415
+    from paceline.drafters.translation.drafter import TranslatingDrafter  # noqa: PLC0415
+    from paceline.drafters.translation.translator import Translator  # noqa: PLC0415
     from paceline.engine.assembly import EngineSpec, load_engine  # noqa: PLC0415
     from paceline.engine.grammar import make_grammars  # noqa: PLC0415
 
+    target_files = _target_tokenizer(config.target, progress) if config.target else None
     spec = EngineSpec(**config.engine.model_dump(), host_reserved_bytes=config.host_cache_bytes)
     loaded = load_engine(replace(spec, preferred_weights=draft_weights(config)), progress)
     info = loaded.engine.info
     progress(f"drafter model: {info.model_id}, {info.kv_tokens} KV tokens")
+    files, vocab_size, eos = loaded.tokenizer_files, info.vocab_size, info.eos_token_ids
+    if target_files is not None and text.vocabularies_differ(files, target_files):
+        translator = Translator(files, target_files)
+        # Routers pair drafters by the vocabulary of their proposals.
+        files, vocab_size, eos = target_files, len(translator.target.pieces), translator.target.eos
+        create: Callable[..., Drafter] = partial(TranslatingDrafter, translator=translator)
+        progress(f"drafter model: translating drafts to the tokenizer of {config.target}")
+    else:
+        create = ModelDrafter
     model = common.ModelDescription(
         model_id=info.model_id,
         fingerprint=info.fingerprint,
         numerics_class=info.numerics_class,
         numerics=info.numerics,
-        vocab_size=info.vocab_size,
+        vocab_size=vocab_size,
         context_length=info.context_length,
-        tokenizer_fingerprint=text.fingerprint(loaded.tokenizer_files),
-        vocabulary=wire.to_vocabulary(text.vocabulary_digest(loaded.tokenizer_files)),
-        eos_token_ids=info.eos_token_ids,
+        tokenizer_fingerprint=text.fingerprint(files),
+        vocabulary=wire.to_vocabulary(text.vocabulary_digest(files)),
+        eos_token_ids=eos,
     )
-    grammars = make_grammars(loaded.tokenizer_files, eos=info.eos_token_ids, vocab_size=info.vocab_size)
     return OfferedDrafter(
-        ModelDrafter(loaded.engine, grammars=grammars),
+        create(loaded.engine, grammars=make_grammars(files, eos=eos, vocab_size=vocab_size)),
         model,
         info.kv_tokens,
         resources=info.resources,
         used_kv_tokens=lambda: loaded.engine.num_used_kv_tokens,
     )
+
+
+def _target_tokenizer(target: str, progress: Progress) -> dict[str, bytes]:
+    if target.partition(":")[0] == "fake":
+        return fake_tokenizer_files()
+    try:
+        return tokenizer_files(resolver.locate(target, progress).folder)
+    except InvalidRequest as error:
+        raise InvalidRequest("target", expected=error.expected, got=error.got, hint=error.hint) from error
 
 
 def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> OfferedDrafter:
@@ -210,7 +233,6 @@ def _build_hidden(name: str, config: DraftConfig, progress: Progress) -> Offered
     from paceline.drafters.hidden.loading import load_drafter  # noqa: PLC0415
     from paceline.engine.backends.registry import select_backend  # noqa: PLC0415
     from paceline.engine.devices import require_device  # noqa: PLC0415
-    from paceline.engine.loader import resolver  # noqa: PLC0415
 
     folder = Path(os.path.expanduser(settings.checkpoint))
     checkpoint = read_config(folder)

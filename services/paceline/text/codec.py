@@ -117,6 +117,13 @@ def vocabulary_digest(files: Mapping[str, bytes]) -> VocabularyDigest:
     return VocabularyDigest.of(token_table(files))
 
 
+def vocabularies_differ(draft_files: Mapping[str, bytes], target_files: Mapping[str, bytes]) -> bool:
+    """Whether a draft model's token ids need translating for its target."""
+    if fingerprint(draft_files) == fingerprint(target_files):
+        return False
+    return bool(vocabulary_digest(draft_files).mismatch(vocabulary_digest(target_files)))
+
+
 def fingerprint(files: Mapping[str, bytes]) -> str:
     """SHA-256 of tokenizer.json. Keys stored continuations, and pairs workers that send no vocabulary digest."""
     return hashlib.sha256(files[TOKENIZER_FILE]).hexdigest()

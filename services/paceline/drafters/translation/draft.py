@@ -1,0 +1,127 @@
+"""One translated draft in progress: the engine steps through draft tokens, and the proposal has target tokens."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+
+from paceline.drafters.model_drafts import ModelDraft
+from paceline.drafters.translation.choice import Chooser, Logits, healing_options, likeliest_options
+from paceline.drafters.translation.output import Decision, TargetTokens
+from paceline.drafters.translation.spelling import MAX_PARTIAL_BYTES
+from paceline.drafters.translation.translator import Translator
+from paceline.engine.interface import Slice, SliceResult
+from paceline.types.messages import Proposal, SparseDistribution
+
+_LENGTHENING_PROBABILITY = 0.3  # of a token that does not end in a letter
+
+
+@dataclass(kw_only=True)
+class TranslatedDraft(ModelDraft):
+    """``sequence`` and ``computed`` hold the draft model's tokens. Everything else counts the target's."""
+
+    translator: Translator
+    chooser: Chooser
+    output: TargetTokens
+    remainder: bytes  # committed text that the draft model has yet to spell; see DraftContext
+    max_len: int  # reserved positions
+
+    @property
+    def active(self) -> bool:
+        missing = self.max_tokens - len(self.output.tokens)
+        return not self.stopped and self.max_steps > 0 and (missing > 0 or (missing == 0 and self._may_lengthen))
+
+    @property
+    def max_steps(self) -> int:
+        return self.max_len - self.sequence.start - len(self.sequence.pending)
+
+    @property
+    def needs_full_sampler(self) -> bool:
+        return False
+
+    @property
+    def wants_runners_up(self) -> bool:
+        return False
+
+    @property
+    def _may_lengthen(self) -> bool:
+        """Most tokenizers agree on common words, but not on how they group digits, punctuation and white space."""
+        return bool(self.output.text) and not self.output.text[-1:].isalpha()
+
+    def next_step_value_s(self) -> float:
+        if not self.active:
+            return 0.0
+        length = self.state.length
+        value_s = length.next_token_value_s() if len(self.drafts) < self.max_tokens else 0.0
+        return value_s + (_LENGTHENING_PROBABILITY * length.last_token_value_s() if self._may_lengthen else 0.0)
+
+    def next_slice(self, rows: int) -> Slice:
+        piece = super().next_slice(rows)
+        return replace(piece, logits_processors=(), confidence=False, logits=bool(piece.samples))
+
+    def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
+        super().apply_result(step_slice, replace(result, samples=()))
+        if result.logits is not None and not self.stopped:
+            self._choose(result.logits.cpu())
+
+    def apply_fast_step(self) -> None:
+        assert self.sequence.logits is not None
+        self._choose(self.sequence.logits)
+
+    def append_forced(self) -> None:
+        processor = self.state.logits_processor
+        if processor is not None and self.active and (forced := processor.forced(self.output.tokens)):
+            self.sequence.pending += self.translator.draft.encode(self.remainder + self.translator.draft_text(forced))
+            self.remainder = b""
+            self._extend(self.translator.target.spell(forced))
+
+    def proposal(self, drafter: str, model_id: str) -> Proposal:
+        if self.state.session.sampling.rejects:  # nothing was drawn, so each distribution is one-hot
+            self.distributions = [SparseDistribution((token,), (1.0,)) for token in self.drafts]
+        return super().proposal(drafter, model_id)
+
+    def _choose(self, raw_logits: Tensor) -> None:
+        translator = self.translator
+        logits = raw_logits.float().numpy()[: len(translator.output_pieces)]
+        if self.remainder:
+            options = healing_options(translator, logits, self.remainder)
+        else:
+            options = likeliest_options(translator, self._processed(logits))
+        if not options:
+            self.stopped = True
+            return
+        option, decisions = self.chooser.choose(options, self.output)
+        self.sequence.pending.append(option.token)
+        self.stopped = not option.text and not self.remainder  # a special token that the target lacks
+        self.remainder = self.remainder[len(translator.draft.pieces[option.token]) :]
+        self._extend(option.text, *decisions)
+        self.append_forced()
+
+    def _processed(self, logits: Logits) -> Logits:
+        """Mask and penalise each draft token as the request does its first target token."""
+        processor = self.state.logits_processor
+        if processor is None:
+            return logits
+        first = self.translator.first_target_index[: len(logits)]
+        projected = torch.zeros(len(self.translator.target.pieces))
+        projected.numpy()[first] = logits
+        changes: Logits = (processor.apply(projected, self.output.tokens) - projected).numpy()
+        return logits + changes[first]
+
+    def _extend(self, text: bytes, *decisions: Decision) -> None:
+        output, length = self.output, self.state.length
+        num_kept = output.extend(text, *decisions)
+        if num_kept < len(self.drafts):
+            del self.drafts[num_kept:]
+            length.retract(num_kept)
+        has_leaves = length.wants_runners_up and self.state.logits_processor is None
+        for index in range(len(self.drafts), min(len(output.tokens), self.max_tokens)):
+            token, confidence, runners_up = output.drafted(index)
+            self.drafts.append(token)
+            length.add(token, confidence, runners_up if has_leaves else ())
+            if token in self.ends:
+                self.stopped = True
+                break
+        self.stopped |= output.num_unspelled_bytes > MAX_PARTIAL_BYTES

@@ -1,0 +1,64 @@
+"""Turns the bytes that a draft model generates into target tokens with confidences."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Mapping
+from itertools import accumulate
+from typing import NamedTuple
+
+from paceline.drafters.length import DraftedToken
+from paceline.drafters.translation.spelling import Spelling
+from paceline.engine.interface import RUNNERS_UP
+
+
+class Decision(NamedTuple):
+    """A choice by the draft model that one target token depends on."""
+
+    offset: int  # of a byte of that token, in the draft's text
+    probability: float
+    others: Mapping[int, float]  # the target tokens that other choices would give, with their probabilities
+
+
+class TargetTokens:
+    """One draft as the target would tokenize it. More text can change its last tokens."""
+
+    def __init__(self, target: Spelling) -> None:
+        self._target = target
+        self._decisions: list[Decision] = []
+        self._ends = [0]  # byte offsets: token i spans _ends[i] to _ends[i + 1]
+        self.text = b""
+        self.tokens: list[int] = []
+
+    @property
+    def num_unspelled_bytes(self) -> int:
+        """Bytes at the end that no target tokens spell, at least so far."""
+        return len(self.text) - self._ends[-1]
+
+    def extend(self, text: bytes, *decisions: Decision) -> int:
+        """Append text, and return how many leading tokens have kept both their id and their confidence."""
+        previous = self.tokens
+        self.text += text
+        self._decisions += decisions
+        self.tokens = self._target.encode_exactly(self.text)
+        self._ends = list(accumulate((len(self._target.pieces[token]) for token in self.tokens), initial=0))
+        first_decided = min((decision.offset for decision in decisions), default=len(self.text))
+        count = min(len(previous), bisect_right(self._ends, first_decided) - 1)
+        while previous[:count] != self.tokens[:count]:
+            count -= 1
+        return count
+
+    def drafted(self, index: int) -> DraftedToken:
+        """Return a token with the probability of all decisions behind it, and its likeliest alternatives."""
+        token, start, end = self.tokens[index], self._ends[index], self._ends[index + 1]
+        confidence = 1.0
+        others: dict[int, float] = {}
+        for decision in self._decisions:
+            if start <= decision.offset < end:
+                for other, probability in decision.others.items():
+                    others[other] = others.get(other, 0.0) + confidence * probability
+                confidence *= decision.probability
+        confidence = min(1.0, max(confidence + others.pop(token, 0.0), math.ulp(1.0)))
+        likeliest = sorted(others, key=others.__getitem__, reverse=True)[:RUNNERS_UP]
+        return DraftedToken(token, confidence, [(other, others[other] / confidence) for other in likeliest])

@@ -1,0 +1,92 @@
+"""Rewrites a target's chat prompt with the draft model's own template.
+
+A draft worker receives only tokens, so the messages are recovered from the markers that the target's template puts
+between them. A prompt without those markers is plain text.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from itertools import takewhile
+
+from paceline.drafters.translation.spelling import Spelling
+from paceline.text.chat import ChatTemplate, Message
+from paceline.text.reasoning import MARKERS
+from paceline.types.errors import PacelineError
+
+_PROBE = "probe7391"
+_REASONING = [(re.escape(start), re.escape(end)) for start, end in MARKERS.values()]
+_EMPTY_REASONING = re.compile("|".join(rf"\A\s*{start}\s*{end}\s*" for start, end in _REASONING))
+_REASONING_START = re.compile("|".join(start for start, _ in _REASONING))
+
+
+@dataclass(frozen=True, slots=True)
+class ChatMarkers:
+    """The text that a template puts around messages."""
+
+    system: str  # before the system message
+    first_user: str
+    to_assistant: str  # between a user's message and the answer
+    to_user: str
+
+    @classmethod
+    def probe(cls, spelling: Spelling) -> ChatMarkers | None:
+        """Return None if there is no template, or if it does not mark both roles."""
+        gaps = _gaps(spelling.template, "user", "assistant", "user")
+        if not gaps:
+            return None
+        head, to_past_answer, to_user, to_answer = gaps
+        to_assistant = _REASONING_START.split(_shared(spelling, to_past_answer, to_answer))[0]
+        system, after_system, _ = _gaps(spelling.template, "system", "user") or ("", head, "")
+        # Some templates put the system message inside the user's turn.
+        suffixes = (_shared(spelling, head, to_user, other, at_end=True) for other in (after_system, head))
+        first_user = next(filter(str.strip, suffixes), "").lstrip()
+        return cls(system, first_user, to_assistant, to_user) if first_user and to_assistant.strip() else None
+
+    def parse(self, prompt: str) -> tuple[list[Message], str] | None:
+        """Return a chat's messages and the start of the answer, or None if the prompt is no such chat."""
+        head, _, rest = prompt.partition(self.first_user)
+        history, found, answer = rest.rpartition(self.to_assistant)
+        if not found:
+            return None
+        system = "" if self.system.startswith(head) else head.removeprefix(self.system).strip()
+        turns = [("system", system)] if system else []
+        for exchange in history.split(self.to_user):
+            question, found, past_answer = exchange.partition(self.to_assistant)
+            turns.append(("user", question))
+            if found:
+                turns.append(("assistant", without_empty_reasoning(past_answer)))
+        return [{"role": role, "content": content} for role, content in turns], answer
+
+
+def without_empty_reasoning(answer: str) -> str:
+    """Remove the empty block by which templates turn reasoning off."""
+    return _EMPTY_REASONING.sub("", answer)
+
+
+def render(template: ChatTemplate, messages: list[Message]) -> str | None:
+    """Return None if there is no template, or if it refuses the messages."""
+    try:
+        return template.render(template.merge_messages(messages))
+    except PacelineError:
+        return None
+
+
+def render_as_dialogue(messages: list[Message]) -> str:
+    """Write a chat as text that a base model can continue."""
+    return "".join(f"{message['role'].title()}:\n{message['content']}\n\n" for message in messages) + "Assistant:\n"
+
+
+def _gaps(template: ChatTemplate, *roles: str) -> list[str]:
+    """Return the text before, between and after the messages, or nothing unless the template renders each once."""
+    gaps = (render(template, [{"role": role, "content": _PROBE} for role in roles]) or "").split(_PROBE)
+    return gaps if len(gaps) == len(roles) + 1 else []
+
+
+def _shared(spelling: Spelling, *texts: str, at_end: bool = False) -> str:
+    """Return the texts' common prefix or suffix in whole tokens, so that it never ends inside a marker."""
+    step = -1 if at_end else 1
+    columns = zip(*(spelling.encode(text.encode())[::step] for text in texts), strict=False)
+    tokens = [column[0] for column in takewhile(lambda column: len(set(column)) == 1, columns)]
+    return spelling.spell(tokens[::step]).decode(errors="ignore")

@@ -1,0 +1,92 @@
+"""What one pair of tokenizers has in common, computed once at start-up."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+
+import numpy as np
+
+from paceline.drafters.translation import prompt
+from paceline.drafters.translation.spelling import Spelling
+
+UNTRANSLATABLE = -1
+_MAX_BYTES_PER_TOKEN = 16  # on average; bounds the text that is tokenized only to be dropped
+
+
+class Translator:
+    """Translates between the tokenizers of a draft model and its target, given their files.
+
+    Attributes:
+        output_pieces: for each draft token, the bytes that it adds to the target's text.
+        first_target_tokens: for each draft token, the first target token of those bytes, or ``UNTRANSLATABLE``.
+        completions: the draft tokens that the target splits, by their bytes up to each split.
+    """
+
+    def __init__(self, draft_files: Mapping[str, bytes], target_files: Mapping[str, bytes]) -> None:
+        self.draft = draft = Spelling(draft_files)
+        self.target = target = Spelling(target_files)
+        self._markers = prompt.ChatMarkers.probe(target)
+        self._special_names = _special_names(target, draft)
+        names = sorted(self._special_names, key=len, reverse=True)
+        self._special_pattern = re.compile(b"|".join(map(re.escape, names)) or b"(?!)")
+        to_target = _special_names(draft, target)
+        self.output_pieces = [to_target.get(piece, piece) for piece in draft.pieces]
+        self.first_target_tokens: list[int] = []
+        completions = defaultdict(list)
+        for token, piece in enumerate(self.output_pieces):
+            is_shared = piece in target.ids and not piece.isspace()
+            parts = [target.ids[piece]] if is_shared else target.encode_exactly(piece)
+            self.first_target_tokens.append(parts[0] if parts else UNTRANSLATABLE)
+            # How white space is split depends on what follows it.
+            lengths = [1] * len(piece) if piece.isspace() else [len(target.pieces[part]) for part in parts]
+            for end in accumulate(lengths[:-1]):
+                completions[piece[:end]].append(token)
+        self.completions = dict(completions)
+        self.first_target_index = np.array(self.first_target_tokens)
+
+    def draft_text(self, target_tokens: Sequence[int]) -> bytes:
+        """Return the bytes that target tokens add to the draft model's text."""
+        return self._rename_special(self.target.spell(target_tokens))
+
+    def draft_prompt(self, target_prompt: Sequence[int], max_tokens: int) -> list[int]:
+        """Return the draft model's prompt. If it has far more than ``max_tokens``, its start may be missing."""
+        text = self.target.spell(target_prompt)
+        chat = self._markers.parse(text.decode(errors="replace")) if self._markers else None
+        bos = self.draft.bos
+        if chat is None:
+            text = self._rename_special(text.removeprefix(self.target.spell(self.target.bos)))
+        else:
+            messages, answer = chat
+            messages = [{**message, "content": self._drop_special(message["content"])} for message in messages]
+            rendered = prompt.render(self.draft.template, messages)
+            bos = bos if rendered is None else []  # a template writes its own
+            if not self._draft_has_first_token(answer):
+                answer = prompt.without_empty_reasoning(answer)
+            text = (rendered or prompt.render_as_dialogue(messages)).encode() + self._rename_special(answer.encode())
+        return bos + self.draft.encode(text[-_MAX_BYTES_PER_TOKEN * max_tokens :])
+
+    def _draft_has_first_token(self, text: str) -> bool:
+        """Whether the draft model knows the marker that starts a text, and so its meaning."""
+        return all(word.encode() in self.draft.ids for word in text.split(maxsplit=1)[:1])
+
+    def _rename_special(self, text: bytes) -> bytes:
+        return self._special_pattern.sub(lambda match: self._special_names[match[0]], text)
+
+    def _drop_special(self, text: str) -> str:
+        return self._special_pattern.sub(b"", text.encode()).decode()
+
+
+def _special_names(source: Spelling, other: Spelling) -> dict[bytes, bytes]:
+    """Map the names of special tokens to the other tokenizer's. One without a counterpart maps to nothing."""
+    names = {name: name if name in other.ids else b"" for name in map(source.piece, source.special)}
+    return names | dict.fromkeys(map(source.piece, source.special.intersection(source.eos)), _end_of_turn(other))
+
+
+def _end_of_turn(spelling: Spelling) -> bytes:
+    """Of a model's end tokens, return the one that ends an answer."""
+    markers = prompt.ChatMarkers.probe(spelling)
+    after_answer = markers.to_user.encode() if markers else b""
+    return max(map(spelling.piece, spelling.eos), key=after_answer.__contains__, default=b"")
