@@ -18,7 +18,9 @@ PROMPT = (
 )
 SAMPLINGS: dict[str, GenerateOptions] = {
     "greedy": {"temperature": 0.0},
-    "sampled": {"temperature": 0.8, "seed": 20_261},
+    # With the demo model, this seed's second token beats the greedy one by over 3 logits, far more than processors
+    # differ. Most seeds only repeat the prompt's pattern, as greedy decoding does.
+    "sampled": {"temperature": 0.8, "top_p": 1.0, "seed": 20_350},
 }
 
 
