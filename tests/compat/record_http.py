@@ -30,6 +30,8 @@ TOKEN_IDS = {"return_token_ids": True}
 CHAT_LOGPROBS = {"logprobs": True, "top_logprobs": 1}
 CHAT_TOOLS = {"tools": [{"type": "function", "function": {"name": "f"}}], "tool_choice": "required"}
 INPUT_TOOLS = {"tools": [{"type": "function", "name": "f"}], "tool_choice": "required"}
+MESSAGE = CHAT | {"model": "fake", "max_tokens": 64}
+MESSAGE_TOOLS = {"tools": [{"name": "f", "input_schema": {"type": "object"}}], "tool_choice": {"type": "any"}}
 TOOL_CALL = '[{"name": "f", "arguments": {"a": 1}}]'
 
 # Case -> (path, request body or None for GET, expected status).
@@ -49,6 +51,11 @@ CASES: dict[str, tuple[str, dict[str, Any] | None, int]] = {
     "responses": ("/v1/responses", INPUT | {"include": ["message.output_text.logprobs"], "top_logprobs": 1}, 200),
     "responses stream": ("/v1/responses", INPUT | {"stream": True}, 200),
     "responses stream tools": ("/v1/responses", INPUT | INPUT_TOOLS | {"stream": True}, 200),
+    "message": ("/v1/messages", MESSAGE, 200),
+    "message stream": ("/v1/messages", MESSAGE | {"stream": True}, 200),
+    "message tools": ("/v1/messages", MESSAGE | MESSAGE_TOOLS, 200),
+    "message stream tools": ("/v1/messages", MESSAGE | MESSAGE_TOOLS | {"stream": True}, 200),
+    "message token count": ("/v1/messages/count_tokens", CHAT | {"model": "fake"}, 200),
     "models": ("/v1/models", None, 200),
     "model": ("/v1/models/fake", None, 200),
     "tokenize": ("/tokenize", TEXT, 200),
@@ -63,6 +70,8 @@ CASES: dict[str, tuple[str, dict[str, Any] | None, int]] = {
     "unknown model": ("/v1/models/other", None, 404),
     "failed chat": ("/v1/chat/completions", CHAT, 500),
     "failed chat stream": ("/v1/chat/completions", CHAT | {"stream": True}, 200),
+    "failed message": ("/v1/messages", MESSAGE, 500),
+    "failed message stream": ("/v1/messages", MESSAGE | {"stream": True}, 200),
     "failed responses stream": ("/v1/responses", INPUT | {"stream": True}, 200),
 }
 
@@ -73,24 +82,28 @@ def _load(module: str, module_in_6cae906: str) -> Any:
     return importlib.import_module(module_in_6cae906 if is_first_release else module)
 
 
-def _merge_keys(tree: KeyTree, value: object) -> None:
+def merge_keys(tree: KeyTree, value: object) -> None:
     if isinstance(value, dict):
         for key, child in value.items():
-            _merge_keys(tree.setdefault(key, {}), child)
+            merge_keys(tree.setdefault(key, {}), child)
     elif isinstance(value, list):
         for child in value:
-            _merge_keys(tree.setdefault("[]", {}), child)
+            merge_keys(tree.setdefault("[]", {}), child)
+
+
+def key_paths(tree: KeyTree, prefix: str = "") -> set[str]:
+    return {path for key, child in tree.items() for path in (prefix + key, *key_paths(child, f"{prefix}{key}/"))}
 
 
 def _key_tree(response: httpx.Response) -> KeyTree:
     """Merge the keys of a JSON body or of a stream's chunks. Named events are kept apart by their type."""
     tree: KeyTree = {}
     if not response.headers["content-type"].startswith("text/event-stream"):
-        _merge_keys(tree, response.json())
+        merge_keys(tree, response.json())
     for line in response.text.splitlines():
         if line.startswith("data: {"):
             chunk = json.loads(line.removeprefix("data: "))
-            _merge_keys(tree, {chunk["type"]: chunk} if "type" in chunk else chunk)
+            merge_keys(tree, {chunk["type"]: chunk} if "type" in chunk else chunk)
     return tree
 
 

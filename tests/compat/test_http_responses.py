@@ -7,20 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.record_http import CASES, KeyTree, record
+from tests.compat.record_http import CASES, KeyTree, key_paths, record
 
 RECORDINGS = Path(__file__).parent / "http_responses"
-
-
-def key_paths(tree: KeyTree, prefix: str = "") -> set[str]:
-    return {path for key, child in tree.items() for path in (prefix + key, *key_paths(child, f"{prefix}{key}/"))}
 
 
 def load(release: str) -> dict[str, KeyTree]:
     return json.loads((RECORDINGS / f"{release}.json").read_text())
 
 
-@pytest.mark.parametrize("release", ["6cae906", "82cfeeb"])
+@pytest.mark.parametrize("release", ["6cae906", "82cfeeb", "58cdeba"])
 async def test_responses_keep_the_released_keys(release: str) -> None:
     released = key_paths(load(release))
     assert released
@@ -28,4 +24,4 @@ async def test_responses_keep_the_released_keys(release: str) -> None:
 
 
 def test_the_latest_recording_covers_every_case() -> None:
-    assert load("82cfeeb").keys() >= CASES.keys()
+    assert load("58cdeba").keys() >= CASES.keys()

@@ -51,7 +51,9 @@ def unpack_sdk(commit: str, folder: Path) -> None:
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive, check=True)
 
 
-@pytest.mark.parametrize(("commit", "verifiers_field"), [("6cae906", "targets"), ("82cfeeb", "verifiers")])
+@pytest.mark.parametrize(
+    ("commit", "verifiers_field"), [("6cae906", "targets"), ("82cfeeb", "verifiers"), ("58cdeba", "verifiers")]
+)
 async def test_released_sdk_generates_the_same_tokens(commit, verifiers_field, tmp_path):
     unpack_sdk(commit, tmp_path)
     async with small_cluster("fake", "fake") as (_, client):

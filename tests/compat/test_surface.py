@@ -23,7 +23,6 @@ from tools.compat.record import SourceTree, class_members
 
 ROOT = Path(__file__).parents[2]
 RELEASES = {path.stem: json.loads(path.read_text()) for path in sorted(Path(__file__).parent.glob("surface/*.json"))}
-LATEST = RELEASES["82cfeeb"]
 
 # The tests of each alias table check the warnings.
 pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated")
@@ -83,8 +82,9 @@ def test_sdk_keywords_bind(release):
     assert_all_work(check, release["sdk_keywords"])
 
 
-def test_sdk_positional_arguments_keep_the_order_of_the_latest_release():
-    for name, recorded in LATEST["sdk_positional"].items():
+@pytest.mark.parametrize("commit", sorted(RELEASES.keys() - {"6cae906"}))  # 82cfeeb changed that release's order
+def test_sdk_positional_arguments_keep_their_order(commit):
+    for name, recorded in RELEASES[commit]["sdk_positional"].items():
         parameters = list(inspect.signature(sdk_function(name)).parameters.values())[1:]
         positional = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
         assert positional[: len(recorded)] == recorded, name

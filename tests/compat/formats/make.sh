@@ -1,5 +1,5 @@
 #!/bin/sh
-# Usage: make.sh RELEASES, in an empty folder. RELEASES (absolute) holds the source trees 6cae906/ and 82cfeeb/.
+# Usage: make.sh RELEASES, in an empty folder. RELEASES (absolute) holds the source trees 6cae906/, 82cfeeb/ and 58cdeba/.
 # Every path given to the releases is relative, so that none of this machine ends up in a file.
 set -eu
 releases=$1
@@ -107,6 +107,85 @@ async def generate(request_id):
 expected["audit"] = {"packed": asyncio.run(generate("packed"))}
 tidy(AuditConfig(folder="audit"), time.time())
 expected["audit"]["plain"] = asyncio.run(generate("plain"))
+Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
+PY
+
+release 58cdeba <<'PY'
+import asyncio, json, sys, tempfile, time
+from pathlib import Path
+import paceline
+from paceline.advisor.__main__ import main as advise
+from paceline.audit.retention import clean_up
+from paceline.config.router import AuditConfig
+from paceline.registry.kube import connected
+from paceline.routing.classifier import read_classifier
+from paceline.training.capture.__main__ import main as capture
+from tests.kube_api import kube_api
+from tests.unit.advisor.test_advisor_command import ARGUMENTS, write_report
+from tests.unit.cli.test_cli_eval_gate import Cluster, Scripted, write_set
+from tests.unit.provenance.kit import run, watched
+from tests.unit.routing.kit import complete, router, verifiers
+from tests.unit.scaling.test_autoscaler import FakeCluster
+from paceline_client import Speculation
+assert paceline.__file__.startswith(sys.argv[1])
+expected = {"time": time.time()}
+
+prompts = [{"prompt": f"{kind} w{n}", "category": kind} for kind in ("easy", "hard") for n in range(8)]
+Path("prompts.jsonl").write_text("".join(json.dumps(prompt) + "\n" for prompt in prompts))
+Path("routes.yaml").write_text("""format_version: 1
+version: v7
+default: assistant
+routes:
+  assistant:
+    model: big
+    fallbacks: [small]
+    fallback_on: [first_token_timeout]
+    first_token_timeout_s: 300
+    rules:
+      - {name: narrow, model: big, tenants: [ops], labels: [code], tools: true, min_prompt_chars: 1, max_prompt_chars: 9}
+      - {name: easy, model: small, fallbacks: [big], classifier: kind, predicts: easy, min_probability: 0.6}
+classifiers:
+  kind: {weights_file: classifier.json, timeout_s: 300}
+""")
+
+async def serve():
+    assert not (await run("routes train prompts.jsonl --output classifier.json")).exit_code
+    expected["classes"] = {text: read_classifier(Path("classifier.json"))(text) for text in ("easy one", "hard one")}
+    async with watched(Path("audit"), content="text") as it:
+        out = await it.client.generate("abc", max_tokens=12, request_id="packed", speculation=Speculation("fixed", 3))
+    expected["audit"] = {"packed": " ".join(f"{token.id}:{token.source.value}" for token in out.tokens)}
+    clean_up(AuditConfig(folder="audit"), time.time())
+    tenants = {"acme": {"tokens_per_month": 1000}}
+    async with verifiers() as workers, router(Path(), workers, None, tenants, routes_file="routes.yaml") as served:
+        bodies = {text: (await complete(served, "acme", prompt=text)).json() for text in expected["classes"]}
+        expected["routes_version"] = served.router.stats()["routes"]["version"]
+    Path("keys.yaml").unlink()
+    expected["models"] = {text: body["model"] for text, body in bodies.items()}
+    expected["spent"] = {"tokens": sum(body["usage"]["total_tokens"] for body in bodies.values()), "responses": 2}
+    expected["usage"] = json.loads((await run("usage --folder audit --json")).stdout)["total"]
+
+async def autoscale(folder):
+    async with kube_api(folder) as api, connected() as kube:
+        cluster = FakeCluster(api, kube)
+        for cluster.rate in (5, 20, 5):
+            await cluster.run(200)
+        await cluster.save_state()
+        Path("autoscaler-lease.json").write_text(json.dumps(api.objects["leases"]["paceline-autoscaler"]) + "\n")
+
+asyncio.run(serve())
+with tempfile.TemporaryDirectory() as folder:
+    asyncio.run(autoscale(Path(folder)))
+assert not capture(
+    "--prompts prompts.jsonl --out cache --completions completions.jsonl --completions-only --layers 0,1 "
+    "--max-tokens 8 --max-length 64 --kv-tokens 4096 --threads 1 --dtype float32".split()
+)
+cluster = Cluster()
+with Scripted(cluster.script) as cluster.server:
+    write_set(a=1000, b=2, c=3)
+    assert not cluster.run("--scorer numeric --json eval.json").exit_code
+write_report(Path())
+expected["advise_arguments"] = ARGUMENTS
+assert not advise([*ARGUMENTS, "--json", "advice.json"])
 Path("expected.json").write_text(json.dumps(expected, indent=2) + "\n")
 PY
 # 82cfeeb writes the same cache and run as 6cae906 (see README.md), so only one copy is kept.

@@ -1,0 +1,127 @@
+"""The formats that 58cdeba introduced still open, with nothing lost. See formats/README.md."""
+
+import json
+import shutil
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+from paceline.advisor.__main__ import main as advise
+from paceline.audit.chain import list_log_files
+from paceline.audit.reading import find_responses
+from paceline.audit.verification import verify
+from paceline.registry.kube import connected
+from paceline.router.budgets.ledger import BudgetLedger
+from paceline.router.budgets.stores import SqliteCounters
+from paceline.routing.classifier import read_classifier
+from paceline.training.capture import completions
+from paceline.training.capture.conversations import read_conversations
+from paceline.types.errors import BudgetExceeded
+from paceline.types.requests import Budget
+
+from tests.compat.record_http import key_paths, merge_keys
+from tests.kube_api import kube_api
+from tests.unit.cli.cli_scripted import Scripted
+from tests.unit.cli.test_cli_eval_gate import Cluster
+from tests.unit.provenance.kit import run
+from tests.unit.routing.kit import complete, router, verifiers
+from tests.unit.scaling.test_autoscaler import FakeCluster
+from tests.waiting import PATIENCE_S
+
+RELEASE = Path(__file__).parent / "formats/58cdeba"
+EXPECTED = json.loads((RELEASE / "expected.json").read_text())
+
+
+@pytest.fixture(autouse=True)
+def workspace(tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(RELEASE, tmp_path / "copy"))
+    monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
+
+
+def read(name):
+    return json.loads(Path(name).read_text())
+
+
+def keys_of(name):
+    tree = {}
+    merge_keys(tree, read(name))
+    return key_paths(tree)
+
+
+async def test_audit_log_and_anchors():
+    folder = Path("audit")
+    assert [path.suffix for path in list_log_files(folder).values()] == [".zst", ".log"]
+    assert [(file.findings, file.unanchored) for file in verify(folder, folder / "anchors")] == [([], 0)] * 2
+    (response,) = find_responses(folder, "packed")
+    assert " ".join(f"{token.id}:{token.source}" for token in response.tokens()) == EXPECTED["audit"]["packed"]
+    usage = json.loads((await run("usage --folder audit --json")).stdout)["total"]
+    assert usage.items() >= EXPECTED["usage"].items()
+
+
+@pytest.mark.parametrize("period", ["day", "month"])
+@pytest.mark.parametrize(("unit", "spent"), EXPECTED["spent"].items())
+async def test_budget_usage(unit, spent, period):
+    ledger = BudgetLedger([SqliteCounters(Path("budgets"), PATIENCE_S)], lambda: EXPECTED["time"])
+    await ledger.check("acme", [Budget(unit, period, spent + 1)])
+    with pytest.raises(BudgetExceeded):
+        await ledger.check("acme", [Budget(unit, period, spent)])
+    await ledger.close()
+
+
+def test_route_classifier():
+    classifier = read_classifier(Path("classifier.json"))
+    for text, probabilities in EXPECTED["classes"].items():
+        assert classifier(text) == pytest.approx(probabilities)
+
+
+@pytest.mark.parametrize("source", ["file", "archive"])
+async def test_routes(source):
+    """The version has a hash of every field and weight."""
+    if source == "file":
+        shutil.rmtree("routes-state")
+    else:
+        Path("routes.yaml").write_text("[")
+        Path("classifier.json").unlink()
+    async with verifiers() as workers, router(Path(), workers, routes_file="routes.yaml") as served:
+        assert served.router.stats()["routes"]["version"] == EXPECTED["routes_version"]
+        for text, model in EXPECTED["models"].items():
+            assert (await complete(served, prompt=text)).json()["model"] == model
+
+
+async def test_autoscaler_state(tmp_path):
+    lease = read("autoscaler-lease.json")
+    (stored,) = map(json.loads, lease["metadata"]["annotations"].values())
+    async with kube_api(tmp_path) as api, connected() as kube:
+        api.put("leases", lease)
+        cluster = FakeCluster(api, kube)
+        cluster.now = stored["time"]
+        await cluster.scaler.run_once()
+        assert json.loads(cluster.scaler.saved_state()).items() >= stored.items()
+
+
+def test_captured_completions():
+    path = Path("completions.jsonl")
+    settings, *stored = map(json.loads, path.read_text().splitlines())
+    assert settings.pop("paceline_answers") == 1
+    with completions.CompletionLog(path, settings) as log:
+        for completion, fields in zip(log.existing, stored, strict=True):
+            assert json.loads(json.dumps(asdict(completion))).items() >= fields.items()
+    with read_conversations([Path("prompts.jsonl")]) as conversations:
+        assert {each.digest for each in conversations} == {fields["conversation"] for fields in stored}
+
+
+def test_an_eval_report_is_a_baseline_and_new_ones_keep_its_keys():
+    gate = "--scorer numeric --baseline eval.json --max-speedup-drop 1"
+    cluster = Cluster()
+    with Scripted(cluster.script) as cluster.server:
+        assert cluster.run(f"{gate} --json new.json").exit_code == 0
+        cluster.accepted = 1
+        assert cluster.run(gate).exit_code == 3
+    assert keys_of("eval.json") - keys_of("new.json") == set()
+
+
+def test_new_advice_keeps_the_keys_of_the_report():
+    """Only users' programs read this report."""
+    assert advise([*EXPECTED["advise_arguments"], "--json", "new.json"]) == 0
+    assert read("new.json")["format_version"] == read("advice.json")["format_version"]
+    assert keys_of("advice.json") - keys_of("new.json") == set()
