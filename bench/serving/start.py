@@ -108,8 +108,8 @@ def main() -> int:
         if arguments.repeats < 1:
             options.error("--repeats must be at least 1")
         repeats = max(arguments.repeats, stats.MIN_REPEATS) if arguments.against else arguments.repeats
-        up_options = ["--model", arguments.model, "--draft-model", "none", "--threads", str(arguments.threads)]
-        up_options += ["--draft-model", arguments.draft_model] if arguments.draft_model else []
+        up_options = ["--model", arguments.model, "--threads", str(arguments.threads)]
+        up_options += ["--draft-model", arguments.draft_model or "none"]  # the checkouts' defaults may differ
         starts = measure(checkouts_to_compare(arguments.against), up_options, repeats)
         met = report(starts, arguments.max_time_ratio, is_demo=arguments.model == "demo")
     return 0 if met or not arguments.check else 1

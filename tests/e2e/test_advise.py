@@ -37,18 +37,15 @@ def test_the_demo_model_is_advised_on_with_its_shipped_drafter(demo_model, tmp_p
     assert ("estimate" in done.stdout.lower()) == bool(hardware) == advice["costs"]["is_estimate"]
 
 
-def test_tokenizers_are_compared_before_any_weights_are_downloaded(tmp_path):
+def test_tokenizers_are_checked_before_any_weights_are_downloaded(tmp_path):
     files = fake_tokenizer_files() | {"config.json": configs()["llama"].to_json_string().encode()}
     files["model.safetensors"] = b"weights"
-    other = json.loads(files["tokenizer.json"])
-    vocabulary = other["model"]["vocab"]
-    vocabulary["a"], vocabulary["b"] = vocabulary["b"], vocabulary["a"]
     with mock_hub() as hub:
         hub.add("org/big", files)
-        hub.add("org/small", files | {"tokenizer.json": json.dumps(other).encode()})
+        hub.add("org/small", files | {"tokenizer.json": b"{}"})
         environment = {key: value for key, value in os.environ.items() if not key.startswith("HF_")}
         environment |= {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(tmp_path / "hf"), "NO_PROXY": "127.0.0.1"}
         done = advise(tmp_path, "--model", "org/big", "--draft-model", "org/small", environment=environment)
-    assert (done.returncode, "the vocabulary of org/big" in done.stderr) == (2, True), done.stderr
+    assert (done.returncode, "tokenizer.json" in done.stderr) == (2, True), done.stderr
     assert hub.downloads.count("tokenizer.json") == 2
     assert "model.safetensors" not in hub.downloads

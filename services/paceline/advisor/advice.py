@@ -26,6 +26,7 @@ class Candidate:
     method: Method
     model: str = ""  # the draft model as --draft-model takes it, or a checkpoint folder; empty for ngram and self
     source: str = ""  # of a suggestion from the catalogue: the URL that documents it
+    is_translated: bool = False  # a draft model whose vocabulary differs from the target's
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,10 +17,11 @@ from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import Footprint, footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.local.catalogue import siblings
+from paceline.local import catalogue
 from paceline.local.preflight import locate_models, needs_translation
-from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS, SHIPPED
+from paceline.local.spec import NO_MODEL, SELF, SELF_WEIGHTS
 from paceline.types.errors import InvalidRequest, PacelineError, Unsupported
+from paceline.types.workers import AUTO
 
 NGRAM = Candidate("ngram", "ngram")
 SELF_DRAFT = Candidate(SELF, "self")
@@ -44,11 +45,10 @@ class ModelFiles:
     def target_tokenizer(self) -> dict[str, bytes]:
         return tokenizer_files(self.target.folder, self.target.sampling) if self.target else fake_tokenizer_files()
 
-    def add_draft_model(self, name: str) -> None:
-        """Raises InvalidRequest if the model cannot draft for the target, and Unavailable if it cannot be reached."""
+    def add_draft_model(self, name: str) -> bool:
+        """Return whether it needs translation. Raises InvalidRequest if it is invalid, or else Unavailable."""
         self._located |= locate_models([name], self._progress)
-        if needs_translation(name, self._target, self._located):
-            raise InvalidRequest("draft_model", expected=f"a model with the vocabulary of {self._target}", got=name)
+        return needs_translation(name, self._target, self._located)
 
     def target_footprint(self, weights: str) -> Footprint:
         return footprint(self.target, _DTYPE, weights) if self.target else _NO_FOOTPRINT
@@ -70,9 +70,12 @@ def given_candidates(draft_models: Sequence[str], checkpoints: Sequence[str]) ->
     return [*models, *(_checkpoint(name) for name in checkpoints if name != NO_MODEL)]
 
 
-def suggested_candidates(target: Target, *, shipped: bool) -> list[Candidate]:
-    checkpoints = [_checkpoint(str(SHIPPED[target.model]))] if shipped and target.model in SHIPPED else []
-    models = [Candidate(entry.name, "model", entry.model, entry.source) for entry in siblings(target.model)]
+def suggested_candidates(target: Target, files: ModelFiles, *, shipped: bool) -> list[Candidate]:
+    folder = catalogue.shipped_drafter(files.target) if shipped and files.target else None
+    checkpoints = [_checkpoint(str(folder))] if folder else []
+    # Translation chooses each token on the host, which a GPU's step times do not cover.
+    entries = catalogue.draft_models(target.model) if target.engine == "native" else catalogue.siblings(target.model)
+    models = [Candidate(entry.name, "model", entry.model, entry.source) for entry in entries]
     return [*models, *checkpoints, SELF_DRAFT]
 
 
@@ -86,33 +89,33 @@ def select_candidates(
     """Return the usable candidates, and the suggestions that are not. An unusable given one raises PacelineError."""
     unique: dict[tuple[str, str], Candidate] = {}
     for candidate in (NGRAM, *given, *suggested):
-        unique.setdefault((candidate.method, candidate.model), candidate)
+        model = resolver.DEMO if candidate.model == resolver.DEMO_REPOSITORY else candidate.model
+        unique.setdefault((candidate.method, model), candidate)
     selected, skipped = [], []
     for candidate in unique.values():
         try:
             check_costs(candidate)
-            _check(candidate, target, files)
+            selected.append(_checked(candidate, target, files))
         except PacelineError as error:
             if candidate in given:
                 raise
             skipped.append(SkippedCandidate(candidate, str(error)))
-        else:
-            selected.append(candidate)
     names = Counter(candidate.name for candidate in selected)
     return [
         replace(item, name=item.model) if item.model and names[item.name] > 1 else item for item in selected
     ], skipped
 
 
-def _check(candidate: Candidate, target: Target, files: ModelFiles) -> None:
+def _checked(candidate: Candidate, target: Target, files: ModelFiles) -> Candidate:
     if candidate.method == "model":
-        files.add_draft_model(candidate.model)
-    elif candidate.method in CHECKPOINT_METHODS:
+        return replace(candidate, is_translated=files.add_draft_model(candidate.model))
+    if candidate.method in CHECKPOINT_METHODS:
         with as_checkpoint_error(candidate.model):
             read_projector(Path(candidate.model))
     elif candidate.method == "self" and (target.engine != "native" or target.weights == SELF_WEIGHTS):
         hint = "a 4-bit copy is faster only than a target with more bits, on a CPU"
         raise InvalidRequest("--draft-model", expected="a smaller model", got=SELF, hint=hint)
+    return candidate
 
 
 @contextmanager
@@ -127,6 +130,9 @@ def as_checkpoint_error(folder: str) -> Iterator[None]:
 def _draft_model(name: str) -> Candidate:
     if name == SELF and not os.path.isdir(SELF):
         return SELF_DRAFT
+    if name == AUTO and not os.path.isdir(AUTO):
+        hint = "--suggest evaluates the drafts that `auto` chooses from"
+        raise InvalidRequest("--draft-model", expected="a model or `self`", got=name, hint=hint)
     return Candidate(resolver.parse(name).model_id.rpartition("/")[2], "model", name)
 
 

@@ -45,7 +45,7 @@ def prepare_job(options: Options, progress: RunProgress) -> Job:
         elif options.gpu is not None:
             hardware = DataSheetGpu(DATA_SHEETS[options.gpu], files)
         suggests = not given if options.suggest is None else options.suggest
-        suggested = suggested_candidates(target, shipped=NO_MODEL not in options.checkpoints) if suggests else []
+        suggested = suggested_candidates(target, files, shipped=NO_MODEL not in options.checkpoints) if suggests else []
         if report is not None and suggests:
             suggested = [*given_candidates([report.draft_model], ()), *suggested]
         candidates, skipped = select_candidates(target, files, given, suggested, hardware.check)

@@ -66,9 +66,9 @@ def settings_for(system: str, advice: Advice) -> Emitted:
         if second.num_draft_tokens:
             fallback = emit(system, target, second)
             if fallback.supported:
-                lacks = (
-                    f"NOT SUPPORTED: {system} cannot draft with {recommendation.candidate.name}, which is recommended."
-                )
+                best = recommendation.candidate
+                why = " but has another tokenizer" if best.is_translated else ""
+                lacks = f"NOT SUPPORTED: {system} cannot draft with {best.name}, which is recommended{why}."
                 header = as_comments([lacks, "These settings use the best candidate that it supports."])
                 return replace(fallback, text=header + fallback.text, supported=False)
     return emitted

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import takewhile
 from typing import NamedTuple
 
 from paceline.advisor.workload import Exchange
@@ -52,7 +53,8 @@ class Recording:
         while position < len(output):
             length = min(num_draft_tokens, len(output) - position - 1)
             if self.is_autoregressive:
-                draft = [token for item in predictions[position : position + length] for token in item.tokens[:1]]
+                known = takewhile(lambda item: item.tokens, predictions[position : position + length])
+                draft = [item.tokens[0] for item in known]
             else:
                 draft = list(predictions[position].tokens[:length])
             accepted = next((at for at, token in enumerate(draft) if token != output[position + at]), len(draft))

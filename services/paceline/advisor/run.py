@@ -57,7 +57,7 @@ class Job:
 
 def advise(job: Job, store: ResultStore, progress: RunProgress) -> Advice:
     on_gpu = job.target.engine == "vllm"
-    runner = ModelRunner(job.target, job.candidates, store, progress, device=job.device, threads=job.threads)
+    runner = ModelRunner(job.target, job.files, job.candidates, store, progress, device=job.device, threads=job.threads)
     exchanges = _answered(job, runner, progress)
     target_times = job.hardware.target_times(exchanges) or runner.time_target(exchanges)
     note_noise(job.target.model_id, target_times, progress.note)

@@ -25,6 +25,10 @@ class StepTimes:
         rows = sampled_rows + self.prefill_weight * prefill_rows
         return self._curve.seconds(rows) + (num_sessions - 1) * self.session_s
 
+    def scaled(self, factor: float) -> StepTimes:
+        points = tuple((rows, factor * seconds) for rows, seconds in self.points)
+        return replace(self, points=points, session_s=factor * self.session_s)
+
 
 @dataclass(frozen=True, slots=True)
 class Overheads:

@@ -10,7 +10,7 @@ from paceline.engine.kv_cache.host_memory import available_bytes
 from paceline.engine.loader import resolver
 from paceline.engine.loader.footprint import footprint
 from paceline.engine.loader.tokenizer import tokenizer_files
-from paceline.text.codec import fingerprint, vocabulary_digest
+from paceline.text.codec import vocabularies_differ
 
 _MAX_USEFUL_DRAFT_SHARE = 0.5
 
@@ -40,9 +40,7 @@ def needs_translation(draft: str, target: str, fetched: Mapping[str, resolver.Lo
     draft_files, target_files = (
         tokenizer_files(fetched[name].folder) if name in fetched else fake_tokenizer_files() for name in (draft, target)
     )
-    if fingerprint(draft_files) == fingerprint(target_files):
-        return False
-    return bool(vocabulary_digest(draft_files).mismatch(vocabulary_digest(target_files)))
+    return vocabularies_differ(draft_files, target_files)
 
 
 def warn_about_large_draft(

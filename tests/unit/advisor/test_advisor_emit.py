@@ -119,6 +119,13 @@ def test_a_missing_method_is_named_and_leaves_plain_serving(system: str, method:
 
 
 @pytest.mark.parametrize("system", SYSTEMS)
+def test_only_paceline_serves_a_draft_with_another_tokenizer(system: str) -> None:
+    result = emitted(system, Candidate("small", "model", DRAFT, is_translated=True))
+    assert result.supported == (system not in SERVERS) == ("owner/small" in body(result.text))
+    assert result.supported or "another tokenizer" in result.text
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
 def test_only_paceline_speculates_if_every_fixed_length_loses(system: str, tmp_path: Path) -> None:
     candidate = candidate_of("ngram" if system == "tgi" else "model", tmp_path)
     result = emitted(system, candidate, k=0)

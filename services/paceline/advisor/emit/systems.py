@@ -25,6 +25,7 @@ class _System:
     write: Callable[[Target, Candidate | None, int], Settings]
     checked_against: str
     adapts_draft_length: bool = False
+    translates_drafts: bool = False
 
 
 _SYSTEMS = {
@@ -33,12 +34,14 @@ _SYSTEMS = {
         lambda target, candidate, _: up.write(target, candidate),
         "this release's configuration loader",
         adapts_draft_length=True,
+        translates_drafts=True,
     ),
     "helm": _System(
         "Values for Paceline's Helm chart",
         lambda target, candidate, _: helm.write(target, candidate),
         "`helm template` of Helm 4.2, with this release's chart and its schema",
         adapts_draft_length=True,
+        translates_drafts=True,
     ),
     "vllm": _System(
         "Command for vLLM", gpu_servers.vllm, "the argument parser and speculative-config validation of vLLM 0.35.0"
@@ -80,6 +83,8 @@ def _translate(system: _System, target: Target, recommendation: Recommendation) 
     if candidate is None:
         return plain, "This serves the model without speculation.", True
     try:
+        if candidate.is_translated and not system.translates_drafts:
+            raise Inexpressible(f"{candidate.name} has another tokenizer, whose drafts this system does not translate.")
         speculative = system.write(target, candidate, k)
     except Inexpressible as error:
         return plain, f"NOT SUPPORTED: {error} This serves the model without speculation.", False

@@ -8,11 +8,16 @@ from functools import cached_property, partial
 from typing import Any
 
 from paceline.advisor.advice import CHECKPOINT_METHODS, Candidate, Target
-from paceline.advisor.candidates import as_checkpoint_error
+from paceline.advisor.candidates import ModelFiles, as_checkpoint_error
 from paceline.advisor.measurement import timing
 from paceline.advisor.measurement.generation import generate
 from paceline.advisor.measurement.prefill import max_length
-from paceline.advisor.measurement.scoring import score_block_drafter, score_draft_model
+from paceline.advisor.measurement.scoring import (
+    score_block_drafter,
+    score_draft_model,
+    score_translated_model,
+    steps_per_target_token,
+)
 from paceline.advisor.progress import RunProgress
 from paceline.advisor.recording import Prediction, Recording
 from paceline.advisor.simulation.adaptive import ScoredDrafter, ngram_drafter
@@ -24,9 +29,11 @@ from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.draft import assembly as drafting
 from paceline.drafters.interface import FeatureDrafter
 from paceline.drafters.selection import draft_weights
+from paceline.drafters.translation.translator import Translator
 from paceline.engine.assembly import EngineSpec, LoadedEngine, load_engine
 from paceline.engine.interface import Engine
 from paceline.local.spec import SELF_WEIGHTS
+from paceline.text.codec import codec_fingerprint
 from paceline.types.errors import InvalidRequest
 from paceline.verifier import assembly as verifying
 
@@ -37,6 +44,7 @@ class ModelRunner:
     def __init__(
         self,
         target: Target,
+        files: ModelFiles,
         candidates: Sequence[Candidate],
         store: ResultStore,
         progress: RunProgress,
@@ -49,6 +57,7 @@ class ModelRunner:
             model=target.model, weights=target.weights, device=device, threads=threads
         )
         self._projectors = tuple(item.model for item in candidates if item.method in CHECKPOINT_METHODS)
+        self._files = files
         self._store = store
         self._progress = progress
 
@@ -112,6 +121,7 @@ class ModelRunner:
             lookups = self._record(candidate, exchanges, None, partial(score_block_drafter, ngram_drafter()))
             return ScoredDrafter(Recording(exchanges, lookups, is_autoregressive=False))
         is_checkpoint = candidate.method in CHECKPOINT_METHODS
+        steps_per_token = 1.0
         if is_checkpoint:
             target = self._target
             with self._progress.phase("load drafters", f"loading {candidate.name}"):
@@ -121,15 +131,23 @@ class ModelRunner:
             measure = partial(timing.time_block_drafter, drafter, exchanges, max_length(target))
         else:
             with self._progress.phase("load drafters", f"loading {candidate.name}"):
-                engine = self._load_draft_model(candidate)
+                loaded = self._load_draft_model(candidate)
+            engine = loaded.engine
             identity = engine.info.fingerprint, engine.info.numerics_class
             predict = partial(score_draft_model, engine)
             measure = partial(timing.time_draft_model, engine, exchanges)
+            if candidate.is_translated:
+                tokenizers = loaded.tokenizer_files, self._files.target_tokenizer()
+                translator = Translator(*tokenizers)
+                identity += tuple(map(codec_fingerprint, tokenizers))
+                predict = partial(score_translated_model, engine, translator)
+                steps_per_token = steps_per_target_token(translator, exchanges)
         predictions = self._record(candidate, exchanges, identity, predict)
         if times is None:
             with self._progress.phase("time steps", f"timing {candidate.name}"):
                 times = measure()
-        return ScoredDrafter(Recording(exchanges, predictions, is_autoregressive=not is_checkpoint), times)
+        recording = Recording(exchanges, predictions, is_autoregressive=not is_checkpoint)
+        return ScoredDrafter(recording, times.scaled(steps_per_token))
 
     def _record(
         self,
@@ -151,14 +169,14 @@ class ModelRunner:
                 advance(index + 1, len(exchanges))
         return [[Prediction(*prediction) for prediction in answer] for answer in recorded]
 
-    def _load_draft_model(self, candidate: Candidate) -> Engine:
+    def _load_draft_model(self, candidate: Candidate) -> LoadedEngine:
         target = self._engine_config
         model, weights = (target.model, SELF_WEIGHTS) if candidate.method == "self" else (candidate.model, "")
         preferred = draft_weights(DraftConfig(engine=target.model_copy(update={"model": model, "weights": weights})))
         spec = EngineSpec(
             model, weights=weights, device=target.device, threads=target.threads, preferred_weights=preferred
         )
-        return load_engine(spec, self._progress.on_loader_line).engine
+        return load_engine(spec, self._progress.on_loader_line)
 
     def _load_checkpoint(self, candidate: Candidate) -> tuple[FeatureDrafter, str]:
         target = self._engine_config

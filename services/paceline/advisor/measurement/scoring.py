@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
+from statistics import fmean
 
 from paceline.advisor.measurement.prefill import chunks, max_length, prefill, run_step
 from paceline.advisor.recording import MAX_DRAFT_TOKENS, Prediction
-from paceline.advisor.workload import Exchange
+from paceline.advisor.workload import Exchange, traffic_weights
 from paceline.drafters.interface import Drafter, DraftRequest, DraftSession, FeatureDrafter, Features
+from paceline.drafters.translation.drafter import TranslatingDrafter
+from paceline.drafters.translation.translator import Translator
 from paceline.engine.interface import RUNNERS_UP, Engine, Slice
 from paceline.types.messages import PrefixDigest, SparseDistribution
 
@@ -34,6 +38,31 @@ def score_draft_model(engine: Engine, exchange: Exchange) -> list[Prediction]:
 def _ranked(sample: int, likeliest: SparseDistribution) -> Prediction:
     ranked = {sample: 0.0} | dict(zip(likeliest.ids, likeliest.probabilities, strict=True))
     return Prediction(tuple(ranked), tuple(round(value, _DIGITS) for value in ranked.values()))
+
+
+def score_translated_model(engine: Engine, translator: Translator, exchange: Exchange) -> list[Prediction]:
+    """Draft one target token at every position, as a draft worker would.
+
+    One pass would not do, since the draft model's tokens for a text change as the text grows.
+    """
+    drafter = TranslatingDrafter(engine, translator)  # a new one, so that no answer calibrates the next one's scores
+    session = open_session(drafter, _SESSION, exchange, len(exchange.prompt))
+    predictions = []
+    for token in exchange.output:
+        (proposal,) = drafter.propose([DraftRequest(_SESSION, len(session.tokens), 1, max_leaves=RUNNERS_UP)])
+        ranked = dict(zip(proposal.tokens, proposal.confidence, strict=True))
+        ranked |= {leaf.token: leaf.confidence for leaf in proposal.leaves}
+        predictions.append(Prediction(tuple(ranked), tuple(round(value, _DIGITS) for value in ranked.values())))
+        session.tokens.append(token)
+    drafter.close(_SESSION)
+    return predictions
+
+
+def steps_per_target_token(translator: Translator, exchanges: Sequence[Exchange]) -> float:
+    """Return how many of its own tokens a draft model needs for each token of the answers."""
+    weights = traffic_weights(exchanges)
+    own = [max(1, len(translator.draft.encode(translator.draft_text(item.output)))) for item in exchanges]
+    return fmean(own, weights) / fmean([len(item.output) for item in exchanges], weights)
 
 
 def open_session(drafter: Drafter, session_id: str, exchange: Exchange, num_tokens: int) -> DraftSession:
