@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from paceline.config.common import EngineConfig
 from paceline.config.draft import DraftConfig
+from paceline.drafters.model import ModelDrafter
 from paceline.engine.assembly import EngineSpec, load_engine
 from paceline.engine.interface import Slice, StepPlan
 from paceline.telemetry import names
@@ -16,10 +17,11 @@ from bench.lib import report
 from bench.lib.arguments import PROMPTS, prompts
 from bench.speculation.pair.__main__ import main
 from bench.speculation.pair.auto import edit, speedups
-from bench.speculation.pair.auto.draft_replay import load_drafter, replay
+from bench.speculation.pair.auto.draft_replay import load_drafter, open_session, replay
 from bench.speculation.pair.auto.scenario import parse_command
 from bench.speculation.pair.auto.step_curve import extended, measured_curve
 from bench.speculation.pair.auto.testbed import HELD_OUT, TUNING
+from bench.speculation.pair.auto.translation import TimedEngine
 from bench.speculation.pair.client import Response
 from bench.speculation.pair.pairs import Pair, print_rates
 from bench.speculation.pair.workload import WARM_UP
@@ -49,7 +51,7 @@ def test_a_replay_misses_exactly_where_the_output_departs_from_the_draft_model(t
         start = len(tokens)
         tokens.append(token if hit else token ^ 1)
     drafter = load_drafter(DraftConfig(engine=EngineConfig(model="fake:")))
-    assert replay(drafter, tokens[:3], tokens[3:], sampling).hits == hits
+    assert replay(drafter, open_session(drafter, tokens[:3], sampling), tokens[3:]).hits == hits
 
 
 @pytest.mark.parametrize(
@@ -92,6 +94,16 @@ def test_tuning_changes_defaults_only() -> None:
 def test_bad_options_are_refused(options: str) -> None:
     with pytest.raises(SystemExit, match="2"):
         main(["--auto", *options.split()])
+
+
+def test_a_timed_engine_records_every_step_of_a_draft() -> None:
+    engine = TimedEngine(load_engine(EngineSpec(model="fake:")).engine)
+    drafter = ModelDrafter(engine)
+    session = open_session(drafter, [40, 41], SamplingParams(ignore_eos=True))
+    engine.steps_s.clear()
+    result = replay(drafter, session, [42, 43])
+    assert len(engine.steps_s) == result.num_drafted
+    assert 0 < sum(engine.steps_s) < result.propose_s
 
 
 def test_each_failed_case_stores_its_own_report(tmp_path: Path) -> None:

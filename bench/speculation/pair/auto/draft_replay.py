@@ -19,7 +19,7 @@ from paceline.types.params import SamplingParams
 
 K = 4
 THREAD = ComputeThread("draft")  # every engine of a process must run on the same thread
-_KV_TOKENS = 8192
+KV_TOKENS = 8192
 _SESSION = "replay"
 
 
@@ -38,23 +38,28 @@ def load_codec(model: str) -> TextCodec:
 def load_drafter(config: DraftConfig) -> ModelDrafter:
     """Load the `model` drafter as a draft worker with this configuration does."""
     assert config.engine is not None
-    engine = config.engine.model_copy(update={"kv_tokens": _KV_TOKENS})
+    engine = config.engine.model_copy(update={"kv_tokens": KV_TOKENS})
     alone = {"engine": engine, "drafters": ("model",), "default_drafter": "", "auto_model": ""}
     (offered,) = assemble(config.model_copy(update=alone), lambda line: None)
     assert isinstance(offered.drafter, ModelDrafter)
     return offered.drafter
 
 
-def replay(drafter: ModelDrafter, prompt: Sequence[int], output: Sequence[int], sampling: SamplingParams) -> Replay:
-    """Draft in rounds of ``K``. They commit no bonus token, so that every position is checked."""
+def open_session(drafter: ModelDrafter, prompt: Sequence[int], sampling: SamplingParams) -> DraftSession:
+    """Open and prefill a session, which ``replay`` closes."""
     session = DraftSession.opened(SessionOpen(_SESSION, 1, "bench", tuple(prompt), len(prompt), sampling), drafter.name)
     drafter.open(session)
     while drafter.prefill_pending:
         drafter.prefill()
+    return session
+
+
+def replay(drafter: ModelDrafter, session: DraftSession, output: Sequence[int], *, max_leaves: int = 0) -> Replay:
+    """Draft in rounds of ``K``. They commit no bonus token, so that every position is checked."""
     result = Replay()
     while expected := output[len(result.hits) :][:K]:
         started = time.perf_counter()
-        (proposal,) = drafter.propose([DraftRequest(_SESSION, len(session.tokens), K)])
+        (proposal,) = drafter.propose([DraftRequest(_SESSION, len(session.tokens), K, max_leaves=max_leaves)])
         result.propose_s += time.perf_counter() - started
         result.num_drafted += len(proposal.tokens)
         hits = [drafted == token for drafted, token in zip(proposal.tokens, expected, strict=False)] or [False]

@@ -16,7 +16,7 @@ from bench.lib import stats
 from bench.lib.arguments import prompts
 from bench.lib.progress import track
 from bench.speculation.pair import ceiling
-from bench.speculation.pair.auto.draft_replay import THREAD, Replay, load_codec, load_drafter, replay
+from bench.speculation.pair.auto.draft_replay import THREAD, Replay, load_codec, load_drafter, open_session, replay
 from bench.speculation.pair.auto.testbed import AutoTestbed
 from bench.speculation.pair.pairs import Pair, alternating, by_kind, check_identical, log_pair, print_kinds, print_rates
 from bench.speculation.pair.testbed import SIDES
@@ -120,7 +120,8 @@ async def _ceilings(
 
 def _replay_outputs(config: DraftConfig, pairs: Sequence[Pair], sampling: SamplingParams) -> list[Replay]:
     drafter = load_drafter(config)
-    return [
-        replay(drafter, pair.plain.prompt_tokens, pair.plain.tokens, replace(sampling, seed=pair.prompt.seed))
-        for pair in track(pairs, "draft acceptance for the ceiling")
-    ]
+    replays = []
+    for pair in track(pairs, "draft acceptance for the ceiling"):
+        session = open_session(drafter, pair.plain.prompt_tokens, replace(sampling, seed=pair.prompt.seed))
+        replays.append(replay(drafter, session, pair.plain.tokens))
+    return replays

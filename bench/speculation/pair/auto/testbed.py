@@ -28,6 +28,10 @@ UNRELATED = "unrelated"  # the cluster with a bf16 target and a draft model that
 _EXPORT_WAIT_S = 2 * SCHEDULE_DELAY_MS / 1e3
 
 
+def texts_folder(arguments: Namespace) -> Path:
+    return TUNING if arguments.tuning else HELD_OUT
+
+
 class AutoTestbed(Testbed):
     """Its prompts turn thinking off."""
 
@@ -35,7 +39,7 @@ class AutoTestbed(Testbed):
         self, target: str, cluster: LocalCluster, client: Client, arguments: Namespace, collector: ThreadedCollector
     ) -> None:
         super().__init__(target, cluster, client, arguments, thinking=False)
-        self.texts = TUNING if arguments.tuning else HELD_OUT
+        self.texts = texts_folder(arguments)
         self._collector = collector
         self._prefill_row_s = math.inf
 
