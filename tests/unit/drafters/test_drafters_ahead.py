@@ -14,6 +14,7 @@ from paceline.drafters.interface import AheadRequest, DraftRequest
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
 from paceline.drafters.outcomes import outcomes
+from paceline.drafters.prediction import PredictionDrafter
 from paceline.drafters.step_budget import StepBudget
 from paceline.engine.fake.engine import FakeOptions
 from paceline.rounds.pricing import FREE, Prices
@@ -95,6 +96,16 @@ def test_a_chain_of_hits_keeps_the_kv_cache_right():
         state.tokens += outcome
         current = replace(request.round, base_len=len(state.tokens))
         request = replace(request, round=current, proposal=candidate.proposal, was_candidate=True)
+
+
+def test_a_candidate_from_a_prediction_may_exceed_k():
+    bench, prediction = Bench(lookups=[PredictionDrafter()]), tuple(range(1, 64))
+    state = replace(session("s", [1], sampling=GREEDY), drafter="auto", prediction=prediction)
+    state.tokens += prediction[:20]
+    bench.drafter.open(state)
+    request = bench.request(state, prices=CHEAP, max_outcomes=16)
+    request = replace(request, round=replace(request.round, max_lookup_tokens=30), proposal=Proposal(()))
+    assert bench.ahead(request)["s"][prediction[20:21]].proposal.tokens == prediction[21:51]
 
 
 def test_the_number_of_branches_follows_the_idle_time():
