@@ -108,13 +108,6 @@ class DraftLength:
         token_s = self._request.prices.token_s
         return token_s * self._expected_gain(len(self._confidences), self._survival) if token_s else math.inf
 
-    def last_token_value_s(self) -> float:
-        """Return the time that the last drafted token is expected to save, if it is worth verifying."""
-        prices = self._request.prices
-        if not prices.token_s:
-            return math.inf
-        return prices.token_s * self._survival if self._survival > prices.row_cost(len(self._confidences) - 1) else 0.0
-
     def forgone_gain(self, max_tokens: int, token_s: float) -> float:
         """Return the net gain expected from continuing the draft, at a drafting time of ``token_s`` per token."""
         mean, cost = self._mean_acceptance(), self._request.prices.cost(token_s)

@@ -56,10 +56,6 @@ class ModelDraft:
     def max_steps(self) -> int:
         return self.max_tokens
 
-    def next_step_value_s(self) -> float:
-        """Return the time that one more step is expected to save."""
-        return self.state.length.next_token_value_s() if self.active else 0.0
-
     def next_slice(self, rows: int) -> Slice:
         sequence = self.sequence
         logits_processor = self.state.logits_processor

@@ -15,8 +15,6 @@ from paceline.drafters.translation.translator import Translator
 from paceline.engine.interface import Slice, SliceResult
 from paceline.types.messages import Proposal, SparseDistribution
 
-_LENGTHENING_PROBABILITY = 0.3  # of a token that does not end in a letter
-
 
 @dataclass(kw_only=True)
 class TranslatedDraft(ModelDraft):
@@ -49,13 +47,6 @@ class TranslatedDraft(ModelDraft):
     def _may_lengthen(self) -> bool:
         """Most tokenizers agree on common words, but not on how they group digits, punctuation and white space."""
         return bool(self.output.text) and not self.output.text[-1:].isalpha()
-
-    def next_step_value_s(self) -> float:
-        if not self.active:
-            return 0.0
-        length = self.state.length
-        value_s = length.next_token_value_s() if len(self.drafts) < self.max_tokens else 0.0
-        return value_s + (_LENGTHENING_PROBABILITY * length.last_token_value_s() if self._may_lengthen else 0.0)
 
     def next_slice(self, rows: int) -> Slice:
         piece = super().next_slice(rows)

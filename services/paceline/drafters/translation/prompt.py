@@ -25,7 +25,7 @@ _REASONING_START = re.compile("|".join(start for start, _ in _REASONING))
 class ChatMarkers:
     """The text that a template puts around messages."""
 
-    system: str  # before the system message
+    boilerplate: frozenset[str]  # the lines that the template itself writes before the first user's message
     first_user: str
     to_assistant: str  # between a user's message and the answer
     to_user: str
@@ -42,7 +42,11 @@ class ChatMarkers:
         # Some templates put the system message inside the user's turn.
         suffixes = (_shared(spelling, head, to_user, other, at_end=True) for other in (after_system, head))
         first_user = next(filter(str.strip, suffixes), "").lstrip()
-        return cls(system, first_user, to_assistant, to_user) if first_user and to_assistant.strip() else None
+        if not first_user or not to_assistant.strip():
+            return None
+        heads = [system, head, *_gaps(spelling.template, "user", enable_thinking=False)[:1]]
+        lines = (line for text in heads for line in text.removesuffix(first_user).splitlines() if line)
+        return cls(frozenset(lines), first_user, to_assistant, to_user)
 
     def parse(self, prompt: str) -> tuple[list[Message], str] | None:
         """Return a chat's messages and the start of the answer, or None if the prompt is no such chat."""
@@ -50,7 +54,8 @@ class ChatMarkers:
         history, found, answer = rest.rpartition(self.to_assistant)
         if not found:
             return None
-        system = "" if self.system.startswith(head) else head.removeprefix(self.system).strip()
+        # The target's default system message only distracts the draft model, which has its own.
+        system = "\n".join(line for line in head.splitlines() if line not in self.boilerplate).strip()
         turns = [("system", system)] if system else []
         for exchange in history.split(self.to_user):
             question, found, past_answer = exchange.partition(self.to_assistant)
@@ -65,10 +70,10 @@ def without_empty_reasoning(answer: str) -> str:
     return _EMPTY_REASONING.sub("", answer)
 
 
-def render(template: ChatTemplate, messages: list[Message]) -> str | None:
+def render(template: ChatTemplate, messages: list[Message], **options: bool) -> str | None:
     """Return None if there is no template, or if it refuses the messages."""
     try:
-        return template.render(template.merge_messages(messages))
+        return template.render(template.merge_messages(messages), None, options)
     except PacelineError:
         return None
 
@@ -78,9 +83,9 @@ def render_as_dialogue(messages: list[Message]) -> str:
     return "".join(f"{message['role'].title()}:\n{message['content']}\n\n" for message in messages) + "Assistant:\n"
 
 
-def _gaps(template: ChatTemplate, *roles: str) -> list[str]:
+def _gaps(template: ChatTemplate, *roles: str, **options: bool) -> list[str]:
     """Return the text before, between and after the messages, or nothing unless the template renders each once."""
-    gaps = (render(template, [{"role": role, "content": _PROBE} for role in roles]) or "").split(_PROBE)
+    gaps = (render(template, [{"role": role, "content": _PROBE} for role in roles], **options) or "").split(_PROBE)
     return gaps if len(gaps) == len(roles) + 1 else []
 
 

@@ -17,6 +17,10 @@ from tests.unit.drafters.translation.kit import CHATML, KINDS, random_text, toke
 TEMPLATES = {
     "chatml": (CHATML, ("<|im_start|>", "<|im_end|>")),
     "thinking off": (CHATML + "{{ '<think>\n\n</think>\n\n' }}", ("<|im_start|>", "<|im_end|>")),
+    "default system message": (
+        "{% if messages[0].role != 'system' %}<|im_start|>system\nYou are T.\n\nThink.<|im_end|>\n{% endif %}" + CHATML,
+        ("<|im_start|>", "<|im_end|>"),
+    ),
     "headers": (
         "<bos>{% for m in messages %}<h>{{ m.role }}</h>\n\n{{ m.content }}<eot>{% endfor %}<h>assistant</h>\n\n\n",
         ("<bos>", "<h>", "</h>", "<eot>"),
