@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from paceline.rounds.actions import Open
@@ -114,6 +115,7 @@ class Cluster:
         speculation = rng.choice(self.scenario.speculation)
         deadline = self.world.now + 300
         spec = SessionSpec(session_id, prompt, sampling, speculation, drafter=speculation.drafter, deadline=deadline)
+        spec = replace(spec, prediction=self.scenario.predict(spec))
         if len(self.world.poison) < self.scenario.poisoned:
             self.world.poison[session_id] = len(prompt) + rng.randrange(30)
         outcome = self.outcomes[session_id] = Outcome(spec, submitted_at=self.world.now)

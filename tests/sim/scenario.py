@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -56,6 +56,7 @@ class Scenario:
     speculation: tuple[SpeculationParams, ...] = ANY_SPECULATION  # each request picks one at random
     slow_draft_rate: float = 0.0  # fraction of draft batches that take far longer than the deadline
     cancel_rate: float = 0.0  # fraction of requests that the client cancels
+    predict: Callable[[SessionSpec], tuple[int, ...]] = lambda _: ()  # gives a request's prediction
     fault_window_s: float = 1.0
     outage_max_s: float = 1.5  # longest downtime of a crashed worker
     policy: RoundPolicy = field(

@@ -7,6 +7,8 @@ from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
+from paceline.rounds.session import SessionSpec
+from paceline.types.messages import SessionOpen
 from paceline.types.params import SpeculationMode, SpeculationParams
 from paceline.types.workers import Side
 
@@ -14,7 +16,7 @@ from tests.sim.cluster import DRAIN_TIMEOUT_S, HEARTBEAT_S, Cluster
 from tests.sim.network import NetworkConditions
 from tests.sim.properties import check
 from tests.sim.scenario import Outcome, Scenario, scenario_for_seed
-from tests.sim.workers import SimDraft, StepCost
+from tests.sim.workers import SimDraft, StepCost, decode_without_speculation
 
 # The simulated drafter takes its whole run time for each step ahead, so tests of timing use serial rounds.
 SERIAL = replace(Scenario().policy, draft_ahead="never")
@@ -37,6 +39,23 @@ def test_every_request_finishes_with_the_targets_own_tokens(seed: int) -> None:
         run(seed, scenario_for_seed(seed))
     except AssertionError as error:
         pytest.fail(f"{error}\nreplay: .venv/bin/python -m tests.sim.replay {seed}")
+
+
+def test_predictions_and_long_lookups_survive_faults(request: pytest.FixtureRequest) -> None:
+    def predict(spec: SessionSpec) -> tuple[int, ...]:
+        tokens, _ = decode_without_speculation(
+            SessionOpen("s", 1, "plain", spec.prompt, len(spec.prompt), spec.sampling)
+        )
+        return (*tokens[2:20], 1, 2, *tokens[23:])
+
+    moved = []
+    for seed in range(max(12, request.config.getoption("seeds") // 10)):
+        scenario = replace(scenario_for_seed(seed), predict=predict, speculation=(SpeculationParams(),))
+        _, outcomes = run(seed, replace(scenario, policy=replace(scenario.policy, max_lookup_tokens=63)))
+        moved += [
+            commit for item in outcomes for commit in item.commits if commit.lease_epoch > item.commits[0].lease_epoch
+        ]
+    assert any(commit.drafter == "prediction" and commit.verdict.accepted > 11 for commit in moved)
 
 
 @pytest.mark.parametrize("seed", [4, 5, 13, 19])

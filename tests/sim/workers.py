@@ -13,6 +13,7 @@ from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.interface import Drafter, FeatureDrafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
+from paceline.drafters.prediction import PredictionDrafter
 from paceline.engine import isolation
 from paceline.engine.fake.engine import FakeEngine, FakeOptions, fake_tokenizer_files
 from paceline.engine.interface import FeatureRows, Slice, StepPlan, StepResult
@@ -250,7 +251,7 @@ class SimDraft:
         self.engine = draft_engine = SimEngine(DRAFT_OPTIONS, sleep=None, duration=lambda _: 0.0, model_id="guess")
         draft_engine.poison = self.world.poison
         drafters: tuple[Drafter, ...] = (
-            create_auto_drafter(ModelDrafter(draft_engine), NgramDrafter()),
+            create_auto_drafter(ModelDrafter(draft_engine), NgramDrafter(), PredictionDrafter()),
             NgramDrafter(),
         )
         if self._make_feature_drafter is not None:
