@@ -36,6 +36,7 @@ EXPECTED = json.loads((RELEASE / "expected.json").read_text())
 def workspace(tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(RELEASE, tmp_path / "copy"))
     monkeypatch.setenv("PACELINE_HOME", str(tmp_path / "home"))
+    return Path.cwd()
 
 
 def read(name):
@@ -75,13 +76,13 @@ def test_route_classifier():
 
 
 @pytest.mark.parametrize("source", ["file", "archive"])
-async def test_routes(source):
+async def test_routes(source, workspace):
     """The version has a hash of every field and weight."""
     if source == "file":
         shutil.rmtree("routes-state")
     else:
-        Path("routes.yaml").write_text("[")
-        Path("classifier.json").unlink()
+        (workspace / "routes.yaml").write_text("[")
+        (workspace / "classifier.json").unlink()
     async with verifiers() as workers, router(Path(), workers, routes_file="routes.yaml") as served:
         assert served.router.stats()["routes"]["version"] == EXPECTED["routes_version"]
         for text, model in EXPECTED["models"].items():
