@@ -63,10 +63,11 @@ def choose_draft(spec: ClusterSpec, target: LocalModel | None, available: int, p
     ``target`` is None for a fake model, and ``available`` is the host's free memory in bytes.
     """
     configs = Configurations(spec)
-    plain = replace(spec, draft_model=NO_MODEL)
     shipped_summary = "the shipped drafter, which was trained for this model"
     if configs.draft.hidden.checkpoint:
-        return DraftChoice(plain, shipped_summary)
+        return DraftChoice(replace(spec, draft_model=NO_MODEL), shipped_summary)
+    # --draft-weights remains an error for a target that can never get a draft model.
+    plain = replace(without_draft_model(spec), draft_weights=spec.draft_weights)
     if target is None:
         return DraftChoice(plain, "lookups only, since no model predicts a fake one")
     if configs.uses_vllm or {configs.verifier.engine.device, *configs.draft_devices()} != {"cpu"}:

@@ -124,6 +124,12 @@ def test_short_memory_leaves_lookups(spec, general):
     assert not choose(replace(spec, settings=("verifier.engine.context_length=32768",)), gib=12)[0].engine
 
 
+def test_a_fake_target_gets_lookups_despite_engine_settings():
+    cluster = LocalCluster(ClusterSpec(model="fake", draft_model="auto", settings=("draft.engine.threads=1",)))
+    cluster.prepare(print)
+    assert cluster.models == ("fake",)
+
+
 def test_engine_settings_apply_to_the_chosen_draft(spec, general):
     engine = choose(replace(spec, draft_weights="w8a8", settings=("draft.engine.kv_tokens=512",)))[0].engine
     assert (engine.model, engine.weights, engine.kv_tokens) == (general, "w8a8", 512)
