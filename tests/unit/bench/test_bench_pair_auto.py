@@ -55,14 +55,17 @@ def test_a_replay_misses_exactly_where_the_output_departs_from_the_draft_model(t
 
 
 @pytest.mark.parametrize(
-    ("bar", "limit", "verdict", "passes"), [(1.8, 4, "met", True), (3, 2.1, "MISSED", True), (3, 2.5, "MISSED", False)]
+    ("bar", "limit", "verdict", "last"),
+    [(1.8, 4, "met", "within reach"), (3, 2.1, "MISSED", "0.952 met"), (3, 2.5, "MISSED", "0.8 MISSED")],
 )
 def test_every_speedup_has_its_ceiling_and_a_miss_stays_a_miss(
-    bar: float, limit: float, verdict: str, passes: bool, capsys: pytest.CaptureFixture[str]
+    bar: float, limit: float, verdict: str, last: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pair = Pair(WARM_UP, Response(0, [1, 3]), Response(0, [1, 2]))
-    assert speedups.judge("speedup", [pair], bar, {WARM_UP: limit}) == passes
-    assert f": 2 {verdict}\n  ceiling {limit}," in capsys.readouterr().out
+    assert speedups.judge("speedup", [pair], bar, {WARM_UP: limit}) == (verdict == "met")
+    printed = capsys.readouterr().out
+    assert printed.endswith(f"{last}\n")
+    assert f": 2 {verdict}\n  ceiling {limit}," in printed
 
 
 def test_an_edit_passes_by_its_speedup_or_by_its_share_of_the_ceiling() -> None:

@@ -18,8 +18,9 @@ model does not. The cases and their bars:
 The cases from greedy to transformers share a cluster. No token may differ from plain decoding.
 
 Each speedup is printed with its ceiling, which costs no steps of the target: step times come from the router's traces
-of the case's own rounds, and the draft model replays the outputs alone. A miss is always printed as one. If the ceiling
-is below the bar, reaching 0.9 of it passes --check. --report stores each case as pair_auto_CASE as soon as it ends.
+of the case's own rounds, and the draft model replays the outputs alone. Where the ceiling is below a missed bar, the
+report also says whether 0.9 of it was reached, but the case still fails. --report stores each case as pair_auto_CASE as
+soon as it ends.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ from bench.speculation.pair.testbed import SIDES
 from bench.speculation.pair.workload import Prompt
 
 NO_LOSS_BAR = 0.97
+_NO_LOSS_REPLAYS = 3  # a poor draft is slow to replay, and this bar is within reach whatever it predicts
 
 
 async def greedy(bed: AutoTestbed, *, bar: float, kind_bar: float | None = None) -> bool:
@@ -45,15 +46,21 @@ async def unrelated(bed: AutoTestbed) -> bool:
 
 
 def judge(name: str, pairs: Sequence[Pair], bar: float, ceilings: Mapping[Prompt, float]) -> bool:
-    """Judge the median speedup, and print the median ceiling if there are any."""
+    """Judge the median speedup, and print the median ceiling if there are any.
+
+    A low ceiling excuses no miss, because a fault in translation would lower the ceiling too.
+    """
     speedups = [pair.speedup for pair in pairs]
     met = stats.at_least(name, stats.median(speedups), bar)
     if not ceilings:
         return met
-    reached, limit = statistics.median(speedups), statistics.median(ceilings[pair.prompt] for pair in pairs)
+    reached = statistics.median(speedups)
+    limit = statistics.median(ceilings[pair.prompt] for pair in pairs if pair.prompt in ceilings)
     if met:
         ceiling.print_ceiling(reached, limit, bar)
-    return met or ceiling.near_ceiling(reached, limit, bar)
+    else:
+        ceiling.near_ceiling(reached, limit, bar)
+    return met
 
 
 async def _compare(
@@ -85,7 +92,7 @@ async def _compare(
     met = check_identical([(pair.plain, pair.default) for pair in pairs])
     ceilings = {}
     try:
-        ceilings = await _ceilings(bed, pairs, sampling, started_ns)
+        ceilings = await _ceilings(bed, pairs if bar > 1 else pairs[:_NO_LOSS_REPLAYS], sampling, started_ns)
     finally:  # the speedups took minutes to measure, so they are reported even without a ceiling
         met &= judge("median speedup", pairs, bar, ceilings)
         if kind_bar is not None:
@@ -111,7 +118,7 @@ async def _ceilings(
     draft_s = sum(result.propose_s for result in replays) / num_drafted
     acceptance = statistics.fmean(hit for result in replays for hit in result.hits)
     print(f"the draft model alone predicts {acceptance:.0%} of the tokens, at {1e3 * draft_s:.1f} ms per draft token")
-    print("ceilings: an oracle picks the best chain of the draft model in every round, without lookups or leaves")
+    print(f"ceilings from {len(pairs)} outputs: an oracle picks each round's best chain, without lookups or leaves")
     return {
         pair.prompt: curve[1] * ceiling.oracle_rate(result.hits[1:], curve, draft_s)
         for pair, result in zip(pairs, replays, strict=True)
