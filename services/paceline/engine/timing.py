@@ -33,6 +33,7 @@ def measure(
     *,
     budget_s: float = BUDGET_S,
     stored: Curve = (),
+    required_rows: int = 0,
 ) -> Curve:
     """Return (rows, seconds per step) pairs, by ascending rows.
 
@@ -43,6 +44,8 @@ def measure(
         step_of: Prepares a repeatable, synchronous step with the given number of rows.
         counts: Ascending row counts. The larger ones are omitted if time runs out.
         stored: An earlier result, which is returned unless a step is clearly faster.
+        required_rows: A new measurement also runs the counts up to this one twice, whatever the budget. A slow model's
+            curve would otherwise end while it is still flat, and make every larger step look cheap.
     """
     started_at = clock()
     timings = _Timings(counts)
@@ -52,8 +55,8 @@ def measure(
         return bool(stored) and not any(0 < CLOSE_RATIO * timings.min_s(rows) < seconds for rows, seconds in stored)
 
     def may_run(rows: int) -> bool:
-        deadline = started_at + (CHECK_BUDGET_S if stored_holds() else budget_s)
-        return timings.required(rows) or clock() + timings.min_s(rows) <= deadline
+        allowed_s, up_to = (CHECK_BUDGET_S, 0) if stored_holds() else (budget_s, required_rows)
+        return timings.required(rows, up_to) or clock() + timings.min_s(rows) <= started_at + allowed_s
 
     while due := [rows for rows in timings.unsettled() if may_run(rows)]:
         for rows in filter(may_run, due):
@@ -90,8 +93,8 @@ class _Timings:
     def unsettled(self) -> list[int]:
         return [rows for rows in self._counts if not self._settled(rows)]
 
-    def required(self, rows: int) -> bool:
-        return rows in self._counts[:NUM_REQUIRED] and len(self._times_s[rows]) < NUM_REQUIRED
+    def required(self, rows: int, up_to: int) -> bool:
+        return (rows <= up_to or rows in self._counts[:NUM_REQUIRED]) and len(self._times_s[rows]) < NUM_REQUIRED
 
     def _settled(self, rows: int) -> bool:
         num_close = sum(seconds <= CLOSE_RATIO * self.min_s(rows) for seconds in self._times_s[rows][1:])

@@ -264,7 +264,9 @@ class TorchEngine:
             row_counts = (1, tile // 2, tile // 2 + 1, tile, 2 * tile, 4 * tile, 8 * tile)
             scratch = self.scratch(probe.cost_tokens(row_counts[-1]))
             step_of = partial(self._synthetic_step, scratch)
-            self._cost_curve = timing.measure(step_of, row_counts, time.perf_counter, stored=self._stored_curve)
+            self._cost_curve = timing.measure(
+                step_of, row_counts, time.perf_counter, stored=self._stored_curve, required_rows=2 * _PROBE_ROWS
+            )
         return self._cost_curve
 
     def _synthetic_step(self, scratch: probe.Scratch, num_rows: int) -> Callable[[], Tensor]:

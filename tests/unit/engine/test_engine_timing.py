@@ -159,3 +159,11 @@ def test_a_repeatable_implausible_time_is_accepted() -> None:
     assert machine.error(curve) == pytest.approx(1)
     assert machine.ran.count(8) == CONFIRMATIONS_IF_IMPLAUSIBLE + 1  # the first was slower
     assert machine.ran.count(128) == 3
+
+
+def test_a_slow_models_curve_reaches_the_required_rows_and_is_then_only_checked() -> None:
+    first, second = (Machine(lambda rows: max(0.4, 0.04 * rows)) for _ in range(2))
+    curve = measure(first.step_of, COUNTS, first.clock, required_rows=32)
+    assert dict(curve) == pytest.approx({1: 0.4, 8: 0.4, 16: 0.64, 32: 1.28})
+    assert measure(second.step_of, COUNTS, second.clock, stored=curve, required_rows=32) == curve
+    assert max(second.ran) == 8
