@@ -77,6 +77,13 @@ async def test_lookup_drafters_take_over_when_the_draft_model_is_incompatible(
     assert caplog.text.count(reason) == 1
 
 
+async def test_another_vocabulary_pairs_once_the_worker_knows_its_target(tmp_path: Path) -> None:
+    config = DraftConfig(engine=EngineConfig(model=draft_model(tmp_path, swapped=True)), target=TARGET)
+    async with small_cluster(TARGET, config) as (http, client):
+        await until_drafted_by(client, "model", drafter="model")
+        assert unused_drafter_lines((await http.get(STATUS_PATH)).json()) == []
+
+
 @pytest.mark.parametrize("swapped", [False, True])
 def test_up_says_whether_it_translates_a_draft_model(tmp_path: Path, swapped: bool) -> None:
     lines: list[str] = []

@@ -88,7 +88,7 @@ def test_the_fused_draft_step_finds_the_same_runners_up_as_the_general_one(sampl
     assert engine.reserve("a", 16)
     for seed in range(5):
         text, options = random_tokens(seed, 9), replace(sampling, seed=seed)
-        sequence = DraftSequence("a", options, 9, 0, 0, list(text), wants_runners_up=True)
+        sequence = DraftSequence("a", options, 9, 0, 0, list(text), num_runners_up=RUNNERS_UP)
         engine.draft_stepper(16).step([sequence])
         ((likeliest,),) = engine.step(plan(Slice("a", 0, text, 1, options, 9, alternatives=VOCAB))).distributions
         assert likeliest.ids[0] == sequence.sampled

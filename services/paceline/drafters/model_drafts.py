@@ -49,8 +49,8 @@ class ModelDraft:
         return self.state.logits_processor is not None or self.sequence.sampling.rejects
 
     @property
-    def wants_runners_up(self) -> bool:
-        return self.state.length.wants_runners_up and not self.needs_full_sampler
+    def num_runners_up(self) -> int:
+        return RUNNERS_UP if self.state.length.wants_runners_up and not self.needs_full_sampler else 0
 
     @property
     def max_steps(self) -> int:
@@ -72,7 +72,7 @@ class ModelDraft:
             logits_processors=(logits_processor.row(following),) if logits_processor and samples else (),
             proposes=sequence.sampling.rejects,
             confidence=samples and not sequence.sampling.rejects,
-            alternatives=1 + RUNNERS_UP if samples and self.wants_runners_up else 0,
+            alternatives=1 + self.num_runners_up if samples and self.num_runners_up else 0,
         )
 
     def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
@@ -159,7 +159,7 @@ def engine_step(engine: Engine, runs: Sequence[ModelDraft], rows: int) -> float:
 def fast_step(stepper: DraftStepper, runs: Sequence[ModelDraft]) -> float:
     """Compute all pending tokens with the low-overhead stepper and return the duration in seconds."""
     for run in runs:
-        run.sequence.wants_runners_up = run.wants_runners_up
+        run.sequence.num_runners_up = run.num_runners_up
     duration_s = stepper.step([run.sequence for run in runs])
     for run in runs:
         run.advance(len(run.sequence.pending))

@@ -24,7 +24,8 @@ from paceline.types.params import SamplingParams
 from paceline.types.static_frozen import static_frozen_dataclass
 from paceline.types.workers import ComputeResources
 
-RUNNERS_UP = 3  # per draft token; kernels.h has the same constant
+RUNNERS_UP = 3  # per draft token, as candidates for leaves
+MAX_RUNNERS_UP = 11  # that a DraftStepper can return
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,7 +308,7 @@ class DraftSequence:
     pending: list[int]  # tokens to compute before the next one can be sampled
     sampled: int = -1  # result of the last step; negative if the logits were not finite
     confidence: float = 0.0  # the model's own, uncalibrated
-    wants_runners_up: bool = False
+    num_runners_up: int = 0
     runners_up: tuple[tuple[int, float], ...] = ()  # the next likeliest tokens, with their odds against ``sampled``
     logits: Tensor | None = None  # [V], raw; valid until the next step
 

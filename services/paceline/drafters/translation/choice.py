@@ -16,13 +16,14 @@ from numpy.typing import NDArray
 from paceline.drafters.interface import DraftSession
 from paceline.drafters.translation.output import Decision, TargetTokens
 from paceline.drafters.translation.translator import UNTRANSLATABLE, Translator
+from paceline.engine.interface import MAX_RUNNERS_UP
 from paceline.sampling.noise import target_exponential
 
 Logits = NDArray[np.float32]
 
-SHORTLIST = 16
-_NEGLIGIBLE = 5.0  # in logits below the best
-_NEGLIGIBLE_SHARE = 0.03
+SHORTLIST = 1 + MAX_RUNNERS_UP
+_NEGLIGIBLE = 4.0  # in logits below the best
+_NEGLIGIBLE_SHARE = 0.03  # of another probability
 _REOPENING_ODDS = 0.05  # factor on a token that the target would have merged with the one that it has committed
 
 
@@ -40,10 +41,15 @@ class Choice(NamedTuple):
 
 def likeliest_options(translator: Translator, logits: Logits) -> list[Option]:
     """Return the likeliest tokens, best first."""
-    best = logits.max()
-    tokens = (logits > best - _NEGLIGIBLE).nonzero()[0]
+    return as_options(translator, _ranked(logits, (logits > logits.max() - _NEGLIGIBLE).nonzero()[0]))
+
+
+def as_options(translator: Translator, ranked: Iterable[tuple[int, float]]) -> list[Option]:
+    """Convert draft tokens with their weights, leaving out impossible ones."""
     pieces, first = translator.output_pieces, translator.first_target_tokens
-    return [Option(token, pieces[token], first[token], weight) for token, weight in _ranked(logits, tokens)]
+    return [
+        Option(token, pieces[token], first[token], weight) for token, weight in ranked if weight and token < len(pieces)
+    ]
 
 
 def healing_options(translator: Translator, logits: Logits, remainder: bytes) -> list[Option]:
@@ -106,13 +112,14 @@ class Chooser:
         best = max(weights.values())
         tempered = {token: (weight / best) ** (1 / sampling.temperature) for token, weight in weights.items()}
         remaining = sampling.top_p * sum(tempered.values())
+        min_p = max(sampling.min_p, _NEGLIGIBLE_SHARE)
         scores = {}
         for rank, token in enumerate(sorted(weights, key=weights.__getitem__, reverse=True)):
+            # The target probably truncates the same tokens, and then their noise cannot help them.
+            is_truncated = remaining <= 0 or 0 < sampling.top_k <= rank or tempered[token] < min_p
             gumbel = 0.0
-            if token != UNTRANSLATABLE:
+            if token != UNTRANSLATABLE and not is_truncated:
                 gumbel = -math.log(target_exponential(sampling.seed, self._session.choice, position, token))
-            if remaining <= 0 or 0 < sampling.top_k <= rank or tempered[token] < sampling.min_p:
-                gumbel = min(gumbel, 0.0)  # the target probably truncates it too, and then noise cannot help it
             remaining -= tempered[token]
             scores[token] = math.log(weights[token]) + sampling.temperature * gumbel
         top = max(scores.values())

@@ -8,11 +8,11 @@ import torch
 from torch import Tensor
 
 from paceline.drafters.model_drafts import ModelDraft
-from paceline.drafters.translation.choice import Chooser, Logits, healing_options, likeliest_options
+from paceline.drafters.translation.choice import Chooser, Logits, Option, as_options, healing_options, likeliest_options
 from paceline.drafters.translation.output import Decision, TargetTokens
 from paceline.drafters.translation.spelling import MAX_PARTIAL_BYTES
 from paceline.drafters.translation.translator import Translator
-from paceline.engine.interface import Slice, SliceResult
+from paceline.engine.interface import MAX_RUNNERS_UP, Slice, SliceResult
 from paceline.types.messages import Proposal, SparseDistribution
 
 
@@ -40,8 +40,9 @@ class TranslatedDraft(ModelDraft):
         return False
 
     @property
-    def wants_runners_up(self) -> bool:
-        return False
+    def num_runners_up(self) -> int:
+        """The engine's own ranking is of use only while every token is allowed."""
+        return 0 if self.remainder or self.state.logits_processor else MAX_RUNNERS_UP
 
     @property
     def _may_lengthen(self) -> bool:
@@ -50,16 +51,20 @@ class TranslatedDraft(ModelDraft):
 
     def next_slice(self, rows: int) -> Slice:
         piece = super().next_slice(rows)
-        return replace(piece, logits_processors=(), confidence=False, logits=bool(piece.samples))
+        return replace(piece, logits_processors=(), confidence=False, alternatives=0, logits=bool(piece.samples))
 
     def apply_result(self, step_slice: Slice, result: SliceResult) -> None:
         super().apply_result(step_slice, replace(result, samples=()))
         if result.logits is not None and not self.stopped:
-            self._choose(result.logits.cpu())
+            self._choose(self._options(result.logits.cpu()))
 
     def apply_fast_step(self) -> None:
-        assert self.sequence.logits is not None
-        self._choose(self.sequence.logits)
+        sequence = self.sequence
+        assert sequence.logits is not None
+        if sequence.num_runners_up:
+            self._choose(as_options(self.translator, ((sequence.sampled, 1.0), *sequence.runners_up)))
+        else:
+            self._choose(self._options(sequence.logits))
 
     def append_forced(self) -> None:
         processor = self.state.logits_processor
@@ -73,20 +78,20 @@ class TranslatedDraft(ModelDraft):
             self.distributions = [SparseDistribution((token,), (1.0,)) for token in self.drafts]
         return super().proposal(drafter, model_id)
 
-    def _choose(self, raw_logits: Tensor) -> None:
-        translator = self.translator
-        logits = raw_logits.float().numpy()[: len(translator.output_pieces)]
+    def _options(self, raw_logits: Tensor) -> list[Option]:
+        logits = raw_logits.float().numpy()[: len(self.translator.output_pieces)]
         if self.remainder:
-            options = healing_options(translator, logits, self.remainder)
-        else:
-            options = likeliest_options(translator, self._processed(logits))
+            return healing_options(self.translator, logits, self.remainder)
+        return likeliest_options(self.translator, self._processed(logits))
+
+    def _choose(self, options: list[Option]) -> None:
         if not options:
             self.stopped = True
             return
         option, decisions = self.chooser.choose(options, self.output)
         self.sequence.pending.append(option.token)
         self.stopped = not option.text and not self.remainder  # a special token that the target lacks
-        self.remainder = self.remainder[len(translator.draft.pieces[option.token]) :]
+        self.remainder = self.remainder[len(self.translator.draft.pieces[option.token]) :]
         self._extend(option.text, *decisions)
         self.append_forced()
 
@@ -98,8 +103,8 @@ class TranslatedDraft(ModelDraft):
         first = self.translator.first_target_index[: len(logits)]
         projected = torch.zeros(len(self.translator.target.pieces))
         projected.numpy()[first] = logits
-        changes: Logits = (processor.apply(projected, self.output.tokens) - projected).numpy()
-        return logits + changes[first]
+        changes: Logits = (processor.apply(projected, self.output.tokens) - projected).numpy()[first]
+        return logits + changes
 
     def _extend(self, text: bytes, *decisions: Decision) -> None:
         output, length = self.output, self.state.length

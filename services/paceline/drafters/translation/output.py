@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Mapping
-from itertools import accumulate
 from typing import NamedTuple
 
 from paceline.drafters.length import DraftedToken
@@ -28,6 +27,7 @@ class TargetTokens:
         self._target = target
         self._decisions: list[Decision] = []
         self._ends = [0]  # byte offsets: token i spans _ends[i] to _ends[i + 1]
+        self._num_final = 0  # tokens that no more text can change
         self.text = b""
         self.tokens: list[int] = []
 
@@ -37,13 +37,18 @@ class TargetTokens:
         return len(self.text) - self._ends[-1]
 
     def extend(self, text: bytes, *decisions: Decision) -> int:
-        """Append text, and return how many leading tokens have kept both their id and their confidence."""
+        """Append text and its decisions, by offset. Returns how many leading tokens keep their id and confidence."""
         previous = self.tokens
+        if not self.num_unspelled_bytes and self._target.always_splits(self.text, text):
+            self._num_final = len(previous)
         self.text += text
         self._decisions += decisions
-        self.tokens = self._target.encode_exactly(self.text)
-        self._ends = list(accumulate((len(self._target.pieces[token]) for token in self.tokens), initial=0))
-        first_decided = min((decision.offset for decision in decisions), default=len(self.text))
+        self.tokens = previous[: self._num_final]
+        del self._ends[self._num_final + 1 :]
+        for token in self._target.encode_exactly(self.text[self._ends[-1] :]):
+            self.tokens.append(token)
+            self._ends.append(self._ends[-1] + len(self._target.pieces[token]))
+        first_decided = decisions[0].offset if decisions else len(self.text)
         count = min(len(previous), bisect_right(self._ends, first_decided) - 1)
         while previous[:count] != self.tokens[:count]:
             count -= 1

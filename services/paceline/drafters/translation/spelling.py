@@ -6,6 +6,7 @@ import json
 import re
 from codecs import utf_8_decode
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, pairwise
 from typing import Any
 
 from paceline.runtime.failure_isolation import panics_as_errors
@@ -32,6 +33,7 @@ class Spelling:
         self.pieces = [token_bytes.within_text(token) for token in range(max(tokenizer.get_vocab().values()) + 1)]
         # SentencePiece lists its byte tokens first, so an ordinary token with the same bytes wins.
         self.ids = {piece: token for token, piece in enumerate(self.pieces) if piece}
+        self._joined_bytes = frozenset(chain.from_iterable(map(pairwise, self.ids)))
         self.special = frozenset(token_bytes.special)
         self.eos: tuple[int, ...] = tuple(read_object(files, GENERATION_FILE).get("eos_token_id", ()))
         self.bos = [
@@ -52,6 +54,12 @@ class Spelling:
 
     def spell(self, tokens: Iterable[int]) -> bytes:
         return b"".join(map(self.piece, tokens))
+
+    def always_splits(self, before: bytes, after: bytes) -> bool:
+        """Whether two adjacent texts can be tokenized separately, because no token could span them."""
+        if not before or not after or before[-1:].isspace() or starts_inside_character(after):
+            return False
+        return (before[-1], after[0]) not in self._joined_bytes
 
     def encode(self, data: bytes) -> list[int]:
         """Tokenize a part of a text, which may start or end inside a character.
@@ -75,6 +83,8 @@ class Spelling:
 
     def encode_exactly(self, data: bytes) -> list[int]:
         """Like ``encode_prefix``, but stop before the first token that departs from ``data``."""
+        if data in self.ids and not data.isspace():
+            return [self.ids[data]]
         tokens, offset = self.encode_prefix(data), 0
         for index, token in enumerate(tokens):
             if not self.pieces[token] or not data.startswith(self.pieces[token], offset):

@@ -37,8 +37,7 @@ class Translator:
         self.first_target_tokens: list[int] = []
         completions = defaultdict(list)
         for token, piece in enumerate(self.output_pieces):
-            is_shared = piece in target.ids and not piece.isspace()
-            parts = [target.ids[piece]] if is_shared else target.encode_exactly(piece)
+            parts = target.encode_exactly(piece)
             self.first_target_tokens.append(parts[0] if parts else UNTRANSLATABLE)
             # How white space is split depends on what follows it.
             lengths = [1] * len(piece) if piece.isspace() else [len(target.pieces[part]) for part in parts]

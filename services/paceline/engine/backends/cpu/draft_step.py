@@ -17,7 +17,7 @@ from paceline.engine.backends.cpu.fused import FusedStack, workspace_width
 from paceline.engine.backends.cpu.native import DecoderArguments, DraftStepArguments, Kernels, ModelArguments
 from paceline.engine.backends.cpu.sampler import LOW_32_BITS
 from paceline.engine.batch import RAGGED_PAGES
-from paceline.engine.interface import RUNNERS_UP, DraftSequence
+from paceline.engine.interface import MAX_RUNNERS_UP, DraftSequence
 from paceline.engine.kv_cache.pages import BlockTable
 from paceline.engine.kv_cache.store import KVStore
 
@@ -38,8 +38,8 @@ class DraftBuffers:
         self._last_rows = _array(ctypes.c_int64, max_rows)
         self.sampled = _array(ctypes.c_int64, max_rows)
         self.confidences = _array(ctypes.c_double, max_rows)
-        self.runners_up = _array(ctypes.c_int64 * RUNNERS_UP, max_rows)
-        self.odds = _array(ctypes.c_double * RUNNERS_UP, max_rows)
+        self._runners_up = _array(ctypes.c_int64, MAX_RUNNERS_UP * max_rows)
+        self._odds = _array(ctypes.c_double, MAX_RUNNERS_UP * max_rows)
         self._tiles = _array(ctypes.c_int64 * 4, max_rows)
         self._noise_keys = _array(ctypes.c_int64 * 4, max_rows)
         self._options = _array(ctypes.c_double * 4, max_rows)
@@ -62,7 +62,8 @@ class DraftBuffers:
             options=ctypes.addressof(self._options),
             sampled=ctypes.addressof(self.sampled),
             confidences=ctypes.addressof(self.confidences),
-            odds=ctypes.addressof(self.odds),
+            runners_up=ctypes.addressof(self._runners_up),
+            odds=ctypes.addressof(self._odds),
             **{name: tensor.data_ptr() for name, tensor in self._activations.items()},
         )
         self._step.attention.tiles = ctypes.addressof(self._tiles)
@@ -95,11 +96,15 @@ class DraftBuffers:
             self._pages = _array(ctypes.c_int64, 2 * len(pages))
             self._step.attention.pages = ctypes.addressof(self._pages)
         self._pages[: len(pages)] = pages
-        wanted = any(sequence.wants_runners_up for sequence in sequences)
-        self._step.runners_up = ctypes.addressof(self.runners_up) if wanted else None
+        self._step.num_runners_up = max(sequence.num_runners_up for sequence in sequences)
+        assert self._step.num_runners_up <= MAX_RUNNERS_UP
         self._step.rows = num_rows
         self._step.sequences = len(sequences)
         self._step.attention.count = num_tiles
+
+    def runners_up(self, index: int, count: int) -> tuple[tuple[int, float], ...]:
+        start = index * self._step.num_runners_up
+        return tuple(zip(self._runners_up[start : start + count], self._odds[start : start + count], strict=True))
 
 
 class NativeDraftStepper:
@@ -138,6 +143,6 @@ class NativeDraftStepper:
         for index, sequence in enumerate(sequences):
             sequence.sampled, sequence.confidence = buffers.sampled[index], buffers.confidences[index]
             sequence.logits = buffers.logits[index]
-            if sequence.wants_runners_up:
-                sequence.runners_up = tuple(zip(buffers.runners_up[index], buffers.odds[index], strict=True))
+            if sequence.num_runners_up:
+                sequence.runners_up = buffers.runners_up(index, sequence.num_runners_up)
         return time.perf_counter() - started

@@ -97,7 +97,7 @@ class DraftStepArguments(ctypes.Structure):
         ("sampled", ctypes.c_void_p), ("confidences", ctypes.c_void_p),
         ("states", ctypes.c_void_p), ("cos", ctypes.c_void_p), ("sin", ctypes.c_void_p),
         ("workspace", ctypes.c_void_p), ("logits", ctypes.c_void_p),
-        ("runners_up", ctypes.c_void_p), ("odds", ctypes.c_void_p),
+        ("runners_up", ctypes.c_void_p), ("odds", ctypes.c_void_p), ("num_runners_up", ctypes.c_long),
     ]  # fmt: skip
 
 

@@ -26,8 +26,9 @@ struct DraftStep {
     int64_t* sampled;                   // [sequences]
     double* confidences;                // [sequences]
     void *states, *cos, *sin, *workspace, *logits;
-    int64_t* runners_up;  // [sequences, RUNNERS_UP], or null
+    int64_t* runners_up;  // [sequences, num_runners_up]
     double* odds;         // of each runner-up
+    long num_runners_up;
 };
 
 // The heads of a block drafter (DSpark, DFlash), whose Model scores a draft vocabulary.
@@ -66,9 +67,9 @@ template <class T> void draft_step(const Model& m, const DraftStep& s) {
         for (long i = 0; i < s.sequences; i++) {
             const T* row = logits + i * m.vocab;
             s.sampled[i] = draw_draft(row, m.vocab, s.noise_keys + 4 * i, s.options + 4 * i, s.confidences + i);
-            if (s.runners_up && s.sampled[i] >= 0)
+            if (s.num_runners_up && s.sampled[i] >= 0)
                 runners_up(row, m.vocab, s.sampled[i], s.noise_keys + 4 * i, s.options + 4 * i,
-                           s.runners_up + RUNNERS_UP * i, s.odds + RUNNERS_UP * i);
+                           s.runners_up + s.num_runners_up * i, s.odds + s.num_runners_up * i, s.num_runners_up);
         }
     });
 }

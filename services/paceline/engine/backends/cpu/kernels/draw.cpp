@@ -380,37 +380,37 @@ long draw_draft(const T* logits, long vocab, const int64_t* noise_key, const dou
 
 template <class T>
 void runners_up(const T* logits, long vocab, long token, const int64_t* noise_key, const double* options, int64_t* tokens,
-                double* odds) {
+                double* odds, long count) {
     constexpr double NEGLIGIBLE = 4;  // in logits
     const double temperature = options[0];
     const Noise noise{uint32_t(noise_key[0]), uint32_t(noise_key[1]), uint32_t(noise_key[2]), uint32_t(noise_key[3])};
     const Race<T> race{logits, vocab, temperature, noise, {nullptr, 0}};
     // Visits a block's noisy scores in units of logits, unless none can exceed `floor`.
     const auto each_score = [&](long block, double floor, auto visit) {
-        const long first = block * BLOCK, count = std::min(BLOCK, vocab - first);
+        const long first = block * BLOCK, size = std::min(BLOCK, vocab - first);
         float peak;
-        find_max(logits + first, count, peak);
+        find_max(logits + first, size, peak);
         if (temperature == 0) {
-            for (long i = first; peak > floor && i < first + count; i++) visit(i, double(to_float(logits[i])));
+            for (long i = first; peak > floor && i < first + size; i++) visit(i, double(to_float(logits[i])));
         } else if (const BlockMinimum l = block_minimum(noise, block); peak - temperature * ln(l.value) > floor) {
             race.each_score(block, l, [&](long other, double score) { visit(other, score * temperature); });
         }
     };
-    double own = 0, best[RUNNERS_UP];
+    double own = 0, *best = odds;  // scores, until they are converted at the end
     each_score(token / BLOCK, -INFINITY, [&](long other, double score) { own = other == token ? score : own; });
-    std::fill_n(best, RUNNERS_UP, own - NEGLIGIBLE);
-    std::fill_n(tokens, RUNNERS_UP, token);
+    std::fill_n(best, count, own - NEGLIGIBLE);
+    std::fill_n(tokens, count, token);
     for (long block = 0; block * BLOCK < vocab; block++)
-        each_score(block, best[RUNNERS_UP - 1], [&](int64_t other, double score) {
+        each_score(block, best[count - 1], [&](int64_t other, double score) {
             if (other == token || score > own) return;  // a higher score lost to top-k, top-p or min-p
-            for (long i = 0; i < RUNNERS_UP; i++)
+            for (long i = 0; i < count && score > best[count - 1]; i++)
                 if (score > best[i]) std::swap(score, best[i]), std::swap(other, tokens[i]);
         });
-    for (long i = 0; i < RUNNERS_UP; i++) odds[i] = tokens[i] == token ? 0 : std::exp(best[i] - own);
+    for (long i = 0; i < count; i++) odds[i] = tokens[i] == token ? 0 : std::exp(best[i] - own);
 }
 
-template void runners_up(const float*, long, long, const int64_t*, const double*, int64_t*, double*);
-template void runners_up(const bf16*, long, long, const int64_t*, const double*, int64_t*, double*);
+template void runners_up(const float*, long, long, const int64_t*, const double*, int64_t*, double*, long);
+template void runners_up(const bf16*, long, long, const int64_t*, const double*, int64_t*, double*, long);
 template long draw_draft(const float*, long, const int64_t*, const double*, double*);
 template long draw_draft(const bf16*, long, const int64_t*, const double*, double*);
 

@@ -88,8 +88,7 @@ void rotary(const int64_t* positions, const float* frequencies, double scaling, 
 // Samples one draft token and, unless `confidence` is null, its confidence. noise_key, options: [4] each; see draw.cpp.
 template <class T>
 long draw_draft(const T* logits, long vocab, const int64_t* noise_key, const double* options, double* confidence);
-// The RUNNERS_UP tokens that came closest to `token`, best first, with their odds against it. Unused entries have odds 0.
-constexpr long RUNNERS_UP = 3;
+// The `count` tokens that came closest to `token`, best first, with their odds against it. Unused entries have odds 0.
 template <class T>
 void runners_up(const T* logits, long vocab, long token, const int64_t* noise_key, const double* options, int64_t* tokens,
-                double* odds);
+                double* odds, long count);
