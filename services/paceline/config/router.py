@@ -106,7 +106,8 @@ class RouterConfig(ServiceConfig):
     """Whether OpenAI-compatible responses have reasoning in its own field, or leave it in the text (`raw`). A request's
     `reasoning_format` overrides this."""
     draft_deadline_ms: float | None = Field(None, gt=0)
-    """Maximum time a round waits for its draft. By default three measured verify steps plus 50 ms."""
+    """Maximum time a round waits for its draft. By default three measured verify steps plus 50 ms. A round in
+    which a draft model may prefill on the verifier's processor waits up to five times as long."""
     max_draft_leaves: int = Field(8, ge=0, le=32)
     """Maximum number of alternative tokens that a draft model adds to a proposal in `auto` mode. 0 disables tree
     drafts."""

@@ -20,7 +20,7 @@ from paceline.rounds.cost import MAX_SLOWDOWN, Ema
 from paceline.types.messages import VerifierLoad
 
 PRIOR_ACCEPTANCE = 0.7
-PRIOR_WEIGHT = 8.0  # draft tokens
+PRIOR_WEIGHT = 4.0  # draft tokens
 ACCEPTANCE_DECAY = 1 - 1 / 128  # per scored draft token
 PRIOR_OUTPUT_TOKENS = 128.0
 OUTPUT_DECAY = 1 - 1 / 16  # per finished session
@@ -56,6 +56,7 @@ class _Session:
     session: DraftSession
     base_len: int  # of its last round
     drafts: Sequence[int] = ()  # of that round
+    plain_token_s: float = 0.0
     admitted: bool = False
     on_trial: bool = False
 
@@ -82,14 +83,13 @@ class PrefillPolicy:
 
     def close(self, session_id: str) -> None:
         if (state := self._sessions.pop(session_id, None)) is not None:
-            self._score(state, len(state.session.tokens))
+            self._advance(state, len(state.session.tokens))
             self._outputs.observe(state.session)
 
     def begin_round(self, request: DraftRequest) -> None:
         state = self._sessions[request.session_id]
-        if request.load is not None and not state.admitted:
-            self._trial_credit_s += TRIAL_SHARE * (request.base_len - state.base_len) * request.load.plain_token_s
-        self._score(state, request.base_len)
+        state.plain_token_s = request.load.plain_token_s if request.load is not None else 0.0
+        self._advance(state, request.base_len)
 
     def record_drafts(self, session_id: str, drafts: Sequence[int]) -> None:
         """Record a round's draft in the target's tokens, including those that are not sent."""
@@ -143,7 +143,10 @@ class PrefillPolicy:
             best_s = min(best_s, round_s / num_tokens)
         return load.plain_token_s - best_s
 
-    def _score(self, state: _Session, base_len: int) -> None:
+    def _advance(self, state: _Session, base_len: int) -> None:
+        """Account for the tokens that were committed since the session's last round."""
+        if not state.admitted:
+            self._trial_credit_s += TRIAL_SHARE * (base_len - state.base_len) * state.plain_token_s
         for draft, committed in zip(state.drafts, state.session.tokens[state.base_len : base_len], strict=False):
             self._num_accepted = ACCEPTANCE_DECAY * self._num_accepted + (draft == committed)
             self._num_scored = ACCEPTANCE_DECAY * self._num_scored + 1

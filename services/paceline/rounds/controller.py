@@ -5,6 +5,9 @@ a request that stopped speculating retries later, after a delay that grows with 
 the prior plus one round at first, then ``DECAY`` times that per round. An isolated stall is only partly charged.
 The larger its batch, the more a request counts the mean gain of all requests instead of its own.
 
+Short requests cannot each afford a prior for a drafter that loses on average. They then probe it from a common budget
+of ``PROBE_SHARE`` of their time. Rounds in which a draft model deferred its prefill are accounted separately.
+
 Drafters that report confidences choose the length themselves, token by token. For the others, the router estimates
 confidences by position. Decisions depend on past rounds alone, so they cannot change the output.
 """
@@ -14,6 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import cached_property
 from itertools import pairwise, repeat
 
@@ -25,7 +29,12 @@ from paceline.types.messages import Proposal
 DECAY = 1 / 256  # of a request's measured gain, per round
 PRIOR_ROUNDS = 4.0  # weight of the drafter's mean gain
 MIN_PRIOR, MAX_PRIOR = 1.25, 4.0  # tokens
-STALL_LOSS = 1.0  # tokens charged for an isolated stall; below MIN_PRIOR, so that it cannot stop a request
+LOSING_PRIOR = 0.2  # for a drafter whose mean gain is negative
+MAX_PROBE_DEBT = 1.0  # plain steps by which that prior may overdraw the probe budget
+PROBE_SHARE = 1 / 128  # of the time
+PREFILL_CREDIT_SHARE = 0.5  # of the cost of a prefill; credited so that one unlucky round does not waste it
+STALL_LOSS = 1.0  # a round that loses more tokens is a stall
+STALL_PRIOR_SHARE = 0.8  # the most that an isolated stall is charged, so that it cannot stop a request
 STALL_INTERVAL = 16  # drafted rounds; stalls closer together than this are the drafter's real cost
 MAX_GAIN = 8.0  # tokens; limits how long earlier gains offset later losses
 PRICED_POSITIONS = 8  # priced one by one
@@ -33,6 +42,7 @@ LONG_DRAFT_LENGTHS = (15, 31, 63)  # later positions share the lowest mean price
 INITIAL_ACCEPTANCE = 0.6
 BEST_ACCEPTANCE = 0.9  # drafts that break even only above this rate gain less than requesting them costs
 INITIAL_GAIN = 0.7  # tokens per round
+INITIAL_GAIN_ROUNDS, GAIN_WINDOW_ROUNDS = 4, 50  # the weight of INITIAL_GAIN, and of all past rounds at most
 
 
 class StepCosts:
@@ -65,11 +75,41 @@ class StepCosts:
         return not self.plain.best_prefix(repeat(BEST_ACCEPTANCE, PRICED_POSITIONS))[0]
 
 
+class PrefillState(Enum):
+    DONE = auto()
+    RUNNING = auto()
+    DEFERRED = auto()
+
+
 @dataclass(slots=True)
 class DraftedRound:
     wait_s: float
     verified: int
     accepted: int
+    prefill: PrefillState = PrefillState.DONE  # of the draft model; until then only lookups take part
+    prefill_s: float = 0.0  # waited for prefills, in addition to ``wait_s``
+    drafting_share: float = 1.0  # of the batch's requests; they are charged for the wait of all
+
+
+class SharedGain:
+    """The recent net gain of all requests, and their common budget for probing a drafter that is losing."""
+
+    def __init__(self, initial: float) -> None:
+        self.mean = initial  # tokens per round
+        self.probe_budget = 0.0  # plain steps; negative after a failed probe
+        self._num_rounds = INITIAL_GAIN_ROUNDS
+
+    @property
+    def losing(self) -> bool:
+        return self.mean <= 0
+
+    def add(self, gain: float, batch_size: float) -> None:
+        self._num_rounds = min(GAIN_WINDOW_ROUNDS, self._num_rounds + 1)
+        self.mean += (gain - self.mean) / self._num_rounds
+        self.credit_probes(gain / batch_size)
+
+    def credit_probes(self, steps: float) -> None:
+        self.probe_budget = max(-2 * MAX_PROBE_DEBT, min(MIN_PRIOR, self.probe_budget + steps)) if self.losing else 0.0
 
 
 class DrafterStats:
@@ -79,7 +119,8 @@ class DrafterStats:
         self.wait_s = Ema(0.1, 0.0)
         self.verified = Ema(0.1, 0.0)
         self.accepted = Ema(0.1, 0.0)
-        self.gain = Ema(0.02, INITIAL_GAIN)
+        self.gain = SharedGain(INITIAL_GAIN)
+        self.deferred_gain = SharedGain(0.0)  # of the rounds that its model took no part in
         self.reports_confidences = False
         self.by_position = AcceptanceTable((INITIAL_ACCEPTANCE,) * PRICED_POSITIONS)  # the last covers later ones
         self._prices: tuple[StepCosts | None, Prices] = None, FREE
@@ -92,12 +133,10 @@ class DrafterStats:
             self._prices = costs, Prices(token_s, costs.plain.rows_s)
         return self._prices[1]
 
-    def observe(self, drafted: DraftedRound, gain: float) -> None:
-        """Record a round and its net gain in tokens."""
+    def observe(self, drafted: DraftedRound) -> None:
         self.wait_s.add(drafted.wait_s)
         self.verified.add(drafted.verified)
         self.accepted.add(drafted.accepted)
-        self.gain.add(gain)
 
 
 class SpeculationController:
@@ -105,7 +144,8 @@ class SpeculationController:
 
     def __init__(self, stats: DrafterStats) -> None:
         self.stats = stats
-        self._prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.get(0.0)))
+        self._initial_prior = min(MAX_PRIOR, max(MIN_PRIOR, PRIOR_ROUNDS * stats.gain.mean))
+        self._shared = stats.gain  # of rounds like its last one
         self._gain = 0.0
         self._rounds_since_stall = STALL_INTERVAL
         self._excused = 0.0  # loss waived for the last stall; charged after all if another follows soon
@@ -113,12 +153,26 @@ class SpeculationController:
         self._accepted = Ema(0.1, stats.accepted.get(0.0))
         self._verified = Ema(0.1, stats.verified.get(0.0))
         self._batch_size = 0.0  # of the last round with drafts
+        self._load = 1.0  # the current batch size
+        self._skips_round = False  # decided one round early, since the verifier then holds back the context features
 
     @property
     def speculates(self) -> bool:
         """Whether the next round requests drafts."""
+        return not self._skips_round and self._has_credit
+
+    @property
+    def _has_credit(self) -> bool:
+        if self._shared.probe_budget > 0 and self._gain + self._initial_prior > 0:
+            return True
         # The requests of a batch test the same thing together, so each needs less credit for it.
         return self._gain + self._prior / math.sqrt(max(1.0, self._batch_size)) > 0
+
+    @property
+    def _prior(self) -> float:
+        if not self._shared.losing:
+            return self._initial_prior
+        return LOSING_PRIOR if self._shared.probe_budget > -MAX_PROBE_DEBT else 0.0
 
     def prices(self, costs: StepCosts) -> Prices:
         """Return prices at this request's own speed: a token of predictable text saves less time than a hard one."""
@@ -131,17 +185,22 @@ class SpeculationController:
 
     def update_load(self, batch_size: float) -> None:
         """Retry speculation once the batch size has halved, because smaller batches benefit more from it."""
+        self._load = batch_size
         if batch_size <= self._batch_size / 2:
-            self._gain, self._batch_size = max(self._gain, 0.0), batch_size
+            self._batch_size = batch_size
+            self.retry(PROBE_SHARE)  # enough for one round
 
-    def retry(self) -> None:
-        """Forget past losses, because the text has become predictable."""
-        self._gain = max(self._gain, 0.0)
+    def retry(self, credit: float = LOSING_PRIOR) -> None:
+        """Forget past losses, because conditions have changed. ``credit`` is in tokens, and adds to the prior."""
+        self._gain = max(self._gain, credit)
+        self._skips_round = False
 
     def next_round(self, max_tokens: int, prices: Prices) -> int:
         """Return how many draft tokens to request, from 0 to ``max_tokens``. Call it once per round."""
         speculates = self.speculates
         self._gain *= 1 - DECAY
+        self._shared.credit_probes(PROBE_SHARE / self._load)
+        self._skips_round = not (speculates or self._has_credit)
         if not speculates or max_tokens <= 0:
             return 0
         if self.stats.reports_confidences:
@@ -160,24 +219,33 @@ class SpeculationController:
         return replace(proposal, confidence=confidence)
 
     def observe(self, drafted: DraftedRound, costs: StepCosts) -> None:
-        extra_s = drafted.wait_s / costs.batch_size + costs.per_request_s(drafted.verified) - costs.plain.token_s
+        if drafted.prefill_s:
+            self.retry(min(MAX_PRIOR, PREFILL_CREDIT_SHARE * costs.plain.cost(drafted.prefill_s / costs.batch_size)))
+        is_probe = self._shared.probe_budget > 0
+        wait_s = drafted.wait_s / (drafted.drafting_share * costs.batch_size)
+        extra_s = wait_s + costs.per_request_s(drafted.verified) - costs.plain.token_s
         gain = drafted.accepted - costs.plain.cost(extra_s)
-        self._batch_size = costs.batch_size
+        self._load = self._batch_size = costs.batch_size
+        self._shared = self.stats.deferred_gain if drafted.prefill is PrefillState.DEFERRED else self.stats.gain
         self._rounds_since_stall += 1
         if gain < -STALL_LOSS:
             if self._rounds_since_stall > STALL_INTERVAL:
-                gain, self._excused = -STALL_LOSS, -STALL_LOSS - gain
+                charged = min(STALL_LOSS, STALL_PRIOR_SHARE * self._prior)
+                gain, self._excused = -charged, -charged - gain
             else:
                 gain, self._excused = gain - self._excused, 0.0
             self._rounds_since_stall = 0
-        self.stats.observe(drafted, gain)
+        self.stats.observe(drafted)
+        self._shared.add(gain, costs.batch_size)
         self._accepted.add(drafted.accepted)
         self._verified.add(drafted.verified)
         # A batch waits for drafts whether or not one request stops, and the verifier trims that request's poor tokens.
         own_share = 1 / costs.batch_size
         # One rejected long lookup can lose more than MAX_GAIN, so the gain of an accepted one is kept in full.
         max_gain = max(MAX_GAIN, own_share * gain, self._gain)
-        self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * self.stats.gain.get(0.0))
+        self._gain = min(max_gain, self._gain + own_share * gain + (1 - own_share) * self._shared.mean)
+        if is_probe and drafted.prefill is PrefillState.RUNNING and self._shared.probe_budget > -MAX_PROBE_DEBT:
+            self.retry(PROBE_SHARE)  # by the next probe, the model would have fallen behind again
 
 
 def _buckets(num_tokens: int) -> list[int]:

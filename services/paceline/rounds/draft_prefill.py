@@ -1,8 +1,10 @@
 """When a draft model may prefill. Whether that pays is up to the model (``drafters.prefill_policy``).
 
-With a processor of its own, it prefills while the target does. On a shared one, two computations slow each other more
-than taking turns would. The model then waits until the target has no prompt left to prefill, and the next round waits
-for the model. A request with a fixed K needs drafts from its first round on, so its prefill is never deferred.
+With a processor of its own, it prefills while the target does, unless its drafts are unlikely to be used. On a shared
+one, two computations slow each other more than taking turns would. The model then waits until the target has no prompt
+left to prefill, and the next round waits for the model.
+
+A request with a fixed K needs drafts from its first round on, so its prefill is never deferred.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paceline.rounds.cohorts import Cohorts
+from paceline.rounds.controller import PrefillState
 from paceline.rounds.session import Lease, Session
 from paceline.rounds.workers import Workers
 from paceline.types.messages import VerifierLoad
@@ -23,10 +26,18 @@ def defers_prefill(session: Session, draft_worker: str, cohorts: Mapping[str, Co
     """Whether a new draft lease must not start its prefill at once."""
     if session.spec.speculation.mode is not SpeculationMode.AUTO:
         return False
-    if session.verifier is None:
+    if session.verifier is None or (session.controller is not None and session.controller.stats.gain.losing):
         return True
     verifier = session.verifier.worker
     return workers.share_processor(verifier, draft_worker) or cohorts[verifier].costs.compute_bound
+
+
+def prefill_state(session: Session, workers: Workers) -> PrefillState:
+    """Return the state after the round's draft request. A model with its own processor is taken to be catching up."""
+    if session.draft is None or session.verifier is None or not session.draft.prefill_deferred:
+        return PrefillState.DONE
+    shared = workers.share_processor(session.verifier.worker, session.draft.worker)
+    return PrefillState.DEFERRED if shared and not session.draft_prefill_s else PrefillState.RUNNING
 
 
 def verifier_load(session: Session, lease: Lease, cohorts: Cohorts, workers: Workers) -> VerifierLoad:

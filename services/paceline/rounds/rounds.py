@@ -50,7 +50,7 @@ from paceline.rounds.cohorts import Cohorts
 from paceline.rounds.controller import DraftedRound, DrafterStats, SpeculationController
 from paceline.rounds.cost import CostCurve
 from paceline.rounds.counters import LeaseState, RoundCounters
-from paceline.rounds.draft_prefill import defers_prefill
+from paceline.rounds.draft_prefill import defers_prefill, prefill_state
 from paceline.rounds.draft_requests import request_drafts, usable_proposal
 from paceline.rounds.pending_draft import PendingDraft
 from paceline.rounds.policy import RoundPolicy
@@ -725,6 +725,9 @@ class Rounds:
                 sessions = [self.sessions[session_id] for session_id in batch]
                 if not any(session.proposal.tokens and session.ahead is not AheadOutcome.HIT for session in sessions):
                     cohorts.draft_s.add(0.0)
+                drafting = [session for session in sessions if session.num_requested_tokens]
+                for session in drafting:
+                    session.drafting_share = len(drafting) / len(sessions)
                 self._actions.verifies[address] += [self._start_verify(session, cohorts, now) for session in sessions]
 
     @staticmethod
@@ -859,7 +862,15 @@ class Rounds:
         # The verifier's own drafts say nothing about the drafter.
         verified, accepted = (0, 0) if verdict.drafter else (verdict.verify_len, verdict.accepted)
         wait_s = session.ready_at - session.began_at - session.draft_prefill_s
-        session.controller.observe(DraftedRound(wait_s, verified + verdict.verified_leaves, accepted), cohorts.costs)
+        drafted = DraftedRound(
+            wait_s=wait_s,
+            verified=verified + verdict.verified_leaves,
+            accepted=accepted,
+            prefill=prefill_state(session, self.workers),
+            prefill_s=session.draft_prefill_s,
+            drafting_share=session.drafting_share,
+        )
+        session.controller.observe(drafted, cohorts.costs)
         if verified:
             proposal, last = session.proposal, min(accepted, len(verdict.tokens)) - 1
             accepted -= last >= 0 and verdict.tokens[last] != proposal.tokens[last]  # a leaf, not the chain's token

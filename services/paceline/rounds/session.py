@@ -124,6 +124,7 @@ class Session:
         self.num_requested_tokens = 0  # draft tokens; 0 unless the round waits for them or has a candidate
         self.ahead: AheadOutcome | None = None
         self.hidden_draft_us = 0
+        self.drafting_share = 1.0  # of the sessions in its batch, those that requested drafts
         self.draft_prefill_s = 0.0  # the part of the wait for drafts that went to prefills
         self.proposal = EMPTY_PROPOSAL
         self.missed_draft = False

@@ -1,23 +1,25 @@
-"""A draft worker prefills a prompt as soon as its session opens."""
+"""A draft worker prefills a prompt as soon as its session opens, unless the router defers that."""
 
 from dataclasses import replace
 
+import pytest
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.choice import create_auto_drafter
 from paceline.drafters.model import ModelDrafter
 from paceline.drafters.ngram import NgramDrafter
+from paceline.types.messages import VerifierLoad
 
 from tests.unit.draft.draft_kit import INCARNATION, RecordingEngine, opening, task
 
 PROMPT = list(range(60))
 
 
-def opened():
+def opened(**options):
     engine = RecordingEngine()
     worker = DraftWorker(
         [create_auto_drafter(ModelDrafter(engine, step_tokens=16), NgramDrafter())], "auto", incarnation=INCARNATION
     )
-    worker.open(opening(tokens=PROMPT), 0)
+    worker.open(replace(opening(tokens=PROMPT), **options), 0)
     return worker, engine
 
 
@@ -47,3 +49,25 @@ def test_only_a_fixed_k_waits_for_a_running_prefill():
     assert worker.plan("auto", 0) is not None
     assert worker.submit("r", replace(task(PROMPT, [1]), token_us=1000), 0).outcome.tokens == ()
     assert worker.submit("r", task(PROMPT, [1, 2], round_id=2), 0) is None
+
+
+def ask(worker, load):
+    worker.submit("r", replace(task(PROMPT, [1]), token_us=10**6, load=load), 0)
+    ((_, result),) = step(worker)
+    return result
+
+
+@pytest.mark.parametrize("wait_us", [0, 10**6])
+def test_on_a_shared_processor_a_prefill_runs_only_while_a_round_waits(wait_us):
+    worker, engine = opened(defer_prefill=True)
+    step(worker)
+    assert (engine.rows, worker.has_work("auto")) == (0, False)
+    result = ask(worker, VerifierLoad(1, 10**6, shares_processor=True, prefill_wait_us=wait_us))
+    assert (result.prefill_deferred, engine.rows == 0, worker.has_work("auto")) == (not wait_us, not wait_us, False)
+
+
+@pytest.mark.parametrize("load", [None, VerifierLoad(1, 10**6)])
+def test_otherwise_the_first_task_starts_a_deferred_prefill_in_the_background(load):
+    worker, engine = opened(defer_prefill=True)
+    assert ask(worker, load).prefill_deferred
+    assert (engine.rows, worker.has_work("auto")) == (0, True)

@@ -179,3 +179,28 @@ def test_an_average_starts_with_its_first_value() -> None:
     average.add(1.0)
     average.add(2.0)
     assert average.get(0.0) == 1.5
+
+
+def test_a_draft_prefill_extends_one_batch_and_holds_back_new_prompts():
+    cohorts = Cohorts(draft_deadline_s=1, fixed_count=1)
+    for name in "ab":
+        cohorts.begin_round(name, 0, 1, is_prefill=False)
+    cohorts.wait_for_draft_prefill("b", 4)
+    cohorts.begin_round("new", 2, None, is_prefill=True)
+    assert (cohorts.expired(3), cohorts.pop_due_batches(3), cohorts.next_deadline()) == ([], [], 5)
+    assert cohorts.expired(5) == ["a", "b"]
+    for name in "ab":
+        cohorts.mark_ready(name, 5)
+    assert cohorts.pop_due_batches(5) == [["new"], ["a", "b"]]
+    cohorts.begin_round("a", 6, 7, is_prefill=False)
+    assert cohorts.expired(7) == ["a"]
+
+
+def test_prefilling_sessions_count_as_load_unless_the_kv_cache_keeps_them_out():
+    cohorts = Cohorts(draft_deadline_s=1)
+    for name in "abc":
+        cohorts.begin_round(name, 0, None, is_prefill=name != "a")
+    cohorts.observe_step(1, 1, 0.1, num_waiting=2)
+    assert (cohorts.costs.batch_size, cohorts.has_other_prefills("a")) == (3, True)
+    cohorts.observe_step(1, 1, 0.1, num_waiting=2)
+    assert (cohorts.costs.batch_size, cohorts.has_other_prefills("a")) == (1, False)

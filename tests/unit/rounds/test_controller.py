@@ -15,6 +15,7 @@ from paceline.rounds.controller import (
     STALL_LOSS,
     DraftedRound,
     DrafterStats,
+    PrefillState,
     SpeculationController,
     StepCosts,
 )
@@ -114,6 +115,15 @@ def test_a_request_that_stopped_in_a_large_batch_resumes_when_the_batch_has_halv
     assert not controller.speculates
     controller.update_load(8)
     assert controller.speculates
+
+
+@pytest.mark.parametrize("prefill", [PrefillState.DONE, PrefillState.RUNNING])
+def test_a_probe_is_repeated_if_the_draft_model_was_catching_up(prefill):
+    controller = Request().run(lambda position: 0, 100).controller
+    while not controller.next_round(8, costs().plain):
+        pass
+    controller.observe(DraftedRound(wait_s=0.3, verified=0, accepted=0, prefill=prefill), costs())
+    assert controller.speculates == (prefill is PrefillState.RUNNING)
 
 
 def test_an_unlucky_start_does_not_stop_a_request():

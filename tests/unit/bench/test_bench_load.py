@@ -1,0 +1,32 @@
+"""The bars of the load benchmark's whole requests."""
+
+from argparse import Namespace
+
+import pytest
+
+from bench.speculation.load.curves import samples_by_load
+from bench.speculation.load.whole_requests import judge_speed, judge_tokens, report_name
+from bench.speculation.pair.client import Response
+
+
+def against_plain(arrivals=(1, 2), tokens=(5, 6), **fields):
+    return [{"plain": [Response(0, [1, 2], [5, 6])], "default": [Response(0, list(arrivals), list(tokens), **fields)]}]
+
+
+def test_fast_decoding_does_not_excuse_a_slow_prefill():
+    assert judge_speed(against_plain())
+    assert not judge_speed(against_plain(arrivals=(2, 2.1)))
+
+
+@pytest.mark.parametrize("fault", [{"tokens": (5, 7)}, {"tokens": (5,)}, {"cached_tokens": 16}])
+def test_other_tokens_and_cached_prompts_fail(fault):
+    assert judge_tokens(against_plain())
+    assert not judge_tokens(against_plain(**fault))
+
+
+def test_the_last_sample_count_repeats():
+    assert list(samples_by_load(Namespace(streams=[1, 4, 16], samples=[5, 2]))) == [(1, 5), (4, 2), (16, 2)]
+
+
+def test_each_model_has_its_own_report():
+    assert report_name(Namespace(model="HuggingFaceTB/SmolLM3-3B", weights="w8a8")) == "load_smollm3_3b_w8a8"
