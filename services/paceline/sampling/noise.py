@@ -70,26 +70,39 @@ def philox(counter: Tensor, key: Tensor) -> Tensor:
     return torch.stack((even, odd), dim=1).flatten(0, 1)
 
 
-def _philox_unpacked(counter: Sequence[Word], key: Sequence[Word]) -> tuple[Word, Word, Word, Word]:
-    """``philox`` on separate words. For tensors that doubles the eager operations, but a compiler can fuse them all."""
+def _philox_unpacked(counter: Sequence[Word], key: Sequence[Word], ones: int = 1) -> tuple[Word, Word, Word, Word]:
+    """``philox`` on separate words. For tensors that doubles the eager operations, but a compiler can fuse them all.
+
+    A Python integer can hold several counters in lanes of 64 bits. ``ones`` then has a 1 in each lane.
+    """
     a, b, c, d = counter
-    for index in range(_ROUNDS):
-        low_key, high_key = (key[0] + index * _WEYL[0]) & _MASK, (key[1] + index * _WEYL[1]) & _MASK
+    low_key, high_key = key[0] * ones, key[1] * ones
+    mask, low_step, high_step = _MASK * ones, _WEYL[0] * ones, _WEYL[1] * ones
+    for _ in range(_ROUNDS):
         first, second = a * _MULTIPLIERS[0], c * _MULTIPLIERS[1]
-        a, c = ((second >> 32) & _MASK) ^ b ^ low_key, ((first >> 32) & _MASK) ^ d ^ high_key
-        b, d = second & _MASK, first & _MASK
-    return a, b, c, d
+        a, c = ((second >> 32) ^ b ^ low_key) & mask, ((first >> 32) ^ d ^ high_key) & mask
+        b, d = second, first
+        low_key, high_key = low_key + low_step, high_key + high_step
+    return a, b & mask, c, d & mask
 
 
-def target_exponential(seed: int, choice: int, position: int, token: int) -> float:
-    """Return one token's noise in the target's stream. For a few tokens this is much faster than ``Noise``."""
-    key, tag = (seed & _MASK, seed >> 32), 2 * STREAM_TARGET
-    high, low, offset, _ = _philox_unpacked((token // BLOCK, position, choice, tag), key)
-    minimum = -math.log1p(-min((((high << 21) | (low >> 11)) + 0.5) * 2.0**-53, 1 - 2.0**-53)) / BLOCK
-    if token % BLOCK == offset % BLOCK:
-        return minimum
-    word = _philox_unpacked((token >> 2, position, choice, tag + 1), key)[token & 3]
-    return minimum - math.log1p(-(word + 0.5) * 2.0**-32)
+def target_exponentials(seed: int, choice: int, position: int, tokens: Sequence[int]) -> list[float]:
+    """Return some tokens' noise in the target's stream. For a few tokens this is much faster than ``Noise``."""
+    indices = level_0 = 0
+    for token in reversed(tokens):  # two lanes each, one per level
+        indices, level_0 = (indices << 128) | (token >> 2 << 64) | (token // BLOCK), (level_0 << 128) | 1
+    ones = level_0 | (level_0 << 64)
+    counter = indices, position * ones, choice * ones, 2 * STREAM_TARGET * ones + (level_0 << 64)
+    words = _philox_unpacked(counter, (seed & _MASK, seed >> 32), ones)
+    values = []
+    for index, token in enumerate(tokens):
+        shift = 128 * index
+        bits = ((words[0] >> shift & _MASK) << 21) | ((words[1] >> shift & _MASK) >> 11)
+        value = -math.log1p(-min((bits + 0.5) * 2.0**-53, 1 - 2.0**-53)) / BLOCK
+        if token % BLOCK != (words[2] >> shift) % BLOCK:
+            value -= math.log1p(-((words[token & 3] >> (shift + 64) & _MASK) + 0.5) * 2.0**-32)
+        values.append(value)
+    return values
 
 
 def _uniform32(words: Tensor) -> Tensor:

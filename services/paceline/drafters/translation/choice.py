@@ -16,27 +16,27 @@ from numpy.typing import NDArray
 from paceline.drafters.interface import DraftSession
 from paceline.drafters.translation.output import Decision, TargetTokens
 from paceline.drafters.translation.translator import UNTRANSLATABLE, Translator
-from paceline.engine.interface import MAX_RUNNERS_UP
-from paceline.sampling.noise import target_exponential
+from paceline.engine.interface import MAX_RUNNERS_UP, RUNNERS_UP
+from paceline.sampling.noise import target_exponentials
 
 Logits = NDArray[np.float32]
 
 SHORTLIST = 1 + MAX_RUNNERS_UP
 _NEGLIGIBLE = 4.0  # in logits below the best
 _NEGLIGIBLE_SHARE = 0.03  # of another probability
+_MAX_TEMPERATURE = 10.0  # keeps powers of the noise finite
 _REOPENING_ODDS = 0.05  # factor on a token that the target would have merged with the one that it has committed
 
 
-class Option(NamedTuple):
-    token: int  # of the draft model
-    text: bytes  # what it adds to the target's text
-    target_token: int  # the first one of that text
-    weight: float  # unnormalised probability
+# A draft token, the text that it adds, that text's first target token, and an unnormalised probability. Every step
+# makes a dozen, so they are plain tuples.
+Option = tuple[int, bytes, int, float]
 
 
 class Choice(NamedTuple):
-    option: Option
-    decisions: tuple[Decision, ...] = ()
+    token: int  # of the draft model
+    text: bytes
+    decisions: tuple[Decision, ...]
 
 
 def likeliest_options(translator: Translator, logits: Logits) -> list[Option]:
@@ -47,9 +47,7 @@ def likeliest_options(translator: Translator, logits: Logits) -> list[Option]:
 def as_options(translator: Translator, ranked: Iterable[tuple[int, float]]) -> list[Option]:
     """Convert draft tokens with their weights, leaving out impossible ones."""
     pieces, first = translator.output_pieces, translator.first_target_tokens
-    return [
-        Option(token, pieces[token], first[token], weight) for token, weight in ranked if weight and token < len(pieces)
-    ]
+    return [(token, pieces[token], first[token], weight) for token, weight in ranked if weight and token < len(pieces)]
 
 
 def healing_options(translator: Translator, logits: Logits, remainder: bytes) -> list[Option]:
@@ -59,7 +57,7 @@ def healing_options(translator: Translator, logits: Logits, remainder: bytes) ->
     for token, weight in _ranked(logits, np.array(tokens, dtype=np.intp)):
         text = translator.draft.pieces[token][len(remainder) :]
         first = translator.target.encode_exactly(text) or [UNTRANSLATABLE]
-        options.append(Option(token, text, first[0], weight))
+        options.append((token, text, first[0], weight))
     return options
 
 
@@ -78,67 +76,61 @@ class Chooser:
         self._session = session
         self._last_committed = session.tokens[base_len - 1]
         self._position = base_len - session.prompt_len
+        # Rejection mode needs drafts that do not depend on the target's noise, so there the likeliest token is drafted.
+        self._shares_noise = not (session.sampling.greedy or session.sampling.rejects)
 
     def choose(self, options: Iterable[Option], output: TargetTokens) -> Choice:
         """Choose among at least one option, given best first."""
         last = output.tokens[-1] if output.tokens else self._last_committed
         last_piece, ids = self._target.piece(last), self._target.ids
-        starting, lengthening = _Pool(), _Pool()
-        for option in options:
-            merged = ids.get(last_piece + option.text) if option.text else None
+        starting: dict[int, float] = {}  # weights by target token
+        lengthening: dict[int, float] = {}
+        best: dict[tuple[bool, int], tuple[int, bytes]] = {}  # for each of those, by whether it lengthens
+        for token, text, first, weight in options:
+            merged = ids.get(last_piece + text) if text else None
             if merged is not None and output.tokens:
-                lengthening.add(merged, option, option.weight)
+                lengthening[merged] = lengthening.get(merged, 0.0) + weight
+                best.setdefault((True, merged), (token, text))
             else:
-                starting.add(option.target_token, option, option.weight * (1.0 if merged is None else _REOPENING_ODDS))
+                starting[first] = starting.get(first, 0.0) + (weight if merged is None else _REOPENING_ODDS * weight)
+                best.setdefault((False, first), (token, text))
         offset, position = len(output.text), self._position + len(output.tokens)
         decisions: tuple[Decision, ...] = ()
-        unchanged = sum(starting.weights.values())
-        if sum(lengthening.weights.values()) > _NEGLIGIBLE_SHARE * unchanged:
-            winner, decision = _decide({**lengthening.weights, last: unchanged}, offset - 1)
+        if lengthening and sum(lengthening.values()) > _NEGLIGIBLE_SHARE * (unchanged := sum(starting.values())):
+            winner, decision = _decide({**lengthening, last: unchanged}, offset - 1)
             decisions = (decision,)
             if winner != last:
-                return Choice(lengthening.best[winner], decisions)
-        winner, decision = _decide(self._with_noise(starting.weights, position), offset)
-        return Choice(starting.best[winner], (*decisions, decision))
+                return Choice(*best[True, winner], decisions)
+        if self._shares_noise and len(starting) > 1:
+            self._add_noise(starting, position)
+        winner, decision = _decide(starting, offset)
+        return Choice(*best[False, winner], (*decisions, decision))
 
-    def _with_noise(self, weights: dict[int, float], position: int) -> dict[int, float]:
+    def _add_noise(self, weights: dict[int, float], position: int) -> None:
         """Apply the target's noise, in units of logits as ``sampling.alternatives`` does.
 
-        Rejection mode needs drafts that do not depend on that noise, so there the likeliest token is drafted.
+        The target probably truncates the same tokens, and then their noise cannot help them.
         """
         sampling = self._session.sampling
-        if sampling.greedy or sampling.rejects or len(weights) == 1:
-            return weights
-        best = max(weights.values())
-        tempered = {token: (weight / best) ** (1 / sampling.temperature) for token, weight in weights.items()}
-        remaining = sampling.top_p * sum(tempered.values())
-        min_p = max(sampling.min_p, _NEGLIGIBLE_SHARE)
-        scores = {}
-        for rank, token in enumerate(sorted(weights, key=weights.__getitem__, reverse=True)):
-            # The target probably truncates the same tokens, and then their noise cannot help them.
-            is_truncated = remaining <= 0 or 0 < sampling.top_k <= rank or tempered[token] < min_p
-            gumbel = 0.0
-            if token != UNTRANSLATABLE and not is_truncated:
-                gumbel = -math.log(target_exponential(sampling.seed, self._session.choice, position, token))
-            remaining -= tempered[token]
-            scores[token] = math.log(weights[token]) + sampling.temperature * gumbel
-        top = max(scores.values())
-        return {token: math.exp(score - top) for token, score in scores.items()}
-
-
-class _Pool:
-    """The total weight and the first option of each target token."""
-
-    def __init__(self) -> None:
-        self.weights: dict[int, float] = {}
-        self.best: dict[int, Option] = {}
-
-    def add(self, token: int, option: Option, weight: float) -> None:
-        self.weights[token] = self.weights.get(token, 0.0) + weight
-        self.best.setdefault(token, option)
+        ranked = sorted(weights, key=weights.__getitem__, reverse=True)[: sampling.top_k or None]
+        temperature, best = min(sampling.temperature, _MAX_TEMPERATURE), weights[ranked[0]]
+        tempered = [(weights[token] / best) ** (1 / temperature) for token in ranked]
+        remaining, min_p = sampling.top_p * sum(tempered), max(sampling.min_p, _NEGLIGIBLE_SHARE)
+        kept = []
+        for token, weight in zip(ranked, tempered, strict=True):
+            if remaining <= 0 or weight < min_p:
+                break
+            if token != UNTRANSLATABLE:
+                kept.append(token)
+            remaining -= weight
+        if len(kept) > 1:
+            noise = target_exponentials(sampling.seed, self._session.choice, position, kept)
+            for token, exponential in zip(kept, noise, strict=True):
+                weights[token] /= exponential**temperature
 
 
 def _decide(weights: Mapping[int, float], offset: int) -> tuple[int, Decision]:
-    winner, total = max(weights, key=weights.__getitem__), sum(weights.values())
-    others = {token: weight / total for token, weight in weights.items() if token not in (winner, UNTRANSLATABLE)}
+    winner, *runners_up = sorted(weights, key=weights.__getitem__, reverse=True)[: 1 + RUNNERS_UP]
+    total = sum(weights.values())
+    others = {token: weights[token] / total for token in runners_up if token != UNTRANSLATABLE}
     return winner, Decision(offset, weights[winner] / total, others)

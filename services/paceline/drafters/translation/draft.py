@@ -88,11 +88,11 @@ class TranslatedDraft(ModelDraft):
         if not options:
             self.stopped = True
             return
-        option, decisions = self.chooser.choose(options, self.output)
-        self.sequence.pending.append(option.token)
-        self.stopped = not option.text and not self.remainder  # a special token that the target lacks
-        self.remainder = self.remainder[len(self.translator.draft.pieces[option.token]) :]
-        self._extend(option.text, *decisions)
+        token, text, decisions = self.chooser.choose(options, self.output)
+        self.sequence.pending.append(token)
+        self.stopped = not text and not self.remainder  # a special token that the target lacks
+        self.remainder = self.remainder[len(self.translator.draft.pieces[token]) :]
+        self._extend(text, *decisions)
         self.append_forced()
 
     def _processed(self, logits: Logits) -> Logits:

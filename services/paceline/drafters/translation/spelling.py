@@ -77,14 +77,14 @@ class Spelling:
 
     def encode_prefix(self, data: bytes) -> list[int]:
         """Like ``encode``, for text that goes on. Many tokenizers merge line breaks only at the very end of a text."""
+        if data in self.ids and not (data.isspace() and b"\n" in data and len(data) > 1):
+            return [self.ids[data]]
         if data.endswith(b"\n") and (tokens := self.encode(data + b"a")) and self.pieces[tokens[-1]] == b"a":
             return tokens[:-1]
         return self.encode(data)
 
     def encode_exactly(self, data: bytes) -> list[int]:
         """Like ``encode_prefix``, but stop before the first token that departs from ``data``."""
-        if data in self.ids and not data.isspace():
-            return [self.ids[data]]
         tokens, offset = self.encode_prefix(data), 0
         for index, token in enumerate(tokens):
             if not self.pieces[token] or not data.startswith(self.pieces[token], offset):

@@ -12,7 +12,7 @@ from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.grammar import make_grammars
 from paceline.rounds.pricing import Prices
 from paceline.sampling.acceptance import agree
-from paceline.sampling.noise import Noise, target_exponential
+from paceline.sampling.noise import Noise, target_exponentials
 from paceline.sampling.sampler import Row, sample
 from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
 
@@ -107,7 +107,7 @@ def test_nonsense_on_both_sides_gives_valid_proposals(kind):
 
 def test_single_noise_values_equal_the_samplers():
     expected = Noise([2**63 + 5], [2], [7]).at(torch.zeros(300, dtype=torch.int64), torch.arange(300))
-    assert [target_exponential(2**63 + 5, 2, 7, token) for token in range(300)] == pytest.approx(expected.tolist())
+    assert target_exponentials(2**63 + 5, 2, 7, range(300)) == pytest.approx(expected.tolist())
 
 
 def test_sampled_drafts_share_the_targets_noise(translator):
