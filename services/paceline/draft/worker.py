@@ -344,8 +344,6 @@ class DraftWorker:
         if leased is None or leased.pending is not pending:
             return None
         timing = pending.timing(outcome.started_s, outcome.ended_s, now)
-        prefill_us, deferred = (
-            round(outcome.prefill.duration_s * US_PER_S),
-            fence.session_id in outcome.prefill.deferred,
-        )
+        prefill_us = round(outcome.prefill.duration_s * US_PER_S)
+        deferred = fence.session_id in outcome.prefill.deferred
         return pending.router_id, leased.finish_round(DraftResult(fence, proposal, timing, prefill_us, deferred))

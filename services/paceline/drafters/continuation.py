@@ -34,7 +34,7 @@ from paceline.cache.continuations import (
 from paceline.drafters.completion_index import NGRAM_SIZE, CompletionIndex
 from paceline.drafters.extended_text import ExtendedText
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
-from paceline.types.messages import Proposal, SparseDistribution
+from paceline.types.messages import Proposal
 from paceline.types.params import SamplingParams
 
 NAME = "continuation"
@@ -220,13 +220,12 @@ class ContinuationDrafter:
     def _look_up(self, cursor: _Cursor | None, request: DraftRequest) -> Lookup:
         draft: tuple[int, ...] = ()
         match_len = 0
-        rejects = cursor is not None and cursor.session.sampling.rejects
         if cursor is not None and not cursor.has_same_noise():
             draft, match_len = cursor.look_up(cursor.session.tokens, request.base_len, request.lookup_limit)
             if cursor.has_same_noise():  # another thread stored it during the lookup
                 draft = ()
                 match_len = 0
-        one_hot = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if rejects else ()
+        one_hot = cursor.session.one_hot(draft) if cursor else ()
         return Lookup(Proposal(draft, self.name, self.model_id, distributions=one_hot), match_len)
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from paceline.rounds.pricing import FREE, Prices
-from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, VerifierLoad
+from paceline.types.messages import Candidates, PrefixDigest, Proposal, SessionOpen, SparseDistribution, VerifierLoad
 from paceline.types.params import SamplingParams
 
 
@@ -37,6 +37,10 @@ class DraftSession:
     tokenizer: str = ""  # fingerprint of the target's tokenizer
     prediction: tuple[int, ...] = ()  # the output that the client expects
     defer_prefill: bool = False  # see SessionOpen
+
+    def one_hot(self, draft: Sequence[int]) -> tuple[SparseDistribution, ...]:
+        """Return the distributions of a deterministic draft. Only rejection mode needs them."""
+        return tuple(SparseDistribution((token,), (1.0,)) for token in draft) if self.sampling.rejects else ()
 
     @classmethod
     def opened(cls, opening: SessionOpen, drafter: str) -> DraftSession:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from paceline.drafters.extended_text import ExtendedText
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.types.errors import InvalidRequest
-from paceline.types.messages import Proposal, SparseDistribution
+from paceline.types.messages import Proposal
 
 MODEL_ID = "ngram"
 WINDOW_TOKENS = 65_536  # per session; older occurrences are dropped
@@ -154,9 +154,9 @@ class NgramDrafter:
                 draft = _draft_after(tokens, end, index.length, request.lookup_length(match_len))
                 if match_len >= MIN_COPY_TOKENS and request.max_lookup_tokens:
                     self._copies[request.session_id] = _Copy(end, index.length)
-            # A lookup is deterministic, so its draft distribution is one-hot.
-            one_hot = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if session.sampling.rejects else ()
-            found.append(Lookup(Proposal(draft, self.name, self.model_id, distributions=one_hot), match_len))
+            found.append(
+                Lookup(Proposal(draft, self.name, self.model_id, distributions=session.one_hot(draft)), match_len)
+            )
         self._evict()
         return found
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from paceline.drafters.interface import DraftRequest, DraftSession, Lookup
 from paceline.rounds.prediction import Alignment
-from paceline.types.messages import PREDICTION, Proposal, SparseDistribution
+from paceline.types.messages import PREDICTION, Proposal
 
 CATCH_UP_TOKENS = 128  # aligned per round; any before them are skipped
 MATCH_WEIGHT = 2  # a match in the expected output is as good evidence as one this many times as long in other text
@@ -71,7 +71,5 @@ def _draft(session: DraftSession, alignment: Alignment, max_tokens: int) -> Look
     if not match_len and alignment.suffix:
         return _NO_MATCH
     draft = session.prediction[position : position + max_tokens]
-    # A lookup is deterministic, so its draft distribution is one-hot.
-    one_hot = tuple(SparseDistribution((token,), (1.0,)) for token in draft) if session.sampling.rejects else ()
     evidence = MATCH_WEIGHT * match_len + (START_CREDIT if match_len == position else 0)
-    return Lookup(Proposal(draft, PREDICTION, PREDICTION, distributions=one_hot), evidence)
+    return Lookup(Proposal(draft, PREDICTION, PREDICTION, distributions=session.one_hot(draft)), evidence)

@@ -73,10 +73,8 @@ class Cohorts:
         self._prefills = _Cohort()
         self._cohort_of: dict[str, _Cohort] = {}
         self._switch_streak = 0
-        self._num_waiting = (
-            0,
-            0,
-        )  # sessions without KV pages after the last two steps; one step may not admit them yet
+        # Sessions without KV pages after each of the last two steps, since one step may not admit them yet.
+        self._num_waiting = 0, 0
         self._costs: StepCosts | None = None  # cached until a step ends or the membership changes
 
     def __len__(self) -> int:

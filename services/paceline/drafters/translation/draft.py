@@ -13,7 +13,7 @@ from paceline.drafters.translation.output import Decision, TargetTokens
 from paceline.drafters.translation.spelling import MAX_PARTIAL_BYTES
 from paceline.drafters.translation.translator import Translator
 from paceline.engine.interface import MAX_RUNNERS_UP, Slice, SliceResult
-from paceline.types.messages import Proposal, SparseDistribution
+from paceline.types.messages import Proposal
 
 
 @dataclass(kw_only=True)
@@ -74,8 +74,7 @@ class TranslatedDraft(ModelDraft):
             self._extend(self.translator.target.spell(forced))
 
     def proposal(self, drafter: str, model_id: str) -> Proposal:
-        if self.state.session.sampling.rejects:  # nothing was drawn, so each distribution is one-hot
-            self.distributions = [SparseDistribution((token,), (1.0,)) for token in self.drafts]
+        self.distributions = list(self.state.session.one_hot(self.drafts))
         return super().proposal(drafter, model_id)
 
     def _options(self, raw_logits: Tensor) -> list[Option]:
