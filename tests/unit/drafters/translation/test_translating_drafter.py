@@ -15,6 +15,7 @@ from paceline.sampling.acceptance import agree
 from paceline.sampling.noise import Noise, target_exponentials
 from paceline.sampling.sampler import Row, sample
 from paceline.types.params import Grammar, GrammarKind, SamplingParams, VerificationMode
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
 from tests.unit.draft.draft_kit import session
 from tests.unit.drafters.translation.kit import KINDS, ScriptedEngine, propose, random_text, reciting, tokenizer_files
@@ -103,6 +104,21 @@ def test_nonsense_on_both_sides_gives_valid_proposals(kind):
         state.tokens += [*proposal.tokens[: rng.randrange(4)], rng.randrange(size + 9)]
     assert len(proposed) > 120
     assert set(proposed) <= set(range(size))
+
+
+@pytest.mark.parametrize("model", ["unigram", "wordpiece", "words"])
+def test_a_tokenizer_without_byte_tokens_drafts_up_to_the_first_character_that_it_lacks(model):
+    words = ["<unk>", "a", "b", "c"]
+    ids = {word: index for index, word in enumerate(words)}
+    if model == "unigram":
+        tokenizer = Tokenizer(models.Unigram([("<unk>", 0.0), *((f"▁{word}", -1.0) for word in words[1:])], 0))
+        tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.Metaspace(), decoders.Metaspace()
+    else:
+        tokenizer = Tokenizer((models.WordLevel if model == "words" else models.WordPiece)(ids, unk_token=words[0]))
+        tokenizer.normalizer, tokenizer.pre_tokenizer = normalizers.BertNormalizer(), pre_tokenizers.BertPreTokenizer()
+    translator = Translator(tokenizer_files("gpt2", corpus=" a b c"), {"tokenizer.json": tokenizer.to_str().encode()})
+    drafter = TranslatingDrafter(reciting(translator.draft, " a b c 世 a".encode()), translator)
+    assert propose(drafter, opened(drafter, [ids["a"]]), 8).tokens == (ids["b"], ids["c"])
 
 
 def test_single_noise_values_equal_the_samplers():
