@@ -23,9 +23,7 @@ async def start_usage(spec: SessionSpec) -> PredictionUsage | None:
     return usage
 
 
-def count_usage(usage: PredictionUsage | None, event: Event) -> Event:
-    if usage is None:
-        return event
+def count_usage(usage: PredictionUsage, event: Event) -> Event:
     if isinstance(event, Committed):
         usage.extend(event.verdict.tokens)
     elif isinstance(event, Completed):

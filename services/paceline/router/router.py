@@ -249,7 +249,8 @@ class Router:
                 self._spans.bind_session(span, spec.session_id, spec.sampling)
                 queue = self._submit(spec, model, finish)
                 while outcome is None:
-                    event = count_usage(prediction_usage, turn.parse(await queue.get()))
+                    event = turn.parse(await queue.get())
+                    event = count_usage(prediction_usage, event) if prediction_usage else event
                     if auditor is not None:
                         event = await auditor.wait_recorded(spec.session_id, event, deadline - self._clock())
                     event = await self._before_delivery(fact, event)

@@ -90,7 +90,14 @@ def test_json_is_one_object_with_sources_and_rates(server: Scripted) -> None:
     value = json.loads(result.stdout)
     assert result.stderr == ""
     assert (value["text"], value["seed"], value["finish_reason"]) == (TEXT, 7, "stop")
-    assert value["usage"] == {"prompt_tokens": 2, "completion_tokens": 6, "cached_tokens": 0, "reasoning_tokens": 0}
+    assert value["usage"] == {
+        "prompt_tokens": 2,
+        "completion_tokens": 6,
+        "cached_tokens": 0,
+        "reasoning_tokens": 0,
+        "accepted_prediction_tokens": 0,
+        "rejected_prediction_tokens": 0,
+    }
     assert [token["source"] for token in value["tokens"]] == [
         "target_only",
         "accepted",

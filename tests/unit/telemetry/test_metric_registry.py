@@ -19,7 +19,7 @@ def test_histogram_buckets_include_their_upper_bound() -> None:
     lengths.observe(2, count=10)
     *buckets, total = registry.totals()[LENGTH.name, ("m",)]
     assert dict(zip(LENGTH.buckets, buckets, strict=False)) == {
-        0: 1, 1: 2, 2: 10, 3: 0, 4: 1, 6: 1, 8: 0, 12: 0, 16: 0, 32: 0,
+        0: 1, 1: 2, 2: 10, 3: 0, 4: 1, 6: 1, 8: 0, 12: 0, 16: 0, 32: 0, 64: 0,
     }  # fmt: skip
     assert (buckets[-1], total) == (1, 0 + 1 + 1 + 4 + 5 + 99 + 20)
 
