@@ -18,6 +18,7 @@ from paceline.config.router import RouterConfig
 from paceline.rounds.actions import RoundObserver
 from paceline.rounds.counters import RouterStats
 from paceline.rounds.policy import RoundPolicy
+from paceline.rounds.prediction import PredictionUsage
 from paceline.rounds.rounds import Rounds
 from paceline.rounds.session import SessionSpec
 from paceline.rounds.steering import Steering
@@ -250,10 +251,9 @@ class Router:
                 queue = self._submit(spec, model, finish)
                 while outcome is None:
                     event = turn.parse(await queue.get())
-                    event = count_usage(prediction_usage, event) if prediction_usage else event
                     if auditor is not None:
                         event = await auditor.wait_recorded(spec.session_id, event, deadline - self._clock())
-                    event = await self._before_delivery(fact, event)
+                    event = await self._before_delivery(fact, event, prediction_usage)
                     outcome = event if isinstance(event, Completed) else None
                     yield event
             except InvalidRequest as error:
@@ -274,9 +274,11 @@ class Router:
             self._report_end(fact)
             self._spans.end_request(span, outcome, drifted=fact.drifted)
 
-    async def _before_delivery(self, fact: RequestFact, event: Event) -> Event:
+    async def _before_delivery(self, fact: RequestFact, event: Event, prediction: PredictionUsage | None) -> Event:
         """Add the route to ``Started``, and count the tokens that the client is about to get."""
         request = fact.request
+        if prediction is not None:
+            event = count_usage(prediction, event)
         if isinstance(event, Started):
             return replace(event, route=request.route)
         if isinstance(event, Committed):
