@@ -19,6 +19,7 @@ from tools.docs import cli_reference, generated
 DOCS = ROOT / "docs"
 MAKE_TARGETS = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 PROCESSORS = {
+    "Ice Lake": "intel-r-xeon-r-processor-2-60ghz-6-106-6",
     "Zen 5": "amd-epyc-26-2-1",
     "Zen 4": "amd-epyc-25-17-1",
     "Zen 3": "amd-epyc-25-1-1",
@@ -133,9 +134,11 @@ def test_every_benchmark_figure_is_in_its_report_and_bold_if_it_missed() -> None
 
 def test_the_readme_repeats_figures_of_the_benchmarks_page() -> None:
     known = {(re.sub(r" \[.*\]", "", figure), report.stem.partition("-")[2]) for figure, report in benchmark_figures()}
-    tables = [block for block in README.read_text().partition("## Speed")[2].split("\n\n") if "| AMD Zen" in block]
+    tables = [
+        block for block in README.read_text().partition("## Speed")[2].split("\n\n") if block.startswith("| measure |")
+    ]
     assert tables
     for table in tables:
-        columns = [name for label, name in PROCESSORS.items() if f"| AMD {label} " in table]
+        columns = [name for label, name in PROCESSORS.items() if f" {label} (" in table]
         for _, *figures in rows(table):
             assert set(zip(figures, columns, strict=True)) <= known
