@@ -19,10 +19,10 @@ from paceline.drafters.model import ModelDrafter
 from paceline.engine.assembly import LoadedEngine
 from paceline.engine.fake.engine import FakeEngine, FakeOptions
 from paceline.engine.fake.tokenizer import IM_END, IM_START, fake_tokenizer_files
-from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
+from paceline.router.tenants.auth import OPEN
 from paceline.runtime.server import WorkerServer
 from paceline.text.codec import TextCodec
 from paceline.verifier import assembly as verifier_assembly

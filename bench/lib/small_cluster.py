@@ -16,10 +16,10 @@ from paceline.draft import assembly as drafting
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
 from paceline.drafters.selection import default_drafter
-from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
+from paceline.router.tenants.auth import OPEN
 from paceline.runtime import trust
 from paceline.runtime.server import WorkerServer
 from paceline.runtime.trust import Connect

@@ -19,7 +19,7 @@ from paceline.files.prompts import read_prompts
 from paceline.files.traces import read_trace
 from paceline.guardrails.rules import read_rules
 from paceline.local.spec import ClusterSpec, Configurations
-from paceline.router.auth import load_keys
+from paceline.router.tenants.auth import load_keys
 from paceline.scaling.simulator.sweep import Sweep
 from paceline.types.errors import InvalidRequest
 

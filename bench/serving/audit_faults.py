@@ -18,9 +18,9 @@ from paceline.audit.verification import verify
 from paceline.config.router import AuditConfig, RouterConfig
 from paceline.local.cluster import LocalWorkers
 from paceline.local.spec import ClusterSpec
-from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.router import Router
+from paceline.router.tenants.auth import OPEN
 from paceline_client import AsyncClient, PacelineError
 
 from bench.lib import stats

@@ -108,7 +108,7 @@ def _key_tree(response: httpx.Response) -> KeyTree:
 
 
 async def _send(router: Any, path: str, body: dict[str, Any] | None, *, require_key: bool = False) -> httpx.Response:
-    keys = importlib.import_module("paceline.router.auth").Keys({} if require_key else None)
+    keys = importlib.import_module("paceline.router.tenants.auth").Keys({} if require_key else None)
     app = _load("paceline.router.http.app", "paceline.router.http").http_app(router, keys)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
         return await client.request("GET" if body is None else "POST", path, json=body)

@@ -22,7 +22,7 @@ from paceline.datasets.folder import load_spec
 from paceline.drafters.hidden import checkpoint, legacy_demo
 from paceline.engine.loader import resolver
 from paceline.guardrails.rules import read_rules
-from paceline.router.auth import load_keys
+from paceline.router.tenants.auth import load_keys
 from paceline.training import state
 from paceline.training.__main__ import main as train
 from paceline.training.capture import completions

@@ -20,8 +20,8 @@ from paceline.datasets.journal import load as load_journal
 from paceline.datasets.verify import verify
 from paceline.engine.loader.hugging_face import load_model
 from paceline.engine.loader.resolver import fetch
-from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
+from paceline.router.tenants.auth import OPEN
 from paceline.training.capture.__main__ import main
 from paceline.training.capture.completions import load
 from paceline.training.capture.conversations import Conversation

@@ -20,9 +20,9 @@ from paceline.config.verifier import TargetEngineConfig, VerifierConfig
 from paceline.draft import assembly as draft_assembly
 from paceline.draft import service as draft_service
 from paceline.draft.worker import DraftWorker
-from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN
 from paceline.runtime.server import WorkerServer
 from paceline.verifier import assembly as verifier_assembly
 from paceline.verifier import service as verifier_service

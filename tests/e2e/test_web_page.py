@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paceline.router.auth import OPEN, Caller, Keys
 from paceline.router.http.app import http_app
 from paceline.router.router import Router
+from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
 from paceline.types.params import SpeculationMode, SpeculationParams

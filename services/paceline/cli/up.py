@@ -26,7 +26,7 @@ from paceline.local.cache import OWN
 from paceline.local.child import NEVER, ChildState, Restart
 from paceline.local.cluster import ClusterSpec, LocalCluster
 from paceline.local.spec import Configurations
-from paceline.router.auth import load_keys
+from paceline.router.tenants.auth import load_keys
 from paceline.runtime.command import exit_now
 from paceline.runtime.process import NOTE, handled_signals
 from paceline.types.capabilities import NATIVE, VLLM

@@ -17,7 +17,7 @@ from paceline.audit.records import Record, SessionRecords
 from paceline.audit.writer import AuditWriter
 from paceline.config.router import RouterConfig
 from paceline.guardrails.guardrails import GuardrailDecision
-from paceline.router.rate_limit import RateLimit
+from paceline.router.tenants.rate_limit import RateLimit
 from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
 from paceline.types.facts import RequestFact, RoundFact
 from paceline.types.requests import REPLAY_CONTENT, ContentPolicy, Event, Request, Started

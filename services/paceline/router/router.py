@@ -23,11 +23,8 @@ from paceline.rounds.rounds import Rounds
 from paceline.rounds.session import SessionSpec
 from paceline.rounds.steering import Steering
 from paceline.rounds.workers import Workers
-from paceline.router.admission import Admission, ConcurrencySlots, Ticket, Work, estimate_max_work
 from paceline.router.affinity_index import AffinityIndex
 from paceline.router.audit import content_policy
-from paceline.router.budgets.ledger import BudgetLedger
-from paceline.router.budgets.stores import open_stores
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.driver import Driver
 from paceline.router.event_queue import EventQueue, already_finished
@@ -38,6 +35,9 @@ from paceline.router.prediction import count_usage, start_usage
 from paceline.router.resolve import engine_options, resolve, resolve_model, texts_to_encode
 from paceline.router.route_table import RouteTable
 from paceline.router.spans import NoSpans, RouterSpans
+from paceline.router.tenants.admission import Admission, ConcurrencySlots, Ticket, Work, estimate_max_work
+from paceline.router.tenants.budgets.ledger import BudgetLedger
+from paceline.router.tenants.budgets.stores import open_stores
 from paceline.runtime.trust import Trust
 from paceline.text.chat_format import ChatFormat
 from paceline.text.codec import TextCodec

@@ -32,8 +32,8 @@ import httpx
 from paceline.engine.fake.engine import NAME as FAKE
 from paceline.engine.fake.tokenizer import fake_tokenizer_files
 from paceline.engine.loader.resolver import resolve
-from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.auth import load_keys
+from paceline.router.tenants.auth import load_keys
 
 from tests.scripted_model import Script, scripted_cluster
 from tests.unit.chat.kit import ASK, CALL, PORT, THOUGHT, TIDE, events

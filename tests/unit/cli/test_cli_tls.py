@@ -14,9 +14,9 @@ from click.testing import CliRunner
 from paceline.cli.main import paceline
 from paceline.cli.tls import tls_problem
 from paceline.config.common import ClusterTls
-from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket

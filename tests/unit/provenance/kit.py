@@ -13,9 +13,9 @@ from click.testing import CliRunner, Result
 from paceline.cli.main import paceline
 from paceline.config.common import Telemetry
 from paceline.config.router import AuditConfig
-from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.router import Router
+from paceline.router.tenants.auth import OPEN
 from paceline.telemetry.provider import setup
 from paceline.telemetry.router_spans import OtelRouterSpans
 from paceline_client import AsyncClient

@@ -16,8 +16,8 @@ from paceline.cli.provenance import render
 from paceline.cli.provenance.replay import replay
 from paceline.config.common import Tls
 from paceline.config.router import AuditConfig
-from paceline.router.auth import OPEN
 from paceline.router.grpc.service import grpc_ingress
+from paceline.router.tenants.auth import OPEN
 from paceline.runtime.certificates import Certificates
 from paceline.types.errors import NotFound
 from paceline.types.facts import RequestFact

@@ -6,8 +6,8 @@ from itertools import count
 
 import httpx
 import pytest
-from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN
 from paceline_client import InvalidRequestError
 
 from tests.unit.provenance.kit import run, watched

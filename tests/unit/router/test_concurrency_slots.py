@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paceline.router.admission import (
+from paceline.router.tenants.admission import (
     MAX_LEAD_TOKENS,
     RESERVED_SLOT_INTERVAL,
     SHORT_REQUEST_TOKENS,

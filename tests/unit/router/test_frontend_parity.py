@@ -18,9 +18,9 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2_grpc
-from paceline.router.auth import OPEN, Caller, Keys
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.router.validation import MAX_ITEMS
 from paceline.runtime.calls import MAX_DETAILS_CHARS
 from paceline.runtime.http.server import HttpServer

@@ -10,8 +10,8 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paceline.router.auth import OPEN, Caller, Keys
 from paceline.router.grpc.service import SERVICE_NAME, GenerationService, grpc_ingress
+from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.runtime.status import RETRY_AFTER_KEY
 from paceline.types import errors
 from paceline.types.params import SpeculationMode, VerificationMode

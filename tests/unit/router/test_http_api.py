@@ -12,8 +12,8 @@ from typing import Any
 import httpx
 import openai
 import pytest
-from paceline.router.auth import OPEN, Caller, Keys
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN, Caller, Keys
 from paceline.runtime.http.server import HttpServer
 from paceline.runtime.ports import shared_socket
 from paceline.types import errors

@@ -10,9 +10,9 @@ from typing import Any
 
 import httpx
 import pytest
-from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
 from paceline.router.http.body import MAX_BODY_BYTES, SMALL_BODY_BYTES, BodyReader
+from paceline.router.tenants.auth import OPEN
 from paceline.text.pool import TextPool
 from paceline.types.errors import InvalidRequest, Overloaded
 from starlette.requests import Request

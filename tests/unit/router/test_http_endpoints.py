@@ -9,9 +9,9 @@ from typing import Any
 import httpx
 import pytest
 from paceline.engine.fake.tokenizer import IM_START
-from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
 from paceline.router.http.body import MAX_BODY_BYTES
+from paceline.router.tenants.auth import OPEN
 
 from tests.unit.router.scripted_router import ScriptedRouter
 from tests.waiting import PATIENCE_S

@@ -6,8 +6,8 @@ import json
 from typing import Any
 
 import httpx
-from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN
 
 from tests.unit.router.router_kit import ask, cluster
 from tests.unit.router.router_workers import ScriptedDraft, ScriptedVerifier

@@ -10,9 +10,9 @@ from html.parser import HTMLParser
 import httpx
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.auth import AllowedHosts, Keys
 from paceline.router.http.app import http_app
 from paceline.router.http.page.serving import Page
+from paceline.router.tenants.auth import AllowedHosts, Keys
 
 from tests.unit.router.scripted_router import ScriptedRouter
 

@@ -8,9 +8,9 @@ import grpc
 import httpx
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router import auth
 from paceline.router.http.app import http_app
-from paceline.router.rate_limit import RateLimit
+from paceline.router.tenants import auth
+from paceline.router.tenants.rate_limit import RateLimit
 from paceline.types.errors import Overloaded
 from paceline.v1.generation_pb2 import GenerateRequest
 

@@ -8,8 +8,8 @@ import time
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from paceline.router.admission import Admission, ConcurrencySlots, Ticket, Work
 from paceline.router.event_queue import HIGH_WATERMARK, LOW_WATERMARK, EventQueue
+from paceline.router.tenants.admission import Admission, ConcurrencySlots, Ticket, Work
 from paceline.types.errors import DeadlineExceeded, Overloaded, Unavailable
 from paceline.types.messages import TokenSource, Verdict
 from paceline.types.requests import Committed, Quota

@@ -5,9 +5,9 @@ from __future__ import annotations
 import grpc
 import httpx
 import pytest
-from paceline.router.auth import OPEN
 from paceline.router.grpc.wire import to_model
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN
 from paceline.runtime.status import status_of
 from paceline.types import wire
 from paceline.types.capabilities import Capabilities

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import httpx
 import pytest
-from paceline.router.auth import OPEN
 from paceline.router.http.app import http_app
+from paceline.router.tenants.auth import OPEN
 from paceline.types.requests import Committed, Event, Request, Started
 
 from tests.unit.router.scripted_router import ScriptedRouter

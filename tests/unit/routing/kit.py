@@ -4,7 +4,7 @@ import json
 from contextlib import asynccontextmanager
 
 from paceline.config.router import AuditConfig, RouterConfig
-from paceline.router.auth import OPEN, load_keys
+from paceline.router.tenants.auth import OPEN, load_keys
 
 from tests.scripted_model import frontend
 from tests.unit.router.router_workers import ScriptedVerifier, VerifierScript

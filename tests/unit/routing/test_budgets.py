@@ -6,8 +6,8 @@ from datetime import datetime
 
 import pytest
 from paceline.config.router import RouterConfig
-from paceline.router.budgets.ledger import BudgetLedger
-from paceline.router.budgets.stores import RedisCounters, SqliteCounters
+from paceline.router.tenants.budgets.ledger import BudgetLedger
+from paceline.router.tenants.budgets.stores import RedisCounters, SqliteCounters
 from paceline.types.errors import BudgetExceeded
 from paceline.types.requests import Budget
 from paceline_client import AsyncClient, OverloadedError

@@ -9,11 +9,11 @@ from functools import partial
 
 from paceline_client._config import ROUNDS_KEY
 
-from paceline.router.auth import Keys
 from paceline.router.backend import Backend
 from paceline.router.grpc.chat import client_error
 from paceline.router.grpc.wire import from_generate, reject_unknown_fields, to_model, to_response, to_rounds
 from paceline.router.headers import merge_headers, parse_baggage, parse_trace_context
+from paceline.router.tenants.auth import Keys
 from paceline.router.validation import longest_context
 from paceline.runtime.calls import SLOW_READER_S, AuthInterceptor, Context, abort, writing
 from paceline.runtime.certificates import Certificates

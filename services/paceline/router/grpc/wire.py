@@ -8,8 +8,8 @@ from dataclasses import asdict
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from paceline.router.auth import Caller
 from paceline.router.grpc.chat import check_chat_counts, from_chat, to_delta, with_chat_options
+from paceline.router.tenants.auth import Caller
 from paceline.router.validation import check_count, validate_id
 from paceline.types.errors import InvalidRequest
 from paceline.types.messages import TokenSource as Source

@@ -19,7 +19,6 @@ from starlette.requests import Request as HttpRequest
 from starlette.responses import HTMLResponse
 from starlette.types import ASGIApp
 
-from paceline.router.auth import AllowedHosts, Caller, Keys
 from paceline.router.backend import Backend
 from paceline.router.chat.messages import drop_unknown_message_fields
 from paceline.router.headers import REQUEST_ID_HEADER, merge_headers, parse_baggage, parse_trace_context
@@ -34,7 +33,8 @@ from paceline.router.http.page.serving import Page
 from paceline.router.http.requests import ParsedRequest
 from paceline.router.http.stream import FALLBACK_HEADER, ROUTE_HEADER, GenerationResponse
 from paceline.router.http.tokenizer import TokenizerEndpoints
-from paceline.router.rate_limit import HEADERS as RATE_LIMIT_HEADERS
+from paceline.router.tenants.auth import AllowedHosts, Caller, Keys
+from paceline.router.tenants.rate_limit import HEADERS as RATE_LIMIT_HEADERS
 from paceline.router.validation import (
     check_count,
     check_logprob_count,

@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 from paceline.router.backend import Backend
 from paceline.router.http.choices import ChoiceEvent, generate_choices
 from paceline.router.http.requests import ParsedRequest
-from paceline.router.rate_limit import RateLimit
+from paceline.router.tenants.rate_limit import RateLimit
 from paceline.runtime.http.errors import Json, dump
 from paceline.types.requests import Event, Request, Started
 

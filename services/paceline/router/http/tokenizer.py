@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from paceline.router.auth import Caller
 from paceline.router.backend import Backend
 from paceline.router.chat.turn import ChatTurn
 from paceline.router.http.requests import ParsedRequest, parse_chat
 from paceline.router.http.validation import StrictBody, parse_token_ids, validate
 from paceline.router.resolve import texts_to_encode, unknown_model
+from paceline.router.tenants.auth import Caller
 from paceline.router.validation import parse_text
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import RequestTexts, encode, require_text_fits

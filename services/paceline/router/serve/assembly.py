@@ -9,12 +9,12 @@ from pathlib import Path
 from paceline.audit.writer import prepare
 from paceline.config.router import RouterConfig
 from paceline.redis_client.address import Address
-from paceline.router.auth import load_keys
 from paceline.router.guardrail_monitor import check_guardrails
 from paceline.router.metrics import RouterMetrics
 from paceline.router.route_table import check_routes
 from paceline.router.router import Router
 from paceline.router.serve.replica import Replica
+from paceline.router.tenants.auth import load_keys
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.ports import host_of
 from paceline.runtime.trust import Trust, metrics_token

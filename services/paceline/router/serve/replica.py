@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from paceline.config.router import RouterConfig
-from paceline.router.auth import AllowedHosts, load_keys
 from paceline.router.backend import Backend, LazyBackend
 from paceline.router.grpc.service import grpc_ingress
 from paceline.router.http.app import http_app
 from paceline.router.metrics import RouterMetrics
+from paceline.router.tenants.auth import AllowedHosts, load_keys
 from paceline.runtime.certificates import Certificates
 from paceline.runtime.http.application import NO_PAGES
 from paceline.runtime.http.server import HttpServer

@@ -13,7 +13,7 @@ from pathlib import PurePath
 from starlette.requests import Request
 from starlette.responses import Response
 
-from paceline.router.auth import AllowedHosts
+from paceline.router.tenants.auth import AllowedHosts
 
 _CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",

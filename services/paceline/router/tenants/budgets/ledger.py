@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
-from paceline.router.budgets.stores import Account, Counters, CounterStore
+from paceline.router.tenants.budgets.stores import Account, Counters, CounterStore
 from paceline.types.errors import BudgetExceeded
 from paceline.types.facts import RequestFact
 from paceline.types.requests import Budget

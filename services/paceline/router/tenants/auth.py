@@ -28,21 +28,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pydantic import Field, ValidationError
-
 from paceline.config.base import StrictConfig
 from paceline.config.loading import expand_env, expand_variables
 from paceline.config.router import RouterConfig
 from paceline.files.strict_yaml import Node, YamlError, YamlLimits, read_yaml
 from paceline.files.text import open_text
 from paceline.router.headers import bearer_key
-from paceline.router.key_mistakes import is_placeholder, looks_reversed
-from paceline.router.rate_limit import RateLimit
+from paceline.router.tenants.key_mistakes import is_placeholder, looks_reversed
+from paceline.router.tenants.rate_limit import RateLimit
 from paceline.runtime.certificates import file_signature
 from paceline.runtime.ports import is_loopback
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.types.requests import Budget, Quota
+from pydantic import Field, ValidationError
 
 log = logging.getLogger(__name__)
 
