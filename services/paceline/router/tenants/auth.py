@@ -28,6 +28,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from pydantic import Field, ValidationError
+
 from paceline.config.base import StrictConfig
 from paceline.config.loading import expand_env, expand_variables
 from paceline.config.router import RouterConfig
@@ -41,7 +43,6 @@ from paceline.runtime.ports import is_loopback
 from paceline.types.errors import InvalidRequest, Unauthenticated
 from paceline.types.format_version import FORMAT_VERSION_KEY, check_format_version
 from paceline.types.requests import Budget, Quota
-from pydantic import Field, ValidationError
 
 log = logging.getLogger(__name__)
 

@@ -48,6 +48,10 @@ class RateLimit:
         limits = {"requests": self.requests_per_minute, "tokens": self.tokens_per_minute}
         self._buckets = {unit: _Bucket(limit) for unit, limit in limits.items() if limit}
 
+    async def acquire(self) -> None:
+        """Count a client's request, or raise Overloaded."""
+        self.admit()
+
     def admit(self) -> None:
         """Count a request, or raise Overloaded without counting it if the key has to wait."""
         now = self.clock()

@@ -57,9 +57,24 @@ class BudgetLedger:
     async def check(self, tenant: str, budgets: Sequence[Budget]) -> None:
         """Raise BudgetExceeded if one of the budgets is used up."""
         if budgets:
-            self._raise_if_spent(tenant, budgets)  # usage only grows, so a refusal needs no I/O
+            self.raise_if_spent(tenant, budgets)  # usage only grows, so a refusal needs no I/O
             await self.sync(tenant)
-            self._raise_if_spent(tenant, budgets)
+            self.raise_if_spent(tenant, budgets)
+
+    def remaining(self, tenant: str, budget: Budget) -> int:
+        """Return what is left of a budget, as far as this router knows. It is negative after an excess."""
+        period, _ = current_periods(self._clock())[budget.period]
+        counters = self._counters[Account(tenant, period)]
+        return budget.limit - sum(value for name, value in counters.items() if name.startswith(budget.unit))
+
+    def raise_if_spent(self, tenant: str, budgets: Sequence[Budget]) -> None:
+        """Raise BudgetExceeded, without I/O. Of several spent budgets, it names the one that resets last."""
+        if spent := [budget for budget in budgets if self.remaining(tenant, budget) <= 0]:
+            now = self._clock()
+            ends = {period: end for period, (_, end) in current_periods(now).items()}
+            budget = max(spent, key=lambda budget: ends[budget.period])
+            message = f"this tenant has used its {_ADJECTIVES[budget.period]} budget of {budget.limit} {budget.unit}"
+            raise BudgetExceeded(message, resets_at=ends[budget.period], now=now)
 
     def charge_round(self, fact: RequestFact, num_tokens: int) -> None:
         """The prompt is charged with the first token, so that a request that fails before it is free."""
@@ -100,18 +115,6 @@ class BudgetLedger:
         self._closed = True
         for store in self._stores:
             await store.close()
-
-    def _raise_if_spent(self, tenant: str, budgets: Sequence[Budget]) -> None:
-        now = self._clock()
-        periods = current_periods(now)
-        for budget in sorted(budgets, key=lambda budget: -periods[budget.period][1]):  # the latest reset is reported
-            period, resets_at = periods[budget.period]
-            counters = self._counters[Account(tenant, period)]
-            if sum(value for name, value in counters.items() if name.startswith(budget.unit)) >= budget.limit:
-                message = (
-                    f"this tenant has used its {_ADJECTIVES[budget.period]} budget of {budget.limit} {budget.unit}"
-                )
-                raise BudgetExceeded(message, resets_at=resets_at, now=now)
 
     def _accounts(self, tenant: str) -> list[Account]:
         return [Account(tenant, period) for period, _ in current_periods(self._clock()).values()]
