@@ -14,21 +14,20 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
+from paceline.runtime.shares import FairExecutor
 from paceline.text.codec import TextCodec
 from paceline.text.encoding import EncodedTexts, RequestTexts, encode
-from paceline.types.errors import DeadlineExceeded, InvalidRequest, Overloaded, Preformatted, Unavailable, Unsupported
+from paceline.types.errors import DeadlineExceeded, InvalidRequest, Preformatted, Unavailable, Unsupported
 
-PROCESSES = 2
+PROCESSES_PER_TENANT = 2
 MAX_JOBS = 256  # queued or running
 JOB_TIMEOUT_S = 30.0
 MAX_CODECS = 8  # per process; a process that has loaded more is replaced
 INLINE_CHARACTERS = 4096  # 1 to 5 ms of encoding, which is less than a round
-_SHUTDOWN_MESSAGE = "the router is shutting down"
 INLINE_CACHE_SIZE = 16  # cached results of inline encoding
 
 
@@ -44,57 +43,49 @@ class TextPool:
         self._timeout_s = timeout_s
         self._clock = clock
         self._closed = False
-        self._threads = ThreadPoolExecutor(PROCESSES, thread_name_prefix="text")  # each waits on one process
+        # Each thread waits on one process.
+        self._threads = FairExecutor("tokenization", max_jobs=MAX_JOBS, threads_per_tenant=PROCESSES_PER_TENANT)
         self._processes: list[_Process] = []
         self._idle: list[_Process] = []
         self._jobs: dict[object, _Job] = {}
         self._encode = lru_cache(INLINE_CACHE_SIZE)(_encode_at_second)  # a request's choices encode the same texts
 
-    async def encode(self, codec: TextCodec, texts: RequestTexts, context_length: int) -> EncodedTexts:
-        """Run ``encoding.encode``, inline for short texts. Concurrent identical calls share one job.
+    async def encode(
+        self, codec: TextCodec, texts: RequestTexts, context_length: int, tenant: str = ""
+    ) -> EncodedTexts:
+        """Run ``encoding.encode``, inline for short texts. A tenant's concurrent identical calls share one job.
 
         Raises:
-            Overloaded: The queue is full.
+            Overloaded: The tenant has used its share of the queue.
             DeadlineExceeded: The job timed out.
             Unavailable: The pool is closed or the worker process failed.
         """
         if texts.characters <= INLINE_CHARACTERS:
             return self._encode(int(self._clock()), codec, texts, context_length)
         work = lambda process: process.encode(codec, texts, context_length)  # noqa: E731
-        prompt, words, prediction = await self._run_shared((codec, texts, context_length), work)
+        prompt, words, prediction = await self._run_shared(tenant, (codec, texts, context_length), work)
         return EncodedTexts(tuple(prompt), tuple(map(tuple, words)), tuple(prediction))
 
-    async def json_within_limit(self, content: bytes, max_values: int) -> bool:
+    async def json_within_limit(self, content: bytes, max_values: int, tenant: str = "") -> bool:
         """Return whether a JSON body has at most ``max_values`` values. Raises InvalidRequest for invalid JSON."""
         return bool(
             await self._run_shared(
-                object(), lambda process: process.call("json_within_limit", max_values, payloads=(content,))
+                tenant, object(), lambda process: process.call("json_within_limit", max_values, payloads=(content,))
             )
         )
 
-    async def _run_shared(self, key: object, work: Callable[[_Process], Any]) -> Any:
-        job = self._jobs.get(key) or self._submit(key, work)
+    async def _run_shared(self, tenant: str, key: object, work: Callable[[_Process], Any]) -> Any:
+        if (job := self._jobs.get((tenant, key))) is None:
+            future = self._threads.submit(tenant, partial(self._run, work))
+            job = self._jobs[tenant, key] = _Job(asyncio.wrap_future(future))
         job.num_waiters += 1
         try:
             return await asyncio.shield(job.future)  # one waiter's cancellation must not affect the others
-        except asyncio.CancelledError:
-            if job.future.cancelled():
-                raise Unavailable(_SHUTDOWN_MESSAGE) from None
-            raise
         finally:
             job.num_waiters -= 1
             if not job.num_waiters:
-                del self._jobs[key]
+                del self._jobs[tenant, key]
                 job.future.cancel()  # drops the job if it is still queued
-
-    def _submit(self, key: object, work: Callable[[_Process], Any]) -> _Job:
-        if self._closed:
-            raise Unavailable(_SHUTDOWN_MESSAGE)
-        if len(self._jobs) >= MAX_JOBS:
-            raise Overloaded(f"{len(self._jobs)} tokenization jobs are already pending", retry_after_s=1)
-        future = asyncio.get_running_loop().run_in_executor(self._threads, self._run, work)
-        self._jobs[key] = job = _Job(future)
-        return job
 
     def _run(self, work: Callable[[_Process], Any]) -> Any:
         """Run a job on a worker process. Called on an executor thread."""
@@ -138,7 +129,7 @@ class TextPool:
 
     def close(self) -> None:
         self._closed = True
-        self._threads.shutdown(wait=False, cancel_futures=True)
+        self._threads.close()
         for process in tuple(self._processes):
             process.interrupt()
         while self._idle:

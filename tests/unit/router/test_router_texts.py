@@ -88,6 +88,19 @@ async def test_abandoned_texts_free_their_capacity(pool: TextPool) -> None:
     assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS)).prompt
 
 
+async def test_a_tenant_that_fills_the_queue_does_not_hold_up_another(pool: TextPool) -> None:
+    endless = b"{% for i in range(99999) %}{% for j in range(99999) %}{% endfor %}{% endfor %}"
+    template = b"{% if messages[0].content | length > 4096 %}" + endless + b"{% endif %}{{ messages[0].content }}"
+    slow = TextCodec(fake_tokenizer_files() | {TEMPLATE_FILE: template})
+    chats = [RequestTexts(messages=(("user", f"{LONG}{i}"),)) for i in range(MAX_JOBS)]
+    tasks = [asyncio.ensure_future(pool.encode(slow, chat, MAX_TOKENS, "greedy")) for chat in chats]
+    await asyncio.sleep(0)
+    assert (await pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS, "other")).prompt
+    assert not tasks[-1].done()
+    pool.close()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
 async def test_cancelling_one_waiter_does_not_affect_the_others(pool: TextPool) -> None:
     def ask() -> asyncio.Future[EncodedTexts]:
         return asyncio.ensure_future(pool.encode(CODEC, RequestTexts(prompt=LONG), MAX_TOKENS))

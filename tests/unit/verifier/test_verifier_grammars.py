@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Sequence
+from dataclasses import replace
 
 import grpc
 import pytest
@@ -109,11 +110,22 @@ async def test_the_compilation_queue_is_bounded(monkeypatch: pytest.MonkeyPatch)
     async_compiler = AsyncGrammarCompiler(compiler)
     taken = [asyncio.create_task(async_compiler.state(asking(name))) for name in "ab"]
     await asyncio.sleep(0)
-    with pytest.raises(Overloaded, match="2 grammars are waiting"):
+    with pytest.raises(Overloaded, match="too many grammar jobs"):
         await async_compiler.state(asking("c"))
     compiler.gate.set()
     assert all(isinstance(state, Anything) for state in await asyncio.gather(*taken))
     assert isinstance(await async_compiler.state(asking("c")), Anything)
+    async_compiler.close()
+
+
+async def test_a_tenants_slow_grammars_do_not_hold_up_anothers() -> None:
+    compiler = Gated()
+    async_compiler = AsyncGrammarCompiler(compiler, timeout_s=PATIENCE_S)
+    openings = [*[asking()] * grammars.MAX_WAITING, replace(asking(committed=b"no"), tenant="other")]
+    states = asyncio.gather(*map(async_compiler.state, openings))
+    await until(lambda: tuple(b"no") in compiler.asked, "the other tenant's compilation to start")
+    compiler.gate.set()
+    await states
     async_compiler.close()
 
 
